@@ -55,6 +55,8 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     fn set_length(&self, length: u64) -> io::Result<()>;
     /// Makes content and length durable (fdatasync).
     fn sync(&self) -> io::Result<()>;
+    /// Closes a file that was removed durably, in a way that holds up no sync of another.
+    fn release(self: Arc<Self>) {}
 }
 
 /// Whether the error means that the disk is full, or this user's quota on it.
@@ -152,6 +154,10 @@ impl DiskFile for File {
 
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
+    }
+
+    fn release(self: Arc<Self>) {
+        crate::gradual_release::release(self);
     }
 }
 

@@ -7,6 +7,7 @@ pub mod bad_input;
 pub mod data_directory;
 pub mod disk;
 pub mod faulty_disk;
+mod gradual_release;
 #[cfg(feature = "known-bugs")]
 pub mod known_bugs;
 pub mod log;

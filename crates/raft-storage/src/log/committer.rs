@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use metrics::{counter, gauge, histogram};
 
 use super::batches;
-use super::log_core::{Batch, LogCore, Waiter};
+use super::log_core::{Batch, Deletable, LogCore, Waiter};
 use super::log_error::LogFailure;
 use super::segment;
 use super::shared_log::LogShared;
@@ -27,6 +27,9 @@ use crate::metric_definitions as names;
 /// Pause before retrying a batch that found no space.
 const FULL_RETRY_MS: u64 = 50;
 const PAGE_BYTES: u64 = 4096;
+/// Batches of this size extend the file by themselves: allocating their blocks costs less than writing each
+/// of them twice.
+const LARGE_BATCH_BYTES: usize = 16 << 10;
 
 /// Outcome of a round.
 enum Round {
@@ -221,8 +224,8 @@ fn finish(
     next.durable = true;
     // First, since the next segment may need its space. But never delete the last segment there is.
     let last = next.batch.segment;
-    if let Some(sequence) = next.batch.deletable.take_if(|sequence| *sequence < last) {
-        delete(log, sequence)?;
+    if let Some(oldest) = next.batch.deletable.take_if(|oldest| oldest.sequence < last) {
+        delete(log, oldest)?;
     }
     let created = match &next.batch.rotation {
         Some(rotation) => {
@@ -253,7 +256,7 @@ fn finish(
         core.segments.len()
     };
     gauge!(names::LOG_SEGMENTS).set(segments as f64);
-    batch.deletable.map_or(Ok(()), |sequence| delete(log, sequence)).map(|()| true)
+    batch.deletable.map_or(Ok(()), |oldest| delete(log, oldest)).map(|()| true)
 }
 
 /// Answers those whose entries are durable.
@@ -313,7 +316,7 @@ impl Room {
         let failed = |e: std::io::Error| failure_of("give room to", path_of(log, batch), &e);
         let step = log.options.room_bytes;
         let end = batch.offset + batch.bytes.len() as u64;
-        if step == 0 {
+        if step == 0 || batch.bytes.len() >= LARGE_BATCH_BYTES {
             return Ok(());
         }
         if self.segment != batch.segment {
@@ -363,25 +366,27 @@ fn sync(log: &LogShared, Underway { batch, durable }: &Underway) -> Result<(), L
 /// While nothing is queued, everything in memory is also durable, so a segment that is no longer needed can
 /// go.
 fn delete_oldest(log: &LogShared) -> Result<bool, LogFailure> {
-    let sequence = {
+    let oldest = {
         let mut core = log.core.lock();
         if core.failure.is_some() || core.has_batch() {
             return Ok(false);
         }
         core.take_deletable()
     };
-    let Some(sequence) = sequence else { return Ok(false) };
-    delete(log, sequence)?;
+    let Some(oldest) = oldest else { return Ok(false) };
+    delete(log, oldest)?;
     gauge!(names::LOG_SEGMENTS).set(log.core.lock().segments.len() as f64);
     Ok(true)
 }
 
 /// Deletes one segment durably before the next one may go, so that a crash leaves no gap between segments.
-fn delete(log: &LogShared, sequence: u64) -> Result<(), LogFailure> {
+fn delete(log: &LogShared, Deletable { sequence, file }: Deletable) -> Result<(), LogFailure> {
     let directory = &log.options.directory;
     let path = segment::path(directory, sequence);
     let removed = log.disk.remove(&path).and_then(|()| log.disk.sync_directory(directory));
-    removed.map_err(|e| failure_of("delete", path, &e))
+    removed.map_err(|e| failure_of("delete", path, &e))?;
+    file.release();
+    Ok(())
 }
 
 fn failure_of(action: &'static str, path: PathBuf, error: &std::io::Error) -> LogFailure {

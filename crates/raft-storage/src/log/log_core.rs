@@ -96,6 +96,12 @@ pub struct Rotation {
     pub start: Vec<u8>,
 }
 
+/// A segment in which nothing is needed any more.
+pub struct Deletable {
+    pub sequence: u64,
+    pub file: Arc<dyn DiskFile>,
+}
+
 /// What the committer takes in one round.
 pub struct Batch {
     pub number: u64,
@@ -109,7 +115,7 @@ pub struct Batch {
     /// The next segment, to be created once the batch is durable.
     pub rotation: Option<Rotation>,
     /// The oldest segment if nothing in it is needed any more, to be deleted once the batch is durable.
-    pub deletable: Option<u64>,
+    pub deletable: Option<Deletable>,
 }
 
 /// See the module.
@@ -398,14 +404,13 @@ impl LogCore {
     }
 
     /// Forgets and returns the oldest segment, if nothing in it is needed as of the end of the queue.
-    pub fn take_deletable(&mut self) -> Option<u64> {
+    pub fn take_deletable(&mut self) -> Option<Deletable> {
         let (sequence, oldest) = self.segments.first_key_value()?;
         let sequence = *sequence;
         if sequence >= self.batch_start.0 || oldest.live_bytes > 0 || oldest.file.is_none() {
             return None;
         }
-        self.segments.remove(&sequence);
-        Some(sequence)
+        Some(Deletable { sequence, file: self.segments.remove(&sequence)?.file? })
     }
 
     /// Notes that the batch is durable and takes its buffer back.

@@ -43,7 +43,8 @@ pub struct LogOptions {
     pub node: Option<u64>,
     /// A segment that has grown to this size is finished, and the next one started.
     pub segment_bytes_max: u64,
-    /// A segment is allocated disk space in steps of this size, before it is written to; 0: none.
+    /// A segment is allocated disk space in steps of this size, before it is written to; 0: none. One sync
+    /// has to write all of a step: 1 MiB took 10 ms, and 128 KiB take 2.
     pub room_bytes: u64,
     /// Memory for recent entries, over all groups.
     pub cache_bytes_max: u64,
@@ -61,7 +62,7 @@ impl LogOptions {
             directory: directory.into(),
             node: None,
             segment_bytes_max: 64 << 20,
-            room_bytes: 1 << 20,
+            room_bytes: 128 << 10,
             cache_bytes_max: 64 << 20,
             queue_bytes_max: 16 << 20,
             read_bytes_max: 1 << 20,

@@ -17,17 +17,19 @@
 
 use std::io;
 use std::panic::RefUnwindSafe;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
-use super::background_priority::{STEP, rest_after};
+use super::background_priority::{STEP, let_others_run, rest_after};
+use super::early_sync::EarlySync;
 use super::kept_room::{AHEAD_BYTES, KeptRoom, LentRoom};
 
 /// Items between two looks at the clock.
-const ITEMS_PER_LOOK: u32 = 64;
+const ITEMS_PER_LOOK: u32 = 8;
 /// With less free space, no tables are written except those that somebody waits for.
 const FREE_BYTES_MIN: u64 = 48 << 20;
 /// Of the space that should be free, merges leave one part in this many for others, unless space is low
@@ -41,7 +43,7 @@ const TABLE_INTERVALS: u64 = 20;
 /// Returns the free space on the disk, if it is known.
 pub(crate) type FreeBytes = Arc<dyn Fn() -> Option<u64> + Send + Sync + RefUnwindSafe>;
 
-/// Creates the filters; all of them hurry, and wait, together.
+/// Shared by all compactions: they hurry, and wait, together.
 #[derive(Clone)]
 pub(crate) struct CompactionPace {
     hurried: Arc<AtomicBool>,
@@ -170,13 +172,27 @@ impl CompactionPace {
     }
 }
 
-impl Factory for CompactionPace {
+/// Creates the filter of each compaction.
+pub(crate) struct PacedFilters {
+    pub(crate) pace: CompactionPace,
+    /// The folder of the tree.
+    pub(crate) tree: PathBuf,
+}
+
+impl PacedFilters {
+    fn paced(&self) -> Paced {
+        let (pace, early_sync) = (self.pace.clone(), EarlySync::new(&self.tree));
+        Paced { pace, kept: KeptRoom::take(), early_sync, items: 0, step_began: Instant::now() }
+    }
+}
+
+impl Factory for PacedFilters {
     fn name(&self) -> &str {
         "pace"
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Paced { pace: self.clone(), kept: KeptRoom::take(), items: 0, step_began: Instant::now() })
+        Box::new(self.paced())
     }
 }
 
@@ -184,6 +200,7 @@ impl Factory for CompactionPace {
 struct Paced {
     pace: CompactionPace,
     kept: Option<KeptRoom>,
+    early_sync: EarlySync,
     items: u32,
     step_began: Instant,
 }
@@ -191,8 +208,10 @@ struct Paced {
 impl Paced {
     /// Called after each step. Fails if the compaction is to be abandoned.
     fn rest(&mut self) -> io::Result<()> {
+        let_others_run();
         let worked = self.step_began.elapsed();
         if worked >= STEP {
+            self.early_sync.keep_up()?;
             if self.pace.rests() {
                 rest_after(worked);
             }
@@ -286,7 +305,7 @@ mod tests {
     #[test]
     fn a_compaction_is_given_up_for_a_new_table_and_once_the_database_is_closed() {
         let pace = CompactionPace::new(Arc::new(|| None), 0);
-        let mut paced = Paced { pace: pace.clone(), kept: None, items: 0, step_began: Instant::now() };
+        let mut paced = PacedFilters { pace: pace.clone(), tree: PathBuf::new() }.paced();
         pace.give_way(true);
         assert_eq!(paced.rest().unwrap_err().kind(), io::ErrorKind::StorageFull);
         pace.give_way(false);

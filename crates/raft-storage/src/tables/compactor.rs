@@ -21,7 +21,10 @@
 mod merge_choice;
 mod merge_cost;
 
+use std::collections::HashSet;
+use std::fs::File;
 use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Once, OnceLock};
@@ -43,6 +46,7 @@ use super::store_failure::{FirstFailure, may_pass};
 use super::unfinished_files::UnfinishedFiles;
 use crate::data_directory::sync_folder;
 use crate::disk::is_full;
+use crate::gradual_release::release;
 use crate::state::state_layout::io_error;
 use merge_choice::{
     Deletes, LAST_LEVEL, Merge, fits_one_level, merges_of_new, next_merges, steps_to_one_level,
@@ -446,7 +450,7 @@ impl Work {
         }
         // Tables that become superfluous are freed along with this version, here, and not under the lock that
         // all reads and writes take.
-        let before = tree.current_version();
+        let (before, files_before) = (tree.current_version(), tree.files());
         let merged = {
             let _writing = self.files.writing();
             let merged = tree.compact(strategy, tree.keeps_from()).map_err(io_error);
@@ -455,6 +459,7 @@ impl Work {
             // offers no earlier opportunity (3.1.10).
             merged.and_then(|()| sync_folder(&tree.path().join(BLOBS_FOLDER)))
         };
+        self.release_replaced(files_before);
         self.memtables.let_go();
         if tree.l0_run_count() < before.l0().run_count() {
             self.memtables.forget_small_tables();
@@ -471,6 +476,14 @@ impl Work {
             }
             merged => merged.map(|()| Tried::Merged),
         }
+    }
+
+    /// Sees to it that those of these files that are no longer part of the tree go gradually, once lsm-tree
+    /// deletes them.
+    fn release_replaced(&self, files: Vec<PathBuf>) {
+        let kept: HashSet<_> = self.tree.files().into_iter().collect();
+        let replaced = files.into_iter().filter(|file| !kept.contains(file));
+        replaced.flat_map(|file| File::options().write(true).open(file)).map(Arc::new).for_each(release);
     }
 
     fn bytes_of_levels(&self) -> Vec<u64> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use lsm_tree::{AbstractTree, Memtable};
 use parking_lot::{Condvar, Mutex};
 
+use super::background_priority::let_others_run;
 use super::late_release::LateRelease;
 use super::state_database::Rows;
 use super::state_tree::StateTree;
@@ -60,6 +61,7 @@ impl Memtables {
         let number = self.tree.next_number();
         let (mut bytes, mut deletes) = (ROW_OVERHEAD_BYTES * rows.0.len(), 0);
         for (key, value) in rows.0 {
+            let_others_run();
             bytes += key.len();
             match value {
                 Some(value) => {

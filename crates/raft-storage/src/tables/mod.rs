@@ -7,6 +7,7 @@ mod background_check;
 pub(crate) mod background_priority;
 mod compaction_pace;
 mod compactor;
+mod early_sync;
 mod kept_room;
 mod late_release;
 mod memtables;

@@ -38,20 +38,19 @@ impl StateFile {
         Self { path, bytes, checksum, tree }
     }
 
-    /// Whether the file is still part of the tree: only then must it exist.
+    /// Whether the file is still part of the tree. Otherwise it may be deleted, and shrink while it is read.
     fn is_needed(&self) -> bool {
-        self.tree.as_ref().is_some_and(|tree| tree.files().contains(&self.path))
+        self.tree.as_ref().is_none_or(|tree| tree.files().contains(&self.path))
     }
 
     /// Returns what is wrong with the file, if anything. Blocks. `rest` is called after each read with the
     /// number of bytes, and can abort the check.
     pub(crate) fn check(&self, rest: impl FnMut(usize) -> io::Result<()>) -> io::Result<Option<DamagedFile>> {
         let what = match checksum(&self.path, rest) {
-            // That is only damage if the file was not compacted away meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.is_needed().then_some("it is gone"),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Some("it is gone"),
             checksum => (checksum? != self.checksum).then_some("its checksum is wrong"),
         };
-        Ok(what.map(|what| DamagedFile { path: self.path.clone(), what }))
+        Ok(what.filter(|_| self.is_needed()).map(|what| DamagedFile { path: self.path.clone(), what }))
     }
 
     /// A file that is not as it was written, whatever it contains.
@@ -106,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_gone_is_damage_unless_it_was_compacted_away() {
+    fn a_file_that_shrinks_or_is_gone_is_damage_unless_it_was_compacted_away() {
         let folder = tempfile::tempdir().unwrap();
         let database = TreeDatabase::open(folder.path(), &StoreOptions::default()).unwrap();
         let tree = database.tree();
@@ -117,7 +116,11 @@ mod tests {
             database.persist().unwrap();
         }
         let listed = super::files(tree);
+        let not_yet_deleted = tree.current_version();
         tree.major_compact(u64::MAX, tree.keeps_from()).unwrap();
+        listed.iter().for_each(|file| drop(File::create(&file.path).unwrap()));
+        assert!(listed.iter().all(|file| file.check(|_| Ok(())).unwrap().is_none()));
+        drop(not_yet_deleted);
         // lsm-tree may delete them at once or later.
         listed.iter().for_each(|file| drop(std::fs::remove_file(&file.path)));
         assert_eq!(listed.len(), 2);

@@ -182,8 +182,7 @@ impl TreeDatabase {
         sizes: Sizes,
     ) -> io::Result<Self> {
         let pace = CompactionPace::new(free_bytes, options.free_bytes_min);
-        let filters = Arc::new(pace.clone());
-        let tree = Arc::new(StateTree::open(directory, options.cache_bytes, sizes.file_bytes, filters)?);
+        let tree = Arc::new(StateTree::open(directory, options.cache_bytes, sizes.file_bytes, pace.clone())?);
         let memtables = Arc::new(Memtables::new(tree.clone(), options.memtable_bytes));
         let files = Arc::new(UnfinishedFiles::new(tree.clone()));
         let failure = Arc::new(FirstFailure::of(directory));

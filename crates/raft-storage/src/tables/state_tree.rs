@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lsm_tree::compaction::Factory;
 use lsm_tree::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, RestartIntervalPolicy};
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{
@@ -21,6 +20,7 @@ use lsm_tree::{
 };
 use parking_lot::Mutex;
 
+use super::compaction_pace::{CompactionPace, PacedFilters};
 use super::table_list;
 use crate::state::state_layout::io_error;
 
@@ -64,7 +64,7 @@ impl StateTree {
         directory: &Path,
         cache_bytes: u64,
         file_bytes: u64,
-        filters: Arc<dyn Factory>,
+        pace: CompactionPace,
     ) -> io::Result<Self> {
         std::fs::create_dir_all(directory)?;
         let lock = lock(directory)?;
@@ -75,7 +75,8 @@ impl StateTree {
         let large_values =
             KvSeparationOptions::default().separation_threshold(BLOB_BYTES_MIN).file_target_size(file_bytes);
         let filter = |policy| FilterPolicyEntry::Bloom(policy);
-        let config = Config::new(directory.join(TREE_FOLDER), numbers.clone(), unused)
+        let path = directory.join(TREE_FOLDER);
+        let config = Config::new(&path, numbers.clone(), unused)
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
             .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_FILES_MAX))))
             .data_block_restart_interval_policy(RestartIntervalPolicy::new([10, 16]))
@@ -84,8 +85,7 @@ impl StateTree {
                 filter(BloomConstructionPolicy::BitsPerKey(OLD_TABLES_BITS)),
             ]))
             .with_kv_separation(Some(large_values))
-            .with_compaction_filter_factory(Some(filters));
-        let path = directory.join(TREE_FOLDER);
+            .with_compaction_filter_factory(Some(Arc::new(PacedFilters { pace, tree: path.clone() })));
         table_list::make_durable(&path)?;
         table_list::check(&path)?;
         let tree = config.open().map_err(io_error)?;

@@ -15,8 +15,9 @@ use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, InternalValue, Memtable};
 use parking_lot::Mutex;
 
-use super::background_priority::lower_this_thread;
+use super::background_priority::{let_others_run, lower_this_thread};
 use super::compaction_pace::CompactionPace;
+use super::early_sync::EarlySync;
 use super::memtables::Memtables;
 use super::state_tree::StateTree;
 use super::store_failure::may_pass;
@@ -133,8 +134,10 @@ impl Work {
     fn write(&self, memtable: &Memtable) -> io::Result<()> {
         let _alone = self.tree.get_flush_lock();
         let _writing = self.files.writing();
-        let mut unlooked = 0;
+        let (mut unlooked, mut early_sync) = (0, EarlySync::new(self.tree.path()));
         let rows = newest_rows(memtable).map(|row| -> lsm_tree::Result<_> {
+            let_others_run();
+            early_sync.keep_up()?;
             unlooked += row.key.user_key.len() + row.value.len();
             if unlooked >= BYTES_PER_LOOK {
                 unlooked = 0;

@@ -103,6 +103,17 @@ async fn a_segment_is_given_room_before_it_is_written_to() {
 }
 
 #[tokio::test]
+async fn large_batches_are_written_once_and_small_ones_after_them_get_room_again() {
+    let disk = FaultyDisk::new();
+    let log = open(&disk, LogOptions { room_bytes: 64 << 10, ..options() });
+    let length = || disk.content(&segment_path(1)).unwrap().len() as u64;
+    append(&mut log.group(0), vec![entry(1, 0, vec![b'x'; 20_000])]).await;
+    assert_eq!(length(), log.handle.log.core.lock().segments[&1].bytes);
+    append(&mut log.group(0), vec![entry(1, 1, "asks for room")]).await;
+    assert_eq!(length(), 64 << 10);
+}
+
+#[tokio::test]
 async fn no_segment_is_given_room_beyond_its_end() {
     let disk = FaultyDisk::new();
     let log = open(&disk, LogOptions { room_bytes: 2 * SEGMENT_BYTES, ..small_segments(SEGMENT_BYTES) });
