@@ -29,12 +29,12 @@
 //! # Durability
 //!
 //! One committer takes everything queued, writes it with one call, syncs once and then completes every
-//! caller; meanwhile the next batch gathers. It writes into space that was allocated to the segment
-//! beforehand, a megabyte at a time, so that most syncs leave the file's length and blocks unchanged and the
-//! file system has only the data to write. A segment's header and checkpoint are durable before its name is,
-//! and its name before its first frame. Appends, truncations and most votes ([`votes`]) are reported when
-//! durable; purges and committed positions go with the next batch. A batch that finds the disk full waits for
-//! space; any other failed write, and any failed sync, ends the log: nothing is retried, everything fails.
+//! caller; meanwhile the next batch gathers. Small batches go into space that was allocated to the segment
+//! beforehand, in small steps, so that most syncs leave the file's length and blocks unchanged and the file
+//! system has only the data to write. A segment's header and checkpoint are durable before its name is, and
+//! its name before its first frame. Appends, truncations and most votes ([`votes`]) are reported when durable;
+//! purges and committed positions go with the next batch. A batch that finds the disk full waits for space;
+//! any other failed write, and any failed sync, ends the log: nothing is retried, everything fails.
 //!
 //! # Recovery
 //!
