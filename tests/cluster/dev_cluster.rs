@@ -65,7 +65,7 @@ async fn dev_runs_a_cluster_leaves_a_killed_broker_down_until_told_and_stops_wha
 
     let command: Vec<&str> =
         broker["command"].as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect();
-    assert_eq!(command[0], env!("CARGO_BIN_EXE_evenkeel"));
+    assert_eq!(Path::new(command[0]), Path::new(env!("CARGO_BIN_EXE_evenkeel")).canonicalize().unwrap());
     let mut again = Process::start("broker 0 again", &command[1..], &folder.path().join("again.log"));
     reachable(true).await;
 

@@ -26,6 +26,13 @@ fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 
+/// The most memory that the process has held so far.
+fn most_mib(process: &Process) -> f64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid().as_raw_pid())).unwrap();
+    let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")).unwrap();
+    most.trim().parse::<f64>().unwrap() / 1024.0
+}
+
 /// A cluster in which writes fail only for lack of room, however slow the disks are.
 fn patient(partitions: u32) -> Spec {
     let spec = Spec::new(3, partitions).broker("raft.lease", PATIENT_LEASE);
@@ -128,12 +135,6 @@ async fn large_writes_beyond_the_bytes_that_may_be_under_way_leave_memory_bounde
     const MEMORY_BYTES_MAX: i64 = 512 << 20;
     let cluster = Cluster::start(Spec::new(3, 3).gateway("limits.memory_bytes_max", MEMORY_BYTES_MAX)).await;
     // Without leaders nothing is answered, so all writes would be held.
-    let memory = async |what: &str| {
-        let bytes =
-            cluster.scrape_gateway(0).await.unwrap().value("process_resident_memory_bytes", &[]).unwrap();
-        println!("{what}: the gateway holds {:.0} MiB", bytes / MIB);
-        bytes
-    };
     for node in 0..3 {
         rustix::process::kill_process(cluster.brokers[node].pid(), rustix::process::Signal::STOP).unwrap();
     }
@@ -144,9 +145,8 @@ async fn large_writes_beyond_the_bytes_that_may_be_under_way_leave_memory_bounde
         let write = put(format!("k{number}"), value.clone());
         under_way.spawn(async move { records.put(write).await });
     }
-    let (mut refused, mut most) = (0, 0f64);
+    let mut refused = 0;
     wait_until("many writes to be refused for their bytes", async || {
-        most = most.max(memory("while 1.3 GB of writes are offered").await);
         while let Some(joined) = under_way.try_join_next() {
             let code = joined.unwrap().map_err(|status| status.code());
             refused += usize::from(code.is_err_and(|code| code == Code::ResourceExhausted));
@@ -154,10 +154,13 @@ async fn large_writes_beyond_the_bytes_that_may_be_under_way_leave_memory_bounde
         if refused >= 300 { Ok(()) } else { Err(format!("{refused}")) }
     })
     .await;
+    // Not from its metrics: a request could wait here, behind all those writes, until the gateway hangs up.
+    let most = most_mib(&cluster.gateways[0]);
+    println!("while 1.3 GB of writes were offered, the gateway held {most:.0} MiB at most");
     for node in 0..3 {
         rustix::process::kill_process(cluster.brokers[node].pid(), rustix::process::Signal::CONT).unwrap();
     }
-    assert!(most < MEMORY_BYTES_MAX as f64, "{most} at most");
+    assert!(most * MIB < MEMORY_BYTES_MAX as f64, "{most} MiB at most");
     under_way.abort_all();
     let client = cluster.client();
     wait_until("writes to be acknowledged again", async || {
@@ -172,11 +175,6 @@ async fn a_large_change_that_many_watch_leaves_memory_bounded() {
     // usual message: those have a room of their own, and the last watchers would get it as one.
     const WATCHES: usize = 250;
     let cluster = Cluster::start(Spec::new(1, 1)).await;
-    let most = |process: &Process| -> f64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid().as_raw_pid())).unwrap();
-        let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")).unwrap();
-        most.trim().parse::<f64>().unwrap() / 1024.0
-    };
     let mut watches = Vec::new();
     for _ in 0..WATCHES {
         let mut watch = cluster.records().watch(WatchRequest::default()).await.unwrap().into_inner();
@@ -184,7 +182,7 @@ async fn a_large_change_that_many_watch_leaves_memory_bounded() {
         watches.push(watch);
     }
     let processes = [("gateway", &cluster.gateways[0]), ("leader", &cluster.brokers[0])];
-    let before = processes.map(|(_, process)| most(process));
+    let before = processes.map(|(_, process)| most_mib(process));
     cluster.client().batch(puts(1, 1, LARGE_VALUE_BYTES)).await.unwrap();
     let mut readers = JoinSet::new();
     for mut watch in watches {
@@ -196,7 +194,7 @@ async fn a_large_change_that_many_watch_leaves_memory_bounded() {
     let read = tokio::time::timeout(PATIENCE, readers.join_all());
     let _watches = read.await.expect("all watchers to have the change");
     for ((name, process), before) in processes.into_iter().zip(before) {
-        let most = most(process);
+        let most = most_mib(process);
         println!("{name}: {before:.0} MiB before, {most:.0} at most");
         // A change is there twice while it is encoded.
         assert!(most - before < 600.0, "{name}: {before} MiB before, {most} at most");
