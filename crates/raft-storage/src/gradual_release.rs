@@ -100,7 +100,9 @@ mod tests {
         let [(named, of_named), (shared, of_shared), (unused, of_unused)] =
             ["named", "shared", "unused"].map(create);
         if !is_worth_steps(&named).unwrap() {
-            return println!("the disk is too full for files to be released gradually");
+            let why = "the disk is too full for files to be released gradually";
+            assert!(std::env::var_os("EVENKEEL_SKIP_NOTHING").is_none(), "{why}");
+            return println!("{why}");
         }
         let shrinks = |file: &File| {
             let began = Instant::now();
