@@ -2,8 +2,7 @@
 //!
 //! The same transitions serve a running log and its recovery, so that both agree on what a frame means.
 
-use std::collections::VecDeque;
-
+use super::chunked::{Chunked, Taken};
 use super::entry_codec;
 use super::frame::{self, GRANTED, Kind, NO_LOG_ID, Salt, read_u64};
 use crate::types::GroupId;
@@ -76,7 +75,7 @@ pub struct GroupIndex {
     pub moved_through: Option<u64>,
     /// Index of the first slot.
     first: u64,
-    slots: VecDeque<Slot>,
+    slots: Chunked<Slot>,
     /// Payload bytes up to the first slot, on the same count as the slots' own.
     bytes_before: u64,
 }
@@ -89,7 +88,7 @@ impl GroupIndex {
 
     /// The last entry, or the last purged one.
     pub fn last_log_id(&self) -> Option<LogId> {
-        match (self.range(), self.slots.back()) {
+        match (self.range(), self.slots.last()) {
             (Some((_, last)), Some(slot)) => Some(LogId::new(slot.leader, last)),
             _ => self.purged,
         }
@@ -101,8 +100,8 @@ impl GroupIndex {
         let is_durable = |index, slot: &Slot| {
             (slot.location.segment, slot.location.offset) < until || Some(index) <= self.moved_through
         };
-        let mut entries =
-            self.slots.iter().enumerate().map(|(at, slot)| (self.first + at as u64, slot)).rev();
+        let indexes = self.first..self.first + self.slots.len() as u64;
+        let mut entries = indexes.rev().zip(self.slots.iter().rev());
         let last = entries.find(|(index, slot)| is_durable(*index, slot));
         last.map(|(index, slot)| LogId::new(slot.leader, index)).or(self.purged)
     }
@@ -119,7 +118,7 @@ impl GroupIndex {
 
     /// All entries with their indexes, ascending.
     pub fn entries(&self) -> impl Iterator<Item = (u64, &Slot)> {
-        (self.first..).zip(&self.slots)
+        (self.first..).zip(self.slots.iter())
     }
 
     /// Whether an entry with this index may be appended now. An empty log that was never purged accepts any.
@@ -139,30 +138,28 @@ impl GroupIndex {
             self.first = log_id.index;
         }
         let bytes_through = self.bytes_through_last() + location.payload_bytes();
-        self.slots.push_back(Slot { leader: *log_id.committed_leader_id(), location, bytes_through, cached });
+        self.slots.push(Slot { leader: *log_id.committed_leader_id(), location, bytes_through, cached });
     }
 
     /// Removes the entries after `last`, or all if `None`, and returns them.
-    pub fn truncate_after(&mut self, last: Option<u64>) -> VecDeque<Slot> {
+    pub fn truncate_after(&mut self, last: Option<u64>) -> Taken<Slot> {
         self.moved_through = self.moved_through.min(last);
         let keep = last.map_or(0, |last| (last + 1).saturating_sub(self.first));
-        let keep = usize::try_from(keep).unwrap_or(usize::MAX).min(self.slots.len());
-        self.slots.split_off(keep)
+        self.slots.take_after(usize::try_from(keep).unwrap_or(usize::MAX))
     }
 
     /// Removes the entries up to `upto` and returns them.
-    pub fn purge(&mut self, upto: LogId) -> VecDeque<Slot> {
+    pub fn purge(&mut self, upto: LogId) -> Taken<Slot> {
         if self.purged.as_ref().is_some_and(|purged| purged.index >= upto.index) {
-            return VecDeque::new();
+            return Taken::new();
         }
         let gone = (upto.index + 1).saturating_sub(self.first);
         let gone = usize::try_from(gone).unwrap_or(usize::MAX).min(self.slots.len());
-        let kept = self.slots.split_off(gone);
-        let removed = std::mem::replace(&mut self.slots, kept);
-        if let Some(last) = removed.back() {
+        let removed = self.slots.take_first(gone);
+        if let Some(last) = removed.iter().flatten().next_back() {
             self.bytes_before = last.bytes_through;
         }
-        self.first += removed.len() as u64;
+        self.first += gone as u64;
         self.purged = Some(upto);
         removed
     }
@@ -203,13 +200,13 @@ impl GroupIndex {
     }
 
     fn bytes_through_last(&self) -> u64 {
-        self.slots.back().map_or(self.bytes_before, |slot| slot.bytes_through)
+        self.slots.last().map_or(self.bytes_before, |slot| slot.bytes_through)
     }
 
     /// Recounts payload bytes after moved entries have filled in what a checkpoint announced.
     pub fn recount_bytes(&mut self) {
         let mut through = self.bytes_before;
-        for slot in &mut self.slots {
+        for slot in self.slots.iter_mut() {
             through += slot.location.payload_bytes();
             slot.bytes_through = through;
         }
@@ -328,7 +325,7 @@ impl GroupState {
         };
         let (first, slots) = match self.range {
             Some((first, last)) => (first, (first..=last).map(|_| missing()).collect()),
-            None => (0, VecDeque::new()),
+            None => (0, Chunked::default()),
         };
         let Self { vote, committed, purged, .. } = self;
         Ok(GroupIndex { vote, committed, purged, first, slots, ..GroupIndex::default() })

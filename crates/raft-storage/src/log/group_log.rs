@@ -211,7 +211,7 @@ impl GroupLog {
     }
 
     fn sources(&self, range: Range<u64>, bytes_max: u64) -> io::Result<(Vec<EntrySource>, bool)> {
-        let core = self.log().core.lock();
+        let mut core = self.log().core.lock();
         let group = core.groups.get(&self.group);
         let Some((group, (first, last))) = group.and_then(|group| Some((group, group.range()?))) else {
             return Ok((Vec::new(), false));
@@ -232,6 +232,9 @@ impl GroupLog {
             })?;
             any_stored |= matches!(source, EntrySource::Stored { .. });
             sources.push(source);
+        }
+        if any_stored {
+            core.cache.missed();
         }
         Ok((sources, any_stored))
     }

@@ -3,13 +3,14 @@
 //! No I/O happens here. Callers queue frames; the committer takes the batch, writes it and reports back. A
 //! frame's location is known as soon as it is queued, because frames reach the disk in exactly that order.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::chunked::Taken;
 use super::entry_cache::{CachedEntry, EntryCache};
 use super::entry_codec::EncodedEntry;
 use super::frame::{self, FrameHeader, Kind, Salt};
@@ -142,7 +143,7 @@ pub struct LogCore {
     /// large.
     pub room_wanted_since: Option<Instant>,
     pub votes: Votes,
-    cache: EntryCache,
+    pub cache: EntryCache,
     durable_batch: u64,
     /// Frames before this segment and offset are durable.
     pub durable_until: (u64, u64),
@@ -296,7 +297,7 @@ impl LogCore {
             segment.release(group, 1, u64::from(from.bytes));
         }
         self.segments.entry(location.segment).or_default().add(group, 1, bytes);
-        self.cache.added(CachedEntry { group, index: log_id.index, location, batch: self.number });
+        self.cache.moved(CachedEntry { group, index: log_id.index, location, batch: self.number });
         bytes
     }
 
@@ -318,7 +319,7 @@ impl LogCore {
     }
 
     /// Queues a truncation. Returns the removed entries, to be dropped outside the lock.
-    pub fn truncate_after(&mut self, group: GroupId, last: Option<&LogId>, waiter: Waiter) -> VecDeque<Slot> {
+    pub fn truncate_after(&mut self, group: GroupId, last: Option<&LogId>, waiter: Waiter) -> Taken<Slot> {
         self.queue_frame(&position_frame(Kind::TruncateAfter, group, last));
         let removed = self.groups.entry(group).or_default().truncate_after(last.map(|log_id| log_id.index));
         self.release(group, &removed);
@@ -327,7 +328,7 @@ impl LogCore {
     }
 
     /// Queues a purge. Returns the removed entries, to be dropped outside the lock.
-    pub fn purge(&mut self, group: GroupId, upto: LogId) -> VecDeque<Slot> {
+    pub fn purge(&mut self, group: GroupId, upto: LogId) -> Taken<Slot> {
         // First, so that no crash leaves more purged than committed.
         self.queue_committed(group);
         self.queue_frame(&position_frame(Kind::Purge, group, Some(&upto)));
@@ -338,10 +339,9 @@ impl LogCore {
 
     /// A purge removes tens of thousands of entries while all groups wait for the lock, so neighbours in the
     /// same segment share one lookup of it.
-    fn release(&mut self, group: GroupId, removed: &VecDeque<Slot>) {
-        let (front, back) = removed.as_slices();
+    fn release(&mut self, group: GroupId, removed: &Taken<Slot>) {
         let together = |one: &Slot, next: &Slot| one.location.segment == next.location.segment;
-        for neighbours in front.chunk_by(together).chain(back.chunk_by(together)) {
+        for neighbours in removed.iter().flat_map(|slots| slots.chunk_by(together)) {
             if let Some(segment) = self.segments.get_mut(&neighbours[0].location.segment) {
                 let bytes = neighbours.iter().map(|slot| u64::from(slot.location.bytes)).sum();
                 segment.release(group, neighbours.len() as u64, bytes);

@@ -60,6 +60,7 @@
 
 pub(crate) mod bad_input;
 mod batches;
+mod chunked;
 mod committer;
 mod damage;
 mod entry_cache;
