@@ -44,27 +44,29 @@ pub fn should_empty_oldest(segments: &BTreeMap<u64, Segment>, open_segment: u64)
     finished().count() >= MOSTLY_DEAD_SEGMENTS_MIN && live_bytes * MOSTLY_DEAD_RATIO <= bytes
 }
 
+/// Entries of one group that are moved together.
 struct Laggard {
     group: GroupId,
-    location: Location,
-    source: EntrySource,
+    locations: Vec<Location>,
+    sources: Vec<EntrySource>,
 }
 
-fn choose(core: &LogCore) -> Vec<Laggard> {
+/// What to move out of the segment with this number in one round.
+fn choose(core: &LogCore, sequence: u64, oldest: &Segment) -> Vec<Laggard> {
     let mut chosen = Vec::new();
-    let Some((sequence, oldest)) = core.segments.first_key_value() else { return chosen };
     let mut bytes = 0;
     for (group, frames) in oldest.live_groups() {
-        let Some(index) = core.groups.get(&group) else { continue };
-        let inside = index.entries().filter(|(_, slot)| slot.location.segment == *sequence);
-        for (entry_index, slot) in inside.take(usize::try_from(frames).unwrap_or(usize::MAX)) {
-            if bytes >= ROUND_BYTES_MAX {
-                return chosen;
-            }
-            bytes += u64::from(slot.location.bytes);
-            let Some(source) = EntrySource::of(core, entry_index, slot) else { continue };
-            chosen.push(Laggard { group, location: slot.location, source });
-        }
+        let Some(index) = core.groups.get(&group).filter(|_| bytes < ROUND_BYTES_MAX) else { continue };
+        let inside = index.entries().filter(|(_, slot)| slot.location.segment == sequence);
+        let (locations, sources) = (inside.take(usize::try_from(frames).unwrap_or(usize::MAX)))
+            .take_while(|(_, slot)| {
+                let has_room = bytes < ROUND_BYTES_MAX;
+                bytes += u64::from(slot.location.bytes);
+                has_room
+            })
+            .filter_map(|(at, slot)| Some((slot.location, EntrySource::of(core, at, slot)?)))
+            .unzip();
+        chosen.push(Laggard { group, locations, sources });
     }
     chosen
 }
@@ -73,30 +75,28 @@ impl LogShared {
     /// Queues some entries of the oldest segment again, if it should be emptied. Returns true if any was
     /// queued.
     pub(super) fn rewrite_laggards(&self) -> Result<bool, LogFailure> {
-        let laggards = {
+        let (sequence, laggards) = {
             let core = self.core.lock();
-            if core.failure.is_some()
-                || core.closing
-                || !should_empty_oldest(&core.segments, core.written_segment())
-            {
-                return Ok(false);
+            let is_due = core.failure.is_none()
+                && !core.closing
+                && should_empty_oldest(&core.segments, core.written_segment());
+            match core.segments.first_key_value().filter(|_| is_due) {
+                Some((sequence, oldest)) => (*sequence, choose(&core, *sequence, oldest)),
+                None => return Ok(false),
             }
-            choose(&core)
         };
-        let salt = self.salt;
-        let mut encoded = Vec::with_capacity(laggards.len());
-        for Laggard { group, location, source } in laggards {
-            let failed = |reason: String| LogFailure {
-                action: "rewrite",
-                path: segment::path(&self.options.directory, location.segment),
-                reason,
-            };
-            let mut entries =
-                read_all(vec![source], group, salt).map_err(|error| failed(error.to_string()))?;
-            let Some(entry) = entries.pop() else { continue };
-            let entry =
-                entry_codec::encode(group, entry, MOVED, salt).map_err(|error| failed(error.to_string()))?;
-            encoded.push((group, entry, location));
+        let failed = |reason: String| LogFailure {
+            action: "rewrite",
+            path: segment::path(&self.options.directory, sequence),
+            reason,
+        };
+        let mut encoded = Vec::new();
+        for Laggard { group, locations, sources } in laggards {
+            let entries = read_all(sources, group, self.salt).map_err(|error| failed(error.to_string()))?;
+            for (entry, from) in entries.into_iter().zip(locations) {
+                let entry = entry_codec::encode(group, entry, MOVED, self.salt);
+                encoded.push((group, entry.map_err(|error| failed(error.to_string()))?, from));
+            }
         }
         let mut core = self.core.lock();
         let moved: u64 =
