@@ -399,6 +399,8 @@ impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
     fn stage(&mut self, rows: &mut Rows) -> io::Result<usize> {
         self.state.usable = false;
         let mut batch = Batch::default();
+        let commands = self.decoded.iter().flatten();
+        self.state.requests.prefetch(commands.filter_map(|command| command.request_id.as_ref()));
         for (entry, responder) in self.entries.drain(..) {
             let decoded = self.decoded.pop_front().flatten();
             let outcome = self.state.stage(&mut batch, entry, decoded)?;

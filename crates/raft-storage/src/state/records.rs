@@ -73,9 +73,13 @@ impl StagedRecords {
                 return Ok(Err(Rejection::Malformed(Malformed { reason: reason.into() })));
             }
         };
-        let mut written = Written::default();
-        let mut undo: Vec<(Bytes, Option<Option<StagedRecord>>)> = Vec::new();
         let operations_count = operations.len();
+        let mut written = Written {
+            results: Vec::with_capacity(operations_count),
+            events: Vec::with_capacity(operations_count),
+            records_added: 0,
+        };
+        let mut undo: Vec<(Bytes, Option<Option<StagedRecord>>)> = Vec::new();
         for (index, op) in operations.into_iter().enumerate() {
             let before = match self.records.get(&op.key) {
                 Some(staged) => staged.as_ref().map_or(0, |record| record.version),

@@ -111,6 +111,12 @@ impl RequestIds {
         Ok(loaded)
     }
 
+    /// Brings what is remembered of these clients into the processor's cache. Looked up in a row, they all
+    /// wait for memory at the same time; between applies, each would wait by itself.
+    pub(crate) fn prefetch<'a>(&self, ids: impl Iterator<Item = &'a RequestId>) {
+        std::hint::black_box(ids.filter(|id| self.clients.contains_key(&id.client_id)).count());
+    }
+
     pub(crate) fn check(&self, id: &RequestId) -> Seen {
         let Some(last) = self.clients.get(&id.client_id) else { return Seen::New };
         match id.sequence.cmp(&last.sequence) {

@@ -94,7 +94,8 @@ impl PartitionStateMachine {
         let state = self.state.take().ok_or_else(stopped)?;
         let (done, committed) = oneshot::channel();
         let answers = Vec::with_capacity(entries.len());
-        let apply = ApplyBatch { state, entries, decoded: VecDeque::new(), answers, answer, done };
+        let decoded = VecDeque::with_capacity(entries.len());
+        let apply = ApplyBatch { state, entries, decoded, answers, answer, done };
         if !self.store.applier.take(Box::new(apply)).await {
             return Err(stopped());
         }
