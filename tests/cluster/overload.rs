@@ -9,9 +9,12 @@ use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{BatchOperation, BatchPut, PartitionPosition, PutRequest, WatchRequest};
+use evenkeel_protocol::v1::{
+    BatchOperation, BatchPut, PartitionPosition, PutRequest, WatchRequest, WatchResponse,
+};
 use evenkeel_protocol::{PartitionId, partition_of};
 use tokio::task::JoinSet;
+use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
@@ -198,6 +201,49 @@ async fn a_large_change_that_many_watch_leaves_memory_bounded() {
         println!("{name}: {before:.0} MiB before, {most:.0} at most");
         // A change is there twice while it is encoded.
         assert!(most - before < 600.0, "{name}: {before} MiB before, {most} at most");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_that_fall_behind_one_after_the_other_leave_memory_bounded_and_hold_nobody_back() {
+    const WATCHES: usize = 400;
+    const WRITES: usize = 400;
+    let cluster = Cluster::start(Spec::new(1, 1).gateway("limits.slow_watcher_timeout", "10m")).await;
+    let client = cluster.client();
+    for _ in 0..WRITES {
+        client.batch(puts(1, 1, 4_000)).await.unwrap();
+    }
+    let processes = [("gateway", &cluster.gateways[0]), ("leader", &cluster.brokers[0])];
+    let before = processes.map(|(_, process)| most_mib(process));
+    let next = async |watch: &mut Streaming<WatchResponse>| {
+        tokio::time::timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap().events.len()
+    };
+    let watch = async || {
+        let url = format!("http://127.0.0.1:{}", cluster.ports.gateways[0][0]);
+        // A small window, so that what is not read stays in the gateway.
+        let endpoint = Endpoint::from_shared(url).unwrap().initial_stream_window_size(16 << 10);
+        let after = vec![PartitionPosition { partition_id: 1, position: 0 }];
+        let request = WatchRequest { after, ..Default::default() };
+        RecordsClient::new(endpoint.connect_lazy()).watch(request).await.unwrap().into_inner()
+    };
+    let mut hanging = Vec::new();
+    for _ in 0..WATCHES {
+        let mut watch = watch().await;
+        // Each comes while there are few, and reads until it has been sent as much at once as it ever will be.
+        let (mut earlier, mut events) = (0, 0);
+        while events == 0 || events > earlier {
+            (earlier, events) = (events, next(&mut watch).await);
+        }
+        hanging.push(watch);
+    }
+    let (mut reading, mut events) = (watch().await, 0);
+    while events < WRITES * PUTS {
+        events += next(&mut reading).await;
+    }
+    for ((name, process), before) in processes.into_iter().zip(before) {
+        let most = most_mib(process);
+        println!("{name}: {before:.0} MiB before, {most:.0} at most");
+        assert!(most - before < 250.0, "{name}: {before} MiB before, {most} at most");
     }
 }
 

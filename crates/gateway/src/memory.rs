@@ -34,6 +34,8 @@ pub(crate) struct Memory {
     pub(crate) answers: usize,
     /// Large changes on their way to watchers. A change larger than this is sent alone.
     pub(crate) changes: usize,
+    /// Other messages of watches, beyond the size that each of them may have.
+    pub(crate) watch_messages: usize,
     /// Long bodies of HTTP requests, for each port.
     pub(crate) bodies: usize,
     /// Pages of lists under way.
@@ -52,6 +54,7 @@ impl Default for Memory {
             streams: 128 * MIB,
             answers: 256 * MIB,
             changes: 256 * MIB,
+            watch_messages: 96 * MIB,
             bodies: evenkeel_http_server::LONG_BODIES_BYTES_MAX,
             pages: 16,
             write_streams: WRITE_STREAMS_MAX,
@@ -78,6 +81,7 @@ impl Memory {
             streams: part(|budgets| budgets.streams),
             answers: part(|budgets| budgets.answers),
             changes: part(|budgets| budgets.changes),
+            watch_messages: part(|budgets| budgets.watch_messages),
             bodies: part(|budgets| budgets.bodies),
             pages: part(|budgets| budgets.pages),
             write_streams: part(|budgets| budgets.write_streams),
@@ -101,6 +105,7 @@ impl Memory {
             // A connection holds no more than it leaves to others.
             answers: 2 * message,
             changes: 2 * message,
+            watch_messages: 0,
             bodies: evenkeel_http_server::BODY_BYTES_MAX,
             pages: 1,
             write_streams: WRITE_STREAMS_MAX / 8,
@@ -110,7 +115,7 @@ impl Memory {
 
     /// What each budget takes when full, by name. Watched partitions above the default number are left out:
     /// they are only admitted if nothing else needs the memory, and few clusters have them.
-    pub(crate) fn parts(&self) -> [(&'static str, u64); 9] {
+    pub(crate) fn parts(&self) -> [(&'static str, u64); 10] {
         let watched_partitions = self.watched_partitions.min(Self::default().watched_partitions);
         let parts = [
             // Buffers double as they grow.
@@ -119,6 +124,7 @@ impl Memory {
             ("streams", self.streams),
             ("answers", self.answers),
             ("changes", self.changes),
+            ("watch_messages", self.watch_messages),
             ("bodies", 2 * self.bodies),
             ("pages", self.pages * PAGE_BYTES),
             ("unread_streams", self.write_streams * STREAM_WINDOW_BYTES as usize),

@@ -6,8 +6,8 @@
 //! for such messages, and the connection gets only a piece or two at a time. If nothing of a message is
 //! taken, it can be thrown away.
 //!
-//! Other long messages are also sent in pieces, once they have been encoded. This distinguishes clients that
-//! read slowly from clients that do not read at all.
+//! Other long messages are encoded and sent in the same way, but wait for their client. Pieces also
+//! distinguish clients that read slowly from clients that do not read at all.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -141,11 +141,15 @@ impl<T: Message, E, S: Stream<Item = Result<(T, Option<Share>), E>> + Unpin> Str
             None => return Poll::Ready(None),
         };
         if let Some(sent) = self.sent.0.upgrade()
-            && share.is_some()
+            && (share.is_some() || message.encoded_len() > PIECE_BYTES_MAX)
         {
-            let (data, held) = (encoded(&message), Arc::new(Held(Mutex::new(share))));
+            let data = encoded(&message);
             let mut rest = sent.lock();
-            (rest.data, rest.last, rest.share) = (data, Arc::downgrade(&held), Some(held));
+            rest.data = data;
+            if share.is_some() {
+                let held = Arc::new(Held(Mutex::new(share)));
+                (rest.last, rest.share) = (Arc::downgrade(&held), Some(held));
+            }
             // The sender looks there next, once everything encoded earlier has left.
             return Poll::Pending;
         }

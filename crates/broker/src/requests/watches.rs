@@ -199,10 +199,12 @@ pub fn detach(events: &mut [v1::WatchEvent]) {
     }
 }
 
-/// Events and bytes that a message may have while this many watches are open.
-fn message_limits(watches: usize) -> (usize, usize) {
+/// Events, and bytes of keys and values, that a message may have while this many watches are open. `allowed`
+/// is the gateway's bound for the whole message, or 0.
+fn message_limits(watches: usize, allowed: u64) -> (usize, usize) {
     let share = MESSAGES_BYTES_MAX / MESSAGES_MAX / watches.max(1);
-    let bytes = share.clamp(BYTES_MIN, BYTES_MAX);
+    let allowed = usize::try_from(allowed).ok().filter(|allowed| *allowed > 0).unwrap_or(usize::MAX);
+    let bytes = share.min(allowed / 2).clamp(BYTES_MIN, BYTES_MAX);
     (EVENTS_MAX.min(bytes / EVENT_BYTES), bytes)
 }
 
@@ -257,7 +259,7 @@ async fn send_changes(
         // Before anything is read, so that a watcher that falls behind holds only what is on its way.
         let place = out.reserve().await.ok()?;
         // Each open watch holds a reference; so do the service and the exporters, which count as two more.
-        let (events_max, bytes_max) = message_limits(Arc::strong_count(watches));
+        let (events_max, bytes_max) = message_limits(Arc::strong_count(watches), request.message_bytes_max);
         // What events take besides their keys and values may be as much again.
         let fitting = move |changes: Changes| match size(&changes.events) as u64 {
             bytes if bytes <= room.max(2 * bytes_max as u64) => Ok(changes),
@@ -332,8 +334,15 @@ mod tests {
         let table =
             [(1, (256, 1 << 20)), (1_000, (256, 89_478)), (10_000, (69, 8_947)), (100_000, (32, 4_096))];
         for (watches, limits) in table {
-            assert_eq!(message_limits(watches), limits, "{watches} watches");
+            assert_eq!(message_limits(watches, 0), limits, "{watches} watches");
         }
+    }
+
+    #[test]
+    fn a_message_takes_no_more_than_the_gateway_allows() {
+        assert_eq!(message_limits(1, 8 << 10), (32, 4 << 10));
+        assert_eq!(message_limits(1, 256 << 10), (256, 128 << 10));
+        assert_eq!(message_limits(10_000, 256 << 10), message_limits(10_000, 0));
     }
 
     #[tokio::test]

@@ -9,5 +9,6 @@ pub(crate) mod limits;
 mod message_parts;
 pub(crate) mod stream_shares;
 pub(crate) mod untaken;
+pub(crate) mod watch_allowance;
 pub(crate) mod watchers;
 pub(crate) mod while_read;

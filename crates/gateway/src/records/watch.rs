@@ -7,7 +7,8 @@
 //!
 //! One large change may go to very many watchers at once. Its leader announces it and ends the stream. A new
 //! stream is opened once there is room here, and the change holds that room until the client's connection has
-//! it. So leaders hold no more than gateways have room for.
+//! it. Other messages are as large as the watch is allowed ([`WatchAllowance`]). So leaders hold no more than
+//! gateways have room for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use tonic::Streaming;
 use super::reads::call_setback;
 use super::replay::{Next, Replay, Setback};
 use super::writes::Router;
+use crate::admission::watch_allowance::WatchAllowance;
 use crate::links::broker_link::WatchConnection;
 use crate::refusals::Refusal;
 use crate::topology::{SeenLeader, SharedTopology};
@@ -66,6 +68,7 @@ pub(crate) fn changes(
             after,
             told: false,
             open: None,
+            allowance: WatchAllowance::new(Arc::clone(&router.watch_messages), Instant::now()),
             next_bytes: 0,
             room: None,
             replay: Replay::default(),
@@ -162,6 +165,7 @@ struct PartitionWatch {
     /// Whether the client has been sent any position.
     told: bool,
     open: Option<OpenWatch>,
+    allowance: WatchAllowance,
     /// The size of the next change if it is a large one that was announced, otherwise 0.
     next_bytes: u64,
     /// Room for that change.
@@ -209,11 +213,7 @@ impl PartitionWatch {
                         Some(broker_watch_response::Result::Changes(changes)) => {
                             let goes_on = std::mem::replace(&mut open.served, true);
                             self.replay = Replay::default();
-                            let room = self.room.take_if(|_| !changes.events.is_empty());
-                            if room.is_some() || message.next_bytes > 0 {
-                                // Its leader ends the stream with this message.
-                                (self.open, self.room, self.next_bytes) = (None, None, message.next_bytes);
-                            }
+                            let room = self.make_room_after(&changes, message.next_bytes);
                             if let Some(fresh) = self.undelivered(changes, goes_on) {
                                 return Ok((fresh, room));
                             }
@@ -238,6 +238,21 @@ impl PartitionWatch {
         }
     }
 
+    /// Prepares for what follows these changes, which may take a new stream. `next_bytes` is the size of a
+    /// change that was announced with them, or 0. Returns their own room if they are large.
+    fn make_room_after(&mut self, changes: &WatchResponse, next_bytes: u64) -> Option<Share> {
+        let now = Instant::now();
+        let room = self.room.take_if(|_| !changes.events.is_empty());
+        if room.is_some() || next_bytes > 0 {
+            // Its leader ends the stream with this message.
+            let large_bytes = if self.allowance.grow_for(next_bytes, now) { 0 } else { next_bytes };
+            (self.open, self.room, self.next_bytes) = (None, None, large_bytes);
+        } else if self.allowance.adapt_to(changes, now) {
+            self.open = None;
+        }
+        room
+    }
+
     async fn open(&self) -> Result<OpenWatch, (Option<NodeId>, Result<Setback, Refusal>)> {
         let (target, seen) = self.router.target(&self.replay, self.partition);
         let Some((node, link)) = target.and_then(|node| Some((node, self.router.links.get(node)?))) else {
@@ -248,6 +263,7 @@ impl PartitionWatch {
             prefix: self.prefix.clone(),
             after_position: self.after,
             room_bytes: self.next_bytes,
+            message_bytes_max: self.allowance.bytes(),
         };
         let connection = link.watch_connection();
         let mut client = (*connection).clone();
@@ -419,6 +435,7 @@ mod tests {
             after: Some(7),
             told: true,
             open: None,
+            allowance: WatchAllowance::new(Arc::clone(&router.watch_messages), Instant::now()),
             next_bytes: 0,
             room: None,
             replay: Replay::default(),

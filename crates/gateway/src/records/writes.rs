@@ -65,6 +65,7 @@ pub(crate) struct Router {
     /// partitions without a leader leave room for the others.
     waiting: Semaphore,
     pub(crate) large_changes: LargeChanges,
+    pub(crate) watch_messages: Arc<ByteBudget>,
     pub(crate) park_timeout: Duration,
 }
 
@@ -106,6 +107,7 @@ impl Router {
             streamed: StreamedWritesRoom::new(in_flight_max),
             waiting: Semaphore::new(in_flight_max - in_flight_max / ALWAYS_FREE_SHARE),
             large_changes: LargeChanges::new(memory.changes),
+            watch_messages: Arc::new(ByteBudget::new(memory.watch_messages)),
             park_timeout: options.routing.park_timeout,
         }
     }

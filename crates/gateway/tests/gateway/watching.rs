@@ -135,9 +135,14 @@ async fn a_large_change_is_asked_for_from_where_it_was_announced_which_its_watch
     assert_eq!(take(&mut changes, 1).await, [(1, key, last)]);
 
     let watched = harness.cluster.watched().into_iter().filter(|watched| watched.partition_id == 1);
-    let watched: Vec<_> = watched.map(|watched| (watched.after_position, watched.room_bytes)).collect();
-    let expected = [(first, 0), (large - 1, VALUE_BYTES as u64), (large, 0)];
-    assert_eq!(watched, expected.map(|(after, room)| (Some(after), room)));
+    let watched: Vec<_> =
+        watched.map(|w| (w.after_position.unwrap(), w.message_bytes_max, w.room_bytes)).collect();
+    // This leader does not send it as a usual message even where the gateway allows that.
+    let bytes = VALUE_BYTES as u64;
+    assert_eq!(
+        watched,
+        [(first, 8 << 10, 0), (large - 1, bytes, 0), (large - 1, bytes, bytes), (large, bytes, 0)]
+    );
     harness.stop().await;
 }
 
