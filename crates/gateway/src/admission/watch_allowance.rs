@@ -29,6 +29,8 @@ const PART_FOR_MANY_CHANGES: usize = 64;
 /// An allowance is in use while some messages take more than this part of it.
 const PART_IN_USE: usize = 16;
 const UNUSED_MAX: Duration = Duration::from_secs(5);
+/// Changes that follow each other this closely might as well share a message.
+const IN_A_ROW: Duration = Duration::from_millis(10);
 
 /// See the module. Holds its room until it is dropped.
 pub(crate) struct WatchAllowance {
@@ -62,9 +64,10 @@ impl WatchAllowance {
     pub(crate) fn adapt_to(&mut self, message: &WatchResponse, now: Instant) -> bool {
         let bytes = message.encoded_len() + message.events.len() * size_of::<WatchEvent>();
         if bytes > self.bytes / PART_IN_USE {
+            let are_many = message.events.len() > 1 || now < self.used_at + IN_A_ROW;
             (self.used_at, self.unused) = (now, 0);
             // Leaders stop at about half of what is allowed, so more changes may be waiting.
-            let was_full = message.events.len() > 1 && bytes > self.bytes / 4;
+            let was_full = are_many && bytes > self.bytes / 4;
             return was_full && self.grow_to(self.affordable(PART_FOR_MANY_CHANGES).min(8 * self.bytes), now);
         }
         self.unused += 1;
@@ -150,6 +153,16 @@ mod tests {
             assert_eq!(allowance.grow_for(change, Instant::now()), allowed > 8 * KIB, "{change} in {room}");
             assert_eq!(allowance.bytes(), allowed, "{change} in {room}");
         }
+    }
+
+    #[test]
+    fn changes_that_fill_a_message_each_are_allowed_more_only_if_they_come_in_a_row() {
+        let (room, now) = (Arc::new(ByteBudget::new(ROOM_BYTES)), Instant::now());
+        let (mut allowance, change) = (WatchAllowance::new(room, now), message(1, 4 * KIB));
+        assert!(!allowance.adapt_to(&change, now + 2 * IN_A_ROW));
+        assert!(!allowance.adapt_to(&change, now + 4 * IN_A_ROW));
+        assert!(allowance.adapt_to(&change, now + 4 * IN_A_ROW + IN_A_ROW / 2));
+        assert_eq!(allowance.bytes(), 64 * KIB);
     }
 
     #[test]
