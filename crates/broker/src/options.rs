@@ -304,7 +304,7 @@ impl Settings for Options {
         ),
         ("data.directory", "Folder for log and records; one per broker"),
         ("data.segment_bytes_max", "Size at which a log segment is closed and the next one begun, in bytes"),
-        ("data.log_cache_bytes_max", "Memory for recent log entries of all partitions, in bytes"),
+        ("data.log_cache_bytes_max", "Most memory for recent log entries of all partitions, in bytes"),
         ("data.changes_retained_max", "Changes kept per partition for watchers that resume"),
         (
             "data.free_bytes_min",
