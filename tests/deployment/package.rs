@@ -18,7 +18,7 @@ fn the_package_installs_a_binary_that_runs_its_units_and_examples() {
     // The binary is for this machine's architecture, and so is the package.
     let architecture =
         format!("Architecture: {}", run(&mut command("dpkg", ["--print-architecture"])).trim());
-    for wanted in ["Package: evenkeel", "Version: 0.1.0-1", &architecture, "Depends: systemd"] {
+    for wanted in ["Package: evenkeel", "Version: 0.2.0-1", &architecture, "Depends: systemd"] {
         assert!(control.lines().any(|line| line.starts_with(wanted)), "{wanted} is not in\n{control}");
     }
     let contents = run(command("dpkg-deb", ["--contents"]).arg(package));

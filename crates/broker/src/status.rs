@@ -460,6 +460,7 @@ impl StatusHub {
                 .collect(),
             setbacks: if leads { setbacks(replica) } else { Vec::new() },
             catching_up: leads && !replica.has_applied_entry_of(&metrics, metrics.current_term),
+            ..Default::default()
         }
     }
 }

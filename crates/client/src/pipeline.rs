@@ -184,7 +184,7 @@ impl Pipeline {
         let put = BatchPut { key: key.into(), value: value.into(), precondition: condition.map(Into::into) };
         let (written, result) = self.one(batch_operation::Operation::Put(put)).await?;
         let BatchResponse { partition_id, position, .. } = written;
-        Ok(PutResponse { partition_id, position, version: result.version })
+        Ok(PutResponse { partition_id, position, version: result.version, ..Default::default() })
     }
 
     /// Deletes a record. Deleting one that does not exist succeeds, and the response says so.

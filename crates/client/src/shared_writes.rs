@@ -71,7 +71,7 @@ impl SharedWrites {
         let put = Operation::Put(BatchPut { key, value, precondition });
         let told = self.write((channel, request), request_id, put).await?;
         Some(told.map(|(BatchResponse { partition_id, position, .. }, BatchResult { version, .. })| {
-            Response::new(PutResponse { partition_id, position, version })
+            Response::new(PutResponse { partition_id, position, version, ..Default::default() })
         }))
     }
 

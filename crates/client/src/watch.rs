@@ -108,6 +108,7 @@ impl Watch {
             after: after
                 .map(|(&partition_id, &position)| PartitionPosition { partition_id, position })
                 .collect(),
+            ..Default::default()
         };
         let inner = self.client.inner();
         let deadline = Instant::now() + inner.options.call_timeout;

@@ -74,7 +74,7 @@ impl Gateway {
         let RequestId { client_id, sequence } = write.request_id.unwrap();
         self.applied.lock().insert((client_id, sequence));
         let results = vec![BatchResult { version: 1, existed: false }; write.operations.len()];
-        let written = BatchResponse { partition_id: 1, position: 1, results };
+        let written = BatchResponse { partition_id: 1, position: 1, results, ..Default::default() };
         StreamedResult { tag: write.tag, result: Some(streamed_result::Result::Written(written)) }
     }
 }
@@ -145,7 +145,7 @@ impl Records for Gateway {
         let RequestId { client_id, sequence } = request.into_inner().request_id.unwrap();
         self.applied.lock().insert((client_id, sequence));
         *self.calls.lock() += 1;
-        Ok(Response::new(PutResponse { partition_id: 1, position: 1, version: 1 }))
+        Ok(Response::new(PutResponse { partition_id: 1, position: 1, version: 1, ..Default::default() }))
     }
     async fn watch(&self, _: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         Err(Status::unimplemented("watch"))
@@ -161,7 +161,7 @@ impl Records for Gateway {
     }
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
         let results = vec![BatchResult::default(); request.get_ref().operations.len()];
-        Ok(Response::new(BatchResponse { partition_id: 1, position: 1, results }))
+        Ok(Response::new(BatchResponse { partition_id: 1, position: 1, results, ..Default::default() }))
     }
 }
 

@@ -49,7 +49,12 @@ impl Records for Gateway {
         self.puts.lock().push(request.into_inner());
         match self.failures.lock().pop_front() {
             Some(status) => Err(status),
-            None => Ok(Response::new(PutResponse { partition_id: 1, position: 7, version: 1 })),
+            None => Ok(Response::new(PutResponse {
+                partition_id: 1,
+                position: 7,
+                version: 1,
+                ..Default::default()
+            })),
         }
     }
 
@@ -217,7 +222,7 @@ async fn a_page_is_waited_for_longer_than_a_small_answer() {
 fn change(position: u64) -> WatchResponse {
     let record = Record { key: "k".into(), position, partition_id: 1, ..Default::default() };
     let event = WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record) };
-    WatchResponse { partition_id: 1, events: vec![event], position }
+    WatchResponse { partition_id: 1, events: vec![event], position, ..Default::default() }
 }
 
 #[tokio::test]
@@ -271,7 +276,8 @@ async fn a_watch_that_was_cut_since_nobody_read_it_resumes_when_somebody_does() 
 #[tokio::test]
 async fn a_watch_from_now_on_is_open_once_it_knows_where_it_begins() {
     let gateway = Gateway::default();
-    let position = |position| WatchResponse { partition_id: 1, events: Vec::new(), position };
+    let position =
+        |position| WatchResponse { partition_id: 1, events: Vec::new(), position, ..Default::default() };
     gateway.streams.lock().extend([
         vec![Err(Status::unavailable("the leader went away"))],
         vec![Ok(position(5))],

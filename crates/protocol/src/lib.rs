@@ -4,21 +4,27 @@
 //! keys to partitions, `lag` decides when a replica lags too far to lead, `freeze` bounds how long leader
 //! changes may hold back writes, and `restart_risk` judges what restarting a broker would cost.
 
+mod cluster_uuid;
+mod cluster_version;
 mod dialer;
 mod freeze;
 mod group_standing;
 mod ids;
 mod lag;
 mod restart_risk;
+mod revision;
 mod routing;
 pub mod wire_version;
 
+pub use cluster_uuid::ClusterUuid;
+pub use cluster_version::ClusterVersion;
 pub use dialer::{Dialer, NotServed, could_not_connect, is_refusal, nobody_is_there};
 pub use freeze::{FREEZE_MS_MAX, freeze_left};
 pub use group_standing::group_standings;
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
 pub use lag::{LagVerdict, judge_lag};
 pub use restart_risk::{GroupRisk, GroupStanding, RestartRisk, RiskReason, Standing, restart_risk};
+pub use revision::{NotARevision, Revision};
 pub use routing::partition_of;
 
 /// The public data and cluster interface, `evenkeel.v1`.

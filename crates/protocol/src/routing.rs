@@ -20,10 +20,10 @@ mod tests {
 
     #[test]
     fn a_key_keeps_its_partition_across_releases() {
-        let golden = [("", 12, 8), ("order-1", 12, 0), ("order-2", 12, 0), ("a", 3, 0)];
-        for (key, partitions, _) in golden {
-            let p = partition_of(key.as_bytes(), partitions);
-            assert!(p.0 >= 1 && p.0 <= partitions);
+        // Computed with Python's xxhash package.
+        let golden = [("", 12, 11), ("order-1", 12, 3), ("order-2", 12, 9), ("a", 3, 2)];
+        for (key, partitions, expected) in golden {
+            assert_eq!(partition_of(key.as_bytes(), partitions), PartitionId(expected), "{key:?}");
         }
     }
 

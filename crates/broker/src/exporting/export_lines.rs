@@ -95,7 +95,7 @@ mod tests {
         let (key, value) = (Bytes::from_static(key), Bytes::from_static(b"a\nb"));
         WatchEvent {
             kind: kind.into(),
-            record: Some(Record { key, value, version: 1, position, partition_id: 1 }),
+            record: Some(Record { key, value, version: 1, position, partition_id: 1, ..Default::default() }),
         }
     }
 

@@ -201,6 +201,13 @@ impl raft_server::Raft for RaftService {
         Ok(Response::new(rebuilding::tell(replica, NodeId(request.node_id)).await))
     }
 
+    async fn checksums(
+        &self,
+        _: Request<pb::ChecksumsRequest>,
+    ) -> Result<Response<pb::ChecksumsResponse>, Status> {
+        Err(Status::unimplemented("Checksums"))
+    }
+
     async fn introduce(
         &self,
         request: Request<pb::Introduction>,

@@ -135,6 +135,7 @@ impl broker_server::Broker for BrokerService {
     type WriteStream = BoxStream<'static, Result<pb::WriteResultFrame, Status>>;
     type GetsStream = BoxStream<'static, Result<pb::GetResponseFrame, Status>>;
     type WatchStream = BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>;
+    type HashRecordsStream = futures::stream::BoxStream<'static, Result<pb::HashRecordsResponse, Status>>;
     type WatchStatusStream = BoxStream<'static, Result<pb::BrokerStatus, Status>>;
 
     async fn write(
@@ -192,7 +193,7 @@ impl broker_server::Broker for BrokerService {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
             Ok((replica, _room)) => match list(&replica, request).await {
-                Ok((records, more)) => R::Page(pb::Page { records, more }),
+                Ok((records, more)) => R::Page(pb::Page { records, more, ..Default::default() }),
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
         };
@@ -250,6 +251,20 @@ impl broker_server::Broker for BrokerService {
         let purpose = Purpose::Plan(request.candidates.iter().copied().map(NodeId).collect());
         let response = self.handover.within(&request).step_down(replica, request.term, purpose).await;
         Ok(Response::new(response))
+    }
+
+    async fn hash_records(
+        &self,
+        _: Request<pb::HashRecordsRequest>,
+    ) -> Result<Response<Self::HashRecordsStream>, Status> {
+        Err(Status::unimplemented("HashRecords"))
+    }
+
+    async fn quarantine(
+        &self,
+        _: Request<pb::QuarantineRequest>,
+    ) -> Result<Response<pb::QuarantineResponse>, Status> {
+        Err(Status::unimplemented("Quarantine"))
     }
 
     async fn set_drained(

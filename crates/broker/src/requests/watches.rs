@@ -175,7 +175,8 @@ async fn watch_partition(
 }
 
 fn changes(replica: &Replica, events: Vec<v1::WatchEvent>, position: u64) -> pb::BrokerWatchResponse {
-    let changes = v1::WatchResponse { partition_id: replica.partition.0, events, position };
+    let changes =
+        v1::WatchResponse { partition_id: replica.partition.0, events, position, ..Default::default() };
     message(R::Changes(changes))
 }
 

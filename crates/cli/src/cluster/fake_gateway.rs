@@ -96,6 +96,7 @@ impl FakeGateway {
             None => true,
             Some(Condition::MustNotExist(_)) => current == 0,
             Some(Condition::VersionEquals(version)) => current == version,
+            Some(Condition::RevisionEquals(_) | Condition::MustExist(_)) => false,
         };
         if !holds {
             return Err(Status::failed_precondition(format!("it has version {current}")));
@@ -105,7 +106,7 @@ impl FakeGateway {
         if self.break_at.load(Relaxed) == number {
             return Err(Status::data_loss("broken on demand"));
         }
-        Ok(PutResponse { partition_id: 1, position: number, version })
+        Ok(PutResponse { partition_id: 1, position: number, version, ..Default::default() })
     }
 
     /// Writes a record, or deletes it.
@@ -126,7 +127,14 @@ impl FakeGateway {
         let record = match value {
             Some(value) => {
                 let version = version + 1;
-                let record = Record { key: key.clone(), value, version, position, partition_id: 1 };
+                let record = Record {
+                    key: key.clone(),
+                    value,
+                    version,
+                    position,
+                    partition_id: 1,
+                    ..Default::default()
+                };
                 records.insert(key, record.clone());
                 record
             }
@@ -161,7 +169,7 @@ impl FakeGateway {
         }
         let events = changes.borrow()[after as usize..].to_vec();
         let position = after + events.len() as u64;
-        Ok(WatchResponse { partition_id: 1, events, position })
+        Ok(WatchResponse { partition_id: 1, events, position, ..Default::default() })
     }
 
     fn write_streamed(&self, write: StreamedWrite) -> StreamedResult {
@@ -169,9 +177,14 @@ impl FakeGateway {
         let Some(batch_operation::Operation::Put(put)) = operation else { panic!("only puts are streamed") };
         let BatchPut { key, value, precondition } = put;
         let result = match self.write(PutRequest { key, value, precondition, request_id: None }) {
-            Ok(PutResponse { partition_id, position, version }) => {
+            Ok(PutResponse { partition_id, position, version, .. }) => {
                 let results = vec![BatchResult { version, existed: version > 1 }];
-                streamed_result::Result::Written(BatchResponse { partition_id, position, results })
+                streamed_result::Result::Written(BatchResponse {
+                    partition_id,
+                    position,
+                    results,
+                    ..Default::default()
+                })
             }
             Err(status) => {
                 let (code, message) = (status.code().into(), status.message().to_owned());
@@ -231,7 +244,7 @@ impl Records for FakeGateway {
         let last = records.last().filter(|_| rest.peek().is_some());
         let next_page_token = last.map_or_else(Bytes::new, |last| last.key.clone());
         self.happen();
-        Ok(Response::new(ListResponse { records, next_page_token }))
+        Ok(Response::new(ListResponse { records, next_page_token, ..Default::default() }))
     }
 
     async fn batch(&self, _: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
@@ -247,7 +260,8 @@ impl Records for FakeGateway {
             return Ok(Response::new(Box::pin(stream::pending())));
         }
         let after = after.unwrap_or(now);
-        let first = WatchResponse { partition_id: 1, events: Vec::new(), position: after };
+        let first =
+            WatchResponse { partition_id: 1, events: Vec::new(), position: after, ..Default::default() };
         let watch = (self.clone(), changes, after);
         let rest = stream::unfold(watch, async |(gateway, mut changes, after)| {
             let answer = gateway.changes_after(&mut changes, after).await;

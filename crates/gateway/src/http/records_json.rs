@@ -117,6 +117,7 @@ mod tests {
             version: 3,
             position: 9,
             partition_id: 2,
+            ..Default::default()
         };
         let expected =
             json!({"key": "a", "valueBase64": "/w==", "version": 3, "position": 9, "partitionId": 2});

@@ -95,7 +95,8 @@ async fn begin(
     };
     let place = Place::parse(&String::from_utf8_lossy(&given))?;
     let (prefix, after) = (parameters.bytes("prefix"), place.after());
-    let mut request = Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after });
+    let mut request =
+        Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, ..Default::default() });
     request.extensions_mut().insert(unsent);
     let changes = records.watch(request).await?.into_inner();
     let partitions = records.partitions_known();
@@ -191,7 +192,7 @@ impl EventStream {
     }
 
     fn take_in(&mut self, message: WatchResponse) {
-        let WatchResponse { partition_id, events, position } = message;
+        let WatchResponse { partition_id, events, position, .. } = message;
         let mut events = events.into_iter().peekable();
         if events.peek().is_none() {
             self.has_moved |= self.place.reach(partition_id, position);
@@ -293,11 +294,16 @@ mod tests {
             ..WatchEvent::default()
         };
         let events = positions.iter().map(event).collect();
-        WatchResponse { partition_id, events, position: positions.last().copied().unwrap_or_default() }
+        WatchResponse {
+            partition_id,
+            events,
+            position: positions.last().copied().unwrap_or_default(),
+            ..Default::default()
+        }
     }
 
     fn idle(partition_id: u32, position: u64) -> WatchResponse {
-        WatchResponse { partition_id, position, events: Vec::new() }
+        WatchResponse { partition_id, position, events: Vec::new(), ..Default::default() }
     }
 
     /// Which of the waiting events have ids.

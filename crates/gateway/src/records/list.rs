@@ -177,27 +177,27 @@ fn merge(merged: Page, fresh: Vec<Page>, page_size: usize, bytes_max: usize) -> 
             match rest.peek() {
                 Some(next) => next_keys.push(Reverse((next.key.clone(), at))),
                 // The next record of its partition may precede everything that the others have.
-                None if *more => return Page { records, more: true },
+                None if *more => return Page { records, more: true, ..Default::default() },
                 None => {}
             }
         }
         let next = next_keys.pop().and_then(|Reverse((_, at))| Some((at, pages[at].0.next()?)));
-        let Some((at, next)) = next else { return Page { records, more: false } };
+        let Some((at, next)) = next else { return Page { records, more: false, ..Default::default() } };
         bytes += next.key.len() + next.value.len();
         if records.len() == page_size || (!records.is_empty() && bytes > bytes_max) {
-            return Page { records, more: true };
+            return Page { records, more: true, ..Default::default() };
         }
         records.push(if at == 0 { next } else { detached(next) });
         unseen.push(at);
     }
 }
 
-fn response(Page { records, more }: Page) -> ListResponse {
+fn response(Page { records, more, .. }: Page) -> ListResponse {
     let next_page_token = match records.last() {
         Some(last) if more => token_after(&last.key),
         _ => Bytes::new(),
     };
-    ListResponse { records, next_page_token }
+    ListResponse { records, next_page_token, ..Default::default() }
 }
 
 fn token_after(key: &[u8]) -> Bytes {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     fn partition_page(keys: &[&str], more: bool) -> Page {
-        Page { records: keys.iter().map(|key| record(key, 0)).collect(), more }
+        Page { records: keys.iter().map(|key| record(key, 0)).collect(), more, ..Default::default() }
     }
 
     /// Merges, and checks that the result does not depend on how many pages are merged at once.
@@ -279,7 +279,11 @@ mod tests {
 
     #[test]
     fn a_page_is_bounded_by_bytes_but_holds_at_least_one_record() {
-        let page = Page { records: vec![record("a", 50), record("b", 1), record("c", 1)], more: false };
+        let page = Page {
+            records: vec![record("a", 50), record("b", 1), record("c", 1)],
+            more: false,
+            ..Default::default()
+        };
         assert_eq!(keys(&merged(vec![page.clone()], 10, 10)), ["a"]);
         assert_eq!(keys(&merged(vec![page], 10, 53)), ["a", "b"]);
     }

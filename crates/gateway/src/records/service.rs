@@ -181,7 +181,12 @@ impl Records for RecordsService {
         self.carry_out(&self.put, async {
             let operation = BatchOperation { operation: Some(operation) };
             let (partition, position, result) = self.write_one(operation, request_id, deadline).await?;
-            Ok(PutResponse { partition_id: partition.0, position, version: result.version })
+            Ok(PutResponse {
+                partition_id: partition.0,
+                position,
+                version: result.version,
+                ..Default::default()
+            })
         })
         .await
     }
@@ -213,7 +218,7 @@ impl Records for RecordsService {
                 return Err(Refusal::BrokerMisbehaved { detail });
             }
             let outcome::Applied { position, results } = applied;
-            Ok(BatchResponse { partition_id: partition.0, position, results })
+            Ok(BatchResponse { partition_id: partition.0, position, results, ..Default::default() })
         })
         .await
     }

@@ -414,7 +414,7 @@ where
                 return Err(Refusal::BrokerMisbehaved { detail });
             }
             let outcome::Applied { position, results } = applied;
-            Ok(BatchResponse { partition_id: sent.partition.0, position, results })
+            Ok(BatchResponse { partition_id: sent.partition.0, position, results, ..Default::default() })
         });
         self.answer(sent.tag, now.saturating_duration_since(sent.at), written);
     }

@@ -97,7 +97,11 @@ fn with_signs_of_life(
                 Ok(next) => {
                     let next = next?;
                     if let Ok((told, _)) = &next {
-                        position = Some(WatchResponse { events: Vec::new(), ..*told });
+                        position = Some(WatchResponse {
+                            events: Vec::new(),
+                            cluster_uuid: told.cluster_uuid.clone(),
+                            ..*told
+                        });
                     }
                     return Some((next, (changes, position)));
                 }
@@ -372,6 +376,7 @@ mod tests {
                 .iter()
                 .map(|&(partition_id, position)| PartitionPosition { partition_id, position })
                 .collect(),
+            ..Default::default()
         }
     }
 
@@ -394,7 +399,7 @@ mod tests {
     /// A large change with this share, followed by another that waits for room for ever.
     fn one_large_change(share: Share) -> impl Stream<Item = Result<Told, Refusal>> + Send + Unpin {
         let events = vec![WatchEvent::default()];
-        let change = WatchResponse { partition_id: 1, events, position: 7 };
+        let change = WatchResponse { partition_id: 1, events, position: 7, ..Default::default() };
         stream::iter([Ok((change, Some(share)))]).chain(stream::pending())
     }
 

@@ -35,6 +35,7 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         disk_full: broker.facts.disk_full,
         state_damaged: broker.facts.state_damaged,
         disk_hangs: broker.facts.disk_hangs,
+        ..Default::default()
     };
     v1::TopologyResponse {
         brokers: topology.brokers.iter().map(broker).collect(),
@@ -55,6 +56,7 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         gateway_version: GATEWAY_VERSION.into(),
         priority_election: topology.priority_election,
         any_leader: topology.any_leader,
+        ..Default::default()
     }
 }
 

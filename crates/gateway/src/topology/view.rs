@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use evenkeel_protocol::v1::{Health, Role};
-use evenkeel_protocol::{Epoch, NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
 /// One replica as the gateway sees it.
 #[derive(Clone, Debug, PartialEq)]
@@ -169,6 +169,10 @@ impl PartitionView {
 /// The cluster as the gateway sees it. Immutable, and published as a whole.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Topology {
+    /// `None` until the cluster has one and a broker has reported it.
+    pub cluster_uuid: Option<ClusterUuid>,
+    /// Decides which formats and features may be used.
+    pub cluster_version: ClusterVersion,
     /// How many brokers the cluster should have.
     pub cluster_size: u32,
     /// How many partitions there are; 0 until a broker has been heard.

@@ -579,11 +579,13 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v1::BatchOperation]) 
             None => true,
             Some(precondition::Condition::MustNotExist(_)) => version == 0,
             Some(precondition::Condition::VersionEquals(wanted)) => version == *wanted,
+            Some(precondition::Condition::RevisionEquals(_) | precondition::Condition::MustExist(_)) => false,
         };
         if !holds {
             return outcome::Outcome::PreconditionFailed(outcome::PreconditionFailed {
                 operation: index,
                 current_version: version,
+                ..Default::default()
             });
         }
     }
@@ -600,6 +602,7 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v1::BatchOperation]) 
                     version: existing + 1,
                     position,
                     partition_id: id,
+                    ..Default::default()
                 };
                 results.push(v1::BatchResult { version: existing + 1, existed: existing > 0 });
                 let kind = watch_event::Kind::Put.into();
@@ -641,6 +644,10 @@ impl Broker for FakeBroker {
     type WriteStream = ServerStream<pb::WriteResultFrame>;
     type GetsStream = ServerStream<pb::GetResponseFrame>;
     type WatchStream = ServerStream<pb::BrokerWatchResponse>;
+    type HashRecordsStream = futures::stream::BoxStream<
+        'static,
+        Result<evenkeel_protocol::internal::v1::HashRecordsResponse, Status>,
+    >;
     type WatchStatusStream = ServerStream<pb::BrokerStatus>;
 
     async fn write(
@@ -718,7 +725,7 @@ impl Broker for FakeBroker {
             .filter(|(key, _)| key.starts_with(&request.prefix))
             .map(|(_, record)| record.clone());
         let page: Vec<v1::Record> = rest.by_ref().take(request.limit as usize).collect();
-        let page = pb::Page { records: page, more: rest.next().is_some() };
+        let page = pb::Page { records: page, more: rest.next().is_some(), ..Default::default() };
         state.listed += page.records.len() as u64;
         let result = Some(pb::broker_list_response::Result::Page(page));
         Ok(Response::new(pb::BrokerListResponse { result }))
@@ -774,6 +781,7 @@ impl Broker for FakeBroker {
                             partition_id: request.partition_id,
                             events,
                             position,
+                            ..Default::default()
                         })
                     }
                 };
@@ -829,6 +837,20 @@ impl Broker for FakeBroker {
             Some((Ok(now), (status, false)))
         });
         Ok(Response::new(breakable(stream, self.cluster.streams(self.node))))
+    }
+
+    async fn hash_records(
+        &self,
+        _: Request<evenkeel_protocol::internal::v1::HashRecordsRequest>,
+    ) -> Result<Response<Self::HashRecordsStream>, Status> {
+        Err(Status::unimplemented("HashRecords"))
+    }
+
+    async fn quarantine(
+        &self,
+        _: Request<evenkeel_protocol::internal::v1::QuarantineRequest>,
+    ) -> Result<Response<evenkeel_protocol::internal::v1::QuarantineResponse>, Status> {
+        Err(Status::unimplemented("Quarantine"))
     }
 
     async fn set_drained(

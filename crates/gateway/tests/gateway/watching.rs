@@ -104,6 +104,7 @@ async fn a_watch_resumes_from_a_position_filters_by_prefix_and_covers_all_partit
             PartitionPosition { partition_id: 1, position: first.position },
             PartitionPosition { partition_id: 2, position: 0 },
         ],
+        ..Default::default()
     };
     let mut changes = records.watch(request).await.unwrap().into_inner();
     let mut seen = take(&mut changes, 2).await;

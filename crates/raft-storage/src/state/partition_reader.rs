@@ -294,6 +294,13 @@ impl PartitionReader {
     fn record(&self, key: Bytes, stored: Bytes) -> io::Result<Record> {
         let (version, position) = record_head(&stored)?;
         let value = stored.slice(RECORD_HEAD_BYTES..);
-        Ok(Record { key, value, version, position, partition_id: self.shared.partition })
+        Ok(Record {
+            key,
+            value,
+            version,
+            position,
+            partition_id: self.shared.partition,
+            ..Default::default()
+        })
     }
 }

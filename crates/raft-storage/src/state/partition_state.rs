@@ -430,6 +430,6 @@ fn load_requests(store: &StoreInner, scope: Scope) -> io::Result<RequestIds> {
 }
 
 fn malformed(reason: &str) -> Outcome {
-    let malformed = outcome::Malformed { reason: reason.into() };
+    let malformed = outcome::Malformed { reason: reason.into(), ..Default::default() };
     Outcome { outcome: Some(outcome::Outcome::Malformed(malformed)) }
 }

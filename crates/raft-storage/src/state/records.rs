@@ -70,7 +70,10 @@ impl StagedRecords {
         let operations = match operations.into_iter().map(check_form).collect::<Result<Vec<_>, _>>() {
             Ok(operations) => operations,
             Err(reason) => {
-                return Ok(Err(Rejection::Malformed(Malformed { reason: reason.into() })));
+                return Ok(Err(Rejection::Malformed(Malformed {
+                    reason: reason.into(),
+                    ..Default::default()
+                })));
             }
         };
         let operations_count = operations.len();
@@ -92,7 +95,11 @@ impl StagedRecords {
                         None => self.records.remove(&key),
                     };
                 }
-                let failed = PreconditionFailed { operation: index as u32, current_version: before };
+                let failed = PreconditionFailed {
+                    operation: index as u32,
+                    current_version: before,
+                    ..Default::default()
+                };
                 return Ok(Err(Rejection::PreconditionFailed(failed)));
             }
             let existed = before > 0;
@@ -111,6 +118,7 @@ impl StagedRecords {
                     version,
                     position,
                     partition_id: partition,
+                    ..Default::default()
                 }),
             });
             written.records_added += i64::from(!deletes) - i64::from(existed);
@@ -151,6 +159,7 @@ fn check_form(operation: BatchOperation) -> Result<Op, &'static str> {
     match condition {
         Some(Condition::MustNotExist(false)) => Err("must_not_exist is false"),
         Some(Condition::VersionEquals(0)) => Err("version_equals is 0"),
+        Some(Condition::RevisionEquals(_) | Condition::MustExist(_)) => Err("the condition is not supported"),
         condition => Ok(Op { key, value, condition }),
     }
 }
@@ -161,5 +170,6 @@ fn holds(condition: Option<&Condition>, current: u64) -> bool {
         None => true,
         Some(Condition::MustNotExist(_)) => current == 0,
         Some(Condition::VersionEquals(version)) => current == *version,
+        Some(Condition::RevisionEquals(_) | Condition::MustExist(_)) => false,
     }
 }

@@ -1,0 +1,1 @@
+//! Watch cursors, page tokens and list positions.

@@ -1,0 +1,1 @@
+//! Brokers whose shared settings differ are named.

@@ -1,0 +1,1 @@
+//! Replicas that hold different records are found and taken out of service.

@@ -1,0 +1,1 @@
+//! A cluster knows its own brokers and disks by its UUID.

@@ -1,0 +1,1 @@
+//! A request id stands for one write.

@@ -1,0 +1,1 @@
+//! A data folder that disappears counts as a failed disk.

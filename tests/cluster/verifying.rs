@@ -1,0 +1,1 @@
+//! `evenkeel verify`.

@@ -1,0 +1,1 @@
+//! Replicas built from a snapshot keep the change history.
