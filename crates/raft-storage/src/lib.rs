@@ -31,9 +31,10 @@ pub use offload::Offload;
 pub use raft_runtime::next_timeout_lasts;
 pub use rebuild::{Forgotten, Rebuild, RebuildError};
 pub use state::{
-    CHUNK_BYTES_MAX, CLIENTS_MAX, Changes, ChangesError, ChangesPage, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX,
-    Follower, OpenPartitionError, OpenStoreError, PartitionReader, PartitionStateMachine, Snapshot,
-    SnapshotBuilder, SnapshotChunks, SnapshotReceiver, StateStore, StoreOptions,
+    CHUNK_BYTES_MAX, CLIENTS_MAX, Changes, ChangesError, ChangesPage, Checksum, EXPORTER_NAME_BYTES_MAX,
+    EXPORTERS_MAX, Follower, ListPage, MarkerWait, OpenPartitionError, OpenStoreError, PartitionReader,
+    PartitionStateMachine, RecordsHasher, Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver,
+    StateStore, StoreOptions, entry_checksum,
 };
 pub use tables::{Damage, SimulatedState};
 pub use types::{Command, GroupId, TypeConfig};

@@ -136,8 +136,7 @@ impl KeptChanges {
     /// The changes of the partition with this row.
     pub(crate) fn new(options: &StoreOptions, row: &PartitionRow) -> Self {
         let (count_max, bytes_max) = (options.changes_retained_max, options.changes_retained_bytes_max);
-        let applied = row.applied.as_ref().map_or(0, |applied| applied.index);
-        let last = row.changes_last.unwrap_or(applied);
+        let last = row.changes_last.unwrap_or(row.position());
         let all = Run { last, events: row.changes_count, bytes: row.changes_bytes, is_unread: true };
         let runs = (all.events > 0).then_some(all).into_iter().collect();
         Self { count_max, bytes_max, untrimmed_max: count_max, runs }

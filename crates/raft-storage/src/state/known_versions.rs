@@ -1,5 +1,5 @@
-//! Versions of a partition's records in memory: an apply that finds all it needs there reads nothing from the
-//! database, and is done on the spot.
+//! Versions and positions of a partition's records in memory: an apply that finds all it needs there reads
+//! nothing from the database, and is done on the spot.
 //!
 //! For a partition that began empty, all versions are known. So a record that is not among them does not
 //! exist, and new records are written without consulting the database, too. When the versions of all
@@ -9,6 +9,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::state_layout::RecordHead;
 
 /// Approximate memory of a version besides its key.
 const VERSION_BYTES: usize = 64;
@@ -40,7 +42,7 @@ impl Room {
 
 pub(crate) struct KnownVersions {
     /// Keys are copied: a slice would keep in memory the whole frame that it came in.
-    versions: HashMap<Box<[u8]>, u64, foldhash::fast::RandomState>,
+    versions: HashMap<Box<[u8]>, RecordHead, foldhash::fast::RandomState>,
     /// Whether every record is among them.
     complete: bool,
     /// Memory taken from `room`.
@@ -54,9 +56,9 @@ impl KnownVersions {
         Self { versions: HashMap::default(), complete: records_count == 0, bytes: 0, room }
     }
 
-    /// The record's version, 0 if it does not exist; `None` if only the database knows.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<u64> {
-        self.versions.get(key).copied().or(self.complete.then_some(0))
+    /// `None` if only the database knows.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<RecordHead> {
+        self.versions.get(key).copied().or(self.complete.then(RecordHead::default))
     }
 
     /// Whether the record's version is known.
@@ -64,10 +66,10 @@ impl KnownVersions {
         self.complete || self.versions.contains_key(key)
     }
 
-    /// Notes the version that was written; 0 for a deleted record.
-    pub(crate) fn set(&mut self, key: &[u8], version: u64) {
+    /// Notes what was written; version 0 for a deleted record.
+    pub(crate) fn set(&mut self, key: &[u8], head: RecordHead) {
         let bytes = VERSION_BYTES + key.len();
-        if version == 0 && self.complete {
+        if head.version == 0 && self.complete {
             if self.versions.remove(key).is_some() {
                 self.bytes -= bytes;
                 self.room.give_back(bytes);
@@ -77,10 +79,10 @@ impl KnownVersions {
                 }
             }
         } else if let Some(known) = self.versions.get_mut(key) {
-            *known = version;
+            *known = head;
         } else if self.room.take(bytes) {
             self.bytes += bytes;
-            self.versions.insert(key.into(), version);
+            self.versions.insert(key.into(), head);
         } else {
             *self = Self::new(self.room.clone(), u64::MAX);
         }
@@ -97,26 +99,36 @@ impl Drop for KnownVersions {
 mod tests {
     use super::*;
 
+    fn head(version: u64) -> RecordHead {
+        RecordHead { version, position: 10 * version }
+    }
+
     #[test]
     fn all_is_known_of_a_partition_that_began_empty_until_there_is_no_room() {
         let room = Room::new(2 * (VERSION_BYTES + 1));
         let mut known = KnownVersions::new(room.clone(), 0);
-        known.set(b"a", 1);
-        known.set(b"b", 1);
-        known.set(b"b", 2);
-        assert_eq!([b"a", b"b", b"c"].map(|key| known.get(key)), [Some(1), Some(2), Some(0)]);
-        known.set(b"a", 0);
-        known.set(b"c", 1);
-        assert_eq!([b"a", b"b", b"c"].map(|key| known.get(key)), [Some(0), Some(2), Some(1)]);
-        known.set(b"a", 1);
+        known.set(b"a", head(1));
+        known.set(b"b", head(1));
+        known.set(b"b", head(2));
+        assert_eq!(
+            [b"a", b"b", b"c"].map(|key| known.get(key)),
+            [Some(head(1)), Some(head(2)), Some(head(0))]
+        );
+        known.set(b"a", head(0));
+        known.set(b"c", head(1));
+        assert_eq!(
+            [b"a", b"b", b"c"].map(|key| known.get(key)),
+            [Some(head(0)), Some(head(2)), Some(head(1))]
+        );
+        known.set(b"a", head(1));
         assert_eq!([b"a", b"b", b"d"].map(|key| known.get(key)), [None; 3], "begins anew");
-        known.set(b"b", 0);
-        assert_eq!([b"a", b"b"].map(|key| known.get(key)), [None, Some(0)]);
+        known.set(b"b", head(0));
+        assert_eq!([b"a", b"b"].map(|key| known.get(key)), [None, Some(head(0))]);
 
         let mut of_another = KnownVersions::new(room.clone(), 7);
         assert_eq!(of_another.get(b"a"), None);
-        of_another.set(b"a", 8);
-        assert_eq!(of_another.get(b"a"), Some(8));
+        of_another.set(b"a", head(8));
+        assert_eq!(of_another.get(b"a"), Some(head(8)));
         drop((known, of_another));
         assert_eq!(room.taken.load(Ordering::Relaxed), 0);
     }

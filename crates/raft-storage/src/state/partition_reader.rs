@@ -1,12 +1,13 @@
 //! Reads a partition's state concurrently with the state machine that writes it.
 //!
 //! Readers never wait for the writer. Installing a snapshot moves the partition to a new generation and drops
-//! the old one afterwards; a read that began on the old one notices and starts over.
+//! the old one afterwards; a `get` that began on the old one notices and starts over. Other reads take the
+//! generation from the view that they read.
 
 use std::borrow::Cow;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use evenkeel_protocol::Position;
@@ -16,9 +17,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::change_rows;
+use super::checksum::Checksum;
 use super::follower::{Followed, Follower};
-use super::state_layout::{Kind, RECORD_HEAD_BYTES, Scope, record_head};
+use super::markers::{MarkerWait, Markers};
+use super::state_layout::{Kind, PartitionRow, RECORD_HEAD_BYTES, RecordHead, Scope, record_head};
 use super::state_store::StoreInner;
+use crate::tables::state_database::StateView;
 use crate::types::GroupId;
 
 /// How many times a read starts over because a snapshot was installed meanwhile.
@@ -35,6 +39,8 @@ pub(crate) struct PartitionShared {
     pub changes_first: AtomicU64,
     pub records_count: AtomicU64,
     pub exported: Mutex<Vec<ExportedPosition>>,
+    pub checksum: Mutex<Checksum>,
+    pub markers: Weak<Markers>,
     pub applied: watch::Sender<u64>,
     pub followed: Followed,
     /// See [`PartitionReader::want_snapshot`].
@@ -48,6 +54,16 @@ pub enum ChangesError {
     OutOfRange { first_available: Position },
     #[error("reading changes: {0}")]
     Io(#[from] io::Error),
+}
+
+/// A page of a partition's records.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ListPage {
+    pub records: Vec<Record>,
+    /// Whether more records match.
+    pub more: bool,
+    /// The page shows the records exactly as of this log index.
+    pub position: u64,
 }
 
 /// A page of a partition's changes.
@@ -166,9 +182,7 @@ impl PartitionReader {
         stored.map(|stored| self.record(Bytes::copy_from_slice(key), stored.into())).transpose()
     }
 
-    /// Records in key order whose keys begin with `prefix` and lie between `after_key` and `before_key`, and
-    /// whether there are more. Either may be empty; otherwise `before_key` has to be the greater one. Stops
-    /// at `limit` records or about `bytes_max` bytes of keys and values, but returns at least one.
+    /// The records of [`Self::list_page`], and whether there are more.
     pub fn list(
         &self,
         prefix: &[u8],
@@ -177,7 +191,22 @@ impl PartitionReader {
         limit: usize,
         bytes_max: usize,
     ) -> io::Result<(Vec<Record>, bool)> {
-        let (scope, view) = self.on_live_generation(|scope| Ok((scope, self.store.database.view()?)))?;
+        self.list_page(prefix, after_key, before_key, limit, bytes_max).map(|page| (page.records, page.more))
+    }
+
+    /// Records in key order whose keys begin with `prefix` and lie between `after_key` and `before_key`.
+    /// Either may be empty; otherwise `before_key` has to be the greater one. Stops at `limit` records or
+    /// about `bytes_max` bytes of keys and values, but returns at least one.
+    pub fn list_page(
+        &self,
+        prefix: &[u8],
+        after_key: &[u8],
+        before_key: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> io::Result<ListPage> {
+        let (view, scope, row) = self.view()?;
+        let position = row.position();
         let from = if after_key >= prefix && !after_key.is_empty() {
             let mut from = scope.key(Kind::Record, after_key);
             from.push(0);
@@ -198,12 +227,12 @@ impl PartitionReader {
                 break;
             }
             if records.len() >= limit || (bytes >= bytes_max && !records.is_empty()) {
-                return Ok((records, true));
+                return Ok(ListPage { records, more: true, position });
             }
             bytes += key.len() + stored.len();
             records.push(self.record(key, stored.into())?);
         }
-        Ok((records, false))
+        Ok(ListPage { records, more: false, position })
     }
 
     /// Changes after a position, in order, for keys that begin with `prefix`. Stops at about `limit` events
@@ -215,11 +244,9 @@ impl PartitionReader {
         limit: usize,
         bytes_max: usize,
     ) -> Result<Changes, ChangesError> {
-        let (scope, applied, view, first) = self.on_live_generation(|scope| {
-            let applied = *self.shared.applied.borrow();
-            let view = self.store.database.view()?;
-            Ok((scope, applied, view, self.first_available_position()))
-        })?;
+        let applied = *self.shared.applied.borrow();
+        let (view, scope, row) = self.view()?;
+        let first = Position(row.changes_first);
         if after.0.saturating_add(1) < first.0 {
             return Err(ChangesError::OutOfRange { first_available: first });
         }
@@ -259,6 +286,21 @@ impl PartitionReader {
         self.shared.applied.subscribe()
     }
 
+    /// The running checksum, with the entry that it belongs to.
+    pub fn checksum(&self) -> Checksum {
+        *self.shared.checksum.lock()
+    }
+
+    /// Starts waiting for the entry whose command has this `verify_marker`. Propose that command afterwards:
+    /// an entry that is already on its way may be missed.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::InvalidInput`] for marker 0, [`io::ErrorKind::QuotaExceeded`] if too many callers
+    /// wait, and another kind if the replica has stopped.
+    pub fn view_at_marker(&self, marker: u64) -> io::Result<MarkerWait> {
+        Markers::register(&self.shared.markers, marker)
+    }
+
     /// Number of records.
     pub fn records_count(&self) -> u64 {
         self.shared.records_count.load(Ordering::Acquire)
@@ -273,6 +315,13 @@ impl PartitionReader {
     /// Changes from this position on are kept.
     pub fn first_available_position(&self) -> Position {
         Position(self.shared.changes_first.load(Ordering::Acquire))
+    }
+
+    /// A view of everything committed, with the partition's scope and row in that view.
+    fn view(&self) -> io::Result<(Box<dyn StateView>, Scope, PartitionRow)> {
+        let (view, partition) = (self.store.database.view()?, self.shared.partition);
+        let row = PartitionRow::of_view(&*view, partition)?;
+        Ok((view, Scope { partition, generation: row.generation }, row))
     }
 
     /// Reads from the live generation. If that is still live after the read, dropping it cannot have begun
@@ -292,15 +341,8 @@ impl PartitionReader {
     }
 
     fn record(&self, key: Bytes, stored: Bytes) -> io::Result<Record> {
-        let (version, position) = record_head(&stored)?;
+        let RecordHead { version, position } = record_head(&stored)?;
         let value = stored.slice(RECORD_HEAD_BYTES..);
-        Ok(Record {
-            key,
-            value,
-            version,
-            position,
-            partition_id: self.shared.partition,
-            ..Default::default()
-        })
+        Ok(Record { key, value, version, position, partition_id: self.shared.partition, revision: None })
     }
 }

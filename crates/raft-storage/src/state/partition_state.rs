@@ -6,7 +6,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use bytes::Bytes;
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Outcome, outcome};
 use evenkeel_protocol::v1::WatchEvent;
@@ -18,21 +17,24 @@ use tokio::sync::{oneshot, watch};
 
 use super::applier::Apply;
 use super::change_rows::{ChangeRows, KeptChanges};
+use super::checksum::Checksum;
 use super::exported;
 use super::follower::Followed;
 use super::known_versions::KnownVersions;
+use super::markers::Markers;
 use super::partition_reader::{PartitionReader, PartitionShared};
-use super::records::{Rejection, StagedRecords, Written};
+use super::records::{Rejection, StagedRecord, StagedRecords, Written};
 use super::request_ids::{RequestIds, Seen};
 use super::snapshot::{Snapshot, SnapshotView};
 use super::snapshot_receiver::ReceivedGeneration;
 use super::state_layout::{
-    Kind, PartitionRow, Scope, encode_membership, encode_record, membership_key, record_head, row_key,
+    Kind, PartitionRow, RecordHead, Scope, encode_membership, encode_record, membership_key, record_head,
+    row_key,
 };
 use super::state_store::StoreInner;
 use crate::disk::patiently;
 use crate::tables::state_database::{Rows, UserValue};
-use crate::types::{GroupId, TypeConfig, decode_log_id, encode_log_id, raft};
+use crate::types::{GroupId, TypeConfig, encode_log_id, raft};
 use crate::watch_channel;
 
 /// Bytes of commands that are applied on the spot. This admits full batches of small commands, for which
@@ -59,7 +61,8 @@ pub(super) struct PartitionState {
     shared: Arc<PartitionShared>,
     row: PartitionRow,
     changes: KeptChanges,
-    pub(super) applied: Option<raft::LogId>,
+    /// Includes the last applied entry.
+    checksum: Checksum,
     pub(super) membership: raft::StoredMembership,
     requests: RequestIds,
     versions: KnownVersions,
@@ -78,17 +81,20 @@ impl PartitionState {
         store: Arc<StoreInner>,
         partition: GroupId,
         in_use: Arc<()>,
+        markers: &Arc<Markers>,
     ) -> io::Result<(Self, PartitionReader)> {
         let row = store.read_row(partition)?;
         let row = row.unwrap_or_else(|| PartitionRow::empty(0));
-        let applied = row.applied.as_ref().map(decode_log_id);
-        let (applied_sender, _) = watch::channel(applied.map_or(0, |id| id.index));
+        let checksum = Checksum::of_row(&row);
+        let (applied_sender, _) = watch::channel(row.position());
         let shared = Arc::new(PartitionShared {
             partition,
             generation: AtomicU32::new(row.generation),
             changes_first: AtomicU64::new(row.changes_first),
             records_count: AtomicU64::new(row.records_count),
             exported: Mutex::new(row.exported.clone()),
+            checksum: Mutex::new(checksum),
+            markers: Arc::downgrade(markers),
             applied: applied_sender,
             followed: Followed::default(),
             snapshot_wanted: AtomicBool::new(false),
@@ -103,7 +109,7 @@ impl PartitionState {
             partition,
             shared,
             row,
-            applied,
+            checksum,
             membership,
             requests,
             versions,
@@ -113,6 +119,10 @@ impl PartitionState {
             _in_use: in_use,
         };
         Ok((machine, reader))
+    }
+
+    pub(super) fn applied(&self) -> Option<raft::LogId> {
+        self.checksum.applied
     }
 
     fn scope(&self) -> Scope {
@@ -148,34 +158,32 @@ impl PartitionState {
         entry: raft::Entry,
         decoded: Option<internal::Command>,
     ) -> io::Result<Outcome> {
-        let position = entry.log_id.index;
-        let outcome = match entry.payload {
-            EntryPayload::Blank => Outcome::default(),
+        let command = match &entry.payload {
             EntryPayload::Normal(command) => {
                 batch.bytes += command.0.len();
-                self.stage_command(batch, position, command.0, decoded)?
+                decoded.or_else(|| internal::Command::decode(command.0.clone()).ok())
             }
-            EntryPayload::Membership(membership) => {
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        };
+        self.checksum.advance(&entry, command.as_ref().is_some_and(|command| command.restart_checksum));
+        match (entry.payload, command) {
+            (_, Some(command)) => self.stage_command(batch, entry.log_id.index, command),
+            (EntryPayload::Normal(_), None) => Ok(malformed("the command is not a Command message")),
+            (EntryPayload::Blank, None) => Ok(Outcome::default()),
+            (EntryPayload::Membership(membership), None) => {
                 self.membership = raft::StoredMembership::new(Some(entry.log_id), membership);
                 batch.membership = Some(encode_membership(&self.membership)?);
-                Outcome::default()
+                Ok(Outcome::default())
             }
-        };
-        self.applied = Some(entry.log_id);
-        Ok(outcome)
+        }
     }
 
     fn stage_command(
         &mut self,
         batch: &mut Batch,
         position: u64,
-        command: Bytes,
-        decoded: Option<internal::Command>,
+        command: internal::Command,
     ) -> io::Result<Outcome> {
-        let command = match decoded.map_or_else(|| internal::Command::decode(command), Ok) {
-            Ok(command) => command,
-            Err(_) => return Ok(malformed("the command is not a Command message")),
-        };
         #[cfg(feature = "known-bugs")]
         let known = !crate::known_bugs::KnownBug::SkipRequestIds.is_awake();
         #[cfg(not(feature = "known-bugs"))]
@@ -197,13 +205,13 @@ impl PartitionState {
         }
         let (scope, versions, database) = (self.scope(), &self.versions, &self.store.database);
         let executed = batch.records.execute(self.partition, position, command.operations, |key| {
-            if let Some(version) = versions.get(key) {
-                return Ok(version);
+            if let Some(head) = versions.get(key) {
+                return Ok(head);
             }
             let key = scope.key(Kind::Record, key);
             // The batch cannot be retried: request ids and counts have changed by now.
             let stored = patiently(|| database.get(&key))?;
-            stored.map_or(Ok(0), |stored| record_head(&stored).map(|(version, _)| version))
+            stored.map_or(Ok(RecordHead::default()), |stored| record_head(&stored))
         })?;
         let outcome = match executed {
             Ok(Written { results, events, records_added }) => {
@@ -234,10 +242,10 @@ impl PartitionState {
     fn write_rows(&mut self, mut batch: Batch, write: &mut Rows) -> io::Result<()> {
         let scope = self.scope();
         self.changes.take(&mut batch.changes, &mut self.row, scope, &*self.store.database, write)?;
-        // Readers must not mistake a trimmed change for one that never existed.
+        // Before the commit, so that no trimmed change is reported as available.
         self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
         for (key, record) in batch.records.drain() {
-            self.versions.set(&key, record.as_ref().map_or(0, |record| record.version));
+            self.versions.set(&key, record.as_ref().map(StagedRecord::head).unwrap_or_default());
             let key = scope.key(Kind::Record, &key);
             match record {
                 Some(record) => {
@@ -261,7 +269,8 @@ impl PartitionState {
         if let Some(membership) = batch.membership {
             write.insert(membership_key(self.partition), membership);
         }
-        self.row.applied = self.applied.as_ref().map(encode_log_id);
+        self.row.applied = self.applied().as_ref().map(encode_log_id);
+        (self.row.checksum_since, self.row.checksum) = (self.checksum.since, self.checksum.value);
         write.insert(row_key(self.partition), self.row.encode_to_vec());
         Ok(())
     }
@@ -270,7 +279,8 @@ impl PartitionState {
     fn publish(&mut self) {
         self.shared.records_count.store(self.row.records_count, Ordering::Release);
         self.shared.exported.lock().clone_from(&self.row.exported);
-        let applied = self.applied.map_or(0, |id| id.index);
+        *self.shared.checksum.lock() = self.checksum;
+        let applied = self.row.position();
         let show = || watch_channel::set(&self.shared.applied, applied);
         self.shared.followed.applied(self.followed.take(), applied, show);
     }
@@ -298,7 +308,7 @@ impl PartitionState {
     }
 
     pub(super) fn meta(&self) -> raft::SnapshotMeta {
-        raft::SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
+        raft::SnapshotMeta { last_log_id: self.applied(), last_membership: self.membership.clone() }
     }
 
     /// Makes a received generation the live one, durably.
@@ -307,25 +317,14 @@ impl PartitionState {
         meta: &raft::SnapshotMeta,
         received: ReceivedGeneration,
     ) -> io::Result<()> {
-        let scope = received.scope();
-        if scope.partition != self.partition || received.applied() != meta.last_log_id {
+        let (scope, row) = (received.scope(), received.row().clone());
+        let checksum = Checksum::of_row(&row);
+        if scope.partition != self.partition || checksum.applied != meta.last_log_id {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("snapshot is of another partition or position than its description {meta}"),
             ));
         }
-        let position = meta.last_log_id.map_or(0, |id| id.index);
-        let row = PartitionRow {
-            generation: scope.generation,
-            applied: meta.last_log_id.as_ref().map(encode_log_id),
-            records_count: received.records_count(),
-            // Between the last change and the snapshot there was none to keep.
-            changes_first: received.changes_last().unwrap_or(position) + 1,
-            changes_count: 0,
-            changes_bytes: 0,
-            exported: received.exported().to_vec(),
-            changes_last: received.changes_last(),
-        };
         let membership = encode_membership(&meta.last_membership)?;
         let old = self.scope();
         let store = Arc::clone(&self.store);
@@ -349,7 +348,7 @@ impl PartitionState {
         self.changes = KeptChanges::new(&self.store.options, &row);
         self.row = row;
         self.requests = requests;
-        self.applied = meta.last_log_id;
+        self.checksum = checksum;
         self.membership = meta.last_membership.clone();
         self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
         self.shared.generation.store(self.row.generation, Ordering::Release);
@@ -430,6 +429,6 @@ fn load_requests(store: &StoreInner, scope: Scope) -> io::Result<RequestIds> {
 }
 
 fn malformed(reason: &str) -> Outcome {
-    let malformed = outcome::Malformed { reason: reason.into(), ..Default::default() };
+    let malformed = outcome::Malformed { reason: reason.into(), request_id_reused: false };
     Outcome { outcome: Some(outcome::Outcome::Malformed(malformed)) }
 }

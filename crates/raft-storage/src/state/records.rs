@@ -14,7 +14,7 @@ use evenkeel_protocol::v1::{
     precondition::Condition, watch_event::Kind,
 };
 
-use super::state_layout::KEY_BYTES_MAX;
+use super::state_layout::{KEY_BYTES_MAX, RecordHead};
 use crate::types::GroupId;
 
 /// A record as the batch leaves it.
@@ -23,6 +23,12 @@ pub(crate) struct StagedRecord {
     pub version: u64,
     pub position: u64,
     pub value: Bytes,
+}
+
+impl StagedRecord {
+    pub(crate) fn head(&self) -> RecordHead {
+        RecordHead { version: self.version, position: self.position }
+    }
 }
 
 /// Why a command wrote nothing.
@@ -46,7 +52,18 @@ struct Op {
     key: Bytes,
     /// Absent for a delete.
     value: Option<Bytes>,
-    condition: Option<Condition>,
+    expected: Expected,
+}
+
+/// A precondition, checked for form.
+#[derive(Clone, Copy)]
+enum Expected {
+    Anything,
+    Absent,
+    Present,
+    Version(u64),
+    /// The position in a revision. The gateway has checked its cluster.
+    Position(u64),
 }
 
 /// Records that the current apply batch wrote (`None`: deleted).
@@ -58,21 +75,20 @@ pub(crate) struct StagedRecords {
 impl StagedRecords {
     /// Executes a command's operations as one: each sees those before it, and all or none take effect.
     ///
-    /// `stored_version` is called for keys that are not staged, and returns 0 for a record that does not
-    /// exist.
+    /// `stored_head` is called for keys that are not staged.
     pub(crate) fn execute(
         &mut self,
         partition: GroupId,
         position: u64,
         operations: Vec<BatchOperation>,
-        mut stored_version: impl FnMut(&[u8]) -> io::Result<u64>,
+        mut stored_head: impl FnMut(&[u8]) -> io::Result<RecordHead>,
     ) -> io::Result<Result<Written, Rejection>> {
         let operations = match operations.into_iter().map(check_form).collect::<Result<Vec<_>, _>>() {
             Ok(operations) => operations,
             Err(reason) => {
                 return Ok(Err(Rejection::Malformed(Malformed {
                     reason: reason.into(),
-                    ..Default::default()
+                    request_id_reused: false,
                 })));
             }
         };
@@ -84,21 +100,24 @@ impl StagedRecords {
         };
         let mut undo: Vec<(Bytes, Option<Option<StagedRecord>>)> = Vec::new();
         for (index, op) in operations.into_iter().enumerate() {
-            let before = match self.records.get(&op.key) {
-                Some(staged) => staged.as_ref().map_or(0, |record| record.version),
-                None => stored_version(&op.key)?,
+            let current = match self.records.get(&op.key) {
+                Some(staged) => staged.as_ref().map(StagedRecord::head).unwrap_or_default(),
+                None => stored_head(&op.key)?,
             };
-            if !holds(op.condition.as_ref(), before) {
+            let before = current.version;
+            if !op.expected.matches(current) {
                 for (key, staged) in undo.into_iter().rev() {
                     match staged {
                         Some(staged) => self.records.insert(key, staged),
                         None => self.records.remove(&key),
                     };
                 }
+                // Release 0.1.0 knows the other conditions, and must reach the same outcome for them.
+                let is_revision = matches!(op.expected, Expected::Position(_));
                 let failed = PreconditionFailed {
                     operation: index as u32,
                     current_version: before,
-                    ..Default::default()
+                    current_position: if is_revision { current.position } else { 0 },
                 };
                 return Ok(Err(Rejection::PreconditionFailed(failed)));
             }
@@ -118,7 +137,7 @@ impl StagedRecords {
                     version,
                     position,
                     partition_id: partition,
-                    ..Default::default()
+                    revision: None,
                 }),
             });
             written.records_added += i64::from(!deletes) - i64::from(existed);
@@ -151,25 +170,31 @@ fn check_form(operation: BatchOperation) -> Result<Op, &'static str> {
     if key.len() > KEY_BYTES_MAX {
         return Err("a key is too long");
     }
-    let condition = match precondition {
-        None => None,
-        Some(Precondition { condition: Some(condition) }) => Some(condition),
-        Some(Precondition { condition: None }) => return Err("a precondition has no condition"),
-    };
-    match condition {
-        Some(Condition::MustNotExist(false)) => Err("must_not_exist is false"),
-        Some(Condition::VersionEquals(0)) => Err("version_equals is 0"),
-        Some(Condition::RevisionEquals(_) | Condition::MustExist(_)) => Err("the condition is not supported"),
-        condition => Ok(Op { key, value, condition }),
-    }
+    let expected = precondition.map_or(Ok(Expected::Anything), Expected::parse)?;
+    Ok(Op { key, value, expected })
 }
 
-/// `current` is the record's version, 0 if it does not exist.
-fn holds(condition: Option<&Condition>, current: u64) -> bool {
-    match condition {
-        None => true,
-        Some(Condition::MustNotExist(_)) => current == 0,
-        Some(Condition::VersionEquals(version)) => current == *version,
-        Some(Condition::RevisionEquals(_) | Condition::MustExist(_)) => false,
+impl Expected {
+    fn parse(precondition: Precondition) -> Result<Self, &'static str> {
+        match precondition.condition.ok_or("a precondition has no condition")? {
+            Condition::MustNotExist(true) => Ok(Self::Absent),
+            Condition::MustNotExist(false) => Err("must_not_exist is false"),
+            Condition::MustExist(true) => Ok(Self::Present),
+            Condition::MustExist(false) => Err("must_exist is false"),
+            Condition::VersionEquals(0) => Err("version_equals is 0"),
+            Condition::VersionEquals(version) => Ok(Self::Version(version)),
+            Condition::RevisionEquals(revision) => Ok(Self::Position(revision.position)),
+        }
+    }
+
+    fn matches(self, current: RecordHead) -> bool {
+        let exists = current.version > 0;
+        match self {
+            Self::Anything => true,
+            Self::Absent => !exists,
+            Self::Present => exists,
+            Self::Version(version) => current.version == version,
+            Self::Position(position) => exists && current.position == position,
+        }
     }
 }

@@ -61,6 +61,11 @@ pub(crate) struct SnapshotHeader {
     /// As in [`PartitionRow`].
     #[prost(uint64, optional, tag = "5")]
     pub changes_last: Option<u64>,
+    /// With `checksum`, as in [`PartitionRow`]. Release 0.1.0 neither sends nor reads them.
+    #[prost(uint64, tag = "6")]
+    pub checksum_since: u64,
+    #[prost(fixed64, optional, tag = "7")]
+    pub checksum: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -229,6 +234,8 @@ impl SnapshotChunks {
             applied: row.applied,
             exported: row.exported.clone(),
             changes_last: row.changes_last,
+            checksum_since: row.checksum_since,
+            checksum: row.checksum,
         };
         Self {
             section: Section::Header(header),

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
-use evenkeel_protocol::internal::v1::ExportedPosition;
 use prost::Message;
 
 use super::answer_rows::{AnswerRows, Answered};
@@ -12,10 +11,10 @@ use super::snapshot::{
     FRAME_END, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, SNAPSHOT_FORMAT, Snapshot,
     SnapshotEnd, SnapshotHeader,
 };
-use super::state_layout::{KEY_BYTES_MAX, Kind, RECORD_HEAD_BYTES, Scope};
+use super::state_layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope};
 use super::state_store::StoreInner;
 use crate::tables::state_database::Rows;
-use crate::types::{GroupId, decode_log_id, raft};
+use crate::types::GroupId;
 
 /// Longest frame that is accepted; bounds how much a wrong length makes the receiver hold.
 const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -38,10 +37,7 @@ impl Drop for Filling {
 /// A generation that holds a whole snapshot.
 pub(crate) struct ReceivedGeneration {
     filling: Filling,
-    applied: Option<raft::LogId>,
-    records_count: u64,
-    exported: Vec<ExportedPosition>,
-    changes_last: Option<u64>,
+    row: PartitionRow,
 }
 
 impl ReceivedGeneration {
@@ -49,20 +45,9 @@ impl ReceivedGeneration {
         self.filling.scope
     }
 
-    pub(crate) fn applied(&self) -> Option<raft::LogId> {
-        self.applied
-    }
-
-    pub(crate) fn exported(&self) -> &[ExportedPosition] {
-        &self.exported
-    }
-
-    pub(crate) fn changes_last(&self) -> Option<u64> {
-        self.changes_last
-    }
-
-    pub(crate) fn records_count(&self) -> u64 {
-        self.records_count
+    /// The row that makes it live.
+    pub(crate) fn row(&self) -> &PartitionRow {
+        &self.row
     }
 
     /// Keeps the generation, because it went live.
@@ -75,7 +60,8 @@ struct Receiving {
     filling: Filling,
     /// The beginning of a frame whose rest has not arrived.
     buffer: BytesMut,
-    header: Option<SnapshotHeader>,
+    /// Present once the header has arrived.
+    row: Option<PartitionRow>,
     /// What has been counted so far.
     counted: SnapshotEnd,
     answers: AnswerRows,
@@ -103,7 +89,7 @@ impl SnapshotReceiver {
         let receiving = Receiving {
             filling: store.blocking(fill).await?,
             buffer: BytesMut::new(),
-            header: None,
+            row: None,
             counted: SnapshotEnd::default(),
             answers: AnswerRows::default(),
             ended: false,
@@ -132,13 +118,10 @@ impl SnapshotReceiver {
 
     pub(crate) async fn finish_generation(mut self) -> io::Result<ReceivedGeneration> {
         let receiving = self.take()?;
-        match receiving.header {
-            Some(header) if receiving.ended => Ok(ReceivedGeneration {
+        match receiving.row {
+            Some(row) if receiving.ended => Ok(ReceivedGeneration {
                 filling: receiving.filling,
-                applied: header.applied.as_ref().map(decode_log_id),
-                records_count: receiving.counted.records_count,
-                exported: header.exported,
-                changes_last: header.changes_last,
+                row: PartitionRow { records_count: receiving.counted.records_count, ..row },
             }),
             _ => Err(invalid("cut off before its end")),
         }
@@ -182,23 +165,14 @@ impl Receiving {
         if self.ended {
             return Err(invalid("goes on after its end"));
         }
-        if (kind == FRAME_HEADER) == self.header.is_some() {
+        if (kind == FRAME_HEADER) == self.row.is_some() {
             return Err(invalid("does not begin with its only header"));
         }
         let scope = self.filling.scope;
         match kind {
             FRAME_HEADER => {
                 let header = SnapshotHeader::decode(payload).map_err(|e| invalid(format!("header: {e}")))?;
-                if header.format != SNAPSHOT_FORMAT {
-                    return Err(invalid(format!("format {} is not {SNAPSHOT_FORMAT}", header.format)));
-                }
-                if header.partition != scope.partition {
-                    return Err(invalid(format!(
-                        "of partition {}, not {}",
-                        header.partition, scope.partition
-                    )));
-                }
-                self.header = Some(header);
+                self.row = Some(row_of_header(header, scope)?);
             }
             FRAME_RECORD => {
                 let key_bytes =
@@ -229,6 +203,32 @@ impl Receiving {
         }
         Ok(())
     }
+}
+
+/// Checks a header, and returns the row of a generation that has received nothing else yet.
+fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRow> {
+    if header.format != SNAPSHOT_FORMAT {
+        return Err(invalid(format!("format {} is not {SNAPSHOT_FORMAT}", header.format)));
+    }
+    if header.partition != scope.partition {
+        return Err(invalid(format!("of partition {}, not {}", header.partition, scope.partition)));
+    }
+    let position = header.applied.map_or(0, |applied| applied.index);
+    let changes_last = header.changes_last.unwrap_or(position);
+    if position == u64::MAX || changes_last > position || header.checksum_since > position {
+        return Err(invalid("the positions in its header contradict each other"));
+    }
+    Ok(PartitionRow {
+        generation: scope.generation,
+        applied: header.applied,
+        // Between the last change and the snapshot there was none to keep.
+        changes_first: changes_last + 1,
+        changes_last: header.changes_last,
+        exported: header.exported,
+        checksum_since: header.checksum_since,
+        checksum: header.checksum,
+        ..PartitionRow::default()
+    })
 }
 
 fn invalid(what: impl Into<String>) -> io::Error {

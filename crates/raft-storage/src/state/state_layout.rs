@@ -3,7 +3,7 @@
 //! | key | value |
 //! | --- | --- |
 //! | `f` | format of this layout, u32 |
-//! | `p` partition u32 | [`PartitionRow`]: what is applied, and counts |
+//! | `p` partition u32 | [`PartitionRow`]: what is applied, counts, and the running checksum |
 //! | `m` partition u32 | JSON of openraft's stored membership; separate: it is large and rarely changes |
 //! | `g` scope | empty; this generation is not (or no longer) live and is to be dropped |
 //! | `r` scope, key | version u64, position u64, value |
@@ -20,7 +20,9 @@
 use std::io;
 
 use evenkeel_protocol::internal::v1 as internal;
+use prost::Message;
 
+use crate::tables::state_database::StateView;
 use crate::types::{GroupId, raft};
 
 /// Version of everything described here.
@@ -114,10 +116,17 @@ pub(crate) fn encode_record(version: u64, position: u64, value: &[u8]) -> Vec<u8
     stored
 }
 
-/// (version, position) of a stored record.
-pub(crate) fn record_head(stored: &[u8]) -> io::Result<(u64, u64)> {
+/// What a precondition can compare. Both are 0 for a record that does not exist.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RecordHead {
+    pub version: u64,
+    pub position: u64,
+}
+
+/// The head of a stored record.
+pub(crate) fn record_head(stored: &[u8]) -> io::Result<RecordHead> {
     let mut numbers = Numbers(stored);
-    Ok((numbers.u64_le()?, numbers.u64_le()?))
+    Ok(RecordHead { version: numbers.u64_le()?, position: numbers.u64_le()? })
 }
 
 /// Reads numbers off the front of bytes from disk or network.
@@ -164,12 +173,33 @@ pub(crate) struct PartitionRow {
     /// Position of the last change, kept or not. `None` if that change is older than this field.
     #[prost(uint64, optional, tag = "8")]
     pub changes_last: Option<u64>,
+    /// With `checksum`, the [running checksum](super::checksum). Release 0.1.0 drops both whenever it writes
+    /// the row, so a value that is present belongs to `applied`.
+    #[prost(uint64, tag = "9")]
+    pub checksum_since: u64,
+    #[prost(fixed64, optional, tag = "10")]
+    pub checksum: Option<u64>,
 }
 
 impl PartitionRow {
     /// The row of a partition to which nothing has been applied.
     pub(crate) fn empty(generation: u32) -> Self {
         Self { generation, changes_first: 1, changes_last: Some(0), ..Self::default() }
+    }
+
+    pub(crate) fn parse(partition: GroupId, row: &[u8]) -> io::Result<Self> {
+        Self::decode(row).map_err(|e| damaged(format!("row of partition {partition}: {e}")))
+    }
+
+    /// The row that describes the partition's other rows in this view. The generation that it names is
+    /// complete there, because a generation is dropped only after the row names another.
+    pub(crate) fn of_view(view: &dyn StateView, partition: GroupId) -> io::Result<Self> {
+        view.get(&row_key(partition))?.map_or(Ok(Self::empty(0)), |row| Self::parse(partition, &row))
+    }
+
+    /// Index of the last applied entry, 0 if there is none.
+    pub(crate) fn position(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index)
     }
 }
 

@@ -12,8 +12,10 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
+use super::markers::Markers;
 use super::partition_reader::PartitionReader;
 use super::partition_state::{ApplyBatch, PartitionState, RaftSnapshot};
+use super::records_hasher::RecordsHasher;
 use super::snapshot::Snapshot;
 use super::state_store::StoreInner;
 use crate::types::{GroupId, TypeConfig, raft};
@@ -28,6 +30,7 @@ pub struct PartitionStateMachine {
     /// `None` while the applier has it, and for good if the applier stopped meanwhile.
     state: Option<Box<PartitionState>>,
     store: Arc<StoreInner>,
+    markers: Arc<Markers>,
 }
 
 impl PartitionStateMachine {
@@ -36,8 +39,9 @@ impl PartitionStateMachine {
         partition: GroupId,
         in_use: Arc<()>,
     ) -> io::Result<(Self, PartitionReader)> {
-        let (state, reader) = PartitionState::load(Arc::clone(&store), partition, in_use)?;
-        Ok((Self { state: Some(Box::new(state)), store }, reader))
+        let markers = Arc::default();
+        let (state, reader) = PartitionState::load(Arc::clone(&store), partition, in_use, &markers)?;
+        Ok((Self { state: Some(Box::new(state)), store, markers }, reader))
     }
 
     /// The state, unless an earlier write failed or was cut short.
@@ -62,11 +66,14 @@ impl PartitionStateMachine {
         while let Ok(false) = ended {
             let mut batch = Vec::new();
             let mut bytes = 0;
-            while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX {
+            let mut waiters = Vec::new();
+            // A marker that somebody waits for ends its batch.
+            while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX && waiters.is_empty() {
                 match entries.next().await {
                     Some(Ok((entry, responder))) => {
                         if let EntryPayload::Normal(command) = &entry.payload {
                             bytes += command.0.len();
+                            waiters = self.markers.take_waiters(&command.0);
                         }
                         batch.push((entry, responder));
                         continue;
@@ -77,8 +84,19 @@ impl PartitionStateMachine {
                 break;
             }
             self.apply_batch(batch, answer.clone()).await?;
+            for waiter in waiters {
+                // Fails if the caller has stopped waiting.
+                let _ = waiter.send(self.records_hasher().await);
+            }
         }
         ended.map(|_| ())
+    }
+
+    /// A hasher of the records as they are now. Nothing is applied to this partition until it has its view.
+    async fn records_hasher(&mut self) -> io::Result<RecordsHasher> {
+        let (partition, store) = (self.usable()?.partition, Arc::clone(&self.store));
+        let open = move || RecordsHasher::new(Arc::clone(&store), &*store.database.view()?, partition);
+        self.store.blocking(open).await
     }
 
     /// Lends the state to the applier, which stages and commits the entries and answers them.
@@ -115,7 +133,7 @@ impl RaftStateMachine<TypeConfig> for PartitionStateMachine {
 
     async fn applied_state(&mut self) -> Result<(Option<raft::LogId>, raft::StoredMembership), io::Error> {
         let state = self.usable()?;
-        Ok((state.applied, state.membership.clone()))
+        Ok((state.applied(), state.membership.clone()))
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
@@ -162,7 +180,7 @@ impl RaftStateMachine<TypeConfig> for PartitionStateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
         let state = self.usable()?;
-        if state.applied.is_none() {
+        if state.applied().is_none() {
             return Ok(None);
         }
         state.raft_snapshot(Some(Arc::clone(&state.on_its_way))).await.map(Some)

@@ -2,7 +2,9 @@
 
 mod bad_snapshots;
 mod changes;
+mod checksums;
 mod commands;
+mod markers;
 mod model;
 mod snapshots;
 
@@ -12,8 +14,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{self as internal, Outcome, outcome};
 use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, Precondition, Record, RequestId, batch_operation::Operation,
-    precondition::Condition,
+    BatchDelete, BatchOperation, BatchPut, Precondition, Record, RequestId, Revision,
+    batch_operation::Operation, precondition::Condition,
 };
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
@@ -108,7 +110,8 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-/// `[#client.sequence] put KEY VALUE [absent|vN] ; del KEY [absent|vN] ; ...`
+/// `[#client.sequence] put KEY VALUE [CONDITION] ; del KEY [CONDITION] ; ...`, where a condition is `absent`,
+/// `exists`, `vN` for a version or `@N` for the revision at a position. `!absent` and `!exists` are false.
 fn parse(text: &str) -> Bytes {
     let (request_id, operations) = match text.strip_prefix('#').and_then(|rest| rest.split_once(' ')) {
         Some((id, rest)) => {
@@ -128,9 +131,15 @@ fn parse_operation(text: &str) -> BatchOperation {
     let words = text.split(' ').collect::<Vec<_>>();
     let precondition = |word: Option<&&str>| {
         word.map(|word| Precondition {
-            condition: Some(match word.strip_prefix('v') {
-                Some(version) => Condition::VersionEquals(version.parse().unwrap()),
-                None => Condition::MustNotExist(*word == "absent"),
+            condition: Some(match word.split_at(1) {
+                ("v", version) => Condition::VersionEquals(version.parse().unwrap()),
+                ("@", position) => Condition::RevisionEquals(Revision {
+                    cluster_high: 1,
+                    cluster_low: 2,
+                    position: position.parse().unwrap(),
+                }),
+                _ if word.ends_with("exists") => Condition::MustExist(*word == "exists"),
+                _ => Condition::MustNotExist(*word == "absent"),
             }),
         })
     };
@@ -160,7 +169,9 @@ fn describe(outcome: &Outcome) -> String {
             format!("@{}{}", applied.position, results.collect::<String>())
         }
         Some(outcome::Outcome::PreconditionFailed(f)) => {
-            format!("failed {} at v{}", f.operation, f.current_version)
+            let position =
+                if f.current_position > 0 { format!("@{}", f.current_position) } else { String::new() };
+            format!("failed {} at v{}{position}", f.operation, f.current_version)
         }
         Some(outcome::Outcome::Superseded(s)) => format!("superseded by {}", s.last_sequence),
         Some(outcome::Outcome::Malformed(m)) => format!("malformed: {}", m.reason),

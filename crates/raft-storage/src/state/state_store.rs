@@ -12,7 +12,7 @@
 //! For each operation, an apply looks up the version (in memory if the record was written recently or the
 //! partition [began empty](crate::state::known_versions), otherwise with one point read in the database) and
 //! leaves two rows in memory, the record and the change; for each batch, it leaves a row of answers to
-//! requests and about 40 bytes for the partition. What was not overwritten meanwhile is inserted into the
+//! requests and about 50 bytes for the partition. What was not overwritten meanwhile is inserted into the
 //! database in key order, some megabytes at a time. A value is not copied between command and staging, then
 //! once into the record and once into the change.
 //!
@@ -24,10 +24,11 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use evenkeel_protocol::ClusterVersion;
 use metrics::gauge;
 use parking_lot::Mutex;
 use prost::Message;
@@ -39,8 +40,7 @@ use super::known_versions::Room;
 use super::partition_reader::PartitionReader;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::state_layout::{
-    FORMAT, FORMAT_KEY, Kind, Numbers, PartitionRow, Scope, damaged, decode_membership, membership_key,
-    row_key,
+    FORMAT, FORMAT_KEY, Kind, Numbers, PartitionRow, Scope, decode_membership, membership_key, row_key,
 };
 use super::state_machine::PartitionStateMachine;
 use super::write_behind::WriteBehind;
@@ -146,6 +146,7 @@ pub(crate) struct StoreInner {
     /// …and how many of these requests have been served. Locked by the caller that serves them.
     persists_done: tokio::sync::Mutex<u64>,
     hurried: AtomicBool,
+    cluster_version: AtomicU32,
     /// Highest generation of each partition that was ever begun.
     generations: Mutex<HashMap<GroupId, u32>>,
     /// Index of the last entry that each partition had applied when the store was opened.
@@ -240,6 +241,7 @@ impl StateStore {
             persists_asked: AtomicU64::new(0),
             persists_done: tokio::sync::Mutex::default(),
             hurried: AtomicBool::new(false),
+            cluster_version: AtomicU32::new(ClusterVersion::V0_1.to_wire()),
             generations: Mutex::new(found.generations),
             applied_at_open: found.applied,
             open_partitions: Mutex::default(),
@@ -318,6 +320,12 @@ impl StateStore {
         self.inner.hurried.store(hurried, Relaxed);
     }
 
+    /// Allows snapshots taken from now on to use the formats of this cluster version. The store starts at 0.1
+    /// each time it is opened, and never goes back to a lower version.
+    pub fn set_cluster_version(&self, version: ClusterVersion) {
+        self.inner.cluster_version.fetch_max(version.to_wire(), Relaxed);
+    }
+
     /// Forgets everything of these partitions, durably. None of them may be open. Blocks.
     pub fn forget(&self, partitions: impl IntoIterator<Item = GroupId>) -> io::Result<()> {
         let inner = &self.inner;
@@ -371,7 +379,7 @@ impl StoreInner {
 
     pub(crate) fn read_row(&self, partition: GroupId) -> io::Result<Option<PartitionRow>> {
         let row = self.database.get(&row_key(partition))?;
-        row.map(|row| decode_row(partition, &row)).transpose()
+        row.map(|row| PartitionRow::parse(partition, &row)).transpose()
     }
 
     pub(crate) fn read_membership(&self, partition: GroupId) -> io::Result<raft::StoredMembership> {
@@ -425,10 +433,6 @@ fn not_opened(path: &Path, source: io::Error) -> OpenStoreError {
     }
 }
 
-fn decode_row(partition: GroupId, row: &[u8]) -> io::Result<PartitionRow> {
-    PartitionRow::decode(row).map_err(|e| damaged(format!("row of partition {partition}: {e}")))
-}
-
 /// Writes the format into a new database; returns `Some` if the database has a newer one.
 fn check_format(database: &dyn StateDatabase) -> io::Result<Option<u32>> {
     let Some(stored) = database.get(FORMAT_KEY)? else {
@@ -462,9 +466,9 @@ impl FoundPartitions {
         for item in view.range(b"p", b"q") {
             let (key, row) = item?;
             let partition = Numbers(key.get(1..).unwrap_or_default()).u32_be()?;
-            let row = decode_row(partition, &row)?;
+            let row = PartitionRow::parse(partition, &row)?;
             found.generations.insert(partition, row.generation);
-            found.applied.insert(partition, row.applied.map_or(0, |applied| applied.index));
+            found.applied.insert(partition, row.position());
         }
         for item in view.range(b"g", b"h") {
             let scope = Scope::of_key(&item?.0)?;

@@ -301,6 +301,10 @@ impl StateView for OverlaidView {
         self.lay_over(self.below.range(from, to), from, to)
     }
 
+    fn get(&self, key: &[u8]) -> io::Result<Option<UserValue>> {
+        self.above.get(key).map_or_else(|| self.below.get(key), |value| Ok(value.clone()))
+    }
+
     fn keys(&self, from: &[u8], to: &[u8]) -> KeyIter {
         let below = self.below.keys(from, to).map(|key| key.map(|key| (key, UserValue::empty())));
         Box::new(self.lay_over(Box::new(below), from, to).map(|row| row.map(|(key, _)| key)))
@@ -674,6 +678,8 @@ mod tests {
             assert_eq!(all(&*view), ["a", "d", "e"]);
             assert_eq!(&*view.range(b"a", b"b").next().unwrap().unwrap().1, b"3");
             assert_eq!(view.range(b"b", b"d").count(), 0);
+            let values = [b"a", b"b", b"d"].map(|key| view.get(key).unwrap().map(|value| value[0]));
+            assert_eq!(values, [Some(b'3'), None, Some(b'1')]);
             assert_eq!(view.keys(b"", b"~").map(|key| key.unwrap()[0]).collect::<Vec<_>>(), b"ade");
             assert_eq!(all(&*disk.open().view().unwrap()), ["a", "b", "d"], "the database was left alone");
             assert!(!persisting.is_finished());

@@ -80,6 +80,10 @@ impl Rows {
 /// does: nothing that is written later.
 pub(crate) trait StateView: Send + Sync {
     fn range(&self, from: &[u8], to: &[u8]) -> RowIter;
+    /// One row.
+    fn get(&self, key: &[u8]) -> io::Result<Option<UserValue>> {
+        self.range(key, &[key, &[0]].concat()).next().map(|row| row.map(|(_, value)| value)).transpose()
+    }
     /// The keys of these rows, for callers that remove them: large values are not read, so this costs little
     /// and finds no damage in them.
     fn keys(&self, from: &[u8], to: &[u8]) -> KeyIter {
@@ -400,6 +404,14 @@ impl TreeView {
 impl StateView for TreeView {
     fn range(&self, from: &[u8], to: &[u8]) -> RowIter {
         self.read(from, to, Guard::into_inner)
+    }
+
+    /// A range would step over every earlier version of the row.
+    fn get(&self, key: &[u8]) -> io::Result<Option<UserValue>> {
+        self.tree
+            .get(key, self.number.get())
+            .map_err(io_error)
+            .inspect_err(|error| self.failure.unread(error))
     }
 
     fn keys(&self, from: &[u8], to: &[u8]) -> KeyIter {

@@ -54,6 +54,43 @@ async fn a_write_whose_precondition_does_not_hold_changes_nothing() {
 }
 
 #[tokio::test]
+async fn a_revision_does_not_match_a_recreated_record() {
+    let table = [
+        ("put a x @0", "failed 0 at v0"),
+        ("put a x", "@2 v1"),
+        ("del a @2", "@3 v0+"),
+        ("del a @2", "failed 0 at v0"),
+        ("put a y", "@5 v1"),
+        ("del a @2", "failed 0 at v1@5"),
+        ("put b x ; put a z @5 ; put a w @5", "failed 2 at v2@7"),
+        ("put b x ; put a z @5", "@8 v1 v2+"),
+    ];
+    check(&table, "a=z@8v2 b=x@8v1").await;
+}
+
+#[tokio::test]
+async fn a_revision_is_compared_with_the_stored_record_after_a_restart() {
+    let (folder, store) = open_store(small());
+    Partition::open(&store, 1).apply(&["put a x", "put a y"]).await;
+    drop(store);
+    let mut partition = Partition::open(&StateStore::open(folder.path(), small()).unwrap(), 1);
+    assert_eq!(partition.apply(&["put a z @1", "put a z @2"]).await, ["failed 0 at v2@2", "@4 v3+"]);
+}
+
+#[tokio::test]
+async fn must_exist_matches_any_version() {
+    let table = [
+        ("put a x exists", "failed 0 at v0"),
+        ("put a x ; put a y exists", "@2 v1 v2+"),
+        ("del a exists ; put a z exists", "failed 1 at v0"),
+        ("put a z exists", "@4 v3+"),
+        ("del b exists", "failed 0 at v0"),
+        ("del a !exists", "malformed: must_exist is false"),
+    ];
+    check(&table, "a=z@4v3").await;
+}
+
+#[tokio::test]
 async fn a_batch_sees_its_own_writes_and_is_all_or_nothing() {
     let table = [
         ("put a 1 ; put a 2 ; put b 1 absent", "@1 v1 v2+ v1"),
@@ -89,7 +126,7 @@ async fn a_malformed_command_is_answered_and_the_group_goes_on() {
         ("what", "malformed: an operation is neither put nor delete"),
         ("put a x ; what", "malformed: an operation is neither put nor delete"),
         ("put  x", "malformed: a key is empty"),
-        ("put a x present", "malformed: must_not_exist is false"),
+        ("put a x !absent", "malformed: must_not_exist is false"),
         ("del a v0", "malformed: version_equals is 0"),
         (&format!("put {long} x"), "malformed: a key is too long"),
         ("", "@7"),
@@ -150,6 +187,27 @@ async fn lists_are_pages_in_key_order_of_a_prefix() {
     assert_eq!(list_between("b", ["b", "b3"], 2, all), ("b1 b2".into(), false));
     assert_eq!(list_between("b", ["b", "b3"], 1, all), ("b1".into(), true));
     assert_eq!(list_between("b", ["", "b"], all, all), ("".into(), false));
+}
+
+#[tokio::test]
+async fn a_page_names_the_exact_position_of_its_records() {
+    let (_folder, store) = open_store(small());
+    let mut partition = Partition::open(&store, 1);
+    let reader = partition.reader.clone();
+    let page = move || reader.list_page(b"", b"", b"", 1, usize::MAX).unwrap();
+    assert_eq!(page().position, 0);
+    partition.apply(&["put b x", "del c", "put a x"]).await;
+    assert_eq!((page().position, page().more), (3, true));
+
+    let (listed, lists) = std::sync::mpsc::sync_channel(0);
+    let listing = std::thread::spawn(move || while listed.send(page()).is_ok() {});
+    for _ in 0..200 {
+        partition.apply(&["put a x"]).await;
+        let page = lists.recv().unwrap();
+        assert_eq!(page.records[0].position, page.position);
+    }
+    drop(lists);
+    listing.join().unwrap();
 }
 
 #[tokio::test]
