@@ -7,18 +7,18 @@
 //! count are written again and the earlier rows are deleted.
 
 use std::io;
+use std::num::NonZeroU64;
 use std::ops::Range;
 
 use evenkeel_protocol::internal::v1::Outcome;
 use prost::Message;
 
+use super::fingerprint::Fingerprint;
 use super::state_layout::{Kind, Numbers, Scope, damaged};
 use crate::tables::state_database::Rows;
 
 /// A row that has reached this many bytes takes no more.
 const ROW_BYTES: usize = 2 * 1024;
-/// Bytes of an answer before the encoded [`Outcome`]: sequence and position.
-const ANSWER_HEAD_BYTES: usize = 16;
 
 /// A client's last answer, and the request it belongs to.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,29 +26,38 @@ pub(crate) struct Answered {
     pub sequence: u64,
     pub position: u64,
     pub outcome: Outcome,
+    /// `None` if release 0.1.0 stored the answer.
+    pub fingerprint: Option<Fingerprint>,
+}
+
+/// Fields that follow those of the encoded [`Outcome`], with numbers that it does not use. Release 0.1.0
+/// skips them as unknown.
+#[derive(Clone, PartialEq, prost::Message)]
+struct OutcomeExtension {
+    /// 0 for none.
+    #[prost(fixed64, tag = "2047")]
+    fingerprint: u64,
 }
 
 impl Answered {
-    /// As stored in rows and snapshots.
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(ANSWER_HEAD_BYTES + self.outcome.encoded_len());
-        encode(self.sequence, self.position, &self.outcome, &mut bytes);
-        bytes
+    /// Appends the answer as it is stored in rows and snapshots.
+    pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
+        bytes.extend_from_slice(&self.sequence.to_le_bytes());
+        bytes.extend_from_slice(&self.position.to_le_bytes());
+        let extension = OutcomeExtension { fingerprint: self.fingerprint.map_or(0, |known| known.0.get()) };
+        // Cannot fail: a Vec grows.
+        let _ = (self.outcome.encode(bytes), extension.encode(bytes));
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
         let mut numbers = Numbers(bytes);
         let (sequence, position) = (numbers.u64_le()?, numbers.u64_le()?);
-        let outcome = Outcome::decode(numbers.0).map_err(|e| damaged(format!("answer: {e}")))?;
-        Ok(Self { sequence, position, outcome })
+        let undecodable = |error| damaged(format!("answer: {error}"));
+        let outcome = Outcome::decode(numbers.0).map_err(undecodable)?;
+        let extension = OutcomeExtension::decode(numbers.0).map_err(undecodable)?;
+        let fingerprint = NonZeroU64::new(extension.fingerprint).map(Fingerprint);
+        Ok(Self { sequence, position, outcome, fingerprint })
     }
-}
-
-fn encode(sequence: u64, position: u64, outcome: &Outcome, bytes: &mut Vec<u8>) {
-    bytes.extend_from_slice(&sequence.to_le_bytes());
-    bytes.extend_from_slice(&position.to_le_bytes());
-    // Cannot fail: a Vec grows.
-    let _ = outcome.encode(bytes);
 }
 
 /// The rows of one partition, by number. Those before `number` are full and written.
@@ -79,16 +88,18 @@ impl AnswerRows {
         self.answers
     }
 
-    /// Adds the answer to the client's request `sequence`, which was applied at `position`.
-    pub(crate) fn push(&mut self, client: u64, sequence: u64, position: u64, outcome: &Outcome) {
+    /// Adds an answer to the client.
+    pub(crate) fn push(&mut self, client: u64, answered: &Answered) {
         if self.growing.last().is_none_or(|newest| newest.len() >= ROW_BYTES) {
             self.growing.push(Vec::new());
         }
         let Some(row) = self.growing.last_mut() else { return };
-        let bytes = ANSWER_HEAD_BYTES + outcome.encoded_len();
         row.extend_from_slice(&client.to_le_bytes());
-        row.extend_from_slice(&(bytes as u32).to_le_bytes());
-        encode(sequence, position, outcome, row);
+        row.extend_from_slice(&[0; 4]);
+        let start = row.len();
+        answered.encode(row);
+        let length = (row.len() - start) as u32;
+        row[start - 4..start].copy_from_slice(&length.to_le_bytes());
         self.answers += 1;
         self.changed = true;
     }
@@ -151,12 +162,17 @@ pub(crate) fn decode(row: &[u8]) -> impl Iterator<Item = io::Result<(u64, Answer
 mod tests {
     use std::collections::BTreeMap;
 
+    use evenkeel_protocol::internal::v1::outcome;
+
     use super::*;
 
     const SCOPE: Scope = Scope { partition: 1, generation: 0 };
 
     fn push(rows: &mut AnswerRows, client: u64, position: u64) {
-        rows.push(client, 1, position, &Outcome::default());
+        rows.push(
+            client,
+            &Answered { sequence: 1, position, outcome: Outcome::default(), fingerprint: None },
+        );
     }
 
     /// Writes the changes over what is there.
@@ -207,6 +223,19 @@ mod tests {
         assert_eq!(positions(&there).len(), 202);
         write(&mut rows, &mut there);
         assert_eq!((positions(&there), rows.answers()), (vec![198, 199], 2));
+    }
+
+    #[test]
+    fn a_fingerprint_is_a_field_that_0_1_0_skips() {
+        let outcome = Outcome { outcome: Some(outcome::Outcome::Superseded(Default::default())) };
+        for fingerprint in [Some(Fingerprint::of(&[])), None] {
+            let answered = Answered { sequence: 1, position: 2, outcome: outcome.clone(), fingerprint };
+            let mut bytes = Vec::new();
+            answered.encode(&mut bytes);
+            assert_eq!(Outcome::decode(&bytes[16..]).unwrap(), outcome);
+            assert_eq!(bytes[16..] == outcome.encode_to_vec(), fingerprint.is_none());
+            assert_eq!(Answered::decode(&bytes).unwrap(), answered);
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod applier;
 mod change_rows;
 mod checksum;
 mod exported;
+mod fingerprint;
 mod follower;
 mod generation_cleaner;
 mod kept_outcome;

@@ -8,17 +8,19 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Outcome, outcome};
-use evenkeel_protocol::v1::WatchEvent;
 use evenkeel_protocol::v1::batch_operation::Operation;
+use evenkeel_protocol::v1::{RequestId, WatchEvent};
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
+use super::answer_rows::Answered;
 use super::applier::Apply;
 use super::change_rows::{ChangeRows, KeptChanges};
 use super::checksum::Checksum;
 use super::exported;
+use super::fingerprint::Fingerprint;
 use super::follower::Followed;
 use super::known_versions::KnownVersions;
 use super::markers::Markers;
@@ -188,10 +190,12 @@ impl PartitionState {
         let known = !crate::known_bugs::KnownBug::SkipRequestIds.is_awake();
         #[cfg(not(feature = "known-bugs"))]
         let known = true;
-        if let Some(id) = command.request_id.as_ref().filter(|_| known) {
-            match self.requests.check(id) {
+        let request = command.request_id.map(|id| (id, Fingerprint::of(&command.operations)));
+        if let Some((id, fingerprint)) = request.filter(|_| known) {
+            match self.requests.check(&id, fingerprint) {
                 Seen::New => {}
                 Seen::Duplicate(outcome) => return Ok(outcome),
+                Seen::Reused => return Ok(reused(id)),
                 Seen::Superseded { last_sequence } => {
                     let superseded = outcome::Superseded { last_sequence };
                     return Ok(Outcome { outcome: Some(outcome::Outcome::Superseded(superseded)) });
@@ -223,10 +227,10 @@ impl PartitionState {
             Err(Rejection::Malformed(malformed)) => outcome::Outcome::Malformed(malformed),
         };
         let outcome = Outcome { outcome: Some(outcome) };
-        if let Some(id) = &command.request_id {
-            self.requests.remember(id, position, &outcome);
-        }
-        Ok(outcome)
+        let Some((id, fingerprint)) = request else { return Ok(outcome) };
+        let answered = Answered { sequence: id.sequence, position, outcome, fingerprint: Some(fingerprint) };
+        self.requests.remember(id.client_id, &answered);
+        Ok(answered.outcome)
     }
 
     fn stage_changes(&mut self, batch: &mut Batch, position: u64, events: Vec<WatchEvent>) {
@@ -426,6 +430,16 @@ impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
 
 fn load_requests(store: &StoreInner, scope: Scope) -> io::Result<RequestIds> {
     RequestIds::of_view(&*store.database.view()?, scope)
+}
+
+/// Like a duplicate, this changes no state. So replicas that know no fingerprint stay the same as the others.
+fn reused(RequestId { client_id, sequence }: RequestId) -> Outcome {
+    let reason = format!(
+        "client id {client_id} has used sequence {sequence} for a different write, so this one was not applied; \
+         give each new write a higher sequence, and each process its own random client id"
+    );
+    let malformed = outcome::Malformed { reason, request_id_reused: true };
+    Outcome { outcome: Some(outcome::Outcome::Malformed(malformed)) }
 }
 
 fn malformed(reason: &str) -> Outcome {

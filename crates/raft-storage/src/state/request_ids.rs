@@ -2,7 +2,7 @@
 //!
 //! There is one table per partition, in memory for the lookup and in the state database ([`AnswerRows`]),
 //! written in the same commit as the writes. Deterministic: every replica remembers and forgets the same,
-//! hence the fixed [`CLIENTS_MAX`]. An entry costs about 80 bytes of memory, so a full table costs about 8
+//! hence the fixed [`CLIENTS_MAX`]. An entry costs about 90 bytes of memory, so a full table costs about 9
 //! MiB; the entry of a batch also holds what [`KeptOutcome`] makes of the results.
 
 use std::collections::{HashMap, VecDeque};
@@ -13,6 +13,7 @@ use evenkeel_protocol::internal::v1::Outcome;
 use evenkeel_protocol::v1::RequestId;
 
 use super::answer_rows::{self, AnswerRows, Answered};
+use super::fingerprint::Fingerprint;
 use super::kept_outcome::KeptOutcome;
 use super::state_layout::{Kind, Scope, number_of_key};
 use crate::tables::state_database::{RowIter, Rows, StateView, UserValue};
@@ -30,6 +31,7 @@ struct Remembered {
     sequence: u64,
     position: u64,
     outcome: KeptOutcome,
+    fingerprint: Option<Fingerprint>,
 }
 
 /// What a request id says about its command.
@@ -38,6 +40,8 @@ pub(crate) enum Seen {
     New,
     /// Answered before, with this.
     Duplicate(Outcome),
+    /// A different write was answered under this id.
+    Reused,
     /// A newer request of the same client was answered.
     Superseded {
         last_sequence: u64,
@@ -57,13 +61,14 @@ pub(crate) struct RequestIds {
 }
 
 impl Remembered {
-    fn new(sequence: u64, position: u64, outcome: &Outcome) -> Self {
-        Self { sequence, position, outcome: KeptOutcome::new(position, outcome) }
+    fn new(answered: &Answered) -> Self {
+        let &Answered { sequence, position, ref outcome, fingerprint } = answered;
+        Self { sequence, position, outcome: KeptOutcome::new(position, outcome), fingerprint }
     }
 
     fn answered(&self) -> Answered {
-        let Self { sequence, position, outcome } = self;
-        Answered { sequence: *sequence, position: *position, outcome: outcome.outcome(*position) }
+        let &Self { sequence, position, ref outcome, fingerprint } = self;
+        Answered { sequence, position, outcome: outcome.outcome(position), fingerprint }
     }
 }
 
@@ -96,9 +101,9 @@ impl RequestIds {
             let (number, row) = row?;
             numbers = Some(numbers.unwrap_or(number..0).start..number + 1);
             for item in answer_rows::decode(&row) {
-                let (client, Answered { sequence, position, outcome }) = item?;
+                let (client, answered) = item?;
                 // Later answers come later, and replace earlier ones.
-                loaded.clients.insert(client, Remembered::new(sequence, position, &outcome));
+                loaded.clients.insert(client, Remembered::new(&answered));
                 answers += 1;
             }
         }
@@ -117,21 +122,24 @@ impl RequestIds {
         std::hint::black_box(ids.filter(|id| self.clients.contains_key(&id.client_id)).count());
     }
 
-    pub(crate) fn check(&self, id: &RequestId) -> Seen {
+    /// An answer without a fingerprint matches any write.
+    pub(crate) fn check(&self, id: &RequestId, fingerprint: Fingerprint) -> Seen {
         let Some(last) = self.clients.get(&id.client_id) else { return Seen::New };
         match id.sequence.cmp(&last.sequence) {
             std::cmp::Ordering::Greater => Seen::New,
             std::cmp::Ordering::Less => Seen::Superseded { last_sequence: last.sequence },
+            std::cmp::Ordering::Equal if last.fingerprint.is_some_and(|known| known != fingerprint) => {
+                Seen::Reused
+            }
             std::cmp::Ordering::Equal => Seen::Duplicate(last.answered().outcome),
         }
     }
 
-    /// Notes the answer to a new request that was applied at `position`, and forgets the oldest clients if
-    /// there are too many.
-    pub(crate) fn remember(&mut self, id: &RequestId, position: u64, outcome: &Outcome) {
-        self.rows.push(id.client_id, id.sequence, position, outcome);
-        self.clients.insert(id.client_id, Remembered::new(id.sequence, position, outcome));
-        self.by_age.push_back((position, id.client_id));
+    /// Notes the answer to a client's new request, and forgets the oldest clients if there are too many.
+    pub(crate) fn remember(&mut self, client: u64, answered: &Answered) {
+        self.rows.push(client, answered);
+        self.clients.insert(client, Remembered::new(answered));
+        self.by_age.push_back((answered.position, client));
         self.forget_oldest();
         if !self.renewing.is_empty() {
             self.renew_some();
@@ -153,8 +161,7 @@ impl RequestIds {
             if write.0 < self.renewing.end
                 && let Some(remembered) = last(&self.clients, write)
             {
-                let Answered { sequence, position, outcome } = remembered.answered();
-                self.rows.push(write.1, sequence, position, &outcome);
+                self.rows.push(write.1, &remembered.answered());
             }
             self.renewing.start = write.0 + 1;
         }
@@ -197,6 +204,7 @@ fn last<'a>(clients: &'a Clients, (position, client): &(u64, u64)) -> Option<&'a
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::num::NonZeroU64;
 
     use evenkeel_protocol::internal::v1::outcome;
     use evenkeel_protocol::v1::BatchResult;
@@ -213,6 +221,13 @@ mod tests {
         let applied =
             outcome::Applied { position, results: vec![BatchResult { version: 3, existed: true }; results] };
         Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }
+    }
+
+    const WRITE: Fingerprint = Fingerprint(NonZeroU64::MIN);
+
+    fn remember(table: &mut RequestIds, id: &RequestId, position: u64, outcome: &Outcome) {
+        let (sequence, outcome) = (id.sequence, outcome.clone());
+        table.remember(id.client_id, &Answered { sequence, position, outcome, fingerprint: Some(WRITE) });
     }
 
     /// The rows of a state database.
@@ -246,11 +261,29 @@ mod tests {
         let mut table = RequestIds::new(10);
         for results in [0, 1, 2] {
             let (client, outcome) = (results as u64, applied(100, results));
-            assert_eq!(table.check(&id(client, 5)), Seen::New);
-            table.remember(&id(client, 5), 100, &outcome);
-            assert_eq!(table.check(&id(client, 5)), Seen::Duplicate(outcome));
-            assert_eq!(table.check(&id(client, 4)), Seen::Superseded { last_sequence: 5 });
-            assert_eq!(table.check(&id(client, 6)), Seen::New);
+            assert_eq!(table.check(&id(client, 5), WRITE), Seen::New);
+            remember(&mut table, &id(client, 5), 100, &outcome);
+            assert_eq!(table.check(&id(client, 5), WRITE), Seen::Duplicate(outcome));
+            assert_eq!(table.check(&id(client, 4), WRITE), Seen::Superseded { last_sequence: 5 });
+            assert_eq!(table.check(&id(client, 6), WRITE), Seen::New);
+        }
+    }
+
+    #[test]
+    fn only_an_answer_without_a_fingerprint_matches_another_write() {
+        let (mut table, mut written) = (RequestIds::new(10), Written::default());
+        remember(&mut table, &id(1, 1), 1, &applied(1, 1));
+        table.remember(2, &Answered { sequence: 1, position: 2, outcome: applied(2, 1), fingerprint: None });
+        // Enough for the two answers to be written again.
+        for position in 3..3 * STALE_MAX as u64 {
+            remember(&mut table, &id(3, position), position, &applied(position, 1));
+            written.take(&mut table);
+        }
+        assert!(!written.0.contains_key(&0));
+        let other = Fingerprint(NonZeroU64::MAX);
+        for table in [table, written.load(10)] {
+            assert_eq!(table.check(&id(1, 1), other), Seen::Reused);
+            assert_eq!(table.check(&id(2, 1), other), Seen::Duplicate(applied(2, 1)));
         }
     }
 
@@ -258,13 +291,13 @@ mod tests {
     fn the_client_whose_last_write_is_oldest_is_forgotten_first_and_stays_so() {
         let mut table = RequestIds::new(2);
         for (client, sequence, position) in [(1, 1, 10), (2, 1, 11), (1, 2, 12), (3, 1, 13)] {
-            table.remember(&id(client, sequence), position, &applied(position, 1));
+            remember(&mut table, &id(client, sequence), position, &applied(position, 1));
         }
         let mut written = Written::default();
         written.take(&mut table);
         for table in [table, written.load(2)] {
-            assert_eq!(table.check(&id(2, 1)), Seen::New);
-            assert_eq!(table.check(&id(1, 2)), Seen::Duplicate(applied(12, 1)));
+            assert_eq!(table.check(&id(2, 1), WRITE), Seen::New);
+            assert_eq!(table.check(&id(1, 2), WRITE), Seen::Duplicate(applied(12, 1)));
             assert_eq!(table.into_iter().map(|(client, _)| client).collect::<Vec<_>>(), [1, 3]);
         }
     }
@@ -275,7 +308,7 @@ mod tests {
         for position in 0..20 * STALE_MAX as u64 {
             // Now and then a client that has not been seen before.
             let client = if position % 100 == 0 { position } else { position % 2 };
-            table.remember(&id(client, position), position, &applied(position, 1));
+            remember(&mut table, &id(client, position), position, &applied(position, 1));
             written.take(&mut table);
             assert!(table.by_age.len() <= 6 + STALE_MAX, "{}", table.by_age.len());
             assert!(written.0.len() <= 10, "{}", written.0.len());
@@ -295,7 +328,7 @@ mod tests {
         let (mut table, mut written) = (RequestIds::new(CLIENTS_MAX), Written::default());
         let mut times = 0;
         for position in 1..=12 * CLIENTS {
-            table.remember(&id(position % CLIENTS, position), position, &applied(position, 1));
+            remember(&mut table, &id(position % CLIENTS, position), position, &applied(position, 1));
             let had_none_left = table.renewing.is_empty();
             written.take(&mut table);
             times += u64::from(had_none_left && !table.renewing.is_empty());
@@ -308,7 +341,7 @@ mod tests {
         const CLIENTS: usize = 500;
         let (mut table, mut written) = (RequestIds::new(CLIENTS), Written::default());
         for position in 1..=10 * CLIENTS as u64 {
-            table.remember(&id(position, 1), position, &applied(position, 100));
+            remember(&mut table, &id(position, 1), position, &applied(position, 100));
             let changed = written.take(&mut table);
             // Everything that is remembered adds up to 300 KB.
             assert!(changed < 10_000, "{changed} bytes at {position}");

@@ -277,7 +277,9 @@ impl SnapshotChunks {
                 Section::Requests(items) => match items.next() {
                     Some((client, answered)) => {
                         self.end.requests_count += 1;
-                        self.put_frame(FRAME_REQUEST, &[&client.to_le_bytes(), &answered.encode()])?;
+                        let mut payload = client.to_le_bytes().to_vec();
+                        answered.encode(&mut payload);
+                        self.put_frame(FRAME_REQUEST, &[&payload])?;
                     }
                     None => self.section = Section::End,
                 },

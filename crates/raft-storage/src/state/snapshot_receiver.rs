@@ -187,10 +187,9 @@ impl Receiving {
             }
             FRAME_REQUEST => {
                 let client = payload.try_get_u64_le().map_err(|_| invalid("a request id is cut short"))?;
-                let Answered { sequence, position, outcome } =
-                    Answered::decode(&payload).map_err(|e| invalid(format!("request id: {e}")))?;
+                let answered = Answered::decode(&payload).map_err(|e| invalid(format!("request id: {e}")))?;
                 self.counted.requests_count += 1;
-                self.answers.push(client, sequence, position, &outcome);
+                self.answers.push(client, &answered);
             }
             FRAME_END => {
                 let end = SnapshotEnd::decode(payload).map_err(|e| invalid(format!("end: {e}")))?;

@@ -7,7 +7,7 @@
 //! | `m` partition u32 | JSON of openraft's stored membership; separate: it is large and rarely changes |
 //! | `g` scope | empty; this generation is not (or no longer) live and is to be dropped |
 //! | `r` scope, key | version u64, position u64, value |
-//! | `a` scope, number u64 | answers to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` |
+//! | `a` scope, number u64 | answers to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` with the write's fingerprint as an extra field |
 //! | `c` scope, position u64 of the last event | event count u32, then each `WatchEvent` length-delimited |
 //!
 //! A *scope* is (partition u32, generation u32). Integers are big-endian in keys, so that they sort, and

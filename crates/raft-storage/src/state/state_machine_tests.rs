@@ -174,6 +174,7 @@ fn describe(outcome: &Outcome) -> String {
             format!("failed {} at v{}{position}", f.operation, f.current_version)
         }
         Some(outcome::Outcome::Superseded(s)) => format!("superseded by {}", s.last_sequence),
+        Some(outcome::Outcome::Malformed(m)) if m.request_id_reused => "reused".into(),
         Some(outcome::Outcome::Malformed(m)) => format!("malformed: {}", m.reason),
     }
 }

@@ -113,10 +113,40 @@ async fn a_retried_request_is_answered_as_the_first_time_and_applied_once() {
         ("#1.2 put a z v1", "failed 0 at v2"),
         ("#1.1 put a x", "superseded by 2"),
         ("#1.7 put b x", "@8 v1"),
-        ("#1.7 something else entirely", "@8 v1"),
         ("#2.9 put a y v1", "@3 v2+"),
     ];
     check(&table, "b=x@8v1").await;
+}
+
+#[tokio::test]
+async fn a_different_write_under_a_used_request_id_is_refused() {
+    let table = [
+        ("#1.1 put a x", "@1 v1"),
+        ("#1.1 put b x", "reused"),
+        ("#1.1 put a y", "reused"),
+        ("#1.1 put a x v1", "reused"),
+        ("#1.1 del a", "reused"),
+        ("#1.1 put a x ; put a x", "reused"),
+        ("#1.1 put a x", "@1 v1"),
+        ("#1.2 put a y @9", "failed 0 at v1@1"),
+        ("#1.2 put a y @1", "reused"),
+        ("#1.3 put b x ; del b", "@10 v1 v0+"),
+        ("#1.3 del b ; put b x", "reused"),
+    ];
+    check(&table, "a=x@1v1").await;
+}
+
+#[tokio::test]
+async fn a_retry_may_have_another_trace() {
+    let (_folder, store) = open_store(small());
+    let mut partition = Partition::open(&store, 1);
+    let traced = |index: u8| {
+        let command = internal::Command::decode(parse("#1.1 put a x")).unwrap();
+        let command = internal::Command { trace: vec![index; 24].into(), ..command };
+        entry(index.into(), command.encode_to_vec().into())
+    };
+    let outcomes = partition.apply_entries(vec![traced(1), traced(2)]).await;
+    assert_eq!(outcomes.iter().map(describe).collect::<Vec<_>>(), ["@1 v1", "@1 v1"]);
 }
 
 #[tokio::test]

@@ -14,11 +14,11 @@ use crate::SimulatedState;
 #[derive(Default)]
 struct Model {
     records: BTreeMap<String, (u64, u64, String)>,
-    clients: HashMap<u64, (u64, String)>,
+    clients: HashMap<u64, (u64, Vec<Op>, String)>,
     told: Vec<(u64, String, u64)>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 struct Op {
     key: char,
     put: bool,
@@ -39,10 +39,10 @@ enum Step {
 impl Model {
     fn apply(&mut self, position: u64, id: Id, ops: &[Op]) -> String {
         if let Some((client, sequence)) = id
-            && let Some((last, answer)) = self.clients.get(&client)
+            && let Some((last, last_ops, answer)) = self.clients.get(&client)
         {
             if sequence == *last {
-                return answer.clone();
+                return if ops == last_ops { answer.clone() } else { "reused".into() };
             }
             if sequence < *last {
                 return format!("superseded by {last}");
@@ -50,7 +50,7 @@ impl Model {
         }
         let answer = self.write(position, ops);
         if let Some((client, sequence)) = id {
-            self.clients.insert(client, (sequence, answer.clone()));
+            self.clients.insert(client, (sequence, ops.to_vec(), answer.clone()));
         }
         answer
     }
@@ -105,6 +105,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         .prop_map(|(key, put, condition)| Op { key, put, condition });
     let id = prop::option::weighted(0.6, (1u64..4, 1u64..12));
     let command = (id, prop::collection::vec(op, 1..5));
+    // A few writes that recur, so that some requests are retries.
+    let recurring = (1u64..4, 1u64..12, any::<bool>()).prop_map(|(client, sequence, put)| {
+        (Some((client, sequence)), vec![Op { key: 'a', put, condition: None }])
+    });
+    let command = prop_oneof![2 => command, 1 => recurring];
     let step = prop_oneof![
         8 => prop::collection::vec(command, 1..12).prop_map(Step::Apply),
         1 => Just(Step::Reopen),

@@ -121,8 +121,9 @@ async fn a_snapshot_carries_records_and_request_ids_to_another_broker() {
 
     drop(follower);
     let mut follower = Partition::open(&there, 1);
-    let commands = ["#1.5 put a x", "#1.4 put a x", "#2.1 put c x absent", "#9.9 put b w", "put b v v3"];
-    let answers = ["@2 v1", "superseded by 5", "@6 v1", "@10 v3+", "@11 v4+"];
+    let commands =
+        ["#1.5 put a x", "#1.4 put a x", "#2.1 put c x absent", "#9.9 put b w", "put b v v3", "#1.5 del b"];
+    let answers = ["@2 v1", "superseded by 5", "@6 v1", "@10 v3+", "@11 v4+", "reused"];
     assert_eq!(follower.apply(&commands).await, answers);
     leader.apply(&commands).await;
     assert_eq!(follower.keys(), leader.keys());

@@ -1,0 +1,65 @@
+//! Tells a retry from a different write under the same request id.
+
+use std::num::NonZeroU64;
+
+use evenkeel_protocol::v1::batch_operation::Operation;
+use evenkeel_protocol::v1::precondition::Condition;
+use evenkeel_protocol::v1::{BatchOperation, Precondition};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A hash of a command's operations, in order. It is stored, so it must not change between releases.
+///
+/// It hashes the decoded operations, because a retry may come through another gateway, with another trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fingerprint(pub NonZeroU64);
+
+impl Fingerprint {
+    pub(crate) fn of(operations: &[BatchOperation]) -> Self {
+        let hash = operations.iter().fold(0, |earlier, operation| {
+            let (kind, key, value, precondition) = match &operation.operation {
+                None => (0, 0, 0, None),
+                Some(Operation::Put(put)) => (1, xxh3_64(&put.key), xxh3_64(&put.value), put.precondition),
+                Some(Operation::Delete(delete)) => (2, xxh3_64(&delete.key), 0, delete.precondition),
+            };
+            let (condition, operand) = precondition.map_or((0, 0), condition_and_operand);
+            hash([earlier, kind, key, value, condition, operand])
+        });
+        Self(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN))
+    }
+}
+
+fn condition_and_operand(precondition: Precondition) -> (u64, u64) {
+    match precondition.condition {
+        Some(Condition::MustNotExist(flag)) => (1, flag.into()),
+        Some(Condition::VersionEquals(version)) => (2, version),
+        Some(Condition::RevisionEquals(revision)) => {
+            (3, hash([revision.cluster_high, revision.cluster_low, revision.position]))
+        }
+        Some(Condition::MustExist(flag)) => (4, flag.into()),
+        None => (u64::MAX, 0),
+    }
+}
+
+fn hash<const N: usize>(numbers: [u64; N]) -> u64 {
+    xxh3_64(numbers.map(u64::to_le_bytes).as_flattened())
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_protocol::v1::{BatchDelete, BatchPut};
+
+    use super::*;
+
+    #[test]
+    fn operations_keep_their_fingerprint_across_releases() {
+        let precondition = Some(Precondition { condition: Some(Condition::VersionEquals(7)) });
+        let operations = [
+            Operation::Put(BatchPut { key: "a".into(), value: "x".into(), precondition }),
+            Operation::Delete(BatchDelete { key: "b".into(), precondition: None }),
+        ];
+        let operations = operations.map(|operation| BatchOperation { operation: Some(operation) });
+        // Computed with Python's xxhash package.
+        assert_eq!(Fingerprint::of(&operations[..1]).0.get(), 0xcb44_6e1b_5aa6_40f4);
+        assert_eq!(Fingerprint::of(&operations).0.get(), 0xac29_f07e_935f_f6c9);
+    }
+}
