@@ -36,6 +36,12 @@ impl SimulatedState {
         Self::default()
     }
 
+    /// An independent disk with every commit so far, like a snapshot of the volume.
+    pub fn copy(&self) -> Self {
+        let rows = self.0.lock().rows.clone();
+        Self(Arc::new(Mutex::new(Disk { synced: rows.clone(), rows, ..Disk::default() })))
+    }
+
     /// Number of commits that a crash could lose.
     pub fn unsynced(&self) -> usize {
         self.0.lock().unsynced.len()
