@@ -69,9 +69,7 @@ fn records(reader: &PartitionReader) -> Vec<Record> {
 
 /// Runs only as the process to be killed: applies for ever, and reports what it applied and what it made
 /// durable.
-#[tokio::test]
-async fn child() {
-    let Ok(folder) = std::env::var(CHILD_FOLDER) else { return };
+async fn child(folder: String) {
     let store = StateStore::open(folder, options()).unwrap();
     let mut partitions = PARTITIONS.map(|id| (id, store.partition(id).unwrap()));
     let mut out = std::io::stdout();
@@ -103,7 +101,12 @@ impl Drop for Killed {
 /// replays it.
 fn run_and_kill(folder: &Path) -> [u64; PARTITIONS.len()] {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["child", "--exact", "--nocapture", "--test-threads=1"])
+        .args([
+            "after_a_kill_every_partition_is_where_its_last_applied_entry_says",
+            "--exact",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(CHILD_FOLDER, folder)
         .stdout(Stdio::piped())
         .spawn()
@@ -135,6 +138,9 @@ fn run_and_kill(folder: &Path) -> [u64; PARTITIONS.len()] {
 
 #[tokio::test]
 async fn after_a_kill_every_partition_is_where_its_last_applied_entry_says() {
+    if let Ok(folder) = std::env::var(CHILD_FOLDER) {
+        return child(folder).await;
+    }
     let folder = tempfile::tempdir().unwrap();
     let reference_folder = tempfile::tempdir().unwrap();
     let reference = StateStore::open(reference_folder.path(), StoreOptions::default()).unwrap();

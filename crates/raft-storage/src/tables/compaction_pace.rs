@@ -23,10 +23,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use lsm_tree::file::BLOBS_FOLDER;
 
 use super::background_priority::{STEP, let_others_run, rest_after};
 use super::early_sync::EarlySync;
 use super::kept_room::{AHEAD_BYTES, KeptRoom, LentRoom};
+use crate::data_directory::sync_folder;
+use crate::disk::patiently;
 
 /// Items between two looks at the clock.
 const ITEMS_PER_LOOK: u32 = 8;
@@ -182,7 +185,15 @@ pub(crate) struct PacedFilters {
 impl PacedFilters {
     fn paced(&self) -> Paced {
         let (pace, early_sync) = (self.pace.clone(), EarlySync::new(&self.tree));
-        Paced { pace, kept: KeptRoom::take(), early_sync, items: 0, step_began: Instant::now() }
+        let values_folder = self.tree.join(BLOBS_FOLDER);
+        Paced {
+            pace,
+            kept: KeptRoom::take(),
+            early_sync,
+            values_folder,
+            items: 0,
+            step_began: Instant::now(),
+        }
     }
 }
 
@@ -201,6 +212,7 @@ struct Paced {
     pace: CompactionPace,
     kept: Option<KeptRoom>,
     early_sync: EarlySync,
+    values_folder: PathBuf,
     items: u32,
     step_began: Instant,
 }
@@ -232,6 +244,16 @@ impl CompactionFilter for Paced {
             self.rest()?;
         }
         Ok(Verdict::Keep)
+    }
+
+    /// Makes the names of rewritten files of large values durable before the manifest refers to them.
+    /// lsm-tree (3.1.10) syncs their contents but not their folder. It calls this after it has created the
+    /// last of them, and before it writes the manifest.
+    fn finish(self: Box<Self>) {
+        // No error can be returned from here. The compactor syncs the folder again, and fails if that does.
+        if let Err(error) = patiently(|| sync_folder(&self.values_folder)) {
+            tracing::warn!(%error, folder = %self.values_folder.display(), "cannot sync a folder; check the disk");
+        }
     }
 }
 

@@ -324,7 +324,9 @@ impl Work {
         let tree = &self.tree;
         let before = tree.current_version();
         // Only lsm-tree can implement a strategy like this: the types of its arguments have no public name
-        // (3.1.10).
+        // (3.1.10). `PullDown` is hidden and meant for lsm-tree's tests. It merges two whole levels through the
+        // ordinary compaction code, and does not check that the levels between them are empty. If they were
+        // not, old rows would shadow new ones; `merge_choice` never asks for that.
         let strategy: Arc<dyn CompactionStrategy> = match merge {
             Merge::Down(from, to) => Arc::new(PullDown(from as u8, to as u8)),
             Merge::Levels => {
@@ -455,8 +457,7 @@ impl Work {
             let _writing = self.files.writing();
             let merged = tree.compact(strategy, tree.keeps_from()).map_err(io_error);
             self.files.finish(tree.files());
-            // This is late for values that were rewritten: the tree already names their files. lsm-tree
-            // offers no earlier opportunity (3.1.10).
+            // The compaction filter has synced this folder before the manifest, but cannot report a failure.
             merged.and_then(|()| sync_folder(&tree.path().join(BLOBS_FOLDER)))
         };
         self.release_replaced(files_before);

@@ -50,10 +50,8 @@ const CHILD_FOLDER: &str = "EVENKEEL_TEST_SYNCS_FOLDER";
 
 /// Runs only as the process that is observed: writes a table without large values, and others until they are
 /// merged.
-#[test]
-fn child() {
-    let Some(folder) = std::env::var_os(CHILD_FOLDER) else { return };
-    let database = TreeDatabase::open(Path::new(&folder), &StoreOptions::default()).unwrap();
+fn child(folder: &Path) {
+    let database = TreeDatabase::open(folder, &StoreOptions::default()).unwrap();
     let tree = database.tree();
     let write_table = |value_bytes: u32| {
         let mut rows = Rows::default();
@@ -69,6 +67,9 @@ fn child() {
 
 #[test]
 fn names_are_synced_before_anything_relies_on_them() {
+    if let Some(folder) = std::env::var_os(CHILD_FOLDER) {
+        return child(Path::new(&folder));
+    }
     let folder = tempfile::tempdir().unwrap();
     // The path as the system reports it.
     let path = folder.path().canonicalize().unwrap();
@@ -83,7 +84,9 @@ fn names_are_synced_before_anything_relies_on_them() {
     let left_over = tables.join("1000");
     std::fs::write(&left_over, "begun").unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["tables::sync_tests::child", "--exact"]).env(CHILD_FOLDER, &state);
+    child
+        .args(["tables::sync_tests::names_are_synced_before_anything_relies_on_them", "--exact"])
+        .env(CHILD_FOLDER, &state);
     run(child.env("LD_PRELOAD", &library).env("CALLS", &calls));
 
     let told = std::fs::read_to_string(&calls).unwrap();
@@ -105,10 +108,10 @@ fn names_are_synced_before_anything_relies_on_them() {
     let list = place(of_first, &format!("fsync {}/v", tree.display()));
     assert!(place(of_first, &synced(&values)) < list, "{told}");
     assert!(!without.is_empty() && !without.contains(&&*synced(&values)), "{told}");
-    // And once tables were merged.
+    // A compaction may rewrite large values, so it syncs their folder before its manifest, too.
     let merger = of_thread("state-compactor");
-    let last = merger.iter().rfind(|call| call.starts_with("fsync")).unwrap();
-    assert_eq!(*last, synced(&values), "{told}");
+    let list = place(&merger, &format!("fsync {}/v", tree.display()));
+    assert!(place(&merger, &synced(&values)) < list, "{told}");
 }
 
 fn run(command: &mut Command) {

@@ -211,6 +211,25 @@ mod tests {
     }
 
     #[test]
+    fn no_merge_skips_a_level_with_tables() {
+        // Each level is empty, small or large.
+        for shape in 0..3usize.pow(7) {
+            let levels = [0, 1, 2, 3, 4, 5, 6].map(|level| [0, MB, 900 * MB][shape / 3usize.pow(level) % 3]);
+            let (from, to) = towards_one_level(&levels);
+            let mut merges = vec![Merge::Down(from, to)];
+            merges.extend([false, true].into_iter().flat_map(|one| next_merges(&levels, true, one, SIZES)));
+            merges.extend(merges_of_new(&levels, LAST_LEVEL - 1, SIZES));
+            for merge in merges {
+                let Merge::Down(from, to) = merge else { continue };
+                assert!(
+                    from < to && levels[from + 1..to].iter().all(|bytes| *bytes == 0),
+                    "{merge:?} {levels:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn tables_are_merged_for_many_deletes_in_a_quiet_hour_and_for_any_on_a_full_disk() {
         let many = Deletes {
             count: 1_000_000,
