@@ -10,7 +10,9 @@ use tokio::runtime::{Builder, Runtime};
 
 static STORE: LazyLock<(TempDir, StateStore, Runtime)> = LazyLock::new(|| {
     let folder = tempfile::tempdir().expect("a folder");
-    let store = StateStore::open(folder.path(), StoreOptions::default()).expect("a store");
+    // Small enough that the changes in a snapshot of format 2 are trimmed while they arrive.
+    let options = StoreOptions { changes_retained_max: 2, ..StoreOptions::default() };
+    let store = StateStore::open(folder.path(), options).expect("a store");
     (folder, store, Builder::new_current_thread().build().expect("a runtime"))
 });
 

@@ -38,7 +38,7 @@ fn recover(segments: &[Vec<u8>]) {
     log::recover(&disk, Path::new(DIRECTORY));
 }
 
-/// Receives the bytes as a snapshot from a peer, cut into chunks.
+/// Receives the bytes as a snapshot of either format from a peer, cut into chunks.
 ///
 /// # Errors
 /// If they are not a valid snapshot.

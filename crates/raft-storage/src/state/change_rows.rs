@@ -152,6 +152,32 @@ impl KeptChanges {
         row.changes_count + events > self.untrimmed_max || row.changes_bytes + bytes > self.bytes_max
     }
 
+    /// Adds the events of the next position, at least one, to the new rows, and counts them in `row`.
+    pub(crate) fn stage(
+        &self,
+        new: &mut ChangeRows,
+        row: &mut PartitionRow,
+        position: u64,
+        events: Vec<WatchEvent>,
+    ) {
+        row.changes_count += events.len() as u64;
+        row.changes_bytes += new.push(position, events, self.row_limits()) as u64;
+    }
+
+    /// Removes all changes.
+    pub(crate) fn clear(
+        &mut self,
+        row: &mut PartitionRow,
+        scope: Scope,
+        database: &dyn StateDatabase,
+        write: &mut Rows,
+    ) -> io::Result<()> {
+        let (first, end) = (row.changes_first, row.changes_last.unwrap_or(row.position()) + 1);
+        (row.changes_first, row.changes_count, row.changes_bytes) = (first.max(end), 0, 0);
+        self.runs.clear();
+        if first < end { remove(first, end, scope, database, write) } else { Ok(()) }
+    }
+
     /// Accounts for rows that are about to be written, and removes the oldest if there are too many: from the
     /// database, and from the new rows themselves.
     pub(crate) fn take(

@@ -17,6 +17,7 @@ mod known_versions;
 mod markers;
 mod partition_reader;
 mod partition_state;
+mod received_changes;
 mod records;
 mod records_hasher;
 mod request_ids;

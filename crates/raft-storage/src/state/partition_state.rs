@@ -238,8 +238,7 @@ impl PartitionState {
             return;
         }
         self.row.changes_last = Some(position);
-        self.row.changes_count += events.len() as u64;
-        self.row.changes_bytes += batch.changes.push(position, events, self.changes.row_limits()) as u64;
+        self.changes.stage(&mut batch.changes, &mut self.row, position, events);
     }
 
     /// Writes the rows of what is staged.

@@ -10,16 +10,20 @@
 //! | 1 header, first | [`SnapshotHeader`] |
 //! | 2 record, in key order | length of the key u32, key, value as in the state database |
 //! | 3 request id | client id u64, its last answer as in the state database |
+//! | 5 changes, oldest first; format 2 | a row of changes as in the state database |
+//! | 6 changes lost; format 2 | empty: the sender cannot read its other changes, and the receiver keeps none |
 //! | 4 end, last | [`SnapshotEnd`]: counts, and CRC32C of all bytes before this frame |
 //!
-//! Changes for watchers are not sent: the receiver's first available change is the one after the sender's
-//! last.
+//! Format 1 has no changes for watchers: the receiver's first available change is the one after the sender's
+//! last. Format 2 has all that the sender retains. Release 0.1.0 refuses format 2, so it is sent from cluster
+//! version 0.2 on. Both are always accepted.
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::internal::v1 as internal;
 use futures::{Stream, StreamExt};
 use prost::Message;
@@ -34,8 +38,9 @@ use crate::offload::Offload;
 use crate::tables::state_database::{RowIter, StateView};
 use crate::types::GroupId;
 
-/// Version of the stream's format.
-pub(crate) const SNAPSHOT_FORMAT: u32 = 1;
+/// Versions of the stream's format.
+pub(crate) const FORMAT_WITHOUT_CHANGES: u32 = 1;
+pub(crate) const FORMAT_WITH_CHANGES: u32 = 2;
 /// Most bytes in a chunk.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// Chunks read ahead of the sender.
@@ -45,6 +50,8 @@ pub(crate) const FRAME_HEADER: u8 = 1;
 pub(crate) const FRAME_RECORD: u8 = 2;
 pub(crate) const FRAME_REQUEST: u8 = 3;
 pub(crate) const FRAME_END: u8 = 4;
+pub(crate) const FRAME_CHANGES: u8 = 5;
+pub(crate) const FRAME_CHANGES_LOST: u8 = 6;
 /// Kind and length.
 pub(crate) const FRAME_HEAD_BYTES: usize = 5;
 
@@ -66,6 +73,9 @@ pub(crate) struct SnapshotHeader {
     pub checksum_since: u64,
     #[prost(fixed64, optional, tag = "7")]
     pub checksum: Option<u64>,
+    /// Format 2: the snapshot has all changes from this position on.
+    #[prost(uint64, tag = "8")]
+    pub changes_first: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -196,6 +206,11 @@ impl Snapshot {
     }
 }
 
+/// The error for bytes that are not a valid snapshot.
+pub(super) fn invalid(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("received snapshot: {}", what.into()))
+}
+
 fn without_content() -> io::Error {
     io::Error::other("this snapshot says only what is durable")
 }
@@ -204,6 +219,7 @@ enum Section {
     Header(SnapshotHeader),
     Records,
     Requests(Box<dyn Iterator<Item = (u64, Answered)> + Send>),
+    Changes,
     End,
     Done,
 }
@@ -215,6 +231,8 @@ pub struct SnapshotChunks {
     records_count: u64,
     /// Present until they have been read.
     answers: Option<RowIter>,
+    /// `None` in format 1.
+    changes: Option<RowIter>,
     buffer: BytesMut,
     end: SnapshotEnd,
     /// See [`Snapshot::on_its_way`].
@@ -228,20 +246,24 @@ impl SnapshotChunks {
     fn new(SnapshotView { store, view, partition, row, on_its_way }: SnapshotView) -> Self {
         let scope = Scope { partition, generation: row.generation };
         let all = |kind| view.range(&scope.prefix(kind), &scope.end(kind));
+        let has_changes = store.cluster_version() >= ClusterVersion::V0_2;
+        let changes_from = scope.number_key(Kind::Change, row.changes_first);
         let header = SnapshotHeader {
-            format: SNAPSHOT_FORMAT,
+            format: if has_changes { FORMAT_WITH_CHANGES } else { FORMAT_WITHOUT_CHANGES },
             partition,
             applied: row.applied,
             exported: row.exported.clone(),
             changes_last: row.changes_last,
             checksum_since: row.checksum_since,
             checksum: row.checksum,
+            changes_first: if has_changes { row.changes_first } else { 0 },
         };
         Self {
             section: Section::Header(header),
             records: all(Kind::Record),
             records_count: row.records_count,
             answers: Some(all(Kind::Answers)),
+            changes: has_changes.then(|| view.range(&changes_from, &scope.end(Kind::Change))),
             buffer: BytesMut::with_capacity(CHUNK_BYTES_MAX),
             end: SnapshotEnd::default(),
             _on_its_way: on_its_way,
@@ -280,6 +302,16 @@ impl SnapshotChunks {
                         let mut payload = client.to_le_bytes().to_vec();
                         answered.encode(&mut payload);
                         self.put_frame(FRAME_REQUEST, &[&payload])?;
+                    }
+                    None => self.section = Section::Changes,
+                },
+                Section::Changes => match self.changes.as_mut().and_then(Iterator::next) {
+                    Some(Ok((_, row))) => self.put_frame(FRAME_CHANGES, &[&row])?,
+                    // The replica matters more than its history: this sender may be the only one left.
+                    Some(Err(error)) => {
+                        tracing::warn!(%error, "changes cannot be read; the snapshot is sent without history");
+                        self.section = Section::End;
+                        self.put_frame(FRAME_CHANGES_LOST, &[])?;
                     }
                     None => self.section = Section::End,
                 },

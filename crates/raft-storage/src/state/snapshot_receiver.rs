@@ -7,9 +7,11 @@ use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 
 use super::answer_rows::{AnswerRows, Answered};
+use super::received_changes::ReceivedChanges;
 use super::snapshot::{
-    FRAME_END, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, SNAPSHOT_FORMAT, Snapshot,
-    SnapshotEnd, SnapshotHeader,
+    FORMAT_WITH_CHANGES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST, FRAME_END,
+    FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, Snapshot, SnapshotEnd, SnapshotHeader,
+    invalid,
 };
 use super::state_layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope};
 use super::state_store::StoreInner;
@@ -65,6 +67,8 @@ struct Receiving {
     /// What has been counted so far.
     counted: SnapshotEnd,
     answers: AnswerRows,
+    /// Present after a header of format 2.
+    changes: Option<ReceivedChanges>,
     ended: bool,
 }
 
@@ -92,6 +96,7 @@ impl SnapshotReceiver {
             row: None,
             counted: SnapshotEnd::default(),
             answers: AnswerRows::default(),
+            changes: None,
             ended: false,
         };
         Ok(Self { receiving: Some(receiving) })
@@ -140,7 +145,11 @@ impl Receiving {
             self.take_frame(kind, payload, &mut rows)?;
         }
         self.answers.write(self.filling.scope, &mut rows);
-        self.filling.store.database.commit(rows, false)
+        let database = &*self.filling.store.database;
+        if let (Some(changes), Some(row)) = (&mut self.changes, &mut self.row) {
+            changes.write(row, database, &mut rows)?;
+        }
+        database.commit(rows, false)
     }
 
     fn next_frame(&mut self) -> io::Result<Option<(u8, Bytes)>> {
@@ -172,7 +181,10 @@ impl Receiving {
         match kind {
             FRAME_HEADER => {
                 let header = SnapshotHeader::decode(payload).map_err(|e| invalid(format!("header: {e}")))?;
-                self.row = Some(row_of_header(header, scope)?);
+                let has_changes = header.format == FORMAT_WITH_CHANGES;
+                let row = self.row.insert(row_of_header(header, scope)?);
+                let options = &self.filling.store.options;
+                self.changes = has_changes.then(|| ReceivedChanges::new(options, scope, row));
             }
             FRAME_RECORD => {
                 let key_bytes =
@@ -191,10 +203,18 @@ impl Receiving {
                 self.counted.requests_count += 1;
                 self.answers.push(client, &answered);
             }
+            FRAME_CHANGES | FRAME_CHANGES_LOST => match (&mut self.changes, &mut self.row) {
+                (Some(changes), Some(row)) if kind == FRAME_CHANGES => changes.push(payload, row)?,
+                (Some(changes), _) => changes.discard(),
+                (None, _) => return Err(invalid("has changes, which its format does not allow")),
+            },
             FRAME_END => {
                 let end = SnapshotEnd::decode(payload).map_err(|e| invalid(format!("end: {e}")))?;
                 if end != self.counted {
                     return Err(invalid("counts or checksum differ from the sender's"));
+                }
+                if let (Some(changes), Some(row)) = (&self.changes, &self.row) {
+                    changes.check_complete(row)?;
                 }
                 self.ended = true;
             }
@@ -206,30 +226,36 @@ impl Receiving {
 
 /// Checks a header, and returns the row of a generation that has received nothing else yet.
 fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRow> {
-    if header.format != SNAPSHOT_FORMAT {
-        return Err(invalid(format!("format {} is not {SNAPSHOT_FORMAT}", header.format)));
+    if ![FORMAT_WITHOUT_CHANGES, FORMAT_WITH_CHANGES].contains(&header.format) {
+        let format = header.format;
+        return Err(invalid(format!(
+            "format {format} is unknown; upgrade this broker to the sender's release"
+        )));
     }
     if header.partition != scope.partition {
         return Err(invalid(format!("of partition {}, not {}", header.partition, scope.partition)));
     }
     let position = header.applied.map_or(0, |applied| applied.index);
     let changes_last = header.changes_last.unwrap_or(position);
-    if position == u64::MAX || changes_last > position || header.checksum_since > position {
+    let changes_first = match header.format {
+        FORMAT_WITH_CHANGES => header.changes_first,
+        // Between the last change and the snapshot there was none to keep.
+        _ => changes_last.saturating_add(1),
+    };
+    if position == u64::MAX
+        || changes_last.max(header.checksum_since) > position
+        || !(1..=position + 1).contains(&changes_first)
+    {
         return Err(invalid("the positions in its header contradict each other"));
     }
     Ok(PartitionRow {
         generation: scope.generation,
         applied: header.applied,
-        // Between the last change and the snapshot there was none to keep.
-        changes_first: changes_last + 1,
+        changes_first,
         changes_last: header.changes_last,
         exported: header.exported,
         checksum_since: header.checksum_since,
         checksum: header.checksum,
         ..PartitionRow::default()
     })
-}
-
-fn invalid(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("received snapshot: {}", what.into()))
 }

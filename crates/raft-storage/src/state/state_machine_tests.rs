@@ -6,6 +6,7 @@ mod checksums;
 mod commands;
 mod markers;
 mod model;
+mod snapshot_history;
 mod snapshots;
 
 use std::sync::Arc;

@@ -364,6 +364,10 @@ impl StateStore {
 }
 
 impl StoreInner {
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion::from_wire(self.cluster_version.load(Relaxed))
+    }
+
     /// Begins a new generation of a partition: takes a number never used before and gives it its `g` row.
     pub(crate) fn begin_generation(&self, partition: GroupId) -> io::Result<Scope> {
         let mut generations = self.generations.lock();

@@ -8,7 +8,7 @@ use crate::ChangesError;
 use crate::tables::state_database::{StateDatabase, TreeDatabase};
 use crate::tables::store_failure::tests::damage_large_values;
 
-fn told(partition: &Partition, after: u64, prefix: &str, limit: usize) -> (String, u64) {
+pub(super) fn told(partition: &Partition, after: u64, prefix: &str, limit: usize) -> (String, u64) {
     let changes = partition.reader.changes(Position(after), prefix.as_bytes(), limit, usize::MAX).unwrap();
     let events = changes.events.iter().map(|event| {
         let sign = if event.kind() == Kind::Put { '+' } else { '-' };

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use evenkeel_protocol::Position;
 use evenkeel_protocol::v1::WatchEvent;
+use evenkeel_protocol::{ClusterVersion, Position};
 use proptest::prelude::*;
 
 use super::*;
@@ -118,7 +118,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..16)
 }
 
-async fn run(stores: [&StateStore; 2], id: GroupId, steps: Vec<Step>) {
+async fn run(stores: [&StateStore; 2], id: GroupId, version: ClusterVersion, steps: Vec<Step>) {
     let [mut here, mut there] = stores;
     let mut partition = Partition::open(here, id);
     let mut model = Model::default();
@@ -141,7 +141,9 @@ async fn run(stores: [&StateStore; 2], id: GroupId, steps: Vec<Step>) {
             Step::Install => {
                 partition = super::snapshots::moved(&mut partition, there, id).await;
                 std::mem::swap(&mut here, &mut there);
-                model.told.clear();
+                if version == ClusterVersion::V0_1 {
+                    model.told.clear();
+                }
             }
         }
         assert_eq!(partition.keys(), model.keys());
@@ -173,11 +175,14 @@ fn page_by_page(partition: &Partition, first: Position) -> Vec<WatchEvent> {
 /// Works for stores on disk and simulated ones; snapshots go from one to the other and back.
 fn does_what_a_plain_map_does(runtime: &tokio::runtime::Runtime, [here, there]: [&StateStore; 2]) {
     let partitions = AtomicU32::new(1);
-    let config = ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() };
-    proptest!(config, |(steps in steps())| {
-        let id = partitions.fetch_add(1, Ordering::Relaxed);
-        runtime.block_on(run([here, there], id, steps));
-    });
+    for version in [ClusterVersion::V0_1, ClusterVersion::V0_2] {
+        [here, there].iter().for_each(|store| store.set_cluster_version(version));
+        let config = ProptestConfig { cases: 50, failure_persistence: None, ..ProptestConfig::default() };
+        proptest!(config, |(steps in steps())| {
+            let id = partitions.fetch_add(1, Ordering::Relaxed);
+            runtime.block_on(run([here, there], id, version, steps));
+        });
+    }
 }
 
 fn runtime() -> tokio::runtime::Runtime {

@@ -40,7 +40,7 @@ pub(super) async fn moved(from: &mut Partition, there: &StateStore, id: GroupId)
     target
 }
 
-async fn receive(receiver: SnapshotReceiver, chunks: &[Bytes]) -> io::Result<crate::Snapshot> {
+pub(super) async fn receive(receiver: SnapshotReceiver, chunks: &[Bytes]) -> io::Result<crate::Snapshot> {
     let mut receiver = receiver;
     for chunk in chunks {
         receiver.push(chunk.clone()).await?;
@@ -49,7 +49,7 @@ async fn receive(receiver: SnapshotReceiver, chunks: &[Bytes]) -> io::Result<cra
 }
 
 /// Waits until abandoned generations are gone from disk.
-async fn cleaned(store: &StateStore) {
+pub(super) async fn cleaned(store: &StateStore) {
     let cleaned = async {
         while store.unfinished_generations().unwrap() > 0 {
             tokio::task::yield_now().await;
