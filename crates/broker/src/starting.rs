@@ -161,15 +161,10 @@ async fn found(log: &mut GroupLog, members: &[Member]) -> std::io::Result<()> {
     log.blocking_append([entry]).await.map_err(std::io::Error::other)
 }
 
-/// Purges what a snapshot has replaced, in case a crash came between the two. openraft does this too, unless
-/// the log's last entry is from a later leader than the snapshot's: then it would continue after the
-/// snapshot, and the log would refuse the gap at every start.
+/// A crash may have left the state ahead of the log: see [`GroupLog::continue_after`].
 async fn purge_replaced(log: &mut GroupLog, state: &mut PartitionStateMachine) -> std::io::Result<()> {
-    let (applied, _) = state.applied_state().await?;
-    match (applied, log.state().last_log_id) {
-        (Some(applied), Some(last)) if last.index < applied.index => log.purge(applied).await,
-        _ => Ok(()),
-    }
+    let (Some(applied), _) = state.applied_state().await? else { return Ok(()) };
+    log.continue_after(applied).await
 }
 
 /// The replica set that the partition's own log names.

@@ -24,7 +24,7 @@
 //! hint for restart, never ahead of the truth) and appended. Durable and applied belong to the state machine,
 //! which lets the log purge only what is in its tables on disk. Flushed is what [`committer`] has reported.
 //! It may lag behind applied, since an entry is committed once a majority has it, even without this replica:
-//! after a crash the state may be ahead of the log.
+//! after a crash the state may be ahead of the log ([`state_ahead`]).
 //!
 //! # Durability
 //!
@@ -76,6 +76,7 @@ mod recovery;
 mod rewrite;
 mod segment;
 mod shared_log;
+mod state_ahead;
 mod votes;
 
 #[cfg(test)]

@@ -16,10 +16,10 @@
 //!
 //! - Entries of that leader follow it in the log, so they are never durable there without it, and an older
 //!   leader can never take them away once they were acknowledged. The state database may hold some without
-//!   it, though: it is synced separately, after a snapshot for instance.
-//! - A replica that forgets it in a crash, and had no entries of that leader in its log, may follow an older
-//!   leader again, even if its own state is newer. That leader finds no majority: every majority includes a
-//!   replica of the one that elected its successor, whose votes were durable.
+//!   it, though: it is synced separately. The next start then restores the vote ([`super::state_ahead`]).
+//! - A replica that forgets it in a crash, and has no entries of that leader in its log or its state, may
+//!   follow an older leader again. That leader finds no majority: every majority includes a replica of the
+//!   one that elected its successor, whose votes were durable.
 //! - The very first vote is waited for nevertheless. Without any vote, a replica passes for new after a
 //!   crash, and for one that never answered a leader, although that leader may rely on the answer for a
 //!   lease.

@@ -5,6 +5,7 @@ mod crash;
 mod failure;
 mod forgetting;
 mod space;
+mod state_ahead;
 mod votes;
 
 use std::path::{Path, PathBuf};
