@@ -5,6 +5,9 @@
 pub enum Condition {
     MustNotExist,
     VersionEquals(u64),
+    /// The record was written at this position: a condition on its revision. An earlier answer in the same
+    /// history must have reported the position, because the checker knows no others.
+    PositionEquals(u64),
 }
 
 /// What a client requested.

@@ -53,6 +53,9 @@ impl Step {
             None => true,
             Some(Condition::MustNotExist) => before.version == 0,
             Some(Condition::VersionEquals(version)) => before.version == version,
+            Some(Condition::PositionEquals(position)) => {
+                before.version > 0 && before.position_is_exact && before.position == position
+            }
         };
         if let Told::ConditionFailed { current_version } = self.told {
             let as_told = current_version.is_none_or(|version| version == before.version);

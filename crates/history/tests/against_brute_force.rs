@@ -25,6 +25,7 @@ fn perform(record: &mut Record, request: &Request, position: u64) -> Answer {
         None => true,
         Some(Condition::MustNotExist) => record.version == 0,
         Some(Condition::VersionEquals(version)) => record.version == *version,
+        Some(Condition::PositionEquals(position)) => record.version > 0 && record.position == *position,
     };
     if !holds {
         return Answer::ConditionFailed { current_version: Some(record.version) };

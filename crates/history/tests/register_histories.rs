@@ -147,6 +147,20 @@ fn conditions_are_judged() {
 }
 
 #[test]
+fn a_position_does_not_match_a_recreated_record() {
+    let first = (0, 1, put("a"), is(1, 10));
+    let if_first = |answer| (6, 7, put_if("c", Condition::PositionEquals(10)), answer);
+    let failed = Answer::ConditionFailed { current_version: None };
+    check(&[first.clone(), if_first(is(2, 11))]).unwrap();
+    assert!(refused(&[first.clone(), if_first(failed.clone())]));
+    check(&[first.clone(), (2, 3, put("b"), Answer::Unknown), if_first(failed.clone())]).unwrap();
+    let deleted = (2, 3, DELETE, Answer::Deleted { existed: true, position: 11 });
+    let again = (4, 5, put("b"), is(1, 12));
+    check(&[first.clone(), deleted.clone(), again.clone(), if_first(failed)]).unwrap();
+    assert!(refused(&[first, deleted, again, if_first(is(2, 13))]));
+}
+
+#[test]
 fn positions_grow_with_the_order_of_effects() {
     assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, put("b"), is(2, 9))]));
     assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, Request::Get, read("a", 1, 11))]));
