@@ -205,6 +205,7 @@ fn precondition(condition: Condition) -> Precondition {
     let condition = match condition {
         Condition::MustNotExist => precondition::Condition::MustNotExist(true),
         Condition::VersionEquals(version) => precondition::Condition::VersionEquals(version),
+        Condition::PositionEquals(_) => unreachable!("the clients set no conditions on revisions"),
     };
     Precondition { condition: Some(condition) }
 }
