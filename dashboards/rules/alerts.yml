@@ -157,6 +157,17 @@ groups:
             ends by itself once the others can do without it. Where it has the only replica of one, make a backup now.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelStateDamaged.md
 
+      - alert: EvenkeelReplicaDiverged
+        expr: evenkeel_replica_diverged > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: The replica of partition {{ $labels.partition }} on {{ $labels.instance }} differs from the others.
+          description: >-
+            `evenkeel health` names the side that has to be rebuilt. If it is this one, stop {{ $labels.instance }}
+            ({{ $labels.pod }}) and run `evenkeel broker rebuild --config FILE --partition {{ $labels.partition }}`.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelReplicaDiverged.md
+
       - alert: EvenkeelCertificateExpiring
         expr: evenkeel_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         for: 1h

@@ -1,1 +1,43 @@
 //! Brokers whose shared settings differ are named.
+
+use crate::harness::{Cluster, PATIENT_LEASE, Spec, fixed_partitions, leaders, wait_until};
+use crate::identity::{command, configure, until_printed};
+
+#[tokio::test]
+async fn rebalances_come_to_rest_while_priorities_differ() {
+    let spec = Spec::new(3, 1).fixed(&[&["0=3", "1=2", "2=1"]]).broker("raft.lease", PATIENT_LEASE);
+    let mut cluster = Cluster::start(spec).await;
+    for (node, primary) in [(0, 0), (1, 2)] {
+        configure(&cluster, node, "partitioning.fixed", fixed_partitions(&[&["2=3", "1=2", "0=1"]]));
+        cluster.stop_and_return(node).await;
+        for line in ["status", "doctor"] {
+            until_printed(&cluster, line, "partitioning (priorities) differs between brokers").await;
+        }
+        for _ in 0..3 {
+            assert_eq!(leaders(&cluster.rebalance_until_balanced().await)[&1], primary);
+        }
+    }
+    let (_, text) = command(&cluster, "status").await;
+    assert!(text.contains("on broker 0, 1; checksum") && text.contains("on broker 2)"), "{text}");
+}
+
+#[tokio::test]
+async fn other_settings_are_named_until_they_agree() {
+    let mut cluster = Cluster::start(Spec::new(3, 1)).await;
+    configure(&cluster, 2, "raft.priority_election", false);
+    cluster.stop_and_return(2).await;
+    let named = "raft.priority_election differs between brokers (true on broker 0, 1; false on broker 2)";
+    until_printed(&cluster, "health", named).await;
+    wait_until("a warning in the log", async || match cluster.brokers[0].log() {
+        log if log
+            .contains("broker 2 has other settings: raft.priority_election is true here and false there") =>
+        {
+            Ok(())
+        }
+        log => Err(log),
+    })
+    .await;
+    configure(&cluster, 2, "raft.priority_election", true);
+    cluster.stop_and_return(2).await;
+    assert_eq!(cluster.topology().await.disagreements, []);
+}

@@ -1,1 +1,196 @@
 //! A cluster knows its own brokers and disks by its UUID.
+
+use std::path::Path;
+
+use evenkeel_protocol::v1::{Consistency, TopologyResponse};
+use serde_json::Value;
+
+use crate::harness::{Cluster, Spec, all_led, evenkeel_with, set, wait_until};
+
+/// Waits until the cluster has a UUID and every data folder has it, at this version.
+pub async fn identified(cluster: &Cluster, version: &str) -> String {
+    let has_uuid = |seen: &TopologyResponse| !seen.cluster_uuid.is_empty() && seen.cluster_version == version;
+    let uuid = cluster.wait_for("a cluster UUID", has_uuid).await.cluster_uuid;
+    for node in 0..cluster.brokers.len() {
+        wait_until("the UUID in every folder", async || {
+            let stored = identity_file(&cluster.data_directory(node))?["cluster"].take();
+            if stored["uuid"] == uuid && stored["version"] == version {
+                Ok(())
+            } else {
+                Err(stored.to_string())
+            }
+        })
+        .await;
+    }
+    uuid
+}
+
+/// The exit code and everything that a command printed.
+pub async fn command(cluster: &Cluster, line: &str) -> (i32, String) {
+    let environment = [
+        ("EVENKEEL_GATEWAY", format!("127.0.0.1:{}", cluster.ports.gateways[0][0])),
+        ("EVENKEEL_API", cluster.api("")),
+        ("EVENKEEL_MONITORING", cluster.monitoring("")),
+    ];
+    let output = evenkeel_with(&environment, line.split(' ')).await;
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+/// Waits until a command prints this, and returns its exit code and output.
+pub async fn until_printed(cluster: &Cluster, line: &str, wanted: &str) -> (i32, String) {
+    wait_until(&format!("`{line}` to print {wanted:?}"), async || match command(cluster, line).await {
+        (code, text) if text.contains(wanted) => Ok((code, text)),
+        (_, text) => Err(text),
+    })
+    .await
+}
+
+/// Changes a broker's configuration file, for its next start.
+pub fn configure(cluster: &Cluster, node: usize, key: &str, value: impl Into<toml::Value>) {
+    let file = cluster.config_file(node);
+    let mut table = std::fs::read_to_string(&file).unwrap().parse().unwrap();
+    set(&mut table, key, value);
+    std::fs::write(file, table.to_string()).unwrap();
+}
+
+/// Puts a copy of one folder in the place of another.
+pub fn copy_over(from: &Path, to: &Path) {
+    if to.exists() {
+        std::fs::remove_dir_all(to).unwrap();
+    }
+    assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+fn identity_file(folder: &Path) -> Result<Value, String> {
+    let json = std::fs::read(folder.join("identity.json")).map_err(|error| error.to_string())?;
+    serde_json::from_slice(&json).map_err(|error| error.to_string())
+}
+
+async fn write(cluster: &Cluster, prefix: &str) {
+    let client = cluster.client();
+    for number in 0..20 {
+        client.put(format!("{prefix}{number}"), "v", None).await.unwrap();
+    }
+}
+
+async fn count(cluster: &Cluster, prefix: &str) -> usize {
+    let (client, mut found) = (cluster.client(), 0);
+    for number in 0..20 {
+        let record = client.get(format!("{prefix}{number}"), Consistency::Linearizable).await.unwrap();
+        found += usize::from(record.is_some());
+    }
+    found
+}
+
+/// The last broker's folder from another cluster of the same name and shape, and that cluster's UUID.
+async fn foreign_volume(spec: &Spec) -> (tempfile::TempDir, String) {
+    let mut cluster = Cluster::start(spec.clone()).await;
+    let uuid = identified(&cluster, "0.2").await;
+    write(&cluster, "foreign").await;
+    let (volume, last) = (tempfile::tempdir().unwrap(), cluster.brokers.len() - 1);
+    cluster.kill(last);
+    copy_over(&cluster.data_directory(last), volume.path());
+    (volume, uuid)
+}
+
+#[tokio::test]
+async fn a_volume_of_another_cluster_is_refused_until_it_is_emptied() {
+    let spec = Spec::new(3, 3);
+    let (volume, theirs) = foreign_volume(&spec).await;
+    let mut cluster = Cluster::start(spec).await;
+    let ours = identified(&cluster, "0.2").await;
+    assert_ne!(ours, theirs);
+    write(&cluster, "own").await;
+    cluster.stop(2).await;
+    copy_over(volume.path(), &cluster.data_directory(2));
+    cluster.restart(2);
+    assert_eq!(cluster.brokers[2].ended().await.code(), Some(2));
+    let log = cluster.brokers[2].log();
+    let refusal = log.lines().last().unwrap();
+    assert!(
+        refusal.contains(&ours) && refusal.contains(&theirs) && refusal.contains("move the folder aside"),
+        "{log}"
+    );
+
+    std::fs::remove_dir_all(cluster.data_directory(2)).unwrap();
+    cluster.restart(2);
+    assert_eq!(identified(&cluster, "0.2").await, ours);
+    cluster.rebalance_until_balanced().await;
+    assert_eq!((count(&cluster, "own").await, count(&cluster, "foreign").await), (20, 0));
+}
+
+#[tokio::test]
+async fn a_foreign_volume_without_a_uuid_does_not_adopt_one() {
+    // Broker 3 holds no replica of the system group, where it would find its UUID.
+    let spec = Spec::new(4, 4);
+    let (volume, _) = foreign_volume(&spec).await;
+    // As release 0.1.0 writes it.
+    let mut identity = identity_file(volume.path()).unwrap();
+    identity.as_object_mut().unwrap().remove("cluster");
+    identity["format"] = 1.into();
+    std::fs::write(volume.path().join("identity.json"), identity.to_string()).unwrap();
+    let mut cluster = Cluster::start(spec).await;
+    let ours = identified(&cluster, "0.2").await;
+    cluster.stop(3).await;
+    copy_over(volume.path(), &cluster.data_directory(3));
+    cluster.restart(3);
+    assert_eq!(cluster.brokers[3].ended().await.code(), Some(2));
+    assert!(
+        cluster.brokers[3]
+            .log()
+            .contains(&format!("without a UUID, but most brokers belong to cluster {ours}"))
+    );
+    assert_eq!(count(&cluster, "foreign").await, 0);
+}
+
+#[tokio::test]
+async fn a_gateway_does_not_route_to_a_stranger_that_leads_alone() {
+    let mut spec = Spec::new(2, 2).gateway("routing.park_timeout", "200ms");
+    spec.replication_factor = 1;
+    let (volume, theirs) = foreign_volume(&spec).await;
+    let mut cluster = Cluster::start(spec).await;
+    let ours = identified(&cluster, "0.2").await;
+    cluster.kill(1);
+    copy_over(volume.path(), &cluster.data_directory(1));
+    cluster.restart(1);
+    let (code, text) =
+        until_printed(&cluster, "health", &format!("broker 1 belongs to cluster {theirs}")).await;
+    assert!(code == 10 && text.contains(&ours) && text.contains("empty data.directory"), "{text}");
+    let topology = cluster.topology().await;
+    assert_eq!((topology.cluster_uuid, topology.partitions[1].leader), (ours, None));
+}
+
+#[tokio::test]
+async fn a_gateway_follows_its_brokers_into_a_new_cluster() {
+    let mut cluster = Cluster::start(Spec::new(3, 3)).await;
+    let first = identified(&cluster, "0.2").await;
+    write(&cluster, "first").await;
+    (0..3).for_each(|node| cluster.kill(node));
+    for node in 0..3 {
+        std::fs::remove_dir_all(cluster.data_directory(node)).unwrap();
+        cluster.restart(node);
+    }
+    let is_new =
+        |seen: &TopologyResponse| ![first.as_str(), ""].contains(&&*seen.cluster_uuid) && all_led(seen);
+    cluster.wait_for("another cluster", is_new).await;
+    write(&cluster, "second").await;
+    assert_eq!((count(&cluster, "first").await, count(&cluster, "second").await), (0, 20));
+}
+
+#[tokio::test]
+async fn the_version_rises_once_no_broker_holds_it_back() {
+    let mut cluster = Cluster::start(Spec::new(3, 1).broker("cluster.version_max", "0.1")).await;
+    let uuid = identified(&cluster, "0.1").await;
+    for node in 0..3 {
+        assert_eq!(identity_file(&cluster.data_directory(node)).unwrap()["format"], 1);
+        let holding = (node..3).map(|node| node.to_string()).collect::<Vec<_>>().join(", ");
+        until_printed(&cluster, "doctor", &format!("held at 0.1 by broker {holding}")).await;
+        configure(&cluster, node, "cluster.version_max", "");
+        cluster.stop_and_return(node).await;
+    }
+    assert_eq!(identified(&cluster, "0.2").await, uuid);
+    assert_eq!(identity_file(&cluster.data_directory(0)).unwrap()["format"], 2);
+    for line in ["status", "doctor"] {
+        until_printed(&cluster, line, &format!("cluster {uuid}, version 0.2")).await;
+    }
+}

@@ -1,1 +1,44 @@
 //! A data folder that disappears counts as a failed disk.
+
+use std::fs;
+use std::path::Path;
+
+use evenkeel_protocol::v1::Consistency;
+
+use crate::harness::{Cluster, Spec};
+
+async fn ends_the_broker_and_loses_nothing(accident: fn(&Path)) {
+    let mut cluster = Cluster::start(Spec::new(3, 3)).await;
+    cluster.client().put("k", "v", None).await.unwrap();
+    accident(&cluster.data_directory(1));
+    assert_eq!(cluster.brokers[1].ended().await.code(), Some(1));
+    let log = cluster.brokers[1].log();
+    assert!(log.contains("was deleted, moved or unmounted while the broker ran"), "{log}");
+    cluster.wait_until_abandoned(1).await;
+    assert!(cluster.client().get("k", Consistency::Linearizable).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_deleted_folder_ends_the_broker() {
+    // The broker may add a file meanwhile, and then the folder itself stays.
+    ends_the_broker_and_loses_nothing(|data| drop(fs::remove_dir_all(data))).await;
+}
+
+#[tokio::test]
+async fn an_empty_mount_point_ends_the_broker() {
+    ends_the_broker_and_loses_nothing(|data| {
+        fs::rename(data, data.with_extension("unmounted")).unwrap();
+        fs::create_dir(data).unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn deleted_log_segments_end_the_broker() {
+    ends_the_broker_and_loses_nothing(|data| {
+        fs::read_dir(data.join("log"))
+            .unwrap()
+            .for_each(|file| fs::remove_file(file.unwrap().path()).unwrap());
+    })
+    .await;
+}

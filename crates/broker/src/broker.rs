@@ -7,10 +7,11 @@ use std::time::Duration;
 use evenkeel_http_server::{Connections, bind, listen};
 use evenkeel_process_metrics::ThreadTimes;
 use evenkeel_protocol::Dialer;
-use evenkeel_raft_storage::{DataDirectory, Offload, SharedLog, StateStore};
+use evenkeel_raft_storage::data_directory::Presence;
+use evenkeel_raft_storage::{DataDirectory, DataDirectoryError, Offload, SharedLog, StateStore};
 use evenkeel_security::Security;
 use evenkeel_supervision::Progress;
-use futures::Stream;
+use futures::{FutureExt, Stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
@@ -20,6 +21,10 @@ use tonic::transport::server::Connected;
 use crate::broker_error::BrokerError;
 use crate::exporting::exporter::Exporting;
 use crate::grpc_port;
+use crate::handshake::{Handshake, HandshakeState};
+use crate::identity::LocalIdentity;
+use crate::integrity::checker::Checker;
+use crate::integrity::{Checksums, Quarantine};
 use crate::leadership::drained::Drained;
 use crate::leadership::election::{ElectionTimes, Order};
 use crate::leadership::elector::Elector;
@@ -43,6 +48,7 @@ use crate::replication::receiver::NewestExchanges;
 use crate::requests::broker_service::{BrokerService, Room};
 use crate::requests::proposal_turns::ProposalTurns;
 use crate::requests::watches::Watches;
+use crate::shared_settings;
 use crate::starting::{connect_peers, start_replicas, voters};
 use crate::status::{Identity, StatusHub};
 use crate::stop::Stop;
@@ -52,6 +58,7 @@ use crate::storage::layout::{ConfiguredLayout, LayoutSeal};
 use crate::storage::log_trimming;
 use crate::storage::opening::{open_storage, state_damaged};
 use crate::storage::rebuilding::{Admission, Marks};
+use crate::storage::vanished;
 
 /// The lease must have run out at every voter by the time a replica stands, and voters hear the same
 /// heartbeat some milliseconds apart.
@@ -173,7 +180,12 @@ where
     let marks = Arc::new(Marks::read(data.clone(), offload)?);
     let (stop_tx, stop) = Stop::new();
     let seal = LayoutSeal::new(&options, &validated);
-    let mut peers = connect_peers(&validated, &seal, &dialer)?;
+    let cluster = LocalIdentity::new(data.clone(), offload, validated.version_max);
+    let settings = shared_settings::of(&options, &validated);
+    // A simulated disk has no files to look for.
+    let presence = (offload == Offload::Threads).then(|| Presence::of(&data)).transpose();
+    let presence = presence.map_err(|source| DataDirectoryError::Io { path: data.path().into(), source })?;
+    let mut peers = connect_peers(&validated, &seal, cluster.prefix(), &dialer)?;
     if offload == Offload::Threads {
         peers.catch_up_pace =
             CatchUpPace::new(options.raft.catch_up_bytes_per_s_min, || ThreadTimes::now().ok());
@@ -205,8 +217,23 @@ where
         port: u32::from(address.port),
         broker_uuid: data.broker_uuid().to_string(),
         security: security.clone(),
+        cluster: cluster.clone(),
+        settings: settings.clone(),
     };
     let status = StatusHub::new(&options, identity, cluster_size, replicas.clone(), peers.clone());
+    let quarantine = Quarantine { replicas: replicas.clone(), marks: marks.clone(), status: status.clone() };
+    quarantine.resume().await;
+    let handshake = Arc::new(Handshake {
+        identity: cluster.clone(),
+        layout: seal.to_string(),
+        settings,
+        replicas: replicas.clone(),
+        peers: peers.clone(),
+        store: store.clone(),
+        status: status.clone(),
+        state: HandshakeState::default(),
+    });
+    let checksums = Checksums::new(replicas.clone());
     let drained = Drained::remembered(data.clone(), offload, elector.clone(), status.clone());
     let drained = drained
         .map_err(|source| BrokerError::ReadDrained { directory: options.data.directory.clone(), source })?;
@@ -231,12 +258,21 @@ where
     ));
     background.spawn(elector.clone().run(replicas.clone(), stop.clone()));
     background.spawn(status.clone().run(progress.clone(), stop.clone()));
+    let checker = Checker {
+        replicas: replicas.clone(),
+        peers: peers.clone(),
+        identity: cluster.clone(),
+        status: status.clone(),
+        quarantine: quarantine.clone(),
+    };
+    background.spawn(checker.run(stop.clone()));
     if let Some(monitoring) = &monitoring {
         background.spawn(monitoring::keep_up(monitoring.prometheus.clone(), stop.clone()));
         monitoring.show(Running {
             status: status.clone(),
             exporting: exporting.clone(),
             pasts: pasts.clone(),
+            handshake_settled: handshake.state.settled.clone(),
         });
     }
     background.spawn(security.clone().keep_fresh());
@@ -249,8 +285,10 @@ where
         let peers = peers.clone();
         background.spawn(async move {
             tenure::follow(replica.clone(), elector, status, peers).await;
-            // The first one is enough.
-            let _ = stopped.try_send(replica);
+            if !replica.rebuilding.is_quarantined() {
+                // The first one is enough.
+                let _ = stopped.try_send(replica);
+            }
         });
     }
     let room = Room::new(options.limits.in_flight_writes_max);
@@ -287,6 +325,8 @@ where
         watches,
         turns: Arc::new(ProposalTurns::new(tokio::runtime::Handle::current().metrics().num_workers())),
         disk_room: disk_room.clone(),
+        identity: cluster,
+        quarantine,
     };
     let raft_service = RaftService {
         replicas: replicas.clone(),
@@ -296,12 +336,13 @@ where
         newest: NewestExchanges::default(),
         append_room: AppendRoom::default(),
         pasts: pasts.clone(),
+        checksums: Box::new(move |request| checksums.clone().answer(request).boxed()),
     };
     let mut grpc_server = tokio::spawn(grpc_port::serve(
         incoming,
         security.peer_guard(),
-        validated.node,
         seal,
+        handshake.clone(),
         raft_service,
         broker_service,
         stop.clone(),
@@ -325,6 +366,7 @@ where
             leaving::hand_over_all(&replicas, &handover, &elector, &status).await;
             Ok(())
         }
+        vanished = vanished::watch(presence, &options.data.directory) => Err(vanished),
         failure = log.failure() => Err(BrokerError::LogFailed(failure.to_string())),
         failure = store.failure() => Err(BrokerError::StoreFailed(failure)),
         damaged = state_damaged(&store, &status, &replicas, &handover, &validated) => {
@@ -336,6 +378,7 @@ where
             let reason = replica.raft_metrics().running_state.err().map_or_else(String::new, |fatal| fatal.to_string());
             Err(BrokerError::ReplicaStopped { partition: replica.partition.0, reason })
         }
+        stranger = Box::pin(handshake.run()) => Err(stranger),
         Err(refused) = &mut admitted => Err(refused),
         ended = &mut grpc_server => Err(BrokerError::Serve(format!("{ended:?}"))),
         ended = &mut http_server => Err(BrokerError::Serve(format!("{ended:?}"))),
@@ -373,11 +416,12 @@ async fn check_voters(
 
 /// Replicas that are dropped while they run log errors that mean nothing.
 async fn stop_replicas(replicas: impl IntoIterator<Item = &Arc<Replica>>) {
-    let stopping = replicas.into_iter().map(async |replica| {
-        if let Err(error) = replica.raft.shutdown().await {
-            tracing::warn!(partition = %replica.partition, %error, "a replica did not stop cleanly");
-        }
-    });
+    let stopping =
+        replicas.into_iter().filter(|replica| !replica.rebuilding.is_quarantined()).map(async |replica| {
+            if let Err(error) = replica.raft.shutdown().await {
+                tracing::warn!(partition = %replica.partition, %error, "a replica did not stop cleanly");
+            }
+        });
     futures::future::join_all(stopping).await;
 }
 
@@ -455,8 +499,6 @@ async fn serve_monitoring(port: Option<MonitoringPort>, mut stop: Stop) {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
-
     use super::*;
 
     #[tokio::test]

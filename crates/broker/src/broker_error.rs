@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{ClusterUuid, NodeId};
 use evenkeel_raft_storage::{
     DataDirectoryError, OpenLogError, OpenPartitionError, OpenStoreError, RebuildError, TypeConfig,
 };
@@ -50,6 +50,20 @@ pub enum BrokerError {
          nothing has been stored there yet"
     )]
     TurnedAway { node: NodeId, address: String, reason: String },
+    #[error(
+        "data.directory: this folder {}, but most brokers belong to cluster {theirs}; give this broker its own volume, or \
+         move the folder aside so that it fetches the cluster's records. If the folder is right, correct cluster.brokers",
+        belongs_to(*.ours)
+    )]
+    OtherCluster { ours: Option<ClusterUuid>, theirs: ClusterUuid },
+    #[error("data.directory: identity.json cannot be written ({0}); check the disk and its free space")]
+    WriteIdentity(std::io::Error),
+    #[error(
+        "data.directory = {directory}: `{missing}` was deleted, moved or unmounted while the broker ran, so nothing more can \
+         be acknowledged; put the folder back and start the broker again. From an empty folder it fetches what other \
+         replicas hold"
+    )]
+    Vanished { directory: String, missing: &'static str },
     #[error(transparent)]
     Layout(#[from] LayoutError),
     #[error(transparent)]
@@ -109,10 +123,18 @@ impl BrokerError {
             E::Options(_) | E::Layout(_) | E::Address { .. } | E::RelyOn(_) | E::NotElsewhere { .. } => true,
             // Another start would find the same.
             E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::TurnedAway { .. } => true,
+            E::OtherCluster { .. } => true,
             E::Log(error) => matches!(error, OpenLogError::NewerFormat { .. }),
             E::Store(error) => matches!(error, OpenStoreError::NewerFormat { .. }),
             _ => false,
         }
+    }
+}
+
+fn belongs_to(cluster: Option<ClusterUuid>) -> String {
+    match cluster {
+        Some(uuid) => format!("belongs to cluster {uuid}"),
+        None => "has data of a cluster without a UUID".to_owned(),
     }
 }
 

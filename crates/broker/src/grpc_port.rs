@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use evenkeel_http_server::in_pieces;
 use evenkeel_protocol::internal::v1::broker_server::BrokerServer;
+use evenkeel_protocol::internal::v1::handshake_server::HandshakeServer;
 use evenkeel_protocol::internal::v1::raft_server::RaftServer;
-use evenkeel_protocol::{MESSAGE_BYTES_MAX, NodeId, wire_version};
+use evenkeel_protocol::{MESSAGE_BYTES_MAX, wire_version};
 use evenkeel_security::{GrpcGuard, Guard, Need};
 use evenkeel_traces::TraceLayer;
 use futures::Stream;
@@ -16,6 +17,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tower::util::MapResponseLayer;
 
+use crate::handshake::Handshake;
 use crate::replication::raft_service::RaftService;
 use crate::replication::snapshot_transfer::AT_ONCE_MAX;
 use crate::requests::broker_service::BrokerService;
@@ -40,9 +42,10 @@ const FRAME_BYTES_MAX: u32 = 60 << 10;
 /// A peer that vanished is noticed within two of these.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// Replication is for brokers only, the rest of this port for gateways too.
+/// Replication and handshakes are for brokers only, the rest of this port for gateways too.
 fn need(path: &str) -> Need {
-    if path.starts_with("/evenkeel.internal.v1.Raft/") { Need::Broker } else { Need::Nothing }
+    let services = ["/evenkeel.internal.v1.Raft/", "/evenkeel.internal.v1.Handshake/"];
+    if services.iter().any(|service| path.starts_with(service)) { Need::Broker } else { Need::Nothing }
 }
 
 /// The names of gateways' reads in traces. Writes are named by their commands, and the other calls belong to
@@ -66,8 +69,8 @@ fn server() -> Server {
 pub async fn serve<I, C, E>(
     incoming: I,
     guard: Option<Arc<Guard>>,
-    me: NodeId,
     layout: LayoutSeal,
+    handshake: Arc<Handshake>,
     raft: RaftService,
     broker: BrokerService,
     mut stop: Stop,
@@ -77,6 +80,9 @@ where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    let (of_brokers, of_gateways) = (handshake.identity.clone(), handshake.identity.clone());
+    let me = handshake.identity.get().node;
+    let handshake = HandshakeServer::from_arc(handshake);
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -92,9 +98,12 @@ where
         .layer(GrpcGuard::new(guard, need))
         .layer(MapResponseLayer::new(in_pieces))
         .add_service(InterceptedService::new(raft, move |request| {
-            layout.check(wire_version::check(request, me)?)
+            of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)
         }))
-        .add_service(InterceptedService::new(broker, move |request| wire_version::check(request, me)))
+        .add_service(InterceptedService::new(broker, move |request| {
+            of_gateways.check_gateway(wire_version::check(request, me)?)
+        }))
+        .add_service(InterceptedService::new(handshake, move |request| wire_version::check(request, me)))
         .serve_with_incoming(incoming);
     tokio::select! {
         served = serving => served,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
-use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterVersion, NodeId, SYSTEM_GROUP};
 use evenkeel_raft_storage::DiskSpace;
 use metrics::{
     Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
@@ -126,6 +126,15 @@ fn describe() {
         "evenkeel_replica_rebuilding",
         "1 while this broker's replica is fetched from its peers and has no vote; absent when it never was."
     );
+    describe_gauge!(
+        "evenkeel_replica_diverged",
+        "Whether this broker's replica differs from others: 0 no, 1 and no majority decides, 2 it is quarantined."
+    );
+    describe_counter!(
+        "evenkeel_follower_log_reversions_total",
+        "Times another replica was found without log entries that it had acknowledged."
+    );
+    describe_gauge!("evenkeel_cluster_version", "Minor number of the active cluster version: 2 for 0.2.");
     describe_counter!("evenkeel_role_changes_total", "Role changes of this broker's replica.");
     describe_counter!(
         "evenkeel_elections_won_total",
@@ -335,6 +344,25 @@ pub fn leadership_loaded(partition: u32) {
 /// Whether this broker's replica has forgotten its past and does not count yet.
 pub fn rebuilding(partition: u32, under_way: bool) {
     gauge!("evenkeel_replica_rebuilding", &partition_labels(partition)).set(f64::from(u8::from(under_way)));
+}
+
+pub fn diverged(partition: u32, is_disputed: bool, is_quarantined: bool) {
+    let state = if is_quarantined { 2 } else { u8::from(is_disputed) };
+    gauge!("evenkeel_replica_diverged", &partition_labels(partition)).set(state);
+}
+
+/// Counts and logs that a replica no longer has the entry at `index`, which it had on disk.
+pub fn log_went_backwards(partition: u32, follower: NodeId, index: u64) {
+    counter!("evenkeel_follower_log_reversions_total", "follower" => follower.to_string()).increment(1);
+    tracing::warn!(
+        partition, %follower, index,
+        "a follower's log went backwards: its disk was emptied, rebuilt or put back to an earlier state; if nobody intended \
+         that, run `evenkeel verify`"
+    );
+}
+
+pub fn cluster_version(version: ClusterVersion) {
+    gauge!("evenkeel_cluster_version").set(version.to_wire());
 }
 
 pub fn leadership_unloaded(partition: u32) {

@@ -51,6 +51,8 @@ pub struct Running {
     pub status: StatusHub,
     pub exporting: Exporting,
     pub pasts: Pasts,
+    /// False while a new cluster is about to get its UUID and version.
+    pub handshake_settled: Arc<AtomicBool>,
 }
 
 /// The monitoring port; it serves until it is dropped or told to stop.
@@ -205,6 +207,9 @@ async fn readiness(State(state): State<Monitoring>) -> Health {
     let recovered = state.has_recovered().await;
     let health = state.with_partitions(state.with_lifecycle(state.with_log(Health::group())));
     let awaited = state.running.get().map(|running| running.pasts.awaited()).unwrap_or_default();
+    let settled =
+        state.running.get().is_some_and(|running| running.handshake_settled.load(Ordering::Relaxed));
+    let health = health.with("handshake", settled, json!({ "settled": settled }));
     health.with("recovery", recovered, json!({ "caughtUp": recovered, "awaitedBrokers": awaited }))
 }
 

@@ -22,8 +22,12 @@ pub struct Observed {
     pub leads: Option<Epoch>,
     /// The leader that it knows to have been elected, which may be itself.
     pub follows: Option<Epoch>,
-    /// Why it no longer takes part, if it does not.
+    /// Why it has failed, if it has.
     pub stopped: Option<String>,
+    /// It differs from the majority, and was stopped for that.
+    pub quarantined: bool,
+    /// It differs from another replica, and no majority decides.
+    pub disputed: bool,
     pub purged: u64,
     pub snapshot: u64,
     pub applied: u64,
@@ -52,6 +56,7 @@ impl Observer {
 
 fn observe(replica: &Replica) -> Observed {
     let leads = replica.leads();
+    let (quarantined, disputed) = (replica.rebuilding.is_quarantined(), replica.is_disputed());
     let metrics = replica.raft.metrics();
     // Borrowed, not cloned: a simulation looks at every replica a thousand times a second.
     let metrics = metrics.borrow_watched();
@@ -64,7 +69,9 @@ fn observe(replica: &Replica) -> Observed {
         term: metrics.current_term,
         leads,
         follows: metrics.current_leader.map(|node| Epoch { term: metrics.current_term, node: NodeId(node) }),
-        stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
+        stopped: metrics.running_state.as_ref().err().filter(|_| !quarantined).map(ToString::to_string),
+        quarantined,
+        disputed,
         purged: metrics.purged.as_ref().map_or(0, |id| id.index),
         snapshot: metrics.snapshot.as_ref().map_or(0, |id| id.index),
         applied: metrics.last_applied.as_ref().map_or(0, |id| id.index),

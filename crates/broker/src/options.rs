@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use evenkeel_http_server::HostNames;
-use evenkeel_protocol::{NodeId, PartitionId, Priority, parse_broker};
+use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, Priority, parse_broker};
 use evenkeel_security::{AuthOptions, Checked, ClusterRole, Security, TlsOptions};
 use evenkeel_settings::{Settings, THREADS_MAX};
 use evenkeel_traces::TracesOptions;
@@ -72,6 +72,8 @@ pub struct ClusterOptions {
     pub partitions: u32,
     /// Replicas of each partition.
     pub replication_factor: u32,
+    /// The highest cluster version to agree to, such as `0.1`; empty for the newest.
+    pub version_max: String,
 }
 
 impl Default for ClusterOptions {
@@ -82,6 +84,7 @@ impl Default for ClusterOptions {
             brokers: vec!["0=127.0.0.1:26501".into()],
             partitions: 12,
             replication_factor: 3,
+            version_max: String::new(),
         }
     }
 }
@@ -270,6 +273,10 @@ impl Settings for Options {
         ("cluster.brokers", "Every broker as NODE_ID=HOST:PORT, the address that peers and gateways dial"),
         ("cluster.partitions", "Number of partitions; fixed once there is data"),
         ("cluster.replication_factor", "Replicas of each partition; at most the number of brokers"),
+        (
+            "cluster.version_max",
+            "Hold the cluster version at this, such as \"0.1\", so that brokers can be rolled back; empty: the newest",
+        ),
         ("network.host", "Address that this broker listens on"),
         (
             "network.host_names",
@@ -402,6 +409,8 @@ pub struct Validated {
     pub brokers: BTreeMap<NodeId, BrokerAddress>,
     /// Who holds which replica.
     pub distribution: Distribution,
+    /// The highest cluster version that this broker agrees to.
+    pub version_max: ClusterVersion,
     /// TLS and authentication.
     pub security: Checked,
     /// The names by which callers may address the monitoring port.
@@ -444,7 +453,20 @@ impl Options {
         self.check_numbers()?;
         self.check_durations()?;
         let distribution = self.distribution(&brokers)?;
-        Ok(Validated { node, brokers, distribution, security, names })
+        let version_max = self.version_max()?;
+        Ok(Validated { node, brokers, distribution, version_max, security, names })
+    }
+
+    fn version_max(&self) -> Result<ClusterVersion, OptionsError> {
+        let text = &self.cluster.version_max;
+        if text.is_empty() {
+            return Ok(ClusterVersion::NEWEST);
+        }
+        let version: ClusterVersion = text.parse().map_err(|_| {
+            let remedy = format!("set \"{}\" to hold new formats back, or remove it", ClusterVersion::V0_1);
+            refuse("cluster.version_max", quoted(text), "is not a cluster version", remedy)
+        })?;
+        Ok(version.min(ClusterVersion::NEWEST))
     }
 
     /// Reads the files of certificates, keys and tokens; `validated` is what these options amount to.

@@ -7,13 +7,14 @@
 
 mod giving_way;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use evenkeel_protocol::internal::v1::{NotLeader, Refused, refused::Reason};
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
-use evenkeel_raft_storage::types::raft::Vote;
+use evenkeel_raft_storage::types::raft::{LogId, Vote};
 use evenkeel_raft_storage::{Command, GroupLog, PartitionReader, PartitionStateMachine, TypeConfig};
 use futures::StreamExt;
 use openraft::async_runtime::WatchReceiver;
@@ -78,6 +79,8 @@ pub struct Replica {
     pub leadership: Leadership,
     /// Says whether the replica has forgotten its past and does not count yet.
     pub rebuilding: Rebuilding,
+    /// Brokers whose replicas differ from this one, while no majority decides which is right.
+    pub differs_from: parking_lot::Mutex<BTreeSet<NodeId>>,
     pub lease: Duration,
     /// Whether reads rely on the lease. A clock that stops while others elect a new leader would make it last
     /// too long.
@@ -136,6 +139,7 @@ impl Replica {
             metrics: ReplicaMetrics::new(partition.0),
             leadership: Leadership::new(partition),
             rebuilding,
+            differs_from: parking_lot::Mutex::default(),
             lease,
             lease_reads,
             peers,
@@ -153,6 +157,20 @@ impl Replica {
             lease_void_in_term: AtomicU64::new(0),
             stuck_at: AtomicU64::new(u64::MAX),
         }
+    }
+
+    pub fn is_disputed(&self) -> bool {
+        !self.differs_from.lock().is_empty()
+    }
+
+    /// Whether a current leader's entry takes the place of one that this replica has applied. openraft would
+    /// acknowledge it without looking, since it takes committed entries to be the same everywhere.
+    pub fn contradicts_applied(&self, leader: &Vote, entry: LogId) -> bool {
+        self.reader
+            .checksum()
+            .applied
+            .is_some_and(|applied| entry.index <= applied.index && entry.leader_id > applied.leader_id)
+            && self.log.vote().is_none_or(|own| own.leader_id <= leader.leader_id)
     }
 
     /// How many replicas have a higher priority.

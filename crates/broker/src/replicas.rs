@@ -1,10 +1,12 @@
 //! The replicas that this broker hosts.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use evenkeel_protocol::PartitionId;
+use parking_lot::Mutex;
 
+use crate::clock;
 use crate::leadership::elector::Elector;
 use crate::replica::Replica;
 
@@ -14,13 +16,25 @@ pub struct Replicas {
     /// In order of partition.
     all: Arc<[Arc<Replica>]>,
     pub elector: Elector,
+    last_quarantine: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Replicas {
     pub fn new(replicas: impl IntoIterator<Item = Arc<Replica>>, elector: Elector) -> Self {
         let mut all: Vec<_> = replicas.into_iter().collect();
         all.sort_by_key(|replica| replica.partition);
-        Self { all: all.into(), elector }
+        Self { all: all.into(), elector, last_quarantine: Arc::default() }
+    }
+
+    /// A replica has just been stopped. If it was a quiesced leader, its followers still rely on this broker's
+    /// heartbeat.
+    pub fn note_quarantine(&self) {
+        *self.last_quarantine.lock() = Some(clock::now());
+    }
+
+    /// Whether that happened within this time.
+    pub fn quarantined_within(&self, time: Duration) -> bool {
+        self.last_quarantine.lock().is_some_and(|at| clock::now() - at < time)
     }
 
     pub fn get(&self, partition: u32) -> Option<&Arc<Replica>> {

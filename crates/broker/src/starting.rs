@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::{Dialer, NodeId, PartitionId};
+use evenkeel_protocol::{AgentPrefix, Dialer, NodeId, PartitionId};
 use evenkeel_raft_storage::types::raft::{CommittedLeaderId, Entry, LogId};
 use evenkeel_raft_storage::{GroupLog, PartitionStateMachine, SharedLog, StateStore, Uncounted};
 use openraft::entry::RaftEntry;
@@ -31,11 +31,12 @@ const SNAPSHOT_TIMEOUT_MS: u64 = 120_000;
 pub fn connect_peers(
     validated: &Validated,
     layout: &LayoutSeal,
+    prefix: &AgentPrefix,
     dialer: &Dialer,
 ) -> Result<Peers, BrokerError> {
     let peer = |(node, address): (NodeId, &BrokerAddress)| {
         let address = address.to_string();
-        Peer::new(node, address.clone(), layout, dialer)
+        Peer::new(node, address.clone(), layout, prefix, dialer)
             .map_err(|source| BrokerError::Address { address, source })
     };
     Ok(Peers::new(validated.peers().map(peer).collect::<Result<Vec<_>, _>>()?))
@@ -122,6 +123,9 @@ pub async fn start_replicas(
             }
             false => Rebuilding::done(),
         };
+        if uncounted.quarantined.contains(&group) {
+            rebuilding.quarantine();
+        }
         let raft_and_peers = (&options.raft, peers);
         let replica = Replica::new(me, raft, log, reader, members, rebuilding, raft_and_peers, traffic);
         started.push(Arc::new(replica));

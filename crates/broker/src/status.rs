@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
+use crate::identity::LocalIdentity;
 use crate::leadership::step_down::{SETBACK_MS, TRIES_WHILE_IDLE};
 use crate::metric_definitions::{self as metric, ReplicaGauges};
 use crate::options::Options;
@@ -52,6 +53,8 @@ pub struct Identity {
     pub port: u32,
     pub broker_uuid: String,
     pub security: Security,
+    pub cluster: LocalIdentity,
+    pub settings: Vec<pb::SharedSetting>,
 }
 
 /// A status as it was published.
@@ -118,6 +121,7 @@ struct Inner {
     disk: Mutex<(Option<DiskSpace>, Room)>,
     state_damaged: AtomicBool,
     security: Security,
+    cluster: LocalIdentity,
     published: watch::Sender<Arc<Published>>,
 }
 
@@ -129,8 +133,9 @@ impl StatusHub {
         replicas: Replicas,
         peers: Peers,
     ) -> Self {
-        let Identity { host, port, broker_uuid, security } = identity;
-        let base = pb::BrokerStatus {
+        let Identity { host, port, broker_uuid, security, cluster, settings } = identity;
+        let mut base = pb::BrokerStatus {
+            settings,
             broker_uuid,
             node_id: options.cluster.node_id,
             cluster_id: options.cluster.id.clone(),
@@ -143,6 +148,7 @@ impl StatusHub {
             priority_election: options.raft.priority_election,
             ..Default::default()
         };
+        cluster.describe(&mut base);
         let (published, _) = watch::channel(Arc::new(Published { head: base.clone(), portions: Vec::new() }));
         let (changed, follower_changed) = Default::default();
         let (draining, drained, disk, state_damaged, stale) = Default::default();
@@ -158,6 +164,7 @@ impl StatusHub {
             disk,
             state_damaged,
             security,
+            cluster,
             published,
         }))
     }
@@ -173,6 +180,11 @@ impl StatusHub {
     /// The replicas that it reports on.
     pub fn replicas(&self) -> &Replicas {
         &self.0.replicas
+    }
+
+    /// Publishes that the cluster's UUID or version has changed.
+    pub fn head_changed(&self) {
+        self.0.changed.notify_one();
     }
 
     pub fn set_draining(&self) {
@@ -304,6 +316,8 @@ impl StatusHub {
         let (disk, room) = *self.0.disk.lock();
         let expires = self.0.security.certificate_expires_at();
         let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs());
+        let mut base = self.0.base.clone();
+        self.0.cluster.describe(&mut base);
         pb::BrokerStatus {
             disk_free_bytes: disk.map(|space| space.free_bytes),
             disk_size_bytes: disk.map(|space| space.size_bytes),
@@ -315,7 +329,7 @@ impl StatusHub {
             draining: self.0.draining.load(Ordering::Relaxed),
             drained: self.0.drained.load(Ordering::Relaxed),
             replicated_bytes_total: metric::replicated_bytes(),
-            ..self.0.base.clone()
+            ..base
         }
     }
 
@@ -368,6 +382,7 @@ impl StatusHub {
                 priority: own.map_or(0, |m| m.priority.0),
                 followers: others.clone().filter(|_| leads).map(lag).collect(),
             };
+            metric::diverged(replica.partition.0, replica.is_disputed(), replica.rebuilding.is_quarantined());
             metric::set_replica_gauges(replica.partition.0, &gauges, others.map(|n| n.0));
         }
     }
@@ -460,7 +475,8 @@ impl StatusHub {
                 .collect(),
             setbacks: if leads { setbacks(replica) } else { Vec::new() },
             catching_up: leads && !replica.has_applied_entry_of(&metrics, metrics.current_term),
-            ..Default::default()
+            quarantined: replica.rebuilding.is_quarantined(),
+            differs_from: replica.differs_from.lock().iter().map(|node| node.0).collect(),
         }
     }
 }

@@ -65,7 +65,7 @@ impl Wired {
         let (publish, topology) = watch::channel(SharedTopology::new(unheard));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;
-        upkeep.spawn(feed::run(contacts, received, publish, progress.clone()));
+        upkeep.spawn(feed::run(contacts, received, publish, links.prefix.clone(), progress.clone()));
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
         // Everything spawned from here on belongs to the control plane.
         let _entered = control.enter();

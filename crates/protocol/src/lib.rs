@@ -4,6 +4,7 @@
 //! keys to partitions, `lag` decides when a replica lags too far to lead, `freeze` bounds how long leader
 //! changes may hold back writes, and `restart_risk` judges what restarting a broker would cost.
 
+mod agent_prefix;
 mod cluster_uuid;
 mod cluster_version;
 mod dialer;
@@ -16,6 +17,7 @@ mod revision;
 mod routing;
 pub mod wire_version;
 
+pub use agent_prefix::{AgentPrefix, PrefixedChannel};
 pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
 pub use dialer::{Dialer, NotServed, could_not_connect, is_refusal, nobody_is_there};

@@ -7,19 +7,40 @@
 //! release later, so that a cluster can be upgraded broker by broker.
 //!
 //! The user agent also names the broker that the call is meant for, as in `evenkeel-to/1`, because another
-//! broker may answer at that address: a single replica would then count as two.
+//! broker may answer at that address: a single replica would then count as two. And it names the
+//! caller's cluster, as in `evenkeel-cluster/UUID`, or its data folder while it has no cluster UUID.
 
 use tonic::{Request, Status};
 
-use crate::NodeId;
+use crate::{ClusterVersion, NodeId};
 
 /// The oldest version that this program understands.
 pub const OLDEST: u32 = 1;
 /// The newest version that this program understands.
-pub const NEWEST: u32 = 1;
+pub const NEWEST: u32 = 2;
 
 const PRODUCT: &str = "evenkeel-wire/";
 const ADDRESSEE: &str = "evenkeel-to/";
+/// Precedes the caller's cluster UUID.
+pub const CLUSTER: &str = "evenkeel-cluster/";
+/// Precedes the UUID of a broker's data folder.
+pub const FOLDER: &str = "evenkeel-folder/";
+/// Precedes the checksum of a broker's layout.
+pub const LAYOUT: &str = "evenkeel-layout/";
+
+/// The range that a broker names at this cluster version, so that older brokers refuse it.
+#[must_use]
+pub fn required_by(version: ClusterVersion) -> String {
+    let oldest = if version >= ClusterVersion::V0_2 { 2 } else { OLDEST };
+    format!("{PRODUCT}{oldest}-{NEWEST}")
+}
+
+/// What follows `name` in the request's user agent. The first product of that name counts.
+#[must_use]
+pub fn product<'a, T>(request: &'a Request<T>, name: &str) -> Option<&'a str> {
+    let agent = request.metadata().get("user-agent")?.to_str().ok()?;
+    agent.split_whitespace().find_map(|product| product.strip_prefix(name))
+}
 
 /// The user agent for clients of a broker's internal services.
 #[must_use]
@@ -36,7 +57,7 @@ pub fn user_agent(to: NodeId) -> String {
 /// that one may be reachable later.
 pub fn check(request: Request<()>, me: NodeId) -> Result<Request<()>, Status> {
     let agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
-    let addressee = agent.and_then(|agent| agent.split_whitespace().find_map(|p| p.strip_prefix(ADDRESSEE)));
+    let addressee = product(&request, ADDRESSEE);
     if let Some(addressee) = addressee.filter(|addressee| *addressee != me.to_string()) {
         return Err(Status::unavailable(format!(
             "broker {me} answers at the address of broker {addressee}: correct cluster.brokers, DNS or /etc/hosts"
@@ -85,7 +106,7 @@ mod tests {
         assert!(check(Request::new(()), NodeId(1)).is_ok());
         let refused = checked("evenkeel-wire/8-9 tonic/0.14.9").unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 1"), "{refused}");
+        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 2"), "{refused}");
         for unreadable in
             ["evenkeel-wire/", "evenkeel-wire/2-1", "evenkeel-wire/99999999999-1", "evenkeel-wire/a-b"]
         {

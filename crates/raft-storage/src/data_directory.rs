@@ -2,12 +2,12 @@
 //!
 //! | in it | what |
 //! | --- | --- |
-//! | `identity.json` | format, cluster id, node id and broker uuid, written once |
+//! | `identity.json` | format, cluster name, UUID and version, node id and broker uuid |
 //! | `layout.json` | brokers and replica sets that the folder was created with; kept by the broker |
 //! | `drained` | present while the broker must not lead any partition |
 //! | `exporting-paused` | present while the broker's exporters must export nothing |
 //! | `exporting-soft-paused` | present while they export without reporting their progress |
-//! | `rebuilding.json` | groups whose replicas here forgot their past, or may have, and do not count yet |
+//! | `rebuilding.json` | groups whose replicas here are being rebuilt, may be new, or are quarantined |
 //! | `rebuild-unfinished` | present while replicas are made to forget: nothing else may use the folder |
 //! | `reserve` | no data: disk space that is released when the disk is full |
 //! | `lock` | locked for as long as a broker runs on the folder |
@@ -19,21 +19,28 @@
 //! A folder that belongs to another cluster or node is refused: its votes and log would make this broker
 //! break its promises.
 
+mod identity;
+mod presence;
+
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use evenkeel_protocol::NodeId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use uuid::Uuid;
 
+pub use self::identity::ClusterIdentity;
+use self::identity::{FORMAT, IDENTITY_FILE, Identity};
+pub use self::presence::Presence;
 use crate::types::GroupId;
 
-/// Version of the folder's layout and of the identity file.
-const FORMAT: u32 = 1;
-const IDENTITY_FILE: &str = "identity.json";
+/// Version of `rebuilding.json`.
+const REBUILDING_FORMAT: u32 = 1;
 const DRAINED_FILE: &str = "drained";
 const EXPORTING_PAUSED_FILE: &str = "exporting-paused";
 const EXPORTING_SOFT_PAUSED_FILE: &str = "exporting-soft-paused";
@@ -111,19 +118,10 @@ fn to_use(error: &io::Error) -> &'static str {
     }
 }
 
-#[derive(Serialize, Deserialize)]
-struct Identity {
-    format: u32,
-    cluster_id: String,
-    node_id: u64,
-    partitions: u32,
-    broker_uuid: Uuid,
-}
-
 /// Groups whose replicas here do not count towards a quorum yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Uncounted {
-    /// All of them.
+    /// Those that forgot their past, or may have.
     pub groups: BTreeSet<GroupId>,
     /// Those that may never have counted: the folder was empty, and it is not known yet whether the cluster
     /// is just as new.
@@ -133,6 +131,10 @@ pub struct Uncounted {
     /// to rely on.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub relies_on: BTreeSet<(GroupId, u64)>,
+    /// Groups whose replicas here differ from the majority, and take no part until they are rebuilt. These
+    /// are not in `groups`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub quarantined: BTreeSet<GroupId>,
 }
 
 impl Uncounted {
@@ -140,6 +142,7 @@ impl Uncounted {
     pub fn remove(&mut self, group: GroupId) {
         self.groups.remove(&group);
         self.may_be_new.remove(&group);
+        self.quarantined.remove(&group);
         self.relies_on.retain(|(relying, _)| *relying != group);
     }
 }
@@ -154,7 +157,7 @@ struct Rebuilding {
 
 /// Only the field that every format has, read before the rest.
 #[derive(Deserialize)]
-struct IdentityFormat {
+struct Format {
     format: u32,
 }
 
@@ -197,7 +200,7 @@ fn create_private(folder: &Path) -> io::Result<()> {
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
-    broker_uuid: Uuid,
+    identity: Mutex<Identity>,
     /// Reported in place of what the system says.
     space: Option<watch::Receiver<DiskSpace>>,
     _lock: Lock,
@@ -260,19 +263,13 @@ impl DataDirectory {
         }
         let lock = Lock(lock);
         let identity = match std::fs::read(path.join(IDENTITY_FILE)) {
-            Ok(json) => read_identity(&path, &json)?,
+            Ok(json) => Identity::parse(&path, &json)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if has_data(&path).map_err(io)? {
                     return Err(DataDirectoryError::IdentityMissing { path });
                 }
-                let identity = Identity {
-                    format: FORMAT,
-                    cluster_id: cluster_id.into(),
-                    node_id,
-                    partitions,
-                    broker_uuid: Uuid::new_v4(),
-                };
-                write_whole(&path, IDENTITY_FILE, &identity).map_err(io)?;
+                let identity = Identity::new(cluster_id, node_id, partitions);
+                identity.write(&path).map_err(io)?;
                 identity
             }
             Err(error) => return Err(io(error)),
@@ -288,7 +285,7 @@ impl DataDirectory {
             let found = identity.partitions;
             return Err(DataDirectoryError::OtherPartitions { path, found, expected: partitions });
         }
-        Ok(Self { path, broker_uuid: identity.broker_uuid, space: None, _lock: lock })
+        Ok(Self { path, identity: Mutex::new(identity), space: None, _lock: lock })
     }
 
     /// Reports this space in place of the disk's: a simulation must not depend on what else the disk holds.
@@ -298,7 +295,28 @@ impl DataDirectory {
 
     /// Created when the folder was first used; distinguishes a broker from one that lost its disk.
     pub fn broker_uuid(&self) -> Uuid {
-        self.broker_uuid
+        self.identity.lock().broker_uuid
+    }
+
+    /// The broker that the folder belongs to.
+    pub fn node_id(&self) -> NodeId {
+        NodeId(self.identity.lock().node_id)
+    }
+
+    /// What the folder knows about its cluster.
+    pub fn cluster_identity(&self) -> ClusterIdentity {
+        self.identity.lock().cluster.clone()
+    }
+
+    /// Records that durably. Blocks. Calls must not overlap.
+    ///
+    /// # Errors
+    /// When the folder cannot be written; then either the earlier record or this one holds.
+    pub fn set_cluster_identity(&self, cluster: ClusterIdentity) -> io::Result<()> {
+        let changed = self.identity.lock().with_cluster(cluster);
+        changed.write(&self.path)?;
+        *self.identity.lock() = changed;
+        Ok(())
     }
 
     /// The folder itself.
@@ -366,10 +384,10 @@ impl DataDirectory {
             let text = format!("{} {what}; restore it or rebuild every partition with --all", path.display());
             io::Error::new(io::ErrorKind::InvalidData, text)
         };
-        let IdentityFormat { format } =
+        let Format { format } =
             serde_json::from_slice(&json).map_err(|error| unreadable(format!("cannot be read ({error})")))?;
-        if format > FORMAT {
-            return Err(unreadable(format!("has format {format}, newer than {FORMAT}")));
+        if format > REBUILDING_FORMAT {
+            return Err(unreadable(format!("has format {format}, newer than {REBUILDING_FORMAT}")));
         }
         let rebuilding: Rebuilding =
             serde_json::from_slice(&json).map_err(|error| unreadable(format!("cannot be read ({error})")))?;
@@ -381,7 +399,7 @@ impl DataDirectory {
     /// # Errors
     /// When the folder cannot be written; then either the earlier record or this one holds.
     pub fn set_rebuilding(&self, uncounted: &Uncounted) -> io::Result<()> {
-        let rebuilding = Rebuilding { format: FORMAT, uncounted: uncounted.clone() };
+        let rebuilding = Rebuilding { format: REBUILDING_FORMAT, uncounted: uncounted.clone() };
         write_whole(&self.path, REBUILDING_FILE, &rebuilding)
     }
 
@@ -449,15 +467,6 @@ impl DataDirectory {
     pub fn state_directory(&self) -> PathBuf {
         self.path.join(STATE_FOLDER)
     }
-}
-
-fn read_identity(path: &Path, json: &[u8]) -> Result<Identity, DataDirectoryError> {
-    let damaged = |source| DataDirectoryError::IdentityDamaged { path: path.to_path_buf(), source };
-    let IdentityFormat { format } = serde_json::from_slice(json).map_err(damaged)?;
-    if format > FORMAT {
-        return Err(DataDirectoryError::NewerFormat { path: path.to_path_buf(), found: format });
-    }
-    serde_json::from_slice(json).map_err(damaged)
 }
 
 /// Writes the file under a temporary name, syncs and renames it, so that it appears complete or not at all.

@@ -90,6 +90,9 @@ tests:
         alertname: EvenkeelDiskFilling
         exp_alerts: []
       - eval_time: 5h
+        alertname: EvenkeelReplicaDiverged
+        exp_alerts: []
+      - eval_time: 5h
         alertname: EvenkeelStateDamaged
         exp_alerts: []
       - eval_time: 5h
@@ -390,6 +393,26 @@ tests:
                 One sync in a hundred of the log of i (p) takes more than 100 ms. Every write waits for syncs on a majority of
                 its replicas.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelSlowFsync.md
+
+  - name: a replica that is quarantined
+    interval: 1m
+    input_series:
+      - series: evenkeel_replica_diverged{cluster="c", namespace="n", pod="p", instance="i", partition="3"}
+        values: 0x5 2x60
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: EvenkeelReplicaDiverged
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: EvenkeelReplicaDiverged
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: c, namespace: "n", pod: p, instance: i, partition: "3" }
+            exp_annotations:
+              summary: The replica of partition 3 on i differs from the others.
+              description: >-
+                `evenkeel health` names the side that has to be rebuilt. If it is this one, stop i (p) and run
+                `evenkeel broker rebuild --config FILE --partition 3`.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelReplicaDiverged.md
 
   - name: a sync that does not end
     interval: 1m

@@ -134,7 +134,9 @@ mod tests {
         let elector = Elector::new(times, Order::ByRank);
         let replicas = Replicas::new([], elector.clone());
         let (host, broker_uuid) = Default::default();
-        let identity = Identity { host, port: 0, broker_uuid, security: Security::off() };
+        let cluster = crate::identity::LocalIdentity::new(data.clone(), Offload::Threads, Default::default());
+        let identity =
+            Identity { host, port: 0, broker_uuid, security: Security::off(), cluster, settings: Vec::new() };
         let status = StatusHub::new(&Options::default(), identity, 1, replicas, Peers::default());
         let drained = Drained::remembered(data.clone(), Offload::Threads, elector.clone(), status).unwrap();
 

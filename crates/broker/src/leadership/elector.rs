@@ -315,7 +315,7 @@ impl Elector {
             for (group, in_vain) in due {
                 let Some(replica) = replicas.get(group) else { continue };
                 // Without a majority within reach nobody can win, and asking would only keep everyone busy.
-                if !replica.reaches_majority() {
+                if !replica.reaches_majority() || replica.rebuilding.is_quarantined() {
                     self.0.state.lock().schedule.did_not_stand(group);
                     // Its place is free for the next one.
                     self.0.wake.notify_one();

@@ -83,6 +83,8 @@ pub async fn run(replicas: Replicas, peers: Peers, me: NodeId, times: PulseTimes
         // If every broker's disk hangs, changes of leader would only make it worse.
         let is_another_fit = || peers.iter().any(|peer| *peer.connected().borrow() && !peer.is_unfit());
         let makes_way = unfit.is_some() && is_another_fit();
+        // Followers of a leader that was stopped must no longer take this broker's pulse for its heartbeat.
+        let makes_way = makes_way || replicas.quarantined_within(times.lease * 2);
         let stuck = makes_way || is_stuck(&replicas, times.lease);
         let is_over = std::mem::replace(&mut was_stuck, stuck) && !stuck;
         if makes_way || is_over {

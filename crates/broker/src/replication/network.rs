@@ -37,7 +37,7 @@ use super::wire;
 use crate::leadership::elector::Elector;
 use crate::leadership::voter_logs::VoterLogs;
 use crate::leadership::vouching::Vouching;
-use crate::metric_definitions::FollowerMetrics;
+use crate::metric_definitions::{FollowerMetrics, log_went_backwards};
 
 type C = TypeConfig;
 
@@ -260,7 +260,10 @@ impl Client {
     fn learn(&mut self, answer: &StreamAppendResult<C>) {
         match answer {
             Ok(matching) => self.matching = self.matching.max(*matching),
-            Err(StreamAppendError::Conflict(_)) => {
+            Err(StreamAppendError::Conflict(conflict)) => {
+                if self.matching.is_some_and(|matching| conflict.index <= matching.index) {
+                    log_went_backwards(self.group, self.target, conflict.index);
+                }
                 self.matching = None;
                 self.traffic.voter_logs.forget(self.target);
             }

@@ -10,13 +10,16 @@ use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
+use evenkeel_protocol::internal::v1::handshake_client::HandshakeClient;
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
-use evenkeel_protocol::{Dialer, MESSAGE_BYTES_MAX, NodeId, is_refusal, wire_version};
+use evenkeel_protocol::{
+    AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, wire_version,
+};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Status, Streaming};
+use tonic::transport::Endpoint;
+use tonic::{Code, Status, Streaming};
 
 use super::catch_up_pace::CatchUpPace;
 use super::exchange::{AppendStream, Exchange, Frames};
@@ -45,8 +48,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 pub struct Peer {
     pub node: NodeId,
     pub address: String,
-    channel: RwLock<Channel>,
-    connect: Box<dyn Fn() -> Channel + Send + Sync>,
+    channel: RwLock<PrefixedChannel>,
+    connect: Box<dyn Fn() -> PrefixedChannel + Send + Sync>,
     exchange: Mutex<Option<Arc<Exchange>>>,
     connected: watch::Sender<bool>,
     /// How often the exchange has come up.
@@ -54,6 +57,7 @@ pub struct Peer {
     /// Attempts to connect since then that found nobody.
     attempts_in_vain: AtomicU32,
     came: Notify,
+    disconnect: Notify,
     namesakes: Mutex<Namesakes>,
     /// Bytes of entries, of all partitions, that it was sent or is about to be, and has not answered.
     pub unanswered_bytes: Tally,
@@ -94,6 +98,7 @@ impl Peer {
         node: NodeId,
         address: String,
         layout: &LayoutSeal,
+        prefix: &AgentPrefix,
         dialer: &Dialer,
     ) -> Result<Arc<Self>, tonic::transport::Error> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
@@ -107,8 +112,8 @@ impl Peer {
             .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let dialer = dialer.clone();
-        let connect = move || dialer.channel(endpoint.clone());
+        let (dialer, prefix) = (dialer.clone(), prefix.clone());
+        let connect = move || prefix.on(dialer.channel(endpoint.clone()));
         let (connected, _) = watch::channel(false);
         Ok(Arc::new(Self {
             node,
@@ -120,6 +125,7 @@ impl Peer {
             connections: AtomicU64::new(0),
             attempts_in_vain: AtomicU32::new(0),
             came: Notify::new(),
+            disconnect: Notify::new(),
             namesakes: Mutex::default(),
             unanswered_bytes: Tally::default(),
             answered_at: Mutex::new(None),
@@ -142,17 +148,31 @@ impl Peer {
     }
 
     /// A client for the calls that are not replication: votes, transfers, snapshots, probes.
-    pub fn client(&self) -> RaftClient<Channel> {
+    pub fn client(&self) -> RaftClient<PrefixedChannel> {
         RaftClient::new(self.channel.read().clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// A client for what gateways ask as well: the broker's status.
-    pub fn broker_client(&self) -> BrokerClient<Channel> {
+    pub fn broker_client(&self) -> BrokerClient<PrefixedChannel> {
         BrokerClient::new(self.channel.read().clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub fn handshake_client(&self) -> HandshakeClient<PrefixedChannel> {
+        HandshakeClient::new(self.channel.read().clone())
+    }
+
+    /// Ends the pause before the next attempt to connect.
+    pub fn retry_now(&self) {
+        self.came.notify_one();
+    }
+
+    /// Ends the exchange, if it is up. The next attempt to connect is checked like any other.
+    pub fn disconnect(&self) {
+        self.disconnect.notify_waiters();
     }
 
     /// It has connected to this broker, so it is running: the next attempt to connect need not wait.
@@ -275,6 +295,8 @@ impl Peer {
         let (exchange, entries, signs_of_life) = Exchange::new();
         let (mut signs_of_life, mut entries) = match self.begin(signs_of_life, entries).await {
             Ok(begun) => begun,
+            // The handshake has yet to finish, and reports what is wrong if it cannot.
+            Err(status) if status.code() == Code::Aborted => return false,
             Err(status) if is_refusal(&status) => {
                 tracing::error!(peer = %self.node, address = %self.address, message = status.message(), "peer refused");
                 // The peer may have moved. A healthy connection would be kept, and the peer's name never
@@ -296,8 +318,10 @@ impl Peer {
         };
         let live = self.join(exchange);
         tracing::info!(peer = %self.node, address = %self.address, "connected to peer");
+        let mut disconnect = std::pin::pin!(self.disconnect.notified());
         loop {
             let answer = tokio::select! {
+                () = &mut disconnect => Err(Status::aborted("it may belong to another cluster")),
                 answer = signs_of_life.message() => answer,
                 answer = entries.message() => answer,
             };
@@ -362,7 +386,7 @@ impl Peer {
     #[cfg(test)]
     pub fn away(node: NodeId) -> Arc<Self> {
         let seal = tests::layout();
-        Self::new(node, "127.0.0.1:1".to_owned(), &seal, &Dialer::network()).unwrap()
+        Self::new(node, "127.0.0.1:1".to_owned(), &seal, &AgentPrefix::default(), &Dialer::network()).unwrap()
     }
 
     /// Makes the peer return, until what this returns is dropped.
@@ -464,7 +488,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let other = tonic::transport::Server::builder().add_routes(tonic::service::Routes::default());
         let serving = tokio::spawn(other.serve_with_incoming(TcpListenerStream::new(listener)));
-        let peer = Peer::new(NodeId(1), address, &layout(), &dialer).unwrap();
+        let peer = Peer::new(NodeId(1), address, &layout(), &AgentPrefix::default(), &dialer).unwrap();
         assert!(!peer.run_exchange(&replicas).await);
         assert_eq!(connections.load(Ordering::Relaxed), 2);
         // A peer that is away is dialled again on the same channel.

@@ -6,6 +6,7 @@ use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::raft_server;
 use evenkeel_security::Connection;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use openraft::raft::VoteResponse;
 use tonic::{Request, Response, Status, Streaming};
@@ -26,6 +27,10 @@ use crate::storage::rebuilding;
 /// The answer to a broker that wants to hand over a leadership.
 const IS_STOPPING: &str = "this broker is stopping and takes no leadership any more";
 
+/// Answers `Checksums`. A function, because the code behind it lies above replication.
+pub type ChecksumsHandler =
+    Box<dyn Fn(pb::ChecksumsRequest) -> BoxFuture<'static, pb::ChecksumsResponse> + Send + Sync>;
+
 pub struct RaftService {
     pub replicas: Replicas,
     pub peers: Peers,
@@ -34,6 +39,7 @@ pub struct RaftService {
     pub newest: NewestExchanges,
     pub append_room: AppendRoom,
     pub pasts: Pasts,
+    pub checksums: ChecksumsHandler,
 }
 
 impl RaftService {
@@ -45,6 +51,12 @@ impl RaftService {
     fn why_unready(&self, replica: &Replica) -> String {
         let group = replica.partition;
         match &replica.raft_metrics().running_state {
+            _ if replica.rebuilding.is_quarantined() => {
+                format!("the replica of partition {group} is quarantined")
+            }
+            Ok(()) if replica.is_disputed() => {
+                format!("the replica of partition {group} differs from another; see `evenkeel health`")
+            }
             Ok(()) if replica.rebuilding.is_under_way() => {
                 format!("the replica of partition {group} is being rebuilt and has no vote")
             }
@@ -203,9 +215,9 @@ impl raft_server::Raft for RaftService {
 
     async fn checksums(
         &self,
-        _: Request<pb::ChecksumsRequest>,
+        request: Request<pb::ChecksumsRequest>,
     ) -> Result<Response<pb::ChecksumsResponse>, Status> {
-        Err(Status::unimplemented("Checksums"))
+        Ok(Response::new((self.checksums)(request.into_inner()).await))
     }
 
     async fn introduce(

@@ -18,8 +18,8 @@ use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::raft::StreamAppendResult;
 use parking_lot::Mutex;
-use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 
 use super::append_room::{Admitted, AppendRoom, Request as AppendRequest};
@@ -80,7 +80,7 @@ pub struct NewestExchanges {
 struct Newest {
     nth: Nth,
     /// Dropped when another one takes its place.
-    _replaced: oneshot::Sender<Infallible>,
+    _replaced: DropGuard,
 }
 
 /// Streams in the order in which they began. What was sent on a dead one can arrive after the first message
@@ -95,8 +95,8 @@ enum Carries {
     SignsOfLife,
 }
 
-/// Completes when the other broker has begun another stream for the same purpose.
-struct Replaced(oneshot::Receiver<Infallible>);
+/// Is cancelled when the other broker has begun another stream for the same purpose.
+struct Replaced(CancellationToken);
 
 impl NewestExchanges {
     fn begin(&self) -> Nth {
@@ -105,7 +105,8 @@ impl NewestExchanges {
 
     /// The stream has shown who sends on it, and what.
     fn known(&self, nth: Nth, broker: NodeId, carries: Carries) -> Replaced {
-        let (_replaced, replaced) = oneshot::channel();
+        let replaced = CancellationToken::new();
+        let _replaced = replaced.clone().drop_guard();
         let mut newest = self.newest.lock();
         if newest.get(&(broker, carries)).is_none_or(|newest| newest.nth < nth) {
             newest.insert((broker, carries), Newest { nth, _replaced });
@@ -115,8 +116,12 @@ impl NewestExchanges {
 }
 
 impl Replaced {
-    fn is_newest(&mut self) -> bool {
-        matches!(self.0.try_recv(), Err(TryRecvError::Empty))
+    fn is_newest(&self) -> bool {
+        !self.0.is_cancelled()
+    }
+
+    async fn wait(&self) {
+        self.0.cancelled().await;
     }
 }
 
@@ -187,7 +192,7 @@ struct Receiver {
 impl Drop for Receiver {
     fn drop(&mut self) {
         // Partitions that rested on this connection have to hear from their leaders directly again.
-        if let Some((broker, replaced)) = &mut self.heard
+        if let Some((broker, replaced)) = &self.heard
             && replaced.is_newest()
         {
             self.replicas.elector.broker_lost(*broker);
@@ -217,7 +222,7 @@ impl Receiver {
                     if let Some(pulse) = frame.pulse {
                         let broker = NodeId(pulse.node_id);
                         if self.heard.is_none() {
-                            let mut newest = self.newest.known(self.nth, broker, Carries::SignsOfLife);
+                            let newest = self.newest.known(self.nth, broker, Carries::SignsOfLife);
                             if newest.is_newest() {
                                 // It may have been restarted before the end of its last stream showed, and
                                 // without its disk it does not know what it led. Whoever leads is heard soon.
@@ -247,14 +252,14 @@ impl Receiver {
     }
 
     /// Completes when the other broker has begun another exchange.
-    async fn replaced(&mut self) {
-        let by_next = async |newest: Option<&mut Replaced>| match newest {
-            Some(Replaced(replaced)) => drop(replaced.await),
+    async fn replaced(&self) {
+        let by_next = async |newest: Option<&Replaced>| match newest {
+            Some(replaced) => replaced.wait().await,
             None => std::future::pending().await,
         };
         tokio::select! {
-            () = by_next(self.heard.as_mut().map(|(_, newest)| newest)) => {}
-            () = by_next(self.sent_entries.as_mut()) => {}
+            () = by_next(self.heard.as_ref().map(|(_, newest)| newest)) => {}
+            () = by_next(self.sent_entries.as_ref()) => {}
         }
     }
 
@@ -292,7 +297,7 @@ impl Receiver {
             Ok(request) => request,
             Err(error) => return Some(unavailable(group, stream, error.to_string())),
         };
-        if let Some(refusal) = replica.rebuilding.refusal(replica.partition, &request.vote) {
+        if let Some(refusal) = refusal(replica, &request) {
             self.streams.remove(&key);
             return Some(unavailable(group, stream, refusal));
         }
@@ -372,7 +377,7 @@ async fn heartbeat(replicas: Replicas, request: pb::AppendRequest, arrived: Inst
         Ok(request) => request,
         Err(error) => return unavailable(group, stream, error.to_string()),
     };
-    if let Some(refusal) = replica.rebuilding.refusal(replica.partition, &request.vote) {
+    if let Some(refusal) = refusal(replica, &request) {
         return unavailable(group, stream, refusal);
     }
     let prev = request.prev_log_id;
@@ -388,6 +393,19 @@ async fn heartbeat(replicas: Replicas, request: pb::AppendRequest, arrived: Inst
         }
         Err(error) => unavailable(group, stream, error.to_string()),
     }
+}
+
+/// Why openraft must not see this request, if it must not.
+fn refusal(replica: &Replica, request: &AppendRequest) -> Option<String> {
+    replica.rebuilding.refusal(replica.partition, &request.vote).or_else(|| {
+        // Leaders only grow along a log, so it is enough to check where the applied part ends.
+        let applied = *replica.reader.applied().borrow();
+        let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let last = ids.take_while(|id| id.index <= applied).last()?;
+        let contradicts = replica.contradicts_applied(&request.vote, last);
+        contradicts
+            .then(|| format!("the replica of partition {} has applied other entries", replica.partition))
+    })
 }
 
 fn heard_if_accepted(
@@ -457,20 +475,30 @@ mod tests {
         let newest = NewestExchanges::default();
         let [first, second] = [newest.begin(), newest.begin()];
         let known = |nth, broker, carries| newest.known(nth, NodeId(broker), carries);
-        let (mut cut, mut only) =
-            (known(first, 1, Carries::SignsOfLife), known(first, 2, Carries::SignsOfLife));
-        let mut entries = known(first, 1, Carries::Entries);
+        let (cut, only) = (known(first, 1, Carries::SignsOfLife), known(first, 2, Carries::SignsOfLife));
+        let entries = known(first, 1, Carries::Entries);
         assert!(cut.is_newest() && only.is_newest());
-        let mut next = known(second, 1, Carries::SignsOfLife);
+        let next = known(second, 1, Carries::SignsOfLife);
         assert!(!cut.is_newest() && next.is_newest() && only.is_newest() && entries.is_newest());
+    }
+
+    #[tokio::test]
+    async fn a_replaced_stream_can_be_checked_and_then_awaited() {
+        let newest = NewestExchanges::default();
+        let [dead, next] = [newest.begin(), newest.begin()];
+        let _next = newest.known(next, NodeId(1), Carries::SignsOfLife);
+        let late = newest.known(dead, NodeId(1), Carries::SignsOfLife);
+        assert!(!late.is_newest());
+        assert_eq!(late.wait().now_or_never(), Some(()));
+        assert!(!late.is_newest());
     }
 
     #[test]
     fn what_comes_late_on_a_dead_exchange_does_not_end_the_next_one() {
         let newest = NewestExchanges::default();
         let [dead, next] = [newest.begin(), newest.begin()];
-        let mut next = newest.known(next, NodeId(1), Carries::Entries);
-        let mut late = newest.known(dead, NodeId(1), Carries::Entries);
+        let next = newest.known(next, NodeId(1), Carries::Entries);
+        let late = newest.known(dead, NodeId(1), Carries::Entries);
         assert!(next.is_newest() && !late.is_newest());
     }
 }

@@ -8,7 +8,7 @@ use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::{broker_server, refused::Reason};
 use evenkeel_protocol::v1;
 use evenkeel_protocol::{COMMAND_BYTES_MAX, NodeId, PartitionId, SYSTEM_GROUP};
-use evenkeel_raft_storage::{Command, ExportingPhase, PartitionReader};
+use evenkeel_raft_storage::{Command, ExportingPhase, ListPage, PartitionReader};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -19,6 +19,8 @@ use super::proposal_turns::ProposalTurns;
 use super::proposing::{self, Arrived};
 use super::watches::Watches;
 use crate::exporting::exporter::Exporting;
+use crate::identity::LocalIdentity;
+use crate::integrity::{Quarantine, hash_records};
 use crate::leadership::drained::Drained;
 use crate::leadership::handover::{Handover, Purpose};
 use crate::replica::{Answer, ReadRefusal, Replica};
@@ -49,6 +51,8 @@ pub struct BrokerService {
     pub watches: Arc<Watches>,
     pub turns: Arc<ProposalTurns>,
     pub disk_room: DiskRoom,
+    pub identity: LocalIdentity,
+    pub quarantine: Quarantine,
 }
 
 /// What may be under way at once; more is refused. What the cluster remembers about itself takes no room: it
@@ -193,7 +197,9 @@ impl broker_server::Broker for BrokerService {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
             Ok((replica, _room)) => match list(&replica, request).await {
-                Ok((records, more)) => R::Page(pb::Page { records, more, ..Default::default() }),
+                Ok(ListPage { records, more, position }) => {
+                    R::Page(pb::Page { records, more, position: Some(position) })
+                }
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
         };
@@ -218,6 +224,8 @@ impl broker_server::Broker for BrokerService {
         request: Request<pb::WatchStatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
         let pb::WatchStatusRequest { probe_ms, partial } = request.into_inner();
+        // Gateways route by this status, so a stranger must not publish one before it has looked around.
+        self.identity.checked().await;
         if probe_ms > 0 {
             // As long as before a transfer, so that both find the same.
             let patience = Duration::from_millis(probe_ms.into()).min(self.handover.limits.probe);
@@ -255,16 +263,25 @@ impl broker_server::Broker for BrokerService {
 
     async fn hash_records(
         &self,
-        _: Request<pb::HashRecordsRequest>,
+        request: Request<pb::HashRecordsRequest>,
     ) -> Result<Response<Self::HashRecordsStream>, Status> {
-        Err(Status::unimplemented("HashRecords"))
+        let pb::HashRecordsRequest { partition_id, marker } = request.into_inner();
+        hash_records(self.hosted(partition_id)?, marker).map(Response::new)
     }
 
     async fn quarantine(
         &self,
-        _: Request<pb::QuarantineRequest>,
+        request: Request<pb::QuarantineRequest>,
     ) -> Result<Response<pb::QuarantineResponse>, Status> {
-        Err(Status::unimplemented("Quarantine"))
+        let pb::QuarantineRequest { partition_id, position } = request.into_inner();
+        let (replica, quarantine) = (self.hosted(partition_id)?.clone(), self.quarantine.clone());
+        let reason = format!(
+            "`evenkeel verify` found that its records differ from the majority's at position {position}"
+        );
+        // In a task, so that a caller that goes away does not leave it half done.
+        let imposed = tokio::spawn(async move { quarantine.impose(&replica, &reason).await }).await;
+        imposed.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(pb::QuarantineResponse {}))
     }
 
     async fn set_drained(
@@ -292,6 +309,10 @@ impl broker_server::Broker for BrokerService {
 }
 
 impl BrokerService {
+    fn hosted(&self, partition: u32) -> Result<&Arc<Replica>, Status> {
+        self.replicas.get(partition).ok_or_else(|| Status::not_found(unknown_partition(partition).detail))
+    }
+
     /// The replica to read from, and room to do so.
     async fn readable(
         &self,
@@ -314,6 +335,9 @@ pub async fn readable(replicas: &Replicas, partition: u32, stale: bool) -> Resul
     let replica = replica.ok_or_else(|| ReadRefusal::Refused(unknown_partition(partition)))?;
     if !stale {
         replica.confirm_leadership().await?;
+    } else if replica.rebuilding.is_quarantined() || replica.is_disputed() && replica.leads().is_none() {
+        let detail = format!("this broker's replica of partition {partition} differs from the others");
+        return Err(ReadRefusal::Refused(refused(Reason::Stopped, detail)));
     } else if replica.rebuilding.is_under_way() {
         // Stale means old, not empty: another replica has more.
         let detail = format!("partition {partition} is being rebuilt on this broker");
@@ -328,14 +352,11 @@ async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<Optio
     replica.reader.off_runtime(move |reader| reader.get(&key)).await?
 }
 
-async fn list(
-    replica: &Arc<Replica>,
-    request: pb::BrokerListRequest,
-) -> std::io::Result<(Vec<v1::Record>, bool)> {
+async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> std::io::Result<ListPage> {
     let limit = request.limit.clamp(1, LIST_RECORDS_MAX) as usize;
     let bytes_max = request.bytes_max.clamp(1, LIST_BYTES_MAX) as usize;
     let read = move |reader: &PartitionReader| {
-        reader.list(&request.prefix, &request.after_key, &request.before_key, limit, bytes_max)
+        reader.list_page(&request.prefix, &request.after_key, &request.before_key, limit, bytes_max)
     };
     replica.reader.off_runtime(read).await?
 }

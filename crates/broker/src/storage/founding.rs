@@ -43,7 +43,7 @@ use crate::replication::peer::Peer;
 use crate::stop::Stop;
 
 /// How long to wait for brokers that are away.
-const PATIENCE_MS: u64 = 10_000;
+pub const PATIENCE_MS: u64 = 10_000;
 /// How soon a broker that did not answer is asked again.
 const ASK_INTERVAL_MS: u64 = 50;
 /// How long an answer may take. Whether anybody accepts the connection is known well before that.
@@ -202,7 +202,8 @@ fn judge(group: u32, others: &[NodeId], told: &Told, has_waited: bool) -> Option
 /// # Errors
 /// When most other brokers refuse this one, or the data folder cannot be written.
 pub async fn run(pasts: Pasts, admission: Admission, stop: Stop) -> Result<(), BrokerError> {
-    let uncounted = pasts.0.replicas.iter().filter(|replica| replica.rebuilding.is_under_way()).cloned();
+    let uncounted = pasts.0.replicas.iter().filter(|replica| replica.rebuilding.is_under_way());
+    let uncounted = uncounted.filter(|replica| !replica.rebuilding.is_quarantined()).cloned();
     let (mut in_doubt, forgot): (Vec<_>, Vec<_>) =
         uncounted.partition(|replica| replica.rebuilding.is_in_doubt());
     let mut returning = JoinSet::new();
@@ -356,9 +357,9 @@ mod tests {
         // The port is open, and nobody serves yet.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let peer = Peer::new(NodeId(1), address, &seal, &Dialer::network()).unwrap();
+        let peer = Peer::new(NodeId(1), address, &seal, &Default::default(), &Dialer::network()).unwrap();
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-        let nobody = Peer::new(NodeId(1), free, &seal, &Dialer::network()).unwrap();
+        let nobody = Peer::new(NodeId(1), free, &seal, &Default::default(), &Dialer::network()).unwrap();
         for (asked, expected) in
             [(&nobody, Heard::Away), (&peer, Heard::Starting), (&nobody, Heard::Starting)]
         {

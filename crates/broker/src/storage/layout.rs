@@ -16,6 +16,7 @@ use std::fmt::{self, Write as _};
 use std::io;
 use std::sync::Arc;
 
+use evenkeel_protocol::wire_version::{self, LAYOUT};
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::DataDirectory;
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,6 @@ use tonic::{Request, Status};
 use crate::options::{Options, Scheme, Validated};
 
 const LAYOUT_FILE: &str = "layout.json";
-/// The layout's name in a broker's user agent.
-const PRODUCT: &str = "evenkeel-layout/";
 
 /// Why a broker cannot run with the layout that it was given.
 #[derive(Debug, thiserror::Error)]
@@ -183,9 +182,7 @@ impl LayoutSeal {
 
     /// Refuses a broker that was given another layout. A caller that names none is no broker.
     pub fn check(&self, request: Request<()>) -> Result<Request<()>, Status> {
-        let agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
-        let theirs = agent.and_then(|agent| agent.split_whitespace().find_map(|p| p.strip_prefix(PRODUCT)));
-        match theirs {
+        match wire_version::product(&request, LAYOUT) {
             Some(theirs) if *theirs != *self.0 => Err(Status::failed_precondition(format!(
                 "the caller was given the layout {theirs}, this broker {} (brokers, partitions, replicas, checksum): give all brokers the \
                  same [cluster] and [partitioning], those that the cluster was founded with",
@@ -198,7 +195,7 @@ impl LayoutSeal {
 
 impl fmt::Display for LayoutSeal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PRODUCT}{}", self.0)
+        write!(f, "{LAYOUT}{}", self.0)
     }
 }
 

@@ -103,7 +103,9 @@ pub async fn run(
                 .map(|most| most / ALONE_SHARE);
             let all = replicas.iter().zip(&mut asked).zip(held);
             let long = all.filter(|(_, held)| held.is_beyond(kept.map(|kept| kept.saturating_mul(2))));
-            let long: Vec<_> = long.collect();
+            // A quarantined replica is stopped, and cannot cut its log.
+            let long: Vec<_> =
+                long.filter(|((replica, _), _)| !replica.rebuilding.is_quarantined()).collect();
             store.hurry(!long.is_empty());
             futures::stream::iter(long)
                 .for_each_concurrent(CONCURRENCY, |((replica, asked), held)| async move {

@@ -8,3 +8,4 @@ pub(crate) mod layout;
 pub(crate) mod log_trimming;
 pub(crate) mod opening;
 pub(crate) mod rebuilding;
+pub(crate) mod vanished;

@@ -19,6 +19,7 @@ use super::layout::{ConfiguredLayout, LayoutSeal, nodes};
 use super::rebuilding::others_needed;
 use crate::broker_error::BrokerError;
 use crate::distribution::{Distribution, Replica as Member};
+use crate::identity::agent_prefix;
 use crate::leadership::elector::Yields;
 use crate::leadership::handover::{Handover, Purpose};
 use crate::options::{Options, OptionsError, Validated};
@@ -224,7 +225,7 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
     }
     let forgetting: Vec<_> = hosted.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
     if others != Others::Whole && !forgetting.is_empty() {
-        check_others(&forgetting, validated.node, &others, &remembered(&options, &validated).await?)?;
+        check_others(&forgetting, validated.node, &others, &remembered(&options, &validated, &data).await?)?;
     }
     let relies_on: Vec<u64> = match others {
         Others::LostBut(left) => left.into_iter().map(|node| node.0).collect(),
@@ -236,12 +237,16 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
 /// For each broker that answers, the groups of which its replica remembers everything.
 type Remembered = BTreeMap<NodeId, BTreeSet<u32>>;
 
-async fn remembered(options: &Options, validated: &Validated) -> Result<Remembered, BrokerError> {
+async fn remembered(
+    options: &Options,
+    validated: &Validated,
+    data: &DataDirectory,
+) -> Result<Remembered, BrokerError> {
     let security =
         Security::load(validated.security.clone(), ClusterRole::Broker).map_err(OptionsError::from)?;
     let secured = security.dialer();
     let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint));
-    let peers = connect_peers(validated, &LayoutSeal::new(options, validated), &dialer)?;
+    let peers = connect_peers(validated, &LayoutSeal::new(options, validated), &agent_prefix(data), &dialer)?;
     let asked = peers.iter().map(|peer| async {
         let told = restart_risk::ask(peer, Duration::from_millis(ANSWER_MS_MAX)).await.ok()??;
         let is_meant = told.cluster_id == options.cluster.id && told.node_id == peer.node.0;

@@ -118,6 +118,8 @@ enum Stage {
     /// It found nothing on its disk, and it is not known yet whether that is because it is new.
     InDoubt,
     Forgot(Fence),
+    /// It differs from the majority, and is stopped until an operator rebuilds it.
+    Quarantined,
 }
 
 /// Whether a replica is being rebuilt, and how far that has got. Cheap handle.
@@ -146,7 +148,16 @@ impl Rebuilding {
         *self.0.lock() = Stage::Forgot(Fence::new(replicas, BTreeSet::new()));
     }
 
-    /// Whether the replica does not count yet.
+    /// The replica takes no part for as long as the broker runs.
+    pub fn quarantine(&self) {
+        *self.0.lock() = Stage::Quarantined;
+    }
+
+    pub fn is_quarantined(&self) -> bool {
+        matches!(*self.0.lock(), Stage::Quarantined)
+    }
+
+    /// Whether the replica does not count: it is new, is being rebuilt, or is quarantined.
     pub fn is_under_way(&self) -> bool {
         !matches!(*self.0.lock(), Stage::Counts)
     }
@@ -155,7 +166,7 @@ impl Rebuilding {
     pub fn withholds_vote(&self, candidate: NodeId) -> bool {
         match &*self.0.lock() {
             Stage::Counts => false,
-            Stage::InDoubt => true,
+            Stage::InDoubt | Stage::Quarantined => true,
             Stage::Forgot(fence) => !fence.lets_lead(candidate),
         }
     }
@@ -171,6 +182,7 @@ impl Rebuilding {
             Stage::Counts => None,
             Stage::InDoubt => Some("it may be new, or have lost its disk"),
             Stage::Forgot(fence) => fence.refusal(leader),
+            Stage::Quarantined => Some("it is quarantined"),
         };
         Some(format!("the replica of partition {partition} does not count here yet: {}", why?))
     }
@@ -226,7 +238,10 @@ impl Admission {
     /// From now on the replica votes and stands.
     pub fn admit(&self, replica: &Replica) {
         let is_new = replica.rebuilding.is_in_doubt();
-        *replica.rebuilding.0.lock() = Stage::Counts;
+        match &mut *replica.rebuilding.0.lock() {
+            Stage::Quarantined => return,
+            stage => *stage = Stage::Counts,
+        }
         self.elector.add(replica.partition, replica.rank(), is_new);
         self.status.changed(replica.partition);
     }

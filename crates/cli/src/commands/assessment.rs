@@ -9,6 +9,7 @@ use evenkeel_protocol::{LagVerdict, judge_lag};
 use serde_json::{Value, json};
 
 use crate::commands::status::{leaders_per_broker, misplaced};
+use crate::output::findings::{self, Finding};
 use crate::output::verdict::{
     DAMAGED_REMEDY, HANGING_REMEDY, Wishes, damaged, drained, full, hanging, listed, margin, most_lacked,
     replicas, revival, takes_no_writes, verdict,
@@ -25,7 +26,7 @@ pub enum State {
     Healthy,
     /// Everything can be read and written, but with less margin than there should be.
     Degraded,
-    /// Something cannot be read or written.
+    /// Something cannot be read or written, or may be read wrongly.
     Unhealthy,
 }
 
@@ -101,7 +102,10 @@ pub fn assess(topology: &TopologyResponse, wishes: &Wishes) -> Assessment {
     let partitions = &topology.partitions;
     let damaged = damaged(topology);
     // A damaged broker ends by itself, and merely starting it does not help.
-    let away = topology.brokers.iter().filter(|broker| !broker.reachable && !broker.state_damaged);
+    let away = topology
+        .brokers
+        .iter()
+        .filter(|broker| !broker.reachable && !broker.state_damaged && broker.refused.is_empty());
     let away: BTreeSet<u64> = away.map(|broker| broker.node_id).collect();
     let (full, hanging) = (full(topology), hanging(topology));
     let unwritable = named(partitions, |partition| takes_no_writes(topology, partition));
@@ -113,6 +117,12 @@ pub fn assess(topology: &TopologyResponse, wishes: &Wishes) -> Assessment {
     let mut problems = Vec::new();
     let mut add =
         |state, what: String, fix: &str| problems.push(Problem { state, what, fix: fix.to_owned() });
+    if let Some(Finding { what, fix }) = findings::disputed(topology) {
+        add(State::Unhealthy, what, &fix);
+    }
+    for Finding { what, fix } in findings::quarantined(topology).chain(findings::refused(topology)) {
+        add(State::Degraded, what, &fix);
+    }
     if topology.partitions_count == 0 {
         add(
             State::Unhealthy,
@@ -214,7 +224,8 @@ fn followers<'a>(
 fn idle_replicas(topology: &TopologyResponse) -> Vec<String> {
     let of_partition = |partition| {
         let mut idle = replicas(topology, partition)
-            .filter(|(broker, replica)| broker.reachable && replica.role() == Role::Inactive);
+            .filter(|(broker, replica)| broker.reachable && replica.role() == Role::Inactive)
+            .filter(|(broker, replica)| !broker.quarantined_partitions.contains(&replica.partition_id));
         let idle: Vec<String> = idle.by_ref().map(|(broker, _)| broker.node_id.to_string()).collect();
         (!idle.is_empty())
             .then(|| format!("partition {} on broker {}", partition.partition_id, idle.join(", ")))

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::connection::Connection;
 use crate::commands::waiting::{EXTRAS_TIMEOUT, interval, soon};
+use crate::output::findings;
 use crate::output::format::Output;
 use crate::output::live::{Frame, repeat};
 use crate::output::outcome::Failure;
@@ -125,7 +126,11 @@ fn frame(output: Output, Seen { topology, wishes }: &Seen) -> Frame {
         Output::Wide => wide_table(topology),
         _ => status_table(topology),
     };
-    Frame { people: format!("{table}\n{}", verdict(topology, wishes)), data: status_json(topology, wishes) }
+    let identity = findings::identity(topology).map(|line| line + "\n").unwrap_or_default();
+    Frame {
+        people: format!("{table}\n{identity}{}", verdict(topology, wishes)),
+        data: status_json(topology, wishes),
+    }
 }
 
 /// A line for each replica.
@@ -142,6 +147,8 @@ fn wide_table(topology: &TopologyResponse) -> Table {
                 (broker.disk_full, "disk full"),
                 (broker.disk_hangs, "disk hangs"),
                 (broker.state_damaged, "damaged"),
+                (broker.quarantined_partitions.contains(&partition.partition_id), "quarantined"),
+                (broker.disputed_partitions.contains(&partition.partition_id), "disputed"),
                 (broker.draining, "stopping"),
                 (broker.drained, "drained"),
                 (leads && lead(topology, partition) == Lead::NotPrimary, "not primary"),
@@ -249,6 +256,9 @@ fn cell(topology: &TopologyResponse, broker: &Broker, partition: &Partition) -> 
     if !broker.reachable {
         return format!("away ({priority})");
     }
+    if broker.quarantined_partitions.contains(&partition.partition_id) {
+        return format!("quarantined ({priority})");
+    }
     if partition.leader == Some(broker.node_id) {
         let misplaced = if lead(topology, partition) == Lead::NotPrimary { " not primary" } else { "" };
         return format!("LEADER ({priority}){misplaced}");
@@ -271,6 +281,10 @@ pub fn status_table(topology: &TopologyResponse) -> Table {
         rows.add_row(std::iter::once(id).chain(cells));
     }
     rows
+}
+
+fn unless_empty(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
 pub fn status_json(topology: &TopologyResponse, wishes: &Wishes) -> Value {
@@ -312,9 +326,21 @@ pub fn status_json(topology: &TopologyResponse, wishes: &Wishes) -> Value {
             "stateDamaged": broker.state_damaged,
             "drained": broker.drained,
             "leaders": leaders,
+            "clusterVersionMax": unless_empty(&broker.cluster_version_max),
+            "refused": unless_empty(&broker.refused),
+            "quarantinedPartitions": broker.quarantined_partitions,
+            "disputedPartitions": broker.disputed_partitions,
         })
     });
+    let disagreements = topology.disagreements.iter().map(|found| {
+        let values =
+            found.values.iter().map(|value| json!({"value": value.value, "brokers": value.node_ids}));
+        json!({"setting": found.setting, "values": values.collect::<Vec<_>>()})
+    });
     json!({
+        "clusterUuid": unless_empty(&topology.cluster_uuid),
+        "clusterVersion": unless_empty(&topology.cluster_version),
+        "disagreements": disagreements.collect::<Vec<_>>(),
         "balanced": is_balanced(topology),
         "verdict": verdict(topology, wishes),
         "clusterSize": topology.cluster_size,

@@ -1,5 +1,6 @@
 //! What people and programs are shown: tables, sentences, documents, and how a command ends.
 
+pub mod findings;
 pub mod format;
 pub mod live;
 pub mod outcome;

@@ -8,6 +8,7 @@ use evenkeel_protocol::v1::{Broker, Health, Partition, Replica, Role, TopologyRe
 use evenkeel_protocol::{LagVerdict, judge_lag};
 
 use crate::commands::status::{Lead, lead, leaders_per_broker};
+use crate::output::findings;
 
 /// What to do about a broker whose disk has damaged something. When restarted, it reads everything first, and
 /// may refuse to run.
@@ -44,7 +45,9 @@ pub fn verdict(topology: &TopologyResponse, wishes: &Wishes) -> String {
         .iter()
         .filter(|partition| lead(topology, partition) == Lead::NotPrimary)
         .collect();
-    let mut parts = Vec::new();
+    let found = findings::disputed(topology).into_iter().chain(findings::quarantined(topology));
+    let found = found.chain(findings::refused(topology)).chain(findings::disagreements(topology));
+    let mut parts: Vec<String> = found.map(|finding| format!("{}: {}", finding.what, finding.fix)).collect();
     let unwritable = topology.partitions.iter().filter(|partition| takes_no_writes(topology, partition));
     let unwritable = unwritable.count();
     if unwritable > 0 {

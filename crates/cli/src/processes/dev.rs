@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
+use evenkeel_protocol::v1::TopologyResponse;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
@@ -71,7 +72,8 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     let plan = plan(&args)?;
     let cluster = LocalCluster::start(plan).map_err(|error| Failure::usage(format!("{error:#}")))?;
     let client = cluster.client(1)?;
-    let ready = cluster.wait_for(&client, "leaders of all partitions", |_| true, all_led);
+    let is_ready = |topology: &TopologyResponse| all_led(topology) && !topology.cluster_uuid.is_empty();
+    let ready = cluster.wait_for(&client, "leaders of all partitions", |_| true, is_ready);
     let result = tokio::select! {
         ready = ready => ready,
         signal = &mut stop => {

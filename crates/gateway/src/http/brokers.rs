@@ -6,8 +6,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Json, Router};
 use evenkeel_protocol::NodeId;
+use evenkeel_protocol::v1::Disagreement;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::cluster_json;
 use super::rebalance::{locate, not_started, store_failed};
@@ -49,10 +50,22 @@ async fn brokers(State(state): State<HttpState>, uri: Uri) -> Response {
                 ListedBrokerJson { broker, drained_since }
             };
             let brokers: Vec<ListedBrokerJson> = topology.brokers.iter().map(listed).collect();
-            Json(json!({"brokers": brokers})).into_response()
+            let disagreements: Vec<Value> = topology.disagreements.iter().map(disagreement).collect();
+            Json(json!({
+                "brokers": brokers,
+                "clusterUuid": topology.cluster_uuid,
+                "clusterVersion": topology.cluster_version,
+                "disagreements": disagreements,
+            }))
+            .into_response()
         }
         Err(error) => store_failed(&uri, &error),
     }
+}
+
+fn disagreement(found: &Disagreement) -> Value {
+    let values = found.values.iter().map(|value| json!({"value": value.value, "brokers": value.node_ids}));
+    json!({"setting": found.setting, "values": values.collect::<Vec<_>>()})
 }
 
 /// One broker, with its replicas.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use evenkeel_protocol::v1::{Health, Role};
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId};
 use serde::Serialize;
 
 use crate::rebalance::record::{is_balanced, timestamp};
@@ -55,6 +55,11 @@ pub(crate) struct BrokerJson {
     /// Its disk has damaged something in its state database. Stays set after the broker has ended.
     state_damaged: bool,
     certificate_expires_at: Option<String>,
+    cluster_version_max: Option<ClusterVersion>,
+    /// Why the process at its address is ignored.
+    refused: Option<String>,
+    quarantined_partitions: Vec<u32>,
+    disputed_partitions: Vec<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -159,6 +164,10 @@ pub(crate) fn broker(topology: &Topology, broker: &BrokerView) -> BrokerJson {
         disk_hangs: broker.facts.disk_hangs,
         state_damaged: broker.facts.state_damaged,
         certificate_expires_at: certificate_expires_at(broker),
+        cluster_version_max: broker.integrity.version_max,
+        refused: broker.integrity.refused.clone(),
+        quarantined_partitions: broker.integrity.quarantined.clone(),
+        disputed_partitions: broker.integrity.disputed.clone(),
     }
 }
 

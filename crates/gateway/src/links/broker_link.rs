@@ -16,7 +16,9 @@ use evenkeel_protocol::internal::v1::{
     BrokerGetRequest, BrokerListRequest, Found, Page, Refused, WatchStatusRequest, broker_get_response,
     broker_list_response,
 };
-use evenkeel_protocol::{Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, is_refusal, wire_version};
+use evenkeel_protocol::{
+    AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal, wire_version,
+};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -56,7 +58,7 @@ const WATCH_CONNECTION_WINDOW_BYTES: u32 = 8 * WATCHES_WINDOW_BYTES;
 
 /// A connection for watches. Each watch holds a reference for as long as it is open, which is how watches are
 /// counted.
-pub(crate) type WatchConnection = Arc<BrokerClient<Channel>>;
+pub(crate) type WatchConnection = Arc<BrokerClient<PrefixedChannel>>;
 
 /// Most watches of partitions on a connection. The first connection takes few, with 64 KiB each; later ones
 /// take many, with 4 KiB each. A broker accepts twice as many, and any beyond that would wait without notice.
@@ -67,13 +69,15 @@ const fn watches_max(earlier_connections: usize) -> u32 {
 /// The connections to one broker.
 pub(crate) struct BrokerLink {
     pub(crate) node: NodeId,
-    client: RwLock<BrokerClient<Channel>>,
+    channel: RwLock<Channel>,
+    /// Names the cluster that calls are meant for.
+    prefix: AgentPrefix,
     /// When the last status came.
     heard_at: Mutex<Instant>,
     /// As many as have ever been needed at once.
     watch_connections: Mutex<Vec<WatchConnection>>,
     /// Connects with these flow-control windows, of a stream and of the connection.
-    connect: Box<dyn Fn(u32, u32) -> BrokerClient<Channel> + Send + Sync>,
+    connect: Box<dyn Fn(u32, u32) -> Channel + Send + Sync>,
     /// Present while the streams are open.
     writes: RwLock<Option<Arc<WriteStream>>>,
     gets: RwLock<Option<Arc<GetStream>>>,
@@ -82,6 +86,8 @@ pub(crate) struct BrokerLink {
 /// Connections to all brokers. Dropping them closes everything.
 pub(crate) struct BrokerLinks {
     by_node: BTreeMap<NodeId, Arc<BrokerLink>>,
+    /// Set it to make all calls name the cluster that they are meant for.
+    pub(crate) prefix: AgentPrefix,
     _upkeep: JoinSet<()>,
 }
 
@@ -93,15 +99,15 @@ impl BrokerLinks {
         events: &mpsc::Sender<Event>,
     ) -> Result<Self, OptionsError> {
         let mut upkeep = JoinSet::new();
-        let mut by_node = BTreeMap::new();
+        let (mut by_node, prefix) = (BTreeMap::new(), AgentPrefix::default());
         for contact in contacts {
-            let link = Arc::new(BrokerLink::new(contact, dialer)?);
+            let link = Arc::new(BrokerLink::new(contact, &prefix, dialer)?);
             upkeep.spawn(Arc::clone(&link).keep_subscribed(events.clone()));
             upkeep.spawn(Arc::clone(&link).keep_writing());
             upkeep.spawn(Arc::clone(&link).keep_getting());
             by_node.insert(contact.node, link);
         }
-        Ok(Self { by_node, _upkeep: upkeep })
+        Ok(Self { by_node, prefix, _upkeep: upkeep })
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<BrokerLink>> {
@@ -114,7 +120,7 @@ impl BrokerLinks {
 }
 
 impl BrokerLink {
-    fn new(contact: &Contact, dialer: &Dialer) -> Result<Self, OptionsError> {
+    fn new(contact: &Contact, prefix: &AgentPrefix, dialer: &Dialer) -> Result<Self, OptionsError> {
         let uri = format!("http://{}:{}", contact.host, contact.port);
         let endpoint = Endpoint::from_shared(uri);
         let endpoint = endpoint.and_then(|e| e.user_agent(wire_version::user_agent(contact.node)));
@@ -141,13 +147,12 @@ impl BrokerLink {
                 .clone()
                 .initial_stream_window_size(stream_window)
                 .initial_connection_window_size(connection_window);
-            BrokerClient::new(dialer.channel(endpoint))
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX)
+            dialer.channel(endpoint)
         };
         Ok(Self {
             node: contact.node,
-            client: RwLock::new(connect(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)),
+            prefix: prefix.clone(),
+            channel: RwLock::new(connect(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)),
             heard_at: Mutex::new(Instant::now()),
             watch_connections: Mutex::default(),
             connect: Box::new(connect),
@@ -157,8 +162,8 @@ impl BrokerLink {
     }
 
     /// A handle for calls whose answers are read at once. Cheap.
-    pub(crate) fn client(&self) -> BrokerClient<Channel> {
-        self.client.read().clone()
+    pub(crate) fn client(&self) -> BrokerClient<PrefixedChannel> {
+        broker_client(self.channel.read().clone(), &self.prefix)
     }
 
     /// For how long no status has come.
@@ -169,7 +174,7 @@ impl BrokerLink {
     /// Another process answers at the broker's address. The broker may have moved, so this looks up its name
     /// again; the present connection is healthy and would otherwise be kept.
     fn connect_anew(&self) {
-        *self.client.write() = (self.connect)(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
+        *self.channel.write() = (self.connect)(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
         self.watch_connections.lock().clear();
     }
 
@@ -184,7 +189,10 @@ impl BrokerLink {
             return Arc::clone(connection);
         }
         let stream_window = WATCHES_WINDOW_BYTES / watches_max(connections.len());
-        let new = Arc::new((self.connect)(stream_window, WATCH_CONNECTION_WINDOW_BYTES));
+        let new = Arc::new(broker_client(
+            (self.connect)(stream_window, WATCH_CONNECTION_WINDOW_BYTES),
+            &self.prefix,
+        ));
         connections.push(Arc::clone(&new));
         new
     }
@@ -279,7 +287,9 @@ impl BrokerLink {
     /// Forwards statuses until the stream ends, and returns why it did.
     async fn follow_status(&self, events: &mpsc::Sender<Event>, reported: &mut String) -> String {
         let request = WatchStatusRequest { partial: true, ..Default::default() };
-        let subscribed = timeout(OPEN_TIMEOUT, self.client().watch_status(request)).await;
+        // It names no cluster: the topology needs every status to decide which cluster is the right one.
+        let mut client = broker_client(self.channel.read().clone(), &AgentPrefix::default());
+        let subscribed = timeout(OPEN_TIMEOUT, client.watch_status(request)).await;
         let mut statuses = match subscribed {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
@@ -326,6 +336,12 @@ impl BrokerLink {
         };
         keep_open::<Gets, _>(&self.gets, open).await;
     }
+}
+
+fn broker_client(channel: Channel, prefix: &AgentPrefix) -> BrokerClient<PrefixedChannel> {
+    BrokerClient::new(prefix.on(channel))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// Reopens a stream whenever it ends, and publishes it while it is open.
@@ -383,7 +399,7 @@ mod tests {
     #[tokio::test]
     async fn watches_that_a_connection_has_no_room_for_get_another() {
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port: 1 };
-        let link = BrokerLink::new(&contact, &Dialer::network()).unwrap();
+        let link = BrokerLink::new(&contact, &AgentPrefix::default(), &Dialer::network()).unwrap();
         let mut watches: Vec<_> = (0..watches_max(0)).map(|_| link.watch_connection()).collect();
         let first = watches.pop().unwrap();
         assert!(watches.iter().all(|connection| Arc::ptr_eq(connection, &first)));
@@ -400,7 +416,7 @@ mod tests {
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port: 1 };
         let link = {
             let _entered = records.enter();
-            BrokerLink::new(&contact, &Dialer::network()).unwrap()
+            BrokerLink::new(&contact, &AgentPrefix::default(), &Dialer::network()).unwrap()
         };
         let before = records.metrics().num_alive_tasks();
         let _entered = control.enter();
@@ -423,7 +439,7 @@ mod tests {
         let other = tonic::transport::Server::builder().add_routes(tonic::service::Routes::default());
         let serving = tokio::spawn(other.serve_with_incoming(TcpListenerStream::new(listener)));
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port };
-        let link = BrokerLink::new(&contact, &dialer).unwrap();
+        let link = BrokerLink::new(&contact, &AgentPrefix::default(), &dialer).unwrap();
         let (events, _told) = mpsc::channel(1);
         link.follow_status(&events, &mut String::new()).await;
         assert_eq!(connections.load(Ordering::Relaxed), 2);

@@ -4,7 +4,7 @@
 //! Zeebe's formats list only brokers that can be reached, as Zeebe does. Ours lists all of them.
 
 use evenkeel_protocol::v1::{Health, Role};
-use evenkeel_protocol::{Epoch, gateway_protocol as zeebe, v1};
+use evenkeel_protocol::{ClusterUuid, Epoch, gateway_protocol as zeebe, v1};
 use serde::Serialize;
 
 use super::view::{BrokerView, ReplicaView, Topology};
@@ -35,7 +35,10 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         disk_full: broker.facts.disk_full,
         state_damaged: broker.facts.state_damaged,
         disk_hangs: broker.facts.disk_hangs,
-        ..Default::default()
+        cluster_version_max: broker.integrity.version_max.map(String::from).unwrap_or_default(),
+        refused: broker.integrity.refused.clone().unwrap_or_default(),
+        quarantined_partitions: broker.integrity.quarantined.clone(),
+        disputed_partitions: broker.integrity.disputed.clone(),
     };
     v1::TopologyResponse {
         brokers: topology.brokers.iter().map(broker).collect(),
@@ -56,7 +59,9 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         gateway_version: GATEWAY_VERSION.into(),
         priority_election: topology.priority_election,
         any_leader: topology.any_leader,
-        ..Default::default()
+        cluster_uuid: ClusterUuid::to_wire(topology.cluster_uuid),
+        cluster_version: topology.cluster_version.to_string(),
+        disagreements: topology.disagreements.clone(),
     }
 }
 

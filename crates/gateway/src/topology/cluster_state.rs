@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 
 use evenkeel_protocol::internal::v1::{FollowerLag, ReplicaPriority, ReplicaStatus};
 use evenkeel_protocol::v1::{Health, Role};
-use evenkeel_protocol::{Epoch, NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterVersion, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
+use super::disagreements;
+use super::identity::{Accepted, Identity, Stranger};
 use super::told_status::ToldStatus;
 use super::view::{
-    BrokerView, Cluster, Group, HostFacts, Indices, News, PartitionView, ReplicaView, Topology,
+    BrokerView, Cluster, Group, HostFacts, Indices, Integrity, News, PartitionView, ReplicaView, Topology,
 };
 use crate::options::Contact;
 
@@ -56,6 +58,9 @@ pub enum StatusRefused {
         /// The cluster that the others form.
         ours: String,
     },
+    /// The same, although the two clusters have one name.
+    #[error(transparent)]
+    Stranger(#[from] Stranger),
     /// The broker would route keys elsewhere.
     #[error("broker {node} has {theirs} partitions, the others {ours}; give every broker the same count")]
     PartitionsCount {
@@ -86,6 +91,8 @@ struct Known {
     /// The cluster that was last reported from its address, even if that was not believed.
     cluster_id: Option<String>,
     status: Option<ToldStatus>,
+    /// Why its last status was rejected, if it was.
+    refused: Option<StatusRefused>,
     /// When the broker last spoke; `None` while its stream is down.
     heard_at: Option<Instant>,
     /// Whether it should lead nothing; `None` until that is known.
@@ -123,7 +130,21 @@ impl Known {
         let head = self.status.as_ref().map(|status| &status.head);
         let advertised = head.filter(|head| !head.host.is_empty());
         let reachable = self.is_reachable(now);
+        let partitions = |wanted: fn(&ReplicaStatus) -> bool| {
+            let replicas = self.status.iter().flat_map(|status| &status.replicas);
+            replicas.filter(|replica| wanted(replica)).map(|replica| replica.partition_id).collect()
+        };
         BrokerView {
+            integrity: Integrity {
+                version_max: head.map(|head| ClusterVersion::from_wire(head.cluster_version_max)),
+                refused: self.refused.as_ref().map(ToString::to_string),
+                quarantined: partitions(|replica| replica.quarantined),
+                disputed: if reachable {
+                    partitions(|replica| !replica.differs_from.is_empty())
+                } else {
+                    Vec::new()
+                },
+            },
             node: self.contact.node,
             host: advertised.map_or_else(|| self.contact.host.clone(), |head| head.host.clone()),
             port: advertised.map_or(u32::from(self.contact.port), |head| head.port),
@@ -154,6 +175,7 @@ pub struct ClusterState {
     brokers: BTreeMap<NodeId, Known>,
     highest_epochs: HashMap<u32, Epoch>,
     cluster_id: Option<String>,
+    identity: Identity,
     partitions_count: u32,
     /// Groups about which something has been heard since the last news.
     stale: BTreeSet<u32>,
@@ -165,14 +187,15 @@ impl ClusterState {
     pub fn new(contacts: &[Contact]) -> Self {
         let known = |contact: &Contact| {
             let contact = contact.clone();
-            let (cluster_id, status, heard_at, wished_drained) = Default::default();
-            let known = Known { contact, cluster_id, status, heard_at, wished_drained };
+            let (cluster_id, status, refused, heard_at, wished_drained) = Default::default();
+            let known = Known { contact, cluster_id, status, refused, heard_at, wished_drained };
             (known.contact.node, known)
         };
         Self {
             brokers: contacts.iter().map(known).collect(),
             highest_epochs: HashMap::new(),
             cluster_id: None,
+            identity: Identity::default(),
             partitions_count: 0,
             stale: BTreeSet::new(),
         }
@@ -181,10 +204,20 @@ impl ClusterState {
     /// Takes in an event.
     ///
     /// # Errors
-    /// If a status cannot belong to this cluster. The view is then as before.
+    /// If a status cannot belong to this cluster. The view then shows the reason.
     pub fn apply(&mut self, event: Event, now: Instant) -> Result<(), StatusRefused> {
         match event {
-            Event::Status(status) => self.take(*status, now),
+            Event::Status(status) => {
+                let node = NodeId(status.head.node_id);
+                let taken = self.take(*status, now);
+                if let Some(known) = self.brokers.get_mut(&node) {
+                    known.refused = taken.clone().err();
+                    if matches!(taken, Err(StatusRefused::Stranger(_))) {
+                        known.heard_at = None;
+                    }
+                }
+                taken
+            }
             Event::Lost(node) => {
                 if let Some(known) = self.brokers.get_mut(&node) {
                     known.heard_at = None;
@@ -212,25 +245,19 @@ impl ClusterState {
         let told = |cluster: &String| {
             self.brokers.values().filter(|known| known.cluster_id.as_ref() == Some(cluster)).count()
         };
-        match &self.cluster_id {
-            // One wrong address must not decide, whoever is heard first. So brokers that are away count as
-            // well.
-            Some(ours) if *ours != status.head.cluster_id && told(&status.head.cluster_id) <= told(ours) => {
-                let (theirs, ours) = (status.head.cluster_id, ours.clone());
-                return Err(StatusRefused::OtherCluster { node, theirs, ours });
-            }
-            // What we knew is gone, or was never right: this cluster has its own terms.
-            Some(ours) if *ours != status.head.cluster_id || is_replaced && !others_reachable => {
-                self.highest_epochs.clear();
-                self.stale.extend(SYSTEM_GROUP.0..=self.partitions_count);
-                self.partitions_count = 0;
-                for known in self.brokers.values_mut() {
-                    known.status = None;
-                    known.heard_at = None;
-                    known.wished_drained = None;
-                }
-            }
-            _ => {}
+        let other_name = self.cluster_id.as_ref().filter(|ours| **ours != status.head.cluster_id);
+        // One wrong address must not decide, whoever is heard first. So brokers that are away count as well.
+        if let Some(ours) = other_name.filter(|ours| told(&status.head.cluster_id) <= told(ours)) {
+            let (theirs, ours) = (status.head.cluster_id, ours.clone());
+            return Err(StatusRefused::OtherCluster { node, theirs, ours });
+        }
+        let is_renamed = other_name.is_some();
+        if is_renamed {
+            self.identity = Identity::default();
+        }
+        let has_other_uuid = self.identity.check(&status.head, now)? == Accepted::OtherCluster;
+        if is_renamed || has_other_uuid || is_replaced && !others_reachable {
+            self.forget_cluster();
         }
         if self.partitions_count != 0 && self.partitions_count != status.head.partitions_count {
             let (theirs, ours) = (status.head.partitions_count, self.partitions_count);
@@ -271,6 +298,18 @@ impl ClusterState {
             }
         }
         Ok(())
+    }
+
+    /// What was known is gone, or was never right: the cluster that answers now has its own terms.
+    fn forget_cluster(&mut self) {
+        self.highest_epochs.clear();
+        self.stale.extend(SYSTEM_GROUP.0..=self.partitions_count);
+        self.partitions_count = 0;
+        for known in self.brokers.values_mut() {
+            known.status = None;
+            known.heard_at = None;
+            known.wished_drained = None;
+        }
     }
 
     /// Whether all replicas of a group are there and follow this leader. Then there is no later leader,
@@ -327,7 +366,11 @@ impl ClusterState {
         let reachable = || self.brokers.values().filter(|known| known.is_reachable(now));
         let newest = reachable().chain(self.brokers.values()).find_map(|known| known.status.as_ref());
         let by_priority = |known: &Known| known.status.as_ref().is_some_and(|s| s.head.priority_election);
+        let heads = reachable().filter_map(|known| known.status.as_ref()).map(|status| &status.head);
         Cluster {
+            uuid: self.identity.uuid(),
+            version: self.identity.version(),
+            disagreements: disagreements::among(heads),
             size: newest.map_or(0, |status| status.head.cluster_size),
             partitions_count: self.partitions_count,
             replication_factor: newest.map_or(0, |status| status.head.replication_factor),
@@ -347,7 +390,7 @@ impl ClusterState {
             records: 0,
             counted: false,
         };
-        let mut replica_set: &[ReplicaPriority] = &[];
+        let (mut reported, mut last_known): (Vec<&[ReplicaPriority]>, _) = (Vec::new(), None);
         // As the leader reports them.
         let mut lags: &[FollowerLag] = &[];
         for (node, known) in &self.brokers {
@@ -363,10 +406,13 @@ impl ClusterState {
             } else if view.leader.is_none() {
                 view.records = view.records.max(replica.records);
             }
-            if leads || replica_set.is_empty() {
-                replica_set = &replica.replicas;
+            if !replica.replicas.is_empty() {
+                last_known.get_or_insert(&replica.replicas[..]);
+                reported.extend(known.is_reachable(now).then_some(&replica.replicas[..]));
             }
         }
+        reported.extend(last_known.filter(|_| reported.is_empty()));
+        let replica_set = disagreements::prevailing(&reported);
         let unwilling = |node: u64| self.brokers.get(&NodeId(node)).is_some_and(Known::yields);
         view.primary = primary_of(replica_set, unwilling);
         view.replicas = replica_set.iter().map(|replica| NodeId(replica.node_id)).collect();

@@ -31,14 +31,16 @@ fn same_shape(before: &Topology, after: &Topology) -> bool {
     let rules = |view: &Topology| {
         (view.cluster_size, view.partitions_count, view.replication_factor, view.priority_election)
     };
-    let told = |BrokerView { node, facts, .. }: &BrokerView| {
-        (*node, facts.disk_full, facts.disk_hangs, facts.state_damaged)
+    let told = |BrokerView { node, facts, integrity, .. }: &BrokerView| {
+        (*node, facts.disk_full, facts.disk_hangs, facts.state_damaged, integrity.clone())
     };
     let brokers = |view: &Topology| view.brokers.iter().map(told).collect::<Vec<_>>();
     let placed = |(before, after): (&PartitionView, &PartitionView)| {
         before.primary == after.primary && before.replicas == after.replicas
     };
     rules(before) == rules(after)
+        && (before.cluster_uuid, before.cluster_version) == (after.cluster_uuid, after.cluster_version)
+        && before.disagreements == after.disagreements
         && brokers(before) == brokers(after)
         && before.partitions.len() == after.partitions.len()
         && before.partitions.iter().zip(&after.partitions).all(placed)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{AgentPrefix, ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, wire_version};
 use evenkeel_supervision::Progress;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -32,6 +32,7 @@ pub(crate) async fn run(
     contacts: Vec<Contact>,
     mut events: mpsc::Receiver<Event>,
     publish: watch::Sender<SharedTopology>,
+    prefix: AgentPrefix,
     progress: Progress,
 ) {
     let mut state = ClusterState::new(&contacts);
@@ -71,6 +72,7 @@ pub(crate) async fn run(
         let began = clock::now();
         let news = state.news(&publish.borrow(), now);
         if let Some(news) = news {
+            name_cluster(&prefix, publish.borrow().cluster_uuid, news.cluster.uuid);
             show(&publish.borrow(), &news);
             // In place, unless somebody is still looking at the previous view.
             publish.send_modify(|view| Arc::make_mut(view).take(news));
@@ -81,6 +83,18 @@ pub(crate) async fn run(
         if took >= PAUSE_MIN {
             tokio::time::sleep(took.min(PAUSE_MAX)).await;
         }
+    }
+}
+
+/// Makes calls to brokers name the cluster that they are meant for.
+fn name_cluster(prefix: &AgentPrefix, before: Option<ClusterUuid>, now: Option<ClusterUuid>) {
+    if before == now {
+        return;
+    }
+    prefix.set(&now.map_or_else(String::new, |uuid| format!("{}{uuid}", wire_version::CLUSTER)));
+    if let Some(before) = before {
+        let now = now.map_or_else(|| "a new one".to_owned(), |uuid| uuid.to_string());
+        tracing::warn!("most brokers no longer belong to cluster {before}: this gateway now serves {now}");
     }
 }
 

@@ -3,8 +3,10 @@
 
 pub(crate) mod answers;
 mod cluster_state;
+mod disagreements;
 mod events;
 pub(crate) mod feed;
+mod identity;
 pub(crate) mod leaderships;
 pub(crate) mod service;
 pub(crate) mod told_status;
@@ -13,5 +15,6 @@ mod watcher;
 
 pub use cluster_state::{ClusterState, Event, SILENCE_MAX};
 pub use view::{
-    BrokerView, HostFacts, Indices, PartitionView, ReplicaView, SeenLeader, SharedTopology, Topology,
+    BrokerView, HostFacts, Indices, Integrity, PartitionView, ReplicaView, SeenLeader, SharedTopology,
+    Topology,
 };

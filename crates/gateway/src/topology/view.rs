@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use evenkeel_protocol::v1::{Health, Role};
+use evenkeel_protocol::v1::{Disagreement, Health, Role};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
 /// One replica as the gateway sees it.
@@ -55,6 +55,19 @@ pub struct HostFacts {
     pub certificate_expires_at: Option<u64>,
 }
 
+/// Whether a broker belongs to the cluster and holds what the others hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Integrity {
+    /// The highest cluster version that it agrees to; `None` until it has been heard.
+    pub version_max: Option<ClusterVersion>,
+    /// Why the process at its address is ignored.
+    pub refused: Option<String>,
+    /// Groups in which its replica differs from the majority.
+    pub quarantined: Vec<u32>,
+    /// Groups in which its replica differs from another, while no majority decides.
+    pub disputed: Vec<u32>,
+}
+
 /// One broker as the gateway sees it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BrokerView {
@@ -80,6 +93,8 @@ pub struct BrokerView {
     pub replicated_bytes_total: u64,
     /// About its machine.
     pub facts: HostFacts,
+    /// About its data.
+    pub integrity: Integrity,
     /// In order of partition.
     pub replicas: Vec<ReplicaView>,
 }
@@ -100,7 +115,7 @@ impl BrokerView {
         let Self { node, host, port, version, uuid, reachable, draining, drained, says_drained, .. } = self;
         let names = (*node, host, *port, version, uuid);
         let state = (*reachable, *draining, *drained, *says_drained);
-        (names, state, self.replicated_bytes_total, self.facts)
+        (names, state, self.replicated_bytes_total, self.facts, &self.integrity)
     }
 }
 
@@ -120,6 +135,7 @@ impl BrokerView {
             says_drained: false,
             replicated_bytes_total: 0,
             facts: HostFacts::default(),
+            integrity: Integrity::default(),
             replicas: Vec::new(),
         }
     }
@@ -173,6 +189,8 @@ pub struct Topology {
     pub cluster_uuid: Option<ClusterUuid>,
     /// Decides which formats and features may be used.
     pub cluster_version: ClusterVersion,
+    /// Settings in which reachable brokers differ although they must not.
+    pub disagreements: Vec<Disagreement>,
     /// How many brokers the cluster should have.
     pub cluster_size: u32,
     /// How many partitions there are; 0 until a broker has been heard.
@@ -228,6 +246,9 @@ pub struct News {
 /// Everything in a view but its groups.
 #[derive(Debug)]
 pub(super) struct Cluster {
+    pub(super) uuid: Option<ClusterUuid>,
+    pub(super) version: ClusterVersion,
+    pub(super) disagreements: Vec<Disagreement>,
     pub(super) size: u32,
     pub(super) partitions_count: u32,
     pub(super) replication_factor: u32,
@@ -285,6 +306,8 @@ impl Cluster {
         let shown =
             (view.cluster_size, view.partitions_count, view.replication_factor, view.priority_election);
         rules == shown
+            && (self.uuid, self.version) == (view.cluster_uuid, view.cluster_version)
+            && self.disagreements == view.disagreements
             && self.brokers.len() == view.brokers.len()
             && self.brokers.iter().zip(&view.brokers).all(|(now, shown)| now.head() == shown.head())
     }
@@ -293,7 +316,17 @@ impl Cluster {
 impl Topology {
     /// Takes in what has changed.
     pub fn take(&mut self, news: News) {
-        let Cluster { size, partitions_count, replication_factor, priority_election, brokers } = news.cluster;
+        let Cluster {
+            uuid,
+            version,
+            disagreements,
+            size,
+            partitions_count,
+            replication_factor,
+            priority_election,
+            brokers,
+        } = news.cluster;
+        (self.cluster_uuid, self.cluster_version, self.disagreements) = (uuid, version, disagreements);
         let mut before = std::mem::take(&mut self.brokers);
         self.brokers = brokers;
         if self.partitions_count == partitions_count {

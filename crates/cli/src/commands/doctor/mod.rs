@@ -20,6 +20,7 @@ use crate::cluster::http::join;
 use crate::commands::assessment::assess;
 use crate::commands::pre_stop::nothing_to_wait_for;
 use crate::commands::status::{Seen, look_settled, reached};
+use crate::output::findings as found_in;
 use crate::output::format::Output;
 use crate::output::outcome::{EXIT_UNHEALTHY, Failure, note};
 use crate::output::tables::table;
@@ -226,6 +227,10 @@ fn cluster(seen: &Seen) -> Vec<Finding> {
             format!("{} brokers, {} partitions, all replicas work", found.brokers, found.partitions),
         ));
     }
+    findings.extend(found_in::identity(topology).map(|identity| Finding::ok("cluster version", identity)));
+    let warning = |step, found: found_in::Finding| Finding::new(step, Level::Warning, found.what, found.fix);
+    findings.extend(found_in::held_back(topology).map(|found| warning("cluster version", found)));
+    findings.extend(found_in::disagreements(topology).map(|found| warning("settings", found)));
     let mut versions: Vec<&str> =
         topology.brokers.iter().map(|broker| broker.version.as_str()).filter(|v| !v.is_empty()).collect();
     versions.sort_unstable();

@@ -1,0 +1,310 @@
+//! Who belongs to the cluster, when it gets its UUID, and when its version rises. Pure.
+//!
+//! The leader of the system group draws the UUID and commits it there, so there is only one. It spreads by
+//! handshake. A folder with data but no UUID, as release 0.1.0 leaves it, takes one only from a broker that
+//! met this very folder while neither had a UUID. A volume from another cluster was never met, and so stays a
+//! stranger. A folder without data takes the UUID that most brokers have.
+
+use std::collections::BTreeMap;
+
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+use evenkeel_raft_storage::data_directory::ClusterIdentity;
+use tonic::Status;
+use uuid::Uuid;
+
+/// What a broker says about itself in a handshake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    pub node: NodeId,
+    pub folder: Uuid,
+    pub cluster: ClusterIdentity,
+    /// The highest cluster version that it agrees to.
+    pub version_max: ClusterVersion,
+}
+
+impl Member {
+    fn knows(&self, other: &Self) -> bool {
+        self.cluster.known_folders.get(&other.node) == Some(&other.folder)
+    }
+
+    /// Whether the two may not exchange log entries, now or once both have a UUID.
+    pub fn is_stranger_to(&self, other: &Self) -> bool {
+        match (self.cluster.uuid, other.cluster.uuid) {
+            (Some(ours), Some(theirs)) => ours != theirs,
+            (Some(_), None) => !self.knows(other),
+            (None, Some(_)) => !other.knows(self),
+            (None, None) => false,
+        }
+    }
+}
+
+/// The result of one handshake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    Member(Member),
+    /// It runs release 0.1.0.
+    Legacy,
+    /// It has another cluster name or layout.
+    OtherLayout,
+    Silent,
+}
+
+/// One round of handshakes, with a reply for every other broker.
+pub type Replies = BTreeMap<NodeId, Reply>;
+
+fn members(replies: &Replies) -> impl Iterator<Item = &Member> {
+    replies.values().filter_map(|reply| match reply {
+        Reply::Member(member) => Some(member),
+        Reply::Legacy | Reply::OtherLayout | Reply::Silent => None,
+    })
+}
+
+fn have_all_replied(replies: &Replies) -> bool {
+    members(replies).count() == replies.len()
+}
+
+fn is_majority(brokers: usize, replies: &Replies) -> bool {
+    2 * brokers > replies.len() + 1
+}
+
+/// The UUID that more of the other brokers have than any other, and how many have it.
+fn most_common(replies: &Replies) -> Option<(ClusterUuid, usize)> {
+    let mut counts = BTreeMap::new();
+    for uuid in members(replies).filter_map(|member| member.cluster.uuid) {
+        *counts.entry(uuid).or_insert(0) += 1;
+    }
+    let most = counts.values().copied().max()?;
+    let mut leading = counts.into_iter().filter(|(_, count)| *count == most);
+    leading.next().filter(|_| leading.next().is_none())
+}
+
+/// Notes a handshake. This must be durable before the other broker learns of it.
+pub fn meet(cluster: &mut ClusterIdentity, reply: &Reply) {
+    match reply {
+        _ if cluster.uuid.is_some() => {}
+        Reply::Member(other) if other.cluster.uuid.is_none() => {
+            cluster.known_folders.insert(other.node, other.folder);
+            cluster.bootstrapping &= other.cluster.bootstrapping;
+        }
+        Reply::Legacy => cluster.bootstrapping = false,
+        Reply::Member(_) | Reply::OtherLayout | Reply::Silent => {}
+    }
+}
+
+/// What a broker does after a round of handshakes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    None,
+    /// Take the UUID of a broker that knows this folder.
+    Adopt(ClusterUuid),
+    /// Take the UUID as a newcomer. Folders that it met before may be of another cluster.
+    Join(ClusterUuid),
+    /// If it leads the system group: commit a new UUID with this version.
+    Propose(ClusterVersion),
+    Raise(ClusterVersion),
+    /// Stop: most brokers belong to this other cluster.
+    Leave(ClusterUuid),
+}
+
+/// What `me` knows besides the replies.
+#[derive(Clone, Copy, Debug)]
+pub struct Facts {
+    /// Its replicas hold no record, and have promised nothing to other replicas.
+    pub is_blank: bool,
+    /// Brokers that are down have had their time to take part in the bootstrap.
+    pub has_waited: bool,
+}
+
+pub fn decide(me: &Member, replies: &Replies, facts: Facts) -> Action {
+    let agreed = members(replies).map(|member| member.version_max).fold(me.version_max, Ord::min);
+    let others = most_common(replies).filter(|(uuid, _)| Some(*uuid) != me.cluster.uuid);
+    let majority = others.filter(|(_, count)| is_majority(*count, replies)).map(|(uuid, _)| uuid);
+    if me.cluster.uuid.is_some() {
+        let ours = || members(replies).filter(|member| member.cluster.uuid == me.cluster.uuid);
+        let active = ours().map(|member| member.cluster.version.min(ClusterVersion::NEWEST));
+        let version = active.chain((ours().count() == replies.len()).then_some(agreed)).max();
+        return match (majority, version) {
+            (Some(theirs), _) => Action::Leave(theirs),
+            (None, Some(version)) if version > me.cluster.version => Action::Raise(version),
+            _ => Action::None,
+        };
+    }
+    if let Some(uuid) =
+        members(replies).filter(|member| member.knows(me)).find_map(|member| member.cluster.uuid)
+    {
+        return Action::Adopt(uuid);
+    }
+    if members(replies).any(|member| member.cluster.uuid.is_some()) {
+        // A broker that is down may know this folder. So may one that has yet to take the UUID.
+        let is_unknown = have_all_replied(replies) && !members(replies).any(|member| member.knows(me));
+        return match (others, majority) {
+            (Some((uuid, _)), _) if facts.is_blank => Action::Join(uuid),
+            (_, Some(theirs)) if is_unknown => Action::Leave(theirs),
+            _ => Action::None,
+        };
+    }
+    // An existing cluster waits for every broker: one that is down may still run 0.1.0.
+    let is_new = me.cluster.bootstrapping
+        && members(replies).all(|member| member.cluster.bootstrapping)
+        && is_majority(members(replies).count() + 1, replies);
+    if have_all_replied(replies) || is_new && facts.has_waited {
+        Action::Propose(agreed)
+    } else {
+        Action::None
+    }
+}
+
+/// What a broker's user agent says about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caller {
+    OfCluster(ClusterUuid),
+    /// It has no cluster UUID yet.
+    WithFolder(Uuid),
+    /// It runs release 0.1.0.
+    Legacy,
+}
+
+/// Whether `me` serves another broker's call.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` if an operator has to act. `ABORTED` if the next handshake may settle it.
+pub fn admit(me: &Member, caller: Caller) -> Result<(), Status> {
+    let ClusterIdentity { uuid, version, known_folders, .. } = &me.cluster;
+    match (*uuid, caller) {
+        (Some(ours), Caller::OfCluster(theirs)) if ours == theirs => Ok(()),
+        (Some(ours), Caller::OfCluster(theirs)) => {
+            Err(Status::failed_precondition(other_cluster(me.node, ours, theirs)))
+        }
+        (None, Caller::WithFolder(folder)) if known_folders.values().any(|known| *known == folder) => Ok(()),
+        (_, Caller::Legacy) if *version == ClusterVersion::V0_1 => Ok(()),
+        (_, Caller::Legacy) => Err(Status::failed_precondition(format!(
+            "the cluster version is {version}, and the caller runs release 0.1.0; run {version}.0 or later there"
+        ))),
+        _ => Err(Status::aborted("the two brokers have not agreed on their cluster yet")),
+    }
+}
+
+/// Why the broker `node`, of cluster `ours`, refuses a caller.
+pub fn other_cluster(node: NodeId, ours: ClusterUuid, theirs: ClusterUuid) -> String {
+    format!(
+        "broker {node} belongs to cluster {ours}, the caller to cluster {theirs}; correct the address in cluster.brokers, \
+         or give the broker with the wrong volume its own or an empty data.directory"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    const X: ClusterUuid = ClusterUuid(Uuid::from_u128(0xA));
+    const Y: ClusterUuid = ClusterUuid(Uuid::from_u128(0xB));
+    const OLD: ClusterVersion = ClusterVersion::V0_1;
+    const NEW: ClusterVersion = ClusterVersion::V0_2;
+
+    /// Letters: `x`, `y` its cluster; `2` version 0.2 is active; `h` holds the version back; `n` a new
+    /// folder; `k` knows the folder of broker 0.
+    fn member(node: u64, letters: &str) -> Member {
+        let has = |letter| letters.contains(letter);
+        let known_folders = has('k').then_some((NodeId(0), Uuid::from_u128(0))).into_iter().collect();
+        let cluster = ClusterIdentity {
+            uuid: has('x').then_some(X).or(has('y').then_some(Y)),
+            version: if has('2') { NEW } else { OLD },
+            bootstrapping: has('n'),
+            known_folders,
+        };
+        let version_max = if has('h') { OLD } else { NEW };
+        Member { node: NodeId(node), folder: Uuid::from_u128(node.into()), cluster, version_max }
+    }
+
+    /// What broker 0 does. Further letters for it: `b` blank, `w` has waited.
+    fn decided(me: &str, others: &[&str]) -> Action {
+        let reply = |(node, letters): (u64, &&str)| match *letters {
+            "down" => (NodeId(node), Reply::Silent),
+            "0.1.0" => (NodeId(node), Reply::Legacy),
+            letters => (NodeId(node), Reply::Member(member(node, letters))),
+        };
+        let facts = Facts { is_blank: me.contains('b'), has_waited: me.contains('w') };
+        decide(&member(0, me), &(1..).zip(others).map(reply).collect(), facts)
+    }
+
+    #[test]
+    fn a_uuid_is_drawn_once_no_broker_can_be_of_0_1_0() {
+        assert_eq!(decided("n", &[]), Action::Propose(NEW));
+        assert_eq!(decided("", &["k", "k"]), Action::Propose(NEW));
+        assert_eq!(decided("", &["k", "kh"]), Action::Propose(OLD));
+        assert_eq!(decided("w", &["k", "0.1.0"]), Action::None);
+        assert_eq!(decided("w", &["k", "down"]), Action::None);
+        assert_eq!(decided("n", &["kn", "down"]), Action::None);
+        assert_eq!(decided("nw", &["kn", "down"]), Action::Propose(NEW));
+        assert_eq!(decided("nw", &["k", "down"]), Action::None);
+        assert_eq!(decided("nw", &["down", "down"]), Action::None);
+    }
+
+    #[test]
+    fn a_folder_with_data_adopts_only_from_a_broker_that_knows_it() {
+        assert_eq!(decided("", &["xk", "down"]), Action::Adopt(X));
+        assert_eq!(decided("", &["y", "xk"]), Action::Adopt(X));
+        assert_eq!(decided("", &["x", "down"]), Action::None);
+        assert_eq!(decided("", &["x", "x", "x", "k"]), Action::None);
+        assert_eq!(decided("", &["x", "x"]), Action::Leave(X));
+    }
+
+    #[test]
+    fn a_blank_folder_joins_the_most_common_cluster() {
+        assert_eq!(decided("nb", &["x", "down"]), Action::Join(X));
+        assert_eq!(decided("nb", &["x", "y", "y"]), Action::Join(Y));
+        assert_eq!(decided("nb", &["x", "y"]), Action::None);
+    }
+
+    #[test]
+    fn only_a_minority_leaves() {
+        assert_eq!(decided("x2", &["y2", "y2"]), Action::Leave(Y));
+        assert_eq!(decided("x2", &["y2", "down"]), Action::None);
+        assert_eq!(decided("x2", &["y2"]), Action::None);
+    }
+
+    #[test]
+    fn the_version_rises_when_all_agree_or_one_has_it() {
+        assert_eq!(decided("x", &["x", "x"]), Action::Raise(NEW));
+        assert_eq!(decided("xh", &["x2", "down"]), Action::Raise(NEW));
+        for (me, other) in [("xh", "x"), ("x", "xh"), ("x", "down"), ("x", "0.1.0"), ("x", "y2"), ("x", "")] {
+            assert_eq!(decided(me, &["x", other]), Action::None, "{me} with {other}");
+        }
+    }
+
+    #[test]
+    fn meeting_an_older_folder_ends_the_bootstrap() {
+        let after = |letters, reply| {
+            let mut cluster = member(0, letters).cluster;
+            meet(&mut cluster, &reply);
+            (cluster.bootstrapping, cluster.known_folders.len())
+        };
+        assert_eq!(after("n", Reply::Member(member(1, "n"))), (true, 1));
+        assert_eq!(after("n", Reply::Member(member(1, ""))), (false, 1));
+        assert_eq!(after("n", Reply::Legacy), (false, 0));
+        assert_eq!(after("n", Reply::Member(member(1, "x"))), (true, 0));
+        assert_eq!(after("x", Reply::Member(member(1, ""))), (false, 0));
+    }
+
+    #[test]
+    fn calls_are_admitted_within_one_cluster_only() {
+        let (known, unknown) =
+            (Caller::WithFolder(Uuid::from_u128(0)), Caller::WithFolder(Uuid::from_u128(9)));
+        let table = [
+            ("x", Caller::OfCluster(X), None),
+            ("x", Caller::OfCluster(Y), Some(Code::FailedPrecondition)),
+            ("xk", known, Some(Code::Aborted)),
+            ("k", Caller::OfCluster(X), Some(Code::Aborted)),
+            ("k", known, None),
+            ("k", unknown, Some(Code::Aborted)),
+            ("x", Caller::Legacy, None),
+            ("x2", Caller::Legacy, Some(Code::FailedPrecondition)),
+        ];
+        for (me, caller, expected) in table {
+            let refusal = admit(&member(1, me), caller).err();
+            assert_eq!(refusal.map(|status| status.code()), expected, "{me} called by {caller:?}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! `identity.json`: which broker of which cluster a data folder belongs to.
+//!
+//! Format 1 is what release 0.1.0 reads; it ignores `cluster`. Format 2 has the same fields, and is written
+//! from cluster version 0.2 on, so that 0.1.0 refuses a folder whose log it would misread.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{DataDirectoryError, Format, write_whole};
+
+pub(super) const IDENTITY_FILE: &str = "identity.json";
+/// The newest version of the folder's layout and of the identity file.
+pub(super) const FORMAT: u32 = 2;
+
+/// What a data folder knows about the cluster that it belongs to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterIdentity {
+    /// `None` until the cluster has one. Never changes afterwards.
+    pub uuid: Option<ClusterUuid>,
+    /// Never falls.
+    pub version: ClusterVersion,
+    /// The folder was created by release 0.2 or later, and has met only such folders.
+    pub bootstrapping: bool,
+    /// The folders of other brokers that this one met while neither had a cluster UUID. They share its
+    /// history, so they may take its UUID.
+    pub known_folders: BTreeMap<NodeId, Uuid>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Identity {
+    format: u32,
+    pub cluster_id: String,
+    pub node_id: u64,
+    pub partitions: u32,
+    pub broker_uuid: Uuid,
+    #[serde(default)]
+    pub cluster: ClusterIdentity,
+}
+
+impl Identity {
+    /// The identity of a new folder.
+    pub(super) fn new(cluster_id: &str, node_id: u64, partitions: u32) -> Self {
+        Self {
+            format: 1,
+            cluster_id: cluster_id.into(),
+            node_id,
+            partitions,
+            broker_uuid: Uuid::new_v4(),
+            cluster: ClusterIdentity { bootstrapping: true, ..ClusterIdentity::default() },
+        }
+    }
+
+    pub(super) fn parse(folder: &Path, json: &[u8]) -> Result<Self, DataDirectoryError> {
+        let damaged = |source| DataDirectoryError::IdentityDamaged { path: folder.to_path_buf(), source };
+        let Format { format } = serde_json::from_slice(json).map_err(damaged)?;
+        if format > FORMAT {
+            return Err(DataDirectoryError::NewerFormat { path: folder.to_path_buf(), found: format });
+        }
+        serde_json::from_slice(json).map_err(damaged)
+    }
+
+    pub(super) fn with_cluster(&self, cluster: ClusterIdentity) -> Self {
+        let format = if cluster.version >= ClusterVersion::V0_2 { FORMAT } else { 1 };
+        Self { format, cluster, ..self.clone() }
+    }
+
+    pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
+        write_whole(folder, IDENTITY_FILE, self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::DataDirectory;
+
+    fn format_in(folder: &Path) -> u32 {
+        let json = std::fs::read(folder.join(IDENTITY_FILE)).unwrap();
+        serde_json::from_slice::<Format>(&json).unwrap().format
+    }
+
+    #[test]
+    fn the_format_follows_the_cluster_version() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || DataDirectory::open(folder.path(), "c", 1, 3).unwrap();
+        let mut cluster = open().cluster_identity();
+        assert!(cluster.bootstrapping);
+        cluster.uuid = Some(ClusterUuid::random());
+        cluster.known_folders.insert(NodeId(0), Uuid::new_v4());
+        for (version, format) in [(ClusterVersion::V0_1, 1), (ClusterVersion::V0_2, 2)] {
+            cluster.version = version;
+            open().set_cluster_identity(cluster.clone()).unwrap();
+            assert_eq!((open().cluster_identity(), format_in(folder.path())), (cluster.clone(), format));
+        }
+    }
+
+    #[test]
+    fn a_folder_of_0_1_0_is_not_bootstrapping() {
+        let json = br#"{"format": 1, "cluster_id": "c", "node_id": 1, "partitions": 3,
+            "broker_uuid": "67e55044-10b1-426f-9247-bb680e5fe0c8"}"#;
+        assert_eq!(Identity::parse(Path::new("d"), json).unwrap().cluster, ClusterIdentity::default());
+    }
+}
