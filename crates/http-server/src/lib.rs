@@ -1,12 +1,14 @@
 //! The listeners of brokers and gateways. [`Connections`] bounds, guards and encrypts connections. The HTTP/1
 //! server adds what a plain `axum::serve` lacks: time-outs for a request's headers and body, and a drain that
 //! lets requests under way finish. `pages` rejects what other sites make a browser send, `guarded` identifies
-//! callers, `problem` gives errors one format, and `in_pieces` sends the large messages of streams.
+//! callers, `intent` refuses dry runs and partial writes that a route would ignore, `problem` gives errors one
+//! format, and `in_pieces` sends the large messages of streams.
 
 mod bodies;
 mod connections;
 mod guarded;
 mod health;
+mod intent;
 mod pages;
 mod pieces;
 mod problem;
@@ -33,6 +35,7 @@ pub use bodies::{BODY_BYTES_MAX, LONG_BODIES_BYTES_MAX};
 pub use connections::{Bound, Connections, PrefaceInTime, Socket, bind, listen};
 pub use guarded::sender;
 pub use health::{Health, actuator_links};
+pub use intent::{IntentPolicy, RouteInput, Unsupported, with_intent_check};
 pub use pages::HostNames;
 pub use pieces::{LargeMessage, Share, Sharing, Unsent, in_pieces, sharing};
 pub use problem::{Shape, problem, problem_with, with_errors};
