@@ -1,6 +1,7 @@
 //! Whatever goes wrong over HTTP is reported in the port's format, together with what to do about it.
 
 use http::Method;
+use serde_json::json;
 
 use crate::harness::{Answer, Cluster, Spec, send};
 
@@ -82,4 +83,67 @@ async fn errors_have_the_shape_of_their_port_whoever_finds_them() {
     // Zeebe's contract defines no errors.
     let answer = send(Method::POST, &monitoring("/actuator/rebalance"), &[], "{".to_owned()).await.unwrap();
     assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_that_a_route_would_ignore_changes_nothing() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
+    let ask = async |method: Method, url: String, body: &str| {
+        send(method, &url, &[], body.to_owned()).await.unwrap()
+    };
+    let problems = [
+        (Method::PUT, cluster.api("/cluster/v2/brokers/1/drain?dryRun=true"), ""),
+        (Method::PUT, cluster.api("/cluster/v2/brokers/1/drain"), r#"{"dry_run": true}"#),
+        (Method::DELETE, cluster.api("/cluster/v2/brokers/1/drain?dry-run"), ""),
+        (Method::DELETE, cluster.api("/cluster/v2/rebalance?dryRun=true"), ""),
+        (Method::POST, cluster.api("/cluster/v2/brokers/1/restart-risk?dryRun=1"), ""),
+        (Method::POST, cluster.api("/cluster/v2/rebalance"), r#"{"dryRun": true}"#),
+        (Method::PUT, cluster.api("/v2/records/k?dryRun=true"), "v"),
+        (Method::POST, cluster.monitoring("/actuator/exporting/pause"), "dryRun=true"),
+    ];
+    for (method, url, body) in problems {
+        assert_problem(&ask(method, url.clone(), body).await, 400, &url);
+    }
+    for action in ["rebalance", "pause"] {
+        let url = cluster.api(&format!("/ESCManager/internal/ownership/{action}?dryRun=True"));
+        assert_esc_error(&ask(Method::PUT, url, "").await, 400, action);
+    }
+    let actuator = ask(Method::POST, cluster.monitoring("/actuator/rebalance?dryRun=true"), "").await;
+    assert_eq!((actuator.status.as_u16(), actuator.header("rebalance-status")), (200, Some("refused")));
+
+    let get = async |path: &str| ask(Method::GET, cluster.api(path), "").await.json();
+    assert_eq!(get("/cluster/v2/brokers").await["brokers"][1]["drained"], false);
+    assert_eq!(get("/ESCManager/internal/ownership").await["paused"], false);
+    assert_eq!(get("/cluster/v2/rebalance/history").await["rebalances"], json!([]));
+    assert_eq!(get("/v2/records").await["records"], json!([]));
+    assert_eq!(ask(Method::POST, cluster.api("/cluster/v2/rebalance?dryRun=true"), "").await.status, 202);
+    let real = ask(Method::PUT, cluster.api("/ESCManager/internal/ownership/pause?dryRun=false"), "").await;
+    assert_eq!(real.json()["paused"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partial_or_encoded_write_leaves_the_record_alone() {
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    let ask = async |method: Method, version: &str, headers: &[(&str, &str)], body: &str| {
+        send(method, &cluster.api(&format!("/{version}/records/file")), headers, body.to_owned())
+            .await
+            .unwrap()
+    };
+    // A value is data, whatever it says.
+    let value = r#"{"dryRun": true}"#;
+    assert_eq!(ask(Method::PUT, "v2", &[], value).await.status, 201);
+    let refused = [
+        (Method::PUT, "v1", ("content-range", "bytes 6-9/10"), 400),
+        (Method::PUT, "v2", ("content-range", "bytes 6-9/10"), 400),
+        (Method::DELETE, "v2", ("range", "bytes=6-9"), 400),
+        (Method::PUT, "v2", ("x-http-method-override", "PATCH"), 400),
+        (Method::DELETE, "v1", ("x-dry-run", "true"), 400),
+        (Method::PUT, "v2", ("content-encoding", "gzip"), 415),
+    ];
+    for (method, version, header, status) in refused {
+        assert_problem(&ask(method, version, &[header], "6789").await, status, header.0);
+    }
+    assert_eq!(ask(Method::GET, "v2", &[], "").await.text(), value);
+    // Release 0.1.0 stored such a body as it came.
+    assert_eq!(ask(Method::PUT, "v1", &[("content-encoding", "gzip")], "6789").await.status, 200);
 }

@@ -91,7 +91,7 @@ async fn a_watch_from_a_position_that_is_no_longer_kept_is_told_the_first_that_i
     let refusal = error.refusal().unwrap();
     assert_eq!(refusal.code, Code::OutOfRange);
     // The other way round, whatever is written in between would be missed.
-    assert!(refusal.message.contains("begin a new watch, then list the records"), "{error}");
+    assert!(refusal.message.contains("list the records again and watch from there"), "{error}");
     let first: u64 = refusal.metadata["first_available_position"].parse().unwrap();
     assert!((last - 10..=last).contains(&first), "{first} of {last}");
 

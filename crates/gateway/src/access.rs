@@ -44,7 +44,7 @@ pub(crate) fn http_need(method: &Method, path: &str) -> Need {
         _ if path.starts_with("/cluster/v2/brokers/") && path.ends_with("/restart-risk") => {
             Need::Role(Role::Read)
         }
-        _ if path.starts_with("/v1/records/") => Need::Role(Role::Write),
+        _ if path.starts_with("/v1/records/") || path.starts_with("/v2/records/") => Need::Role(Role::Write),
         _ => Need::Role(Role::Operate),
     }
 }
@@ -121,6 +121,10 @@ mod tests {
             (&put, "/v1/records", OPERATE),
             (&get, "/v1/records/k", READ),
             (&get, "/v1/records", READ),
+            (&put, "/v2/records/k", WRITE),
+            (&delete, "/v2/records/k", WRITE),
+            (&get, "/v2/records/k", READ),
+            (&post, "/cluster/v2/partitions/1/verify", OPERATE),
             (&get, "/openapi.json", READ),
         ];
         for (method, path, need) in table {

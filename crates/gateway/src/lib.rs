@@ -23,6 +23,7 @@ mod records;
 mod refusals;
 mod system;
 pub mod topology;
+mod verify;
 mod wiring;
 
 pub use gateway::{Addresses, Gateway, GatewayError, run};

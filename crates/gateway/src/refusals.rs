@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use evenkeel_protocol::v1::{RequestId, WriteError};
-use evenkeel_protocol::{ERROR_DOMAIN, NodeId, PartitionId};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, ERROR_DOMAIN, NodeId, PartitionId, Revision};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -84,6 +84,23 @@ pub(crate) enum Refusal {
     Superseded { last_sequence: u64 },
     #[error("precondition of operation {operation} does not hold: {}", version_in_words(*.current_version))]
     PreconditionFailed { operation: u32, current_version: u64 },
+    #[error("precondition of operation {operation} does not hold: the record's revision is {current}")]
+    RevisionDiffers { operation: u32, current_version: u64, current: Revision },
+    #[error(
+        "precondition of operation {operation} does not hold: the revision is from cluster {theirs}, and this is \
+         cluster {ours}; read the record again"
+    )]
+    ForeignRevision { operation: u32, theirs: ClusterUuid, ours: ClusterUuid },
+    #[error(
+        "conditions on a revision or on a record's existence need cluster version 0.2, and the cluster is at {version}; \
+         upgrade every broker and remove cluster.version_max from their settings, or use a condition on the version"
+    )]
+    ClusterVersionTooLow { version: ClusterVersion },
+    #[error(
+        "a different write was already applied under this request id, and this one was not; give each write a new \
+         sequence, and each process a random client id of its own"
+    )]
+    RequestIdReused,
     #[error("partition {partition} does not exist: the cluster has 1 to {partitions_count}")]
     UnknownPartition { partition: u32, partitions_count: u32 },
     #[error("{what} is {actual} bytes, at most {limit} are allowed; make it smaller or raise {setting}")]
@@ -98,15 +115,20 @@ pub(crate) enum Refusal {
     #[error("{problem}")]
     Invalid { reason: &'static str, field: String, problem: String },
     #[error(
-        "changes of partition {partition} are kept from position {first_available_position} on; begin a new \
-         watch, then list the records"
+        "changes of partition {partition} are kept from position {first_available_position} on; list the \
+         records again and watch from there"
     )]
     OutOfRange { partition: PartitionId, first_available_position: u64 },
     #[error(
         "partition {partition} has never been at position {after}, which is from another cluster, or from before its disks were restored; \
-         begin a new watch, then list the records"
+         list the records again and watch from there"
     )]
     BeyondEnd { partition: PartitionId, after: u64, first_available_position: u64 },
+    #[error(
+        "the positions or the page token are from cluster {theirs}, and this is {}; check the gateway's address, or \
+         list the records again and watch from there", cluster_in_words(*.ours)
+    )]
+    ForeignCursor { theirs: ClusterUuid, ours: Option<ClusterUuid> },
     #[error("the gateway is stopping; connect to another one or wait for it to return")]
     Stopping,
     #[error("a broker answered what it must not: {detail}")]
@@ -118,6 +140,10 @@ fn version_in_words(current: u64) -> String {
         0 => "there is no such record".to_owned(),
         current => format!("the record's version is {current}"),
     }
+}
+
+fn cluster_in_words(cluster: Option<ClusterUuid>) -> String {
+    cluster.map_or_else(|| "a cluster without a UUID".to_owned(), |uuid| format!("cluster {uuid}"))
 }
 
 impl Refusal {
@@ -154,10 +180,17 @@ impl Refusal {
             Self::OutcomeUnknown { id_given: true, .. } => (Code::Aborted, "OUTCOME_UNKNOWN"),
             Self::OutcomeUnknown { id_given: false, .. } => (Code::Unknown, "OUTCOME_UNKNOWN"),
             Self::Superseded { .. } => (Code::InvalidArgument, "SUPERSEDED"),
-            Self::PreconditionFailed { .. } => (Code::FailedPrecondition, "PRECONDITION_FAILED"),
+            Self::RequestIdReused => (Code::InvalidArgument, "REQUEST_ID_REUSED"),
+            Self::PreconditionFailed { .. } | Self::RevisionDiffers { .. } | Self::ForeignRevision { .. } => {
+                (Code::FailedPrecondition, "PRECONDITION_FAILED")
+            }
+            // Not FAILED_PRECONDITION, which makes a client read the record and try again for ever.
+            Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION"),
             Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
-            Self::OutOfRange { .. } | Self::BeyondEnd { .. } => (Code::OutOfRange, "POSITION_NOT_AVAILABLE"),
+            Self::OutOfRange { .. } | Self::BeyondEnd { .. } | Self::ForeignCursor { .. } => {
+                (Code::OutOfRange, "POSITION_NOT_AVAILABLE")
+            }
             Self::Stopping => (Code::Unavailable, "STOPPING"),
             Self::BrokerMisbehaved { .. } => (Code::Internal, "BROKER_MISBEHAVED"),
         }
@@ -193,6 +226,16 @@ impl Refusal {
             Self::PreconditionFailed { operation, current_version } => {
                 vec![("operation", operation.to_string()), ("current_version", current_version.to_string())]
             }
+            Self::RevisionDiffers { operation, current_version, current } => vec![
+                ("operation", operation.to_string()),
+                ("current_version", current_version.to_string()),
+                ("current_revision", current.to_string()),
+            ],
+            Self::ForeignRevision { operation, ours, .. } => {
+                vec![("operation", operation.to_string()), ("cluster_uuid", ours.to_string())]
+            }
+            Self::ForeignCursor { ours, .. } => vec![("cluster_uuid", ClusterUuid::to_wire(*ours))],
+            Self::ClusterVersionTooLow { version } => vec![("cluster_version", version.to_string())],
             Self::UnknownPartition { partition, partitions_count } => vec![
                 ("partition_id", partition.to_string()),
                 ("partitions_count", partitions_count.to_string()),
@@ -206,6 +249,7 @@ impl Refusal {
                 ("first_available_position", first_available_position.to_string()),
             ],
             Self::NoTopology
+            | Self::RequestIdReused
             | Self::RequestLate { .. }
             | Self::SlowWatcher { .. }
             | Self::AnswersUntaken { .. }
@@ -239,7 +283,12 @@ impl Refusal {
             | Self::SlowWatcher { .. }
             | Self::OutcomeUnknown { id_given: false, .. }
             | Self::Superseded { .. }
+            | Self::RequestIdReused
             | Self::PreconditionFailed { .. }
+            | Self::RevisionDiffers { .. }
+            | Self::ForeignRevision { .. }
+            | Self::ClusterVersionTooLow { .. }
+            | Self::ForeignCursor { .. }
             | Self::UnknownPartition { .. }
             | Self::TooLarge { .. }
             | Self::Invalid { .. }
@@ -288,6 +337,10 @@ impl From<Refusal> for Status {
                     format!("operations[{operation}]"),
                     message.clone(),
                 );
+            }
+            Refusal::RevisionDiffers { operation, .. } | Refusal::ForeignRevision { operation, .. } => {
+                let subject = format!("operations[{operation}]");
+                details.add_precondition_failure_violation("REVISION", subject, message.clone());
             }
             _ => {}
         }

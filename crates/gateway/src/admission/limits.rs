@@ -3,7 +3,9 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{BatchOperation, Precondition, RequestId, batch_operation, precondition};
+use evenkeel_protocol::v1::{
+    BatchOperation, Precondition, RequestId, Revision, batch_operation, precondition,
+};
 use evenkeel_protocol::{PartitionId, partition_of};
 
 use crate::options::Limits;
@@ -65,15 +67,10 @@ impl Limits {
             Refusal::invalid("EMPTY_OPERATION", format!("{at}operation"), problem)
         })?;
         self.check_key(key, format_args!("{at}key"))?;
-        let condition = match &operation.operation {
-            Some(batch_operation::Operation::Put(put)) => {
-                self.check_value(&put.value, format_args!("{at}value"))?;
-                put.precondition.as_ref()
-            }
-            Some(batch_operation::Operation::Delete(delete)) => delete.precondition.as_ref(),
-            None => None,
-        };
-        check_precondition(condition, &at)
+        if let Some(batch_operation::Operation::Put(put)) = &operation.operation {
+            self.check_value(&put.value, format_args!("{at}value"))?;
+        }
+        check_precondition(precondition_of(operation), &at)
     }
 
     /// Checks a whole batch: not empty, within the limits, and all in one partition, which is returned.
@@ -150,6 +147,14 @@ pub(crate) fn key_of(operation: &BatchOperation) -> Option<&Bytes> {
     }
 }
 
+/// The condition of an operation, if it has one.
+pub(crate) fn precondition_of(operation: &BatchOperation) -> Option<&Precondition> {
+    match operation.operation.as_ref()? {
+        batch_operation::Operation::Put(put) => put.precondition.as_ref(),
+        batch_operation::Operation::Delete(delete) => delete.precondition.as_ref(),
+    }
+}
+
 fn bytes_of(operation: &BatchOperation) -> usize {
     match &operation.operation {
         Some(batch_operation::Operation::Put(put)) => put.key.len() + put.value.len(),
@@ -166,6 +171,12 @@ fn check_precondition(precondition: Option<&Precondition>, at: &impl Display) ->
         Some(Some(precondition::Condition::VersionEquals(0))) => {
             "version_equals = 0 matches no record; use must_not_exist"
         }
+        Some(Some(precondition::Condition::MustExist(false))) => {
+            "must_exist accepts only true; leave it out, or use must_not_exist"
+        }
+        Some(Some(precondition::Condition::RevisionEquals(
+            Revision { position: 0, .. } | Revision { cluster_high: 0, cluster_low: 0, .. },
+        ))) => "revision_equals is incomplete; pass the revision that a get, put or list returned, unchanged",
         Some(None) => "is given without a condition; leave it out or set one",
         None | Some(Some(_)) => return Ok(()),
     };
@@ -215,6 +226,9 @@ mod tests {
         for condition in [
             Some(precondition::Condition::MustNotExist(false)),
             Some(precondition::Condition::VersionEquals(0)),
+            Some(precondition::Condition::MustExist(false)),
+            Some(precondition::Condition::RevisionEquals(Revision { position: 7, ..Revision::default() })),
+            Some(precondition::Condition::RevisionEquals(Revision { cluster_low: 7, ..Revision::default() })),
             None,
         ] {
             let delete =

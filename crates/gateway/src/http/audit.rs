@@ -48,6 +48,10 @@ fn limit(uri: &Uri) -> Result<usize, Refusal> {
     Ok(usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
+/// Marks a response whose action goes on while its body is sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StartedOnly;
+
 /// What a request does, in words; `None` if it changes nothing that operators are responsible for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Action {
@@ -66,7 +70,7 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
     let is_dry = dry_run(uri) == Ok(true);
     match (method.as_str(), words.as_slice()) {
         ("GET" | "HEAD" | "OPTIONS", _)
-        | (_, ["v1", "records", ..])
+        | (_, ["v1" | "v2", "records", ..])
         | ("POST", ["cluster", "v2", "brokers", _, "restart-risk"]) => None,
         ("POST", ["cluster", "v2", "rebalance"]) if is_dry => None,
         ("POST", ["cluster", "v2", "rebalance"] | ["actuator", "rebalance"]) => named("rebalance", None),
@@ -77,6 +81,9 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
         }
         ("DELETE", ["cluster", "v2", "brokers", node, "drain"]) => {
             named("undrain", Some(format!("broker {node}")))
+        }
+        ("POST", ["cluster", "v2", "partitions", id, "verify"]) => {
+            named("verify", Some(format!("partition {id}")))
         }
         ("POST", ["actuator", "exporting", word @ ("pause" | "resume")]) => {
             named(&format!("exporting-{word}"), None)
@@ -143,6 +150,7 @@ fn outcome(response: &Response) -> (String, Option<u64>) {
     let run = text(header::LOCATION.as_str()).and_then(|location| location.rsplit('/').next()?.parse().ok());
     let outcome = match (text(REBALANCE_STATUS), response.status()) {
         (Some(status), _) => status.to_owned(),
+        (None, _) if response.extensions().get::<StartedOnly>().is_some() => "started".to_owned(),
         (None, status) if status.is_success() => "done".to_owned(),
         (None, status) if status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED => {
             format!("refused ({})", status.as_u16())
@@ -193,10 +201,12 @@ mod tests {
     #[test]
     fn whatever_acts_has_a_name_and_whatever_looks_has_none() {
         type Named = Option<(&'static str, Option<&'static str>)>;
-        let table: [(Method, &str, Named); 13] = [
+        let table: [(Method, &str, Named); 15] = [
             (Method::GET, "/cluster/v2/rebalance", None),
             (Method::POST, "/cluster/v2/rebalance?dryRun=true", None),
             (Method::PUT, "/v1/records/k", None),
+            (Method::DELETE, "/v2/records/k", None),
+            (Method::POST, "/cluster/v2/partitions/0/verify", Some(("verify", Some("partition 0")))),
             (Method::POST, "/cluster/v2/rebalance?dryRun=false", Some(("rebalance", None))),
             (Method::POST, "/actuator/rebalance", Some(("rebalance", None))),
             (Method::DELETE, "/cluster/v2/rebalance", Some(("cancel", None))),

@@ -49,7 +49,7 @@ fn http_status(status: &Status) -> StatusCode {
     let reason = status.get_details_error_info().map(|info| info.reason).unwrap_or_default();
     match (status.code(), reason.as_str()) {
         (Code::InvalidArgument, "VALUE_TOO_LARGE") => StatusCode::PAYLOAD_TOO_LARGE,
-        (Code::InvalidArgument, "SUPERSEDED") => StatusCode::CONFLICT,
+        (Code::InvalidArgument, "SUPERSEDED" | "REQUEST_ID_REUSED") => StatusCode::CONFLICT,
         (Code::InvalidArgument, _) => StatusCode::BAD_REQUEST,
         (Code::FailedPrecondition, _) => StatusCode::PRECONDITION_FAILED,
         (Code::NotFound, _) => StatusCode::NOT_FOUND,
@@ -59,6 +59,7 @@ fn http_status(status: &Status) -> StatusCode {
         (Code::Unavailable, _) => StatusCode::SERVICE_UNAVAILABLE,
         // It is unknown whether the write took effect.
         (Code::Aborted | Code::Unknown | Code::DeadlineExceeded, _) => StatusCode::GATEWAY_TIMEOUT,
+        (Code::Unimplemented, _) => StatusCode::NOT_IMPLEMENTED,
         (Code::Internal, _) => StatusCode::BAD_GATEWAY,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     }
@@ -93,6 +94,13 @@ mod tests {
             (Refusal::TooManyInFlight { in_flight_max: 1 }, 429, "TOO_MANY_IN_FLIGHT", true),
             (Refusal::NoTopology, 503, "NO_TOPOLOGY", true),
             (Refusal::Superseded { last_sequence: 2 }, 409, "SUPERSEDED", false),
+            (Refusal::RequestIdReused, 409, "REQUEST_ID_REUSED", false),
+            (
+                Refusal::ClusterVersionTooLow { version: Default::default() },
+                501,
+                "CLUSTER_VERSION_TOO_LOW",
+                false,
+            ),
             (Refusal::OutcomeUnknown { partition, id, id_given: true }, 504, "OUTCOME_UNKNOWN", true),
             (Refusal::OutcomeUnknown { partition, id, id_given: false }, 504, "OUTCOME_UNKNOWN", false),
             (Refusal::BrokerMisbehaved { detail: "x".into() }, 502, "BROKER_MISBEHAVED", false),

@@ -39,7 +39,7 @@ async fn one(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -
     Json(OneJson { partition, leaderships: state.leaderships.of(found.id) }).into_response()
 }
 
-fn unknown(uri: &Uri, id: &str, partitions_count: u32) -> Response {
+pub(crate) fn unknown(uri: &Uri, id: &str, partitions_count: u32) -> Response {
     let detail = match partitions_count {
         0 => format!("partition {id:?}: no broker has been heard yet; ask again once one is reachable"),
         count => format!("partition {id:?} does not exist: the cluster has 1 to {count}"),

@@ -1,8 +1,8 @@
 //! Records over plain HTTP, for curl and for programs without gRPC: the same service, with the same limits,
 //! roles, metrics and errors.
 //!
-//! A record is its value: the body is raw bytes, and the version is the entity tag. Lists and watches are
-//! JSON, see `records_json.rs`.
+//! A record is its value: the body is raw bytes. Lists and watches are JSON, see `records_json.rs`. `/v1` and
+//! `/v2` differ only in their entity tags, see `entity_tags.rs`.
 
 use std::sync::Arc;
 
@@ -13,41 +13,74 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use evenkeel_protocol::v1::records_server::Records;
-use evenkeel_protocol::v1::{
-    Consistency, DeleteRequest, GetRequest, ListRequest, Precondition, PutRequest, RequestId, precondition,
-};
+use evenkeel_protocol::v1::{Consistency, DeleteRequest, GetRequest, ListRequest, PutRequest, RequestId};
+use evenkeel_protocol::{ClusterUuid, Revision};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tonic::{Request, Status};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::entity_tags::{ReadAnswer, ReadConditions, TagKind};
+use super::event_id::EventId;
 use super::grpc_problem;
-use super::records_json::{page_token, record_json, token_text};
+use super::records_json::{page_token, record_json, revision_json, token_text};
 use super::routes::problem_with;
 use super::watches;
 use crate::admission::untaken::holding;
+use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 
-pub(crate) const ROOT: &str = "/v1/records";
 const POSITION: &str = "evenkeel-position";
 const PARTITION: &str = "evenkeel-partition";
 /// A longer key is somebody's mistake.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
-/// The routes, for a router with any state.
-pub(crate) fn routes<S>(records: Arc<RecordsService>) -> Router<S> {
-    Router::new()
-        .route("/v1/records", get(list_or_watch))
-        .route("/v1/records/{*key}", get(read).put(write).delete(remove))
-        .with_state(records)
+/// One version of the routes.
+#[derive(Clone)]
+struct Api {
+    records: Arc<RecordsService>,
+    tags: TagKind,
 }
 
-async fn read(State(records): State<Arc<RecordsService>>, uri: Uri) -> Response {
+impl Api {
+    /// The service, once a new cluster can give the entity tags of this version.
+    async fn ready(&self) -> &RecordsService {
+        if self.tags == TagKind::Revision {
+            self.records.wait_for_revisions().await;
+        }
+        &self.records
+    }
+
+    /// Headers that describe a record.
+    fn describe(&self, headers: &mut HeaderMap, tag: Option<HeaderValue>, position: u64, partition: u32) {
+        headers.extend(tag.map(|tag| (header::ETAG, tag)));
+        headers.insert(POSITION, HeaderValue::from(position));
+        headers.insert(PARTITION, HeaderValue::from(partition));
+        // Only a revision lets a cache find out whether its copy is still the record.
+        let caching = if self.tags == TagKind::Revision { "private, no-cache" } else { "no-store" };
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
+    }
+}
+
+/// The routes, for a router with any state.
+pub(crate) fn routes<S: Clone + Send + Sync + 'static>(records: Arc<RecordsService>) -> Router<S> {
+    let (all, one) = (get(list_or_watch), get(read).put(write).delete(remove));
+    let v1 = Router::new().route("/v1/records", all.clone()).route("/v1/records/{*key}", one.clone());
+    let v2 = Router::new().route("/v2/records", all).route("/v2/records/{*key}", one);
+    v1.with_state(Api { records: Arc::clone(&records), tags: TagKind::Version })
+        .merge(v2.with_state(Api { records, tags: TagKind::Revision }))
+}
+
+async fn read(State(api): State<Api>, uri: Uri, headers: HeaderMap) -> Response {
+    let conditions = match ReadConditions::of(api.tags, &headers) {
+        Ok(conditions) => conditions,
+        Err(refusal) => return grpc_problem::response(&refusal.into(), &uri),
+    };
     let found = async {
         let parameters = Parameters::of(&uri, &["consistency"])?;
         let request = GetRequest { key: key(&uri)?, consistency: parameters.consistency()?.into() };
-        records.get(Request::new(request)).await
+        api.ready().await.get(Request::new(request)).await
     };
     let (_, found, mut extensions) = match found.await {
         Ok(found) => found.into_parts(),
@@ -57,15 +90,27 @@ async fn read(State(records): State<Arc<RecordsService>>, uri: Uri) -> Response 
         let detail = "there is no record with this key; write it with PUT".to_owned();
         return problem_with(StatusCode::NOT_FOUND, &uri, detail, json!({"reason": "NO_RECORD"}));
     };
-    let mut response = holding(extensions.remove(), record.value).into_response();
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    describe(headers, record.version, record.position, record.partition_id);
+    let revision = record.revision.map(Revision::from);
+    let mut response = match conditions.answer(revision) {
+        ReadAnswer::Full => {
+            let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
+            (content_type, holding(extensions.remove(), record.value)).into_response()
+        }
+        ReadAnswer::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        ReadAnswer::PreconditionFailed => {
+            let detail =
+                "If-Match does not name the record's revision; read the record without it".to_owned();
+            let reason = json!({"reason": "PRECONDITION_FAILED"});
+            return problem_with(StatusCode::PRECONDITION_FAILED, &uri, detail, reason);
+        }
+    };
+    let tag = api.tags.etag(record.version, revision);
+    api.describe(response.headers_mut(), tag, record.position, record.partition_id);
     response
 }
 
 async fn write(
-    State(records): State<Arc<RecordsService>>,
+    State(api): State<Api>,
     uri: Uri,
     method: Method,
     headers: HeaderMap,
@@ -73,10 +118,10 @@ async fn write(
 ) -> Response {
     let written = async {
         Parameters::of(&uri, &[])?;
-        let (key, precondition) = (key(&uri)?, precondition_of(&headers)?);
+        let (key, precondition) = (key(&uri)?, api.tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &value)?;
         let request = PutRequest { key, value, precondition, request_id };
-        Ok::<_, Status>(records.put(Request::new(request)).await?.into_inner())
+        Ok::<_, Status>(api.ready().await.put(Request::new(request)).await?.into_inner())
     };
     match written.await {
         Ok(written) => {
@@ -85,27 +130,24 @@ async fn write(
                 "partitionId": written.partition_id,
                 "position": written.position,
                 "version": written.version,
+                "revision": revision_json(written.revision),
             });
             let mut response = (status, axum::Json(told)).into_response();
-            describe(response.headers_mut(), written.version, written.position, written.partition_id);
+            let tag = api.tags.etag(written.version, written.revision.map(Revision::from));
+            api.describe(response.headers_mut(), tag, written.position, written.partition_id);
             response
         }
         Err(status) => grpc_problem::response(&status, &uri),
     }
 }
 
-async fn remove(
-    State(records): State<Arc<RecordsService>>,
-    uri: Uri,
-    method: Method,
-    headers: HeaderMap,
-) -> Response {
+async fn remove(State(api): State<Api>, uri: Uri, method: Method, headers: HeaderMap) -> Response {
     let removed = async {
         Parameters::of(&uri, &[])?;
-        let (key, precondition) = (key(&uri)?, precondition_of(&headers)?);
+        let (key, precondition) = (key(&uri)?, api.tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &[])?;
         let request = DeleteRequest { key, precondition, request_id };
-        Ok::<_, Status>(records.delete(Request::new(request)).await?.into_inner())
+        Ok::<_, Status>(api.records.delete(Request::new(request)).await?.into_inner())
     };
     match removed.await {
         Ok(removed) => axum::Json(json!({
@@ -118,9 +160,10 @@ async fn remove(
     }
 }
 
-async fn list_or_watch(State(records): State<Arc<RecordsService>>, uri: Uri, headers: HeaderMap) -> Response {
+async fn list_or_watch(State(api): State<Api>, uri: Uri, headers: HeaderMap) -> Response {
+    let records = api.ready().await;
     if watches::are_wanted(&headers) {
-        return watches::watch(&records, &uri, &headers).await;
+        return watches::watch(records, &uri, &headers).await;
     }
     let listed = async {
         let parameters = Parameters::of(&uri, &["prefix", "limit", "pageToken", "consistency", "partition"])?;
@@ -134,7 +177,10 @@ async fn list_or_watch(State(records): State<Arc<RecordsService>>, uri: Uri, hea
         let (_, page, _share) = records.list(Request::new(request)).await?.into_parts();
         let shown: Vec<_> = page.records.iter().map(record_json).collect();
         let next = token_text(&page.next_page_token);
-        let told = json!({"records": shown, "nextPageToken": next}).to_string();
+        let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
+        let positions =
+            (!page.positions.is_empty()).then(|| EventId::new(cluster, &page.positions).to_string());
+        let told = json!({"records": shown, "nextPageToken": next, "positions": positions}).to_string();
         // As JSON a record takes up to six times its bytes, and it is the JSON that waits for the client.
         let share = records.untaken.share(told.len(), None)?;
         Ok::<_, Status>(holding(share, told.into()))
@@ -148,19 +194,9 @@ async fn list_or_watch(State(records): State<Arc<RecordsService>>, uri: Uri, hea
     }
 }
 
-/// Headers that describe a record. `no-store`, because a record can change without a cache noticing.
-fn describe(headers: &mut HeaderMap, version: u64, position: u64, partition: u32) {
-    if let Ok(tag) = HeaderValue::try_from(format!("\"{version}\"")) {
-        headers.insert(header::ETAG, tag);
-    }
-    headers.insert(POSITION, HeaderValue::from(position));
-    headers.insert(PARTITION, HeaderValue::from(partition));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-}
-
-/// Everything after the root, percent-decoded. A key may be any bytes.
+/// Everything after `/vN/records/`, percent-decoded. A key may be any bytes.
 fn key(uri: &Uri) -> Result<Bytes, Refusal> {
-    let encoded = uri.path().strip_prefix(ROOT).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
+    let encoded = uri.path().split_once("/records/").map_or("", |(_, key)| key);
     decoded(encoded, "key")
 }
 
@@ -173,38 +209,6 @@ fn decoded(encoded: &str, what: &str) -> Result<Bytes, Refusal> {
         return Err(Refusal::invalid("BAD_PARAMETER", what, problem));
     }
     Ok(percent_decode_str(encoded).collect::<Vec<u8>>().into())
-}
-
-/// `If-Match: "VERSION"` or `If-None-Match: *`.
-fn precondition_of(headers: &HeaderMap) -> Result<Option<Precondition>, Refusal> {
-    let bad = |name: &str, problem: &str| {
-        Err(Refusal::invalid("BAD_PRECONDITION", name, format!("{name}: {problem}")))
-    };
-    let sole = |name: header::HeaderName| {
-        let mut values = headers.get_all(name).iter();
-        let first = values.next();
-        if values.next().is_some() {
-            Some(Err(()))
-        } else {
-            first.map(|value| value.to_str().map_err(|_| ()))
-        }
-    };
-    let condition = match (sole(header::IF_MATCH), sole(header::IF_NONE_MATCH)) {
-        (None, None) => return Ok(None),
-        (Some(_), Some(_)) => {
-            return bad("If-Match", "comes with If-None-Match, and both never hold; give one of them");
-        }
-        (None, Some(Ok("*"))) => precondition::Condition::MustNotExist(true),
-        (None, Some(_)) => return bad("If-None-Match", "only * is understood: the record must not exist"),
-        (Some(tag), None) => {
-            let version = tag.ok().and_then(|tag| tag.strip_prefix('"')?.strip_suffix('"')?.parse().ok());
-            match version {
-                Some(version) => precondition::Condition::VersionEquals(version),
-                None => return bad("If-Match", "give one version as GET shows it in ETag, such as \"3\""),
-            }
-        }
-    };
-    Ok(Some(Precondition { condition: Some(condition) }))
 }
 
 /// The request id that an `Idempotency-Key` stands for. It depends on the whole request: if a client sends
@@ -297,6 +301,7 @@ mod tests {
     fn a_key_is_what_follows_with_its_encoding_taken_away() {
         for (path, expected) in [
             ("/v1/records/a", &b"a"[..]),
+            ("/v2/records/records/a", b"records/a"),
             ("/v1/records/a/b%2Fc", b"a/b/c"),
             ("/v1/records/%00%ff+%20", b"\x00\xff+ "),
         ] {
@@ -304,25 +309,6 @@ mod tests {
         }
         for path in ["/v1/records/%zz", "/v1/records/a%", "/v1/records/a%2", "/v1/records/%%41"] {
             assert!(key(&path.parse().unwrap()).is_err(), "{path}");
-        }
-    }
-
-    #[test]
-    fn a_precondition_is_one_version_or_that_there_is_no_record() {
-        let of = |pairs: &[_]| precondition_of(&headers(pairs)).map(|given| given.and_then(|g| g.condition));
-        assert_eq!(of(&[]), Ok(None));
-        assert_eq!(of(&[("if-match", "\"7\"")]), Ok(Some(precondition::Condition::VersionEquals(7))));
-        assert_eq!(of(&[("if-none-match", "*")]), Ok(Some(precondition::Condition::MustNotExist(true))));
-        let wrong: [&[(&'static str, &'static str)]; 6] = [
-            &[("if-match", "*")],
-            &[("if-match", "7")],
-            &[("if-match", "W/\"7\"")],
-            &[("if-match", "\"7\", \"8\"")],
-            &[("if-none-match", "\"7\"")],
-            &[("if-match", "\"7\""), ("if-none-match", "*")],
-        ];
-        for pairs in wrong {
-            assert!(of(pairs).is_err(), "{pairs:?}");
         }
     }
 

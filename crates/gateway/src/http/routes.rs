@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{Method, StatusCode, Uri, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use evenkeel_http_server::{actuator_links, with_errors};
+use evenkeel_http_server::{
+    IntentPolicy, RouteInput, Unsupported, actuator_links, with_errors, with_intent_check,
+};
 use evenkeel_supervision::Progress;
 use evenkeel_traces::TraceLayer;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -28,6 +30,7 @@ use super::rebalance;
 use super::records;
 use super::topology_stream::{self, TopologyStreams};
 use super::trace_names;
+use super::verify;
 use crate::rebalance::drain_keeper::Drains;
 use crate::rebalance::esc_runner::EscOwnership;
 use crate::rebalance::runner::Rebalancer;
@@ -39,6 +42,7 @@ use crate::topology::answers;
 use crate::topology::leaderships::Leaderships;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+const INTENT_POLICY: IntentPolicy = IntentPolicy { input: route_input, refuse: refuse_unsupported };
 
 /// What the handlers show and start.
 #[derive(Clone)]
@@ -69,13 +73,14 @@ pub(crate) fn api_routes(state: HttpState) -> Router {
         .merge(rebalance::routes())
         .merge(brokers::routes())
         .merge(partitions::routes())
+        .merge(verify::routes())
         .merge(topology_stream::routes())
         .merge(console::routes())
         .merge(audit::routes())
         .merge(openapi::routes())
         .merge(records::routes(state.records.clone()))
         .merge(esc::routes(state.ownership.clone()));
-    with_errors(routes, unhandled)
+    with_errors(with_intent_check(routes, INTENT_POLICY), unhandled)
         // Inside what the audit carries out in a task of its own.
         .layer(TraceLayer::new(trace_names::http))
         .layer(from_fn_with_state(audit, audit::record))
@@ -95,10 +100,35 @@ pub(crate) fn monitoring_routes(state: HttpState) -> Router {
         .route("/actuator/prometheus", get(prometheus))
         .route("/metrics", get(prometheus))
         .merge(health::routes());
-    with_errors(routes, problem)
+    with_errors(with_intent_check(routes, INTENT_POLICY), problem)
         .layer(TraceLayer::new(trace_names::http))
         .layer(from_fn_with_state(audit, audit::record))
         .with_state(state)
+}
+
+fn route_input(method: &Method, path: &str) -> RouteInput {
+    match path {
+        _ if path.starts_with("/v2/records/") => RouteInput::Stored,
+        // Programs written against release 0.1.0 may rely on a compressed body being stored as it is.
+        _ if path.starts_with("/v1/records/") => RouteInput::Checked,
+        // It has a real dry run.
+        "/cluster/v2/rebalance" if method == Method::POST => RouteInput::Checked,
+        _ => RouteInput::Unchecked,
+    }
+}
+
+/// Refuses in the way that the route's contract demands.
+fn refuse_unsupported(uri: &Uri, Unsupported { status, reason, detail }: Unsupported) -> Response {
+    if uri.path() == "/actuator/rebalance" {
+        tracing::warn!("rebalance refused: {detail}");
+        let mut response = rebalance::actuator_refused();
+        response.extensions_mut().insert(Told(detail));
+        return response;
+    }
+    if uri.path().starts_with(esc::ROOT) {
+        return esc::error(status, &detail);
+    }
+    problem_with(status, uri, detail, serde_json::json!({"reason": reason}))
 }
 
 /// What a response says went wrong, for the audit to record.

@@ -1,9 +1,9 @@
 //! Changes of records as server-sent events.
 //!
 //! ```text
-//! id: 1:17,2:40         resume with this as Last-Event-ID
+//! id: UUID@1:17,2:40    resume with this as Last-Event-ID
 //! event: put            or delete
-//! data: {"key":"a","value":"1","version":1,"position":17,"partitionId":1}
+//! data: {"key":"a","value":"1","version":1,"revision":"…","position":17,"partitionId":1}
 //!
 //! event: error          the last one: what a problem would say
 //! data: {"reason":"SLOW_WATCHER","detail":"…"}
@@ -22,18 +22,23 @@ use axum::http::{HeaderMap, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_http_server::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_pieces};
+use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
 use futures::{Stream, StreamExt};
 use serde_json::json;
+use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
+use super::event_id::EventId;
 use super::grpc_problem;
 use super::records::Parameters;
-use super::records_json::{Place, deleted_json, record_json};
+use super::records_json::{deleted_json, record_json};
+use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
+use crate::topology::SharedTopology;
 
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Keeps proxies from taking a stream without changes for dead.
@@ -93,14 +98,14 @@ async fn begin(
         Some(value) => value.as_bytes().to_vec(),
         None => parameters.bytes("lastEventId").to_vec(),
     };
-    let place = Place::parse(&String::from_utf8_lossy(&given))?;
+    let place = EventId::parse(&String::from_utf8_lossy(&given))?;
     let (prefix, after) = (parameters.bytes("prefix"), place.after());
-    let mut request =
-        Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, ..Default::default() });
+    let cluster_uuid = ClusterUuid::to_wire(place.cluster);
+    let mut request = Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
     request.extensions_mut().insert(unsent);
     let changes = records.watch(request).await?.into_inner();
     let partitions = records.partitions_known();
-    let mut stream = EventStream::new(changes, place);
+    let mut stream = EventStream::new(changes, place, records.topology().clone());
     stream.take_in_beginnings(partitions).await?;
     check_length(&stream.place, partitions)?;
     // Other partitions may stay without a leader. If the stream breaks, no change must be missed because of
@@ -114,8 +119,8 @@ async fn begin(
 
 /// Browsers reconnect by themselves. Without an id they would miss what changed in between, and not know it.
 /// Partitions that have yet to begin may still be missing from the place.
-fn check_length(place: &Place, partitions: usize) -> Result<(), Refusal> {
-    if place.text().len() * partitions / place.partitions().max(1) <= ID_BYTES_MAX {
+fn check_length(place: &EventId, partitions: usize) -> Result<(), Refusal> {
+    if place.to_string().len() * partitions / place.partitions().max(1) <= ID_BYTES_MAX {
         return Ok(());
     }
     let problem = "the cluster has too many partitions for ids of events; watch over gRPC";
@@ -125,7 +130,8 @@ fn check_length(place: &Place, partitions: usize) -> Result<(), Refusal> {
 struct EventStream {
     /// `None` once they have ended.
     changes: Option<Changes>,
-    place: Place,
+    place: EventId,
+    topology: Receiver<SharedTopology>,
     /// No ids are sent until this many have begun.
     partitions: usize,
     waiting: VecDeque<Event>,
@@ -140,10 +146,11 @@ struct EventStream {
 
 impl EventStream {
     /// Sends no ids until it is known how many partitions have to begin.
-    fn new(changes: Changes, place: Place) -> Self {
+    fn new(changes: Changes, place: EventId, topology: Receiver<SharedTopology>) -> Self {
         Self {
             changes: Some(changes),
             place,
+            topology,
             partitions: usize::MAX,
             waiting: VecDeque::new(),
             has_moved: true,
@@ -192,7 +199,12 @@ impl EventStream {
     }
 
     fn take_in(&mut self, message: WatchResponse) {
-        let WatchResponse { partition_id, events, position, .. } = message;
+        let WatchResponse { partition_id, events, position, cluster_uuid } = message;
+        if self.place.cluster.is_none() {
+            self.place.cluster =
+                uuid_to_issue(ClusterUuid::from_wire(&cluster_uuid), &self.topology.borrow());
+            self.has_moved |= self.place.cluster.is_some();
+        }
         let mut events = events.into_iter().peekable();
         if events.peek().is_none() {
             self.has_moved |= self.place.reach(partition_id, position);
@@ -244,7 +256,7 @@ impl EventStream {
         if begun < self.partitions || !self.has_moved || !is_due() {
             return None;
         }
-        let id = self.place.text();
+        let id = self.place.to_string();
         (self.has_moved, self.shown_bytes) = (false, 0);
         (self.last_id_bytes, self.last_id_partitions, self.last_id_at) = (id.len(), begun, Instant::now());
         Some(id)
@@ -271,8 +283,12 @@ mod tests {
     use super::*;
     use crate::records::watch_delivery::deliver;
 
-    fn place_in(partitions: u32) -> Place {
-        let mut place = Place::default();
+    fn no_topology() -> Receiver<SharedTopology> {
+        tokio::sync::watch::channel(SharedTopology::default()).1
+    }
+
+    fn place_in(partitions: u32) -> EventId {
+        let mut place = EventId::default();
         (1..=partitions).for_each(|partition| {
             place.reach(partition, 1);
         });
@@ -281,7 +297,8 @@ mod tests {
 
     /// A stream of this many partitions that has already sent an id.
     fn begun(partitions: u32) -> EventStream {
-        let mut stream = EventStream::new(Box::pin(futures::stream::pending()), place_in(partitions));
+        let mut stream =
+            EventStream::new(Box::pin(futures::stream::pending()), place_in(partitions), no_topology());
         stream.partitions = partitions as usize;
         assert!(stream.id().is_some());
         stream
@@ -358,7 +375,7 @@ mod tests {
     async fn what_is_kept_from_before_does_not_all_wait_for_a_partition_without_leader() {
         const MESSAGE_BYTES: usize = 256 << 10;
         let kept = futures::stream::repeat_with(|| Ok(message(1, &[5], MESSAGE_BYTES)));
-        let mut stream = EventStream::new(Box::pin(kept), Place::default());
+        let mut stream = EventStream::new(Box::pin(kept), EventId::default(), no_topology());
         stream.take_in_beginnings(2).await.unwrap();
         assert_eq!(stream.waiting.len(), BEGINNING_BYTES_MAX / MESSAGE_BYTES);
     }
@@ -370,7 +387,7 @@ mod tests {
         let sent = LargeMessage::default();
         let delivered = deliver(changes, sent.unsent(), PATIENCE);
         let delivered = Box::pin(delivered.map(|changes| changes.map_err(Status::from)));
-        let stream = EventStream::new(delivered, Place::default());
+        let stream = EventStream::new(delivered, EventId::default(), no_topology());
         let mut body = answer(stream, sent).into_body();
         for _ in 0..30 {
             let event = body.frame().await.unwrap().unwrap().into_data().unwrap();

@@ -4,23 +4,28 @@
 //! A page ends before the first key that some partition might still precede, so no key is ever skipped. Pages
 //! are not one snapshot: a write between two pages may show up in the later one.
 //!
+//! Every page gives the positions at which the first one was read. Later pages are read later, so a watch
+//! after these positions misses no change.
+//!
 //! A page in the making holds several times its final size, here and in the brokers' connections, so only a
 //! few are made at once.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::pin::pin;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use evenkeel_protocol::PartitionId;
+use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
-use evenkeel_protocol::v1::{Consistency, ListRequest, ListResponse, Record};
+use evenkeel_protocol::v1::{Consistency, ListRequest, ListResponse, PartitionPosition, Record};
+use evenkeel_protocol::{ClusterUuid, PartitionId};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, TryStreamExt};
+use futures::{FutureExt, TryFutureExt, TryStreamExt};
 use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
+use super::cluster_identity::{check_cluster, set_revision, uuid_to_issue};
+use super::page_token::PageToken;
 use super::reads::is_readable;
 use super::replay::Setback;
 use super::writes::Router;
@@ -36,10 +41,6 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 const PARTITION_BYTES_MIN: usize = 64 << 10;
 /// How many pages are merged at once, and how many partitions are asked at once if values are small.
 const FAN_OUT_MAX: usize = 32;
-/// First byte of a page token. What follows is the last key of the previous page.
-const TOKEN_VERSION: u8 = 1;
-/// `limits.key_bytes_max` is never more than the room after the first byte.
-const TOKEN_BYTES_MAX: usize = 1 + (32 << 10);
 
 /// Makes one page, when it gets its turn among `pages`.
 pub(crate) async fn page(
@@ -63,16 +64,20 @@ pub(crate) async fn page(
             return Err(Refusal::invalid("BAD_PAGE_SIZE", "page_size", problem));
         }
     };
-    let after_key = read_token(&request.page_token, &request.prefix)?;
+    let token = PageToken::decode(&request.page_token, &request.prefix)?;
     let stale = request.consistency() == Consistency::Stale;
     // Slices of the request would keep the whole message in memory while a partition has no leader.
     let prefix = Bytes::copy_from_slice(&request.prefix);
     drop(request);
+    if let Some(theirs) = token.cluster {
+        check_cluster(&router.topology, theirs, deadline).await?;
+    }
     let _turn = turn(router, pages, &partitions, stale, deadline).await?;
+    let cluster = token.cluster.or_else(|| router.cluster_uuid());
     let bytes_max = (PAGE_BYTES_MAX / partitions.len()).max(PARTITION_BYTES_MIN);
     let ask = BrokerListRequest {
         prefix,
-        after_key,
+        after_key: token.after_key.clone(),
         limit: u32::try_from(part_of_page(page_size, partitions.len())).unwrap_or(u32::MAX),
         stale,
         bytes_max: bytes_max as u64,
@@ -80,7 +85,28 @@ pub(crate) async fn page(
     };
     // Each sends at least one record, however large.
     let fan_out = (PAGE_BYTES / 2 / value_bytes_max).clamp(1, FAN_OUT_MAX);
-    let (mut partitions, mut asked) = (partitions.into_iter(), FuturesUnordered::new());
+    let (merged, read_at) = read_parts(router, &partitions, &ask, page_size, fan_out, deadline).await?;
+    if let Some(theirs) = cluster {
+        // Another cluster may have taken over the brokers' addresses while a partition had no leader.
+        check_cluster(&router.topology, theirs, deadline).await?;
+    }
+    let cluster = cluster.or_else(|| router.cluster_uuid());
+    let positions = positions(&partitions, &token, read_at, stale, merged.more);
+    Ok(response(merged, positions, cluster, &router.topology.borrow()))
+}
+
+/// Asks each partition once, `fan_out` at a time. Returns the merged page, and the position of each partition
+/// whose broker gave one.
+async fn read_parts(
+    router: &Router,
+    partitions: &[PartitionId],
+    ask: &BrokerListRequest,
+    page_size: usize,
+    fan_out: usize,
+    deadline: Instant,
+) -> Result<(Page, BTreeMap<u32, u64>), Refusal> {
+    let (mut partitions, mut asked) = (partitions.iter().copied(), FuturesUnordered::new());
+    let mut read_at = BTreeMap::new();
     let (mut merged, mut fresh, mut fresh_bytes) = (Page::default(), Vec::new(), 0);
     loop {
         // Once the page has to end with its last record, only what precedes that can still get into it.
@@ -89,9 +115,10 @@ pub(crate) async fn page(
         asked.extend(partitions.by_ref().take(fan_out - asked.len()).map(|partition| {
             let before_key = before_key.clone();
             let ask = BrokerListRequest { partition_id: partition.0, before_key, ..ask.clone() };
-            read_part(router, ask, deadline)
+            read_part(router, ask, deadline).map_ok(move |page| (partition, page))
         }));
-        let Some(page) = asked.try_next().await? else { break };
+        let Some((partition, page)) = asked.try_next().await? else { break };
+        read_at.extend(page.position.map(|position| (partition.0, position)));
         fresh_bytes += page.encoded_len();
         fresh.push(page);
         // All of them together may hold far more than a page, but each merge goes through a whole one.
@@ -100,7 +127,31 @@ pub(crate) async fn page(
             fresh_bytes = 0;
         }
     }
-    Ok(response(merge(merged, fresh, page_size, PAGE_BYTES_MAX)))
+    Ok((merge(merged, fresh, page_size, PAGE_BYTES_MAX), read_at))
+}
+
+/// The positions after which a watch misses no change to the list: one for each of its partitions, or none.
+/// A watch would begin a partition without a position at its newest change. Pure.
+fn positions(
+    partitions: &[PartitionId],
+    token: &PageToken,
+    read_at: BTreeMap<u32, u64>,
+    stale: bool,
+    more: bool,
+) -> Vec<PartitionPosition> {
+    let is_first = token.after_key.is_empty();
+    // The replica that serves a later page may be behind the one that served the first.
+    if stale && (more || !is_first) {
+        return Vec::new();
+    }
+    let known = if is_first {
+        read_at
+    } else {
+        token.positions.iter().map(|at| (at.partition_id, at.position)).collect()
+    };
+    let position =
+        |id: &PartitionId| Some(PartitionPosition { partition_id: id.0, position: *known.get(&id.0)? });
+    partitions.iter().map(position).collect::<Option<_>>().unwrap_or_default()
 }
 
 /// What one partition has for a page.
@@ -177,50 +228,33 @@ fn merge(merged: Page, fresh: Vec<Page>, page_size: usize, bytes_max: usize) -> 
             match rest.peek() {
                 Some(next) => next_keys.push(Reverse((next.key.clone(), at))),
                 // The next record of its partition may precede everything that the others have.
-                None if *more => return Page { records, more: true, ..Default::default() },
+                None if *more => return Page { records, more: true, position: None },
                 None => {}
             }
         }
         let next = next_keys.pop().and_then(|Reverse((_, at))| Some((at, pages[at].0.next()?)));
-        let Some((at, next)) = next else { return Page { records, more: false, ..Default::default() } };
+        let Some((at, next)) = next else { return Page { records, more: false, position: None } };
         bytes += next.key.len() + next.value.len();
         if records.len() == page_size || (!records.is_empty() && bytes > bytes_max) {
-            return Page { records, more: true, ..Default::default() };
+            return Page { records, more: true, position: None };
         }
         records.push(if at == 0 { next } else { detached(next) });
         unseen.push(at);
     }
 }
 
-fn response(Page { records, more, .. }: Page) -> ListResponse {
-    let next_page_token = match records.last() {
-        Some(last) if more => token_after(&last.key),
-        _ => Bytes::new(),
-    };
-    ListResponse { records, next_page_token, ..Default::default() }
-}
-
-fn token_after(key: &[u8]) -> Bytes {
-    let mut token = BytesMut::with_capacity(key.len() + 1);
-    token.put_u8(TOKEN_VERSION);
-    token.put_slice(key);
-    token.freeze()
-}
-
-fn read_token(token: &[u8], prefix: &[u8]) -> Result<Bytes, Refusal> {
-    match token {
-        [] => Ok(Bytes::new()),
-        [TOKEN_VERSION, key @ ..]
-            if !key.is_empty() && key.starts_with(prefix) && token.len() <= TOKEN_BYTES_MAX =>
-        {
-            Ok(Bytes::copy_from_slice(key))
-        }
-        _ => {
-            let problem =
-                "page_token is not the next_page_token of a page with this prefix; begin with an empty one";
-            Err(Refusal::invalid("BAD_PAGE_TOKEN", "page_token", problem))
-        }
-    }
+fn response(
+    Page { mut records, more, .. }: Page,
+    positions: Vec<PartitionPosition>,
+    cluster: Option<ClusterUuid>,
+    topology: &Topology,
+) -> ListResponse {
+    records.iter_mut().for_each(|record| set_revision(record, cluster));
+    let next_page_token = records.last().filter(|_| more).map_or_else(Bytes::new, |last| {
+        let cluster = uuid_to_issue(cluster, topology);
+        PageToken { after_key: last.key.clone(), cluster, positions: positions.clone() }.encode()
+    });
+    ListResponse { records, next_page_token, positions, cluster_uuid: ClusterUuid::to_wire(cluster) }
 }
 
 #[cfg(test)]
@@ -248,7 +282,12 @@ mod tests {
     fn merged(pages: Vec<Page>, page_size: usize, bytes_max: usize) -> ListResponse {
         let by = |at_once: usize| {
             let merged = |merged, fresh: &[Page]| merge(merged, fresh.to_vec(), page_size, bytes_max);
-            response(pages.chunks(at_once).fold(Page::default(), merged))
+            response(
+                pages.chunks(at_once).fold(Page::default(), merged),
+                Vec::new(),
+                None,
+                &Topology::default(),
+            )
         };
         let together = by(pages.len());
         (1..pages.len()).for_each(|at_once| assert_eq!(by(at_once), together, "{at_once} at once"));
@@ -314,12 +353,26 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_page_token_is_refused() {
-        assert_eq!(read_token(b"", b"x"), Ok(Bytes::new()));
-        assert_eq!(read_token(&token_after(b"xa"), b"x"), Ok(Bytes::from_static(b"xa")));
-        let too_long = token_after(&[b'x'; TOKEN_BYTES_MAX]);
-        for bad in [&b"\x02xa"[..], b"\x01", b"\x01other", &too_long] {
-            assert!(read_token(bad, b"x").is_err(), "{bad:?}");
+    fn positions_are_those_of_the_first_page_or_none() {
+        let partitions = [PartitionId(1), PartitionId(2)];
+        let at = |position| [1, 2].map(|partition_id| PartitionPosition { partition_id, position }).to_vec();
+        let first = PageToken::default();
+        let later = PageToken { after_key: "a".into(), cluster: None, positions: at(5) };
+        let of_0_1 = PageToken { positions: Vec::new(), ..later.clone() };
+        let (all, one_old_broker) = (BTreeMap::from([(1, 9), (2, 9)]), BTreeMap::from([(1, 9)]));
+        // The token, where this page was read, whether it is stale, and whether more pages follow.
+        let table = [
+            (&first, &all, false, true, at(9)),
+            (&first, &one_old_broker, false, false, Vec::new()),
+            (&later, &all, false, false, at(5)),
+            (&of_0_1, &all, false, false, Vec::new()),
+            (&first, &all, true, false, at(9)),
+            (&first, &all, true, true, Vec::new()),
+            (&later, &all, true, false, Vec::new()),
+        ];
+        for (token, read_at, stale, more, expected) in table {
+            let given = positions(&partitions, token, read_at.clone(), stale, more);
+            assert_eq!(given, expected, "{token:?} {read_at:?} {stale} {more}");
         }
     }
 

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::cluster_identity::{self, check_cluster, revision, set_revision};
 use super::list;
 use super::streamed_writes::StreamedAnswers;
 use super::watch;
@@ -36,6 +37,7 @@ use crate::admission::while_read::WhileRead;
 use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
+use crate::topology::{SharedTopology, Topology};
 
 /// Reserved from a caller's deadline for the way back, so that it gets our answer and not its own time-out.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
@@ -111,6 +113,18 @@ impl RecordsService {
         self.router.topology.borrow().partitions.iter().filter(|partition| partition.leader.is_some()).count()
     }
 
+    /// Follows the cluster as this gateway sees it.
+    pub(crate) fn topology(&self) -> &tokio::sync::watch::Receiver<SharedTopology> {
+        &self.router.topology
+    }
+
+    /// Gives a new cluster a moment to get its UUID, so that responses have revisions.
+    pub(crate) async fn wait_for_revisions(&self) {
+        let deadline = Instant::now() + self.router.park_timeout;
+        let has_uuid = |view: &Topology| view.cluster_uuid.is_some();
+        cluster_identity::wait_for_new_cluster(&self.router.topology, deadline, has_uuid).await;
+    }
+
     fn deadline(&self, metadata: &MetadataMap) -> Instant {
         Instant::now() + time_allowed(metadata, self.router.park_timeout)
     }
@@ -181,12 +195,8 @@ impl Records for RecordsService {
         self.carry_out(&self.put, async {
             let operation = BatchOperation { operation: Some(operation) };
             let (partition, position, result) = self.write_one(operation, request_id, deadline).await?;
-            Ok(PutResponse {
-                partition_id: partition.0,
-                position,
-                version: result.version,
-                ..Default::default()
-            })
+            let revision = revision(self.router.cluster_uuid(), position);
+            Ok(PutResponse { partition_id: partition.0, position, version: result.version, revision })
         })
         .await
     }
@@ -218,7 +228,8 @@ impl Records for RecordsService {
                 return Err(Refusal::BrokerMisbehaved { detail });
             }
             let outcome::Applied { position, results } = applied;
-            Ok(BatchResponse { partition_id: partition.0, position, results, ..Default::default() })
+            let revision = revision(self.router.cluster_uuid(), position);
+            Ok(BatchResponse { partition_id: partition.0, position, results, revision })
         })
         .await
     }
@@ -268,7 +279,10 @@ impl Records for RecordsService {
                 let ask = ask.clone();
                 async move { broker.get(ask, until).await }
             });
-            let record = found.await?.record;
+            let mut record = found.await?.record;
+            if let Some(record) = &mut record {
+                set_revision(record, self.router.cluster_uuid());
+            }
             let bytes = record.as_ref().map_or(0, |record| record.value.len());
             share = self.untaken.share(bytes, connection)?;
             Ok(GetResponse { record, partition_id: partition.0 })
@@ -311,10 +325,15 @@ impl Records for RecordsService {
             self.limits.check_prefix(&request.prefix, "prefix")?;
             let permit = self.watchers.admit()?;
             let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
+            let cluster = watch::cluster_of(&request)?;
+            if let Some(theirs) = cluster {
+                check_cluster(&self.router.topology, theirs, deadline).await?;
+            }
             let starts = watch::starts(&request, partitions)?;
             let permits = (permit, self.watchers.admit_partitions(starts.len())?);
             let stopping = self.stopping.clone();
-            let changes = watch::changes(&self.router, &request.prefix, starts, &connection, stopping);
+            let changes =
+                watch::changes(&self.router, &request.prefix, cluster, starts, &connection, stopping);
             // Released with the changes, even if the watcher was cut off and does not read even that.
             let held = changes.map(move |item| {
                 let _ = &permits;

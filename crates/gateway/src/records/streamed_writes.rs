@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{Command, outcome};
 use evenkeel_protocol::v1::{
     BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
@@ -33,9 +32,12 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Code, Status};
 
+use super::cluster_identity::revision;
 use super::replay::{Replay, Setback};
 use super::service::less_margin;
-use super::writes::{ALWAYS_FREE_SHARE, ANSWER_GRACE, ANSWER_USUAL_MAX, Attempt, Attempted, Router, applied};
+use super::writes::{
+    ALWAYS_FREE_SHARE, ANSWER_GRACE, ANSWER_USUAL_MAX, Attempt, Attempted, EncodedCommand, Router, applied,
+};
 use crate::admission::limits::check_request_id;
 use crate::admission::stream_shares::StreamShare;
 use crate::links::tagged_stream::Wait;
@@ -73,7 +75,7 @@ struct Sent {
     id: RequestId,
     id_given: bool,
     operations: usize,
-    command: Bytes,
+    command: EncodedCommand,
     at: Instant,
     deadline: Instant,
     span: Span,
@@ -294,7 +296,7 @@ where
             }
         })?;
         self.share.begin();
-        self.bytes += command.len();
+        self.bytes += command.bytes.len();
         let sent = Sent {
             tag,
             partition,
@@ -306,7 +308,8 @@ where
             deadline,
             span,
         };
-        let Some(target) = leader else {
+        // A replay waits for the cluster version, or refuses the write.
+        let Some(target) = leader.filter(|_| sent.command.requirements.check(topology).is_ok()) else {
             self.replay(sent, None);
             return Ok(());
         };
@@ -315,7 +318,7 @@ where
         let reply = Reply::Numbered(self.ends_to.clone(), number);
         let wait = Wait { from: now, until: sent.deadline };
         let queued = (self.router.links.get(target))
-            .is_some_and(|link| link.queue_write(partition, sent.command.clone(), wait, reply));
+            .is_some_and(|link| link.queue_write(partition, sent.command.bytes.clone(), wait, reply));
         if queued {
             self.under_way.insert(number, UnderWay { sent, target, seen, overtaken: false });
         } else {
@@ -329,7 +332,7 @@ where
         if self.replays.is_empty() {
             self.replays_since = Instant::now();
         }
-        self.waiting_bytes += sent.command.len();
+        self.waiting_bytes += sent.command.bytes.len();
         let router = Arc::clone(&self.router);
         self.replays.push(Box::pin(async move {
             let (doubt, deadline) = (sent.in_doubt(), sent.deadline);
@@ -365,7 +368,7 @@ where
         }
         while self.results.len() < MESSAGE_RESULTS_MAX {
             let Poll::Ready(Some((sent, outcome))) = self.replays.poll_next_unpin(cx) else { break };
-            self.waiting_bytes -= sent.command.len();
+            self.waiting_bytes -= sent.command.bytes.len();
             self.end(sent, outcome, now);
         }
     }
@@ -404,17 +407,23 @@ where
             sent.span.fail(|| refusal.to_string());
         }
         self.share.end();
-        self.bytes -= sent.command.len();
+        self.bytes -= sent.command.bytes.len();
         if !sent.id_given && !matches!(outcome, Err(Refusal::OutcomeUnknown { .. })) {
             self.router.lanes.settle(sent.id);
         }
-        let written = outcome.and_then(applied).and_then(|applied| {
+        let cluster = self.router.cluster_uuid();
+        let written = outcome.and_then(|outcome| applied(outcome, cluster)).and_then(|applied| {
             if applied.results.len() != sent.operations {
                 let detail = format!("{} results for {} operations", applied.results.len(), sent.operations);
                 return Err(Refusal::BrokerMisbehaved { detail });
             }
             let outcome::Applied { position, results } = applied;
-            Ok(BatchResponse { partition_id: sent.partition.0, position, results, ..Default::default() })
+            Ok(BatchResponse {
+                partition_id: sent.partition.0,
+                position,
+                results,
+                revision: revision(cluster, position),
+            })
         });
         self.answer(sent.tag, now.saturating_duration_since(sent.at), written);
     }

@@ -17,8 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_http_server::Share;
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
-use evenkeel_protocol::v1::{WatchRequest, WatchResponse};
-use evenkeel_protocol::{NodeId, PartitionId, is_refusal};
+use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, is_refusal};
 use evenkeel_security::Connection;
 use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::watch as published;
@@ -26,6 +26,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
+use super::cluster_identity::{check_cluster, set_revision};
 use super::reads::call_setback;
 use super::replay::{Next, Replay, Setback};
 use super::writes::Router;
@@ -48,10 +49,11 @@ const SILENCE_MAX: Duration = Duration::from_millis(5_500);
 type Told = (WatchResponse, Option<Share>);
 
 /// Changes of keys with this prefix, for a watcher on this connection, in all partitions that have a start,
-/// until `stopping`.
+/// until `stopping`. `cluster` is the one that the starts belong to, if the client has named it.
 pub(crate) fn changes(
     router: &Arc<Router>,
     prefix: &[u8],
+    cluster: Option<ClusterUuid>,
     starts: Starts,
     connection: &Arc<Connection>,
     stopping: CancellationToken,
@@ -65,6 +67,7 @@ pub(crate) fn changes(
             connection: Arc::clone(connection),
             partition,
             prefix: prefix.clone(),
+            cluster,
             after,
             told: false,
             open: None,
@@ -118,6 +121,17 @@ fn with_signs_of_life(
 /// The partitions of a watch, and the position after which each begins.
 type Starts = BTreeMap<PartitionId, Option<u64>>;
 
+/// The cluster that a request's positions belong to, if it names one.
+pub(crate) fn cluster_of(request: &WatchRequest) -> Result<Option<ClusterUuid>, Refusal> {
+    match ClusterUuid::from_wire(&request.cluster_uuid) {
+        None if !request.cluster_uuid.is_empty() => {
+            let problem = "cluster_uuid is not a UUID; pass the one that a list or watch returned, or none";
+            Err(Refusal::invalid("BAD_AFTER", "cluster_uuid", problem))
+        }
+        cluster => Ok(cluster),
+    }
+}
+
 /// Which partitions to watch, and after which position.
 pub(crate) fn starts(request: &WatchRequest, partitions_count: u32) -> Result<Starts, Refusal> {
     let asked: BTreeSet<u32> = if request.partition_ids.is_empty() {
@@ -164,6 +178,8 @@ struct PartitionWatch {
     connection: Arc<Connection>,
     partition: PartitionId,
     prefix: Bytes,
+    /// The cluster that `after` belongs to. `None` while it has no UUID.
+    cluster: Option<ClusterUuid>,
     /// Everything up to here has been delivered.
     after: Option<u64>,
     /// Whether the client has been sent any position.
@@ -187,6 +203,7 @@ impl PartitionWatch {
                 self.room = self.router.large_changes.room_for(self.next_bytes, &self.connection).await;
                 unwatched_since = Instant::now();
             }
+            self.stay_with_cluster().await?;
             let setback = match &mut self.open {
                 None => match self.open().await {
                     Ok(open) => {
@@ -240,6 +257,16 @@ impl PartitionWatch {
             let (setback, node) = setback;
             self.pause_after(setback, Some(node), unwatched_since).await?;
         }
+    }
+
+    /// Adopts the cluster's first UUID, and ends the watch if another cluster takes over the brokers'
+    /// addresses.
+    async fn stay_with_cluster(&mut self) -> Result<(), Refusal> {
+        let Some(theirs) = self.cluster else {
+            self.cluster = self.router.cluster_uuid();
+            return Ok(());
+        };
+        check_cluster(&self.topology, theirs, Instant::now() + UNWATCHABLE_MAX).await
     }
 
     /// Prepares for what follows these changes, which may take a new stream. `next_bytes` is the size of a
@@ -338,6 +365,10 @@ impl PartitionWatch {
         self.after = Some(changes.position);
         self.told = true;
         changes.partition_id = self.partition.0;
+        self.cluster = self.cluster.or_else(|| self.router.cluster_uuid());
+        changes.cluster_uuid = ClusterUuid::to_wire(self.cluster);
+        let puts = changes.events.iter_mut().filter(|event| event.kind() == watch_event::Kind::Put);
+        puts.filter_map(|put| put.record.as_mut()).for_each(|record| set_revision(record, self.cluster));
         news.then_some(changes)
     }
 }
@@ -391,7 +422,7 @@ mod tests {
         let came = Bytes::from(WatchRequest { prefix: "a".into(), ..request(&[1], &[]) }.encode_to_vec());
         let request = WatchRequest::decode(came.clone()).unwrap();
         let starts = starts(&request, 1).unwrap();
-        let _open = changes(&router, &request.prefix, starts, &connection(), CancellationToken::new());
+        let _open = changes(&router, &request.prefix, None, starts, &connection(), CancellationToken::new());
         drop(request);
         assert!(came.is_unique());
     }
@@ -437,6 +468,7 @@ mod tests {
             connection: connection(),
             partition: PartitionId(1),
             prefix: Bytes::new(),
+            cluster: None,
             after: Some(7),
             told: true,
             open: None,

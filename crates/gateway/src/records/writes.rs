@@ -9,12 +9,14 @@ use bytes::Bytes;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{Command, outcome, write_result};
 use evenkeel_protocol::v1::{BatchOperation, RequestId};
-use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Position, Revision, SYSTEM_GROUP};
 use metrics::Gauge;
 use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit, TryAcquireError, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::cluster_identity::wait_for_new_cluster;
+use super::conditions::Requirements;
 use super::replay::{Next, Replay, Setback};
 use super::request_ids::Lanes;
 use crate::admission::byte_budget::{ByteBudget, HeldBytes};
@@ -26,7 +28,7 @@ use crate::memory::Memory;
 use crate::metric_definitions;
 use crate::options::{Options, bound};
 use crate::refusals::Refusal;
-use crate::topology::{SeenLeader, SharedTopology};
+use crate::topology::{SeenLeader, SharedTopology, Topology};
 
 /// If an answer takes longer than this, the gateway also watches for a change of leader, which a dead broker
 /// never reports.
@@ -67,6 +69,12 @@ pub(crate) struct Router {
     pub(crate) large_changes: LargeChanges,
     pub(crate) watch_messages: Arc<ByteBudget>,
     pub(crate) park_timeout: Duration,
+}
+
+/// A command as it is sent, and what it requires of the cluster.
+pub(crate) struct EncodedCommand {
+    pub(crate) bytes: Bytes,
+    pub(crate) requirements: Requirements,
 }
 
 /// Counts a request as parked while it exists.
@@ -119,6 +127,11 @@ impl Router {
             .map_err(|_| Refusal::TooManyInFlight { in_flight_max: self.in_flight_max })
     }
 
+    /// `None` until the cluster has one and a broker has reported it.
+    pub(crate) fn cluster_uuid(&self) -> Option<ClusterUuid> {
+        self.topology.borrow().cluster_uuid
+    }
+
     /// The number of partitions in the cluster. Waits for the first broker if necessary.
     pub(crate) async fn partitions_count(&self, deadline: Instant) -> Result<u32, Refusal> {
         let known = self.topology.borrow().partitions_count;
@@ -160,14 +173,16 @@ impl Router {
         partition: PartitionId,
         command: Command,
         is_call: bool,
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<EncodedCommand, Refusal> {
+        let requirements = Requirements::of(&command.operations);
         let encoded = command.encode_to_vec();
         drop(command);
         if !is_bounded(partition) {
-            return Ok(encoded.into());
+            return Ok(EncodedCommand { bytes: encoded.into(), requirements });
         }
         let room = if is_call { &self.under_way } else { &self.under_way_of_streams };
-        room.hold(encoded).ok_or(Refusal::BytesInFlightFull { bytes_max: room.bytes_max })
+        let bytes = room.hold(encoded).ok_or(Refusal::BytesInFlightFull { bytes_max: room.bytes_max })?;
+        Ok(EncodedCommand { bytes, requirements })
     }
 
     /// Writes `operations`, all in `partition`, at most once, and returns the outcome.
@@ -208,7 +223,7 @@ impl Router {
         {
             lane.settle();
         }
-        applied(result?)
+        applied(result?, self.cluster_uuid())
     }
 
     /// Sends a command until its outcome is known, or until `deadline`. `is_call` is false if it came on a
@@ -217,7 +232,7 @@ impl Router {
     pub(crate) async fn send_until_known(
         &self,
         partition: PartitionId,
-        command: &Bytes,
+        command: &EncodedCommand,
         in_doubt: Refusal,
         deadline: Instant,
         is_call: bool,
@@ -236,6 +251,8 @@ impl Router {
                 None => Setback::NoLeader,
                 Some(node) => match attempt {
                     Attempt::Known(outcome) => return Ok(outcome),
+                    // A refusal promises that nothing was written.
+                    Attempt::Refused(_) if replay.outcome_unknown() => return Err(in_doubt),
                     Attempt::Refused(refusal) => return Err(refusal),
                     Attempt::DiskFull(detail) => {
                         // Its leader hands over if it can. If it cannot, waiting longer helps nobody.
@@ -260,7 +277,8 @@ impl Router {
             evenkeel_traces::event("replayed", setback.reason());
             let Next::Wait(pause) = next else { continue };
             if parked.is_none() {
-                let bytes = if is_call { &self.parked } else { &self.parked_of_streams }.take(command.len());
+                let bytes =
+                    if is_call { &self.parked } else { &self.parked_of_streams }.take(command.bytes.len());
                 let place = if is_call { self.place_to_wait(partition) } else { Ok(None) };
                 // A write in doubt waits in any case: a refusal would promise that nothing was written.
                 if !replay.outcome_unknown() && is_bounded(partition) {
@@ -310,15 +328,34 @@ impl Router {
         &self,
         replay: &Replay,
         partition: PartitionId,
-        command: &Bytes,
+        command: &EncodedCommand,
         deadline: Instant,
     ) -> Attempted {
         let (target, seen) = self.target(replay, partition);
         let attempt = match target {
-            Some(node) => self.attempt(node, seen, partition, command, deadline).await,
+            Some(node) => match self.check_requirements(&command.requirements, deadline).await {
+                Ok(()) => self.attempt(node, seen, partition, &command.bytes, deadline).await,
+                Err(refusal) => Attempt::Refused(refusal),
+            },
             None => Attempt::Setback(Setback::NoLeader),
         };
         Attempted { target, seen, attempt }
+    }
+
+    /// Checked before each attempt: another cluster may take over the brokers' addresses while a write is
+    /// parked.
+    async fn check_requirements(
+        &self,
+        requirements: &Requirements,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        let checked = requirements.check(&self.topology.borrow());
+        let Err(Refusal::ClusterVersionTooLow { .. }) = checked else { return checked };
+        let is_decided =
+            |view: &Topology| !matches!(requirements.check(view), Err(Refusal::ClusterVersionTooLow { .. }));
+        // Boxed because it is large and rarely needed.
+        Box::pin(wait_for_new_cluster(&self.topology, deadline, is_decided)).await;
+        requirements.check(&self.topology.borrow())
     }
 
     async fn attempt(
@@ -408,15 +445,27 @@ pub(crate) fn sheds(setback: Setback, partition: PartitionId) -> bool {
 }
 
 /// What a known outcome means for the caller.
-pub(crate) fn applied(outcome: outcome::Outcome) -> Result<outcome::Applied, Refusal> {
+pub(crate) fn applied(
+    outcome: outcome::Outcome,
+    cluster: Option<ClusterUuid>,
+) -> Result<outcome::Applied, Refusal> {
     match outcome {
         outcome::Outcome::Applied(applied) => Ok(applied),
-        outcome::Outcome::PreconditionFailed(failed) => Err(Refusal::PreconditionFailed {
-            operation: failed.operation,
-            current_version: failed.current_version,
-        }),
+        outcome::Outcome::PreconditionFailed(failed) => {
+            let outcome::PreconditionFailed { operation, current_version, current_position } = failed;
+            Err(match cluster.filter(|_| current_position > 0) {
+                Some(cluster) => {
+                    let current = Revision { cluster, position: Position(current_position) };
+                    Refusal::RevisionDiffers { operation, current_version, current }
+                }
+                None => Refusal::PreconditionFailed { operation, current_version },
+            })
+        }
         outcome::Outcome::Superseded(newer) => {
             Err(Refusal::Superseded { last_sequence: newer.last_sequence })
+        }
+        outcome::Outcome::Malformed(malformed) if malformed.request_id_reused => {
+            Err(Refusal::RequestIdReused)
         }
         outcome::Outcome::Malformed(malformed) => Err(Refusal::BrokerMisbehaved { detail: malformed.reason }),
     }
@@ -493,6 +542,10 @@ mod tests {
 
     use super::*;
 
+    fn command_of(bytes: usize) -> EncodedCommand {
+        EncodedCommand { bytes: vec![0; bytes].into(), requirements: Requirements::default() }
+    }
+
     #[tokio::test]
     async fn a_write_in_doubt_waits_for_the_next_leader_though_there_is_no_room_for_others_that_do() {
         let (_publish, topology) = watch::channel(SharedTopology::default());
@@ -503,7 +556,7 @@ mod tests {
             let in_doubt = Refusal::OutcomeUnknown { partition, id: RequestId::default(), id_given: false };
             let attempt = Attempt::Setback(setback);
             let first = Attempted { target: Some(NodeId(0)), seen: (None, None), attempt };
-            let (command, deadline) = (Bytes::from_static(b"command"), Instant::now() + router.park_timeout);
+            let (command, deadline) = (command_of(7), Instant::now() + router.park_timeout);
             let sent = router.send_until_known(partition, &command, in_doubt, deadline, true, Some(first));
             sent.now_or_never().map(Result::unwrap_err)
         };
@@ -515,7 +568,7 @@ mod tests {
     async fn writes_of_streams_that_wait_for_a_leader_take_no_bytes_from_calls() {
         let (_publish, topology) = watch::channel(SharedTopology::default());
         let router = Router::out_of_reach(&[], topology);
-        let command = Bytes::from(vec![0; router.parked.bytes_max]);
+        let command = command_of(router.parked.bytes_max);
         let deadline = Instant::now() + router.park_timeout;
         let send = |is_call| {
             let partition = PartitionId(1);
@@ -542,5 +595,30 @@ mod tests {
         assert!(matches!(written(PartitionId(1)), Some(Err(Refusal::BytesInFlightFull { .. }))));
         assert_eq!(router.lanes.take().id().sequence, 2, "nothing was sent: its lane goes on");
         assert_eq!(written(SYSTEM_GROUP), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_parked_revision_is_not_replayed_to_another_cluster() {
+        use evenkeel_protocol::ClusterVersion;
+        use evenkeel_protocol::v1::{BatchDelete, Precondition, batch_operation, precondition};
+
+        use crate::records::reads::tests::{contacts, led_by};
+
+        let (theirs, ours) = (ClusterUuid::random(), ClusterUuid::random());
+        let view = |uuid| {
+            let (cluster_uuid, cluster_version) = (Some(uuid), ClusterVersion::V0_2);
+            Arc::new(Topology { cluster_uuid, cluster_version, ..Topology::clone(&led_by(0)) })
+        };
+        let (publish, topology) = watch::channel(view(theirs));
+        let router = Router::out_of_reach(&contacts(), topology);
+        let revision = Revision { cluster: theirs, position: Position(7) };
+        let condition = Some(precondition::Condition::RevisionEquals(revision.into()));
+        let delete = BatchDelete { key: "k".into(), precondition: Some(Precondition { condition }) };
+        let operations = vec![BatchOperation { operation: Some(batch_operation::Operation::Delete(delete)) }];
+        let deadline = Instant::now() + router.park_timeout;
+        let mut write = Box::pin(router.write(PartitionId(1), None, operations, deadline));
+        assert!(futures::poll!(&mut write).is_pending());
+        publish.send_replace(view(ours));
+        assert_eq!(write.await, Err(Refusal::ForeignRevision { operation: 0, theirs, ours }));
     }
 }

@@ -54,6 +54,8 @@ struct Partition {
     records_told: Option<u64>,
     catching_up: bool,
     refuses_step_down: Option<step_down_response::Result>,
+    /// The position of each marker.
+    markers: HashMap<u64, u64>,
 }
 
 struct Node {
@@ -95,6 +97,10 @@ struct State {
     probes_take: Duration,
     /// Once a write has named this key, nobody leads the system group.
     last_written: Option<Bytes>,
+    /// What each broker reports as the hash of its records. `None` if it cannot hash.
+    hashes: [Option<u64>; BROKERS as usize],
+    /// Broker, partition and position.
+    quarantined: Vec<(u64, u32, u64)>,
 }
 
 /// Takes effect right before the next write to the system group that names the last of its keys.
@@ -151,6 +157,8 @@ impl FakeCluster {
             rival: None,
             probes_take: Duration::ZERO,
             last_written: None,
+            hashes: Default::default(),
+            quarantined: Vec::new(),
         };
         let mut cluster =
             Self { state: Arc::new(Mutex::new(state)), applied: watch::Sender::new(0), contacts: Vec::new() };
@@ -324,6 +332,26 @@ impl FakeCluster {
         self.publish();
     }
 
+    pub fn set_hashes(&self, hashes: [Option<u64>; BROKERS as usize]) {
+        self.state.lock().hashes = hashes;
+    }
+
+    /// Broker, partition and position of each quarantine.
+    pub fn quarantined(&self) -> Vec<(u64, u32, u64)> {
+        self.state.lock().quarantined.clone()
+    }
+
+    fn write_marker(&self, partition_id: u32, marker: u64) -> write_result::Result {
+        let outcome = {
+            let partition = &mut self.state.lock().partitions[partition_id as usize];
+            let outcome = apply(partition, partition_id, &[]);
+            partition.markers.insert(marker, partition.position);
+            outcome
+        };
+        self.applied.send_modify(|count| *count += 1);
+        write_result::Result::Outcome(pb::Outcome { outcome: Some(outcome) })
+    }
+
     fn check_alive(&self, node: u64) -> Result<(), Status> {
         if self.state.lock().nodes[node as usize].manner == Manner::Dead {
             return Err(Status::unavailable("broker is dead"));
@@ -472,6 +500,9 @@ impl FakeCluster {
     /// `None` for no answer.
     fn write(&self, node: u64, write: &pb::Write) -> Option<write_result::Result> {
         let command = pb::Command::decode(write.command.clone()).unwrap();
+        if command.verify_marker != 0 {
+            return Some(self.write_marker(write.partition_id, command.verify_marker));
+        }
         let id = command.request_id.unwrap();
         let manner = {
             let mut state = self.state.lock();
@@ -644,10 +675,7 @@ impl Broker for FakeBroker {
     type WriteStream = ServerStream<pb::WriteResultFrame>;
     type GetsStream = ServerStream<pb::GetResponseFrame>;
     type WatchStream = ServerStream<pb::BrokerWatchResponse>;
-    type HashRecordsStream = futures::stream::BoxStream<
-        'static,
-        Result<evenkeel_protocol::internal::v1::HashRecordsResponse, Status>,
-    >;
+    type HashRecordsStream = ServerStream<pb::HashRecordsResponse>;
     type WatchStatusStream = ServerStream<pb::BrokerStatus>;
 
     async fn write(
@@ -841,16 +869,35 @@ impl Broker for FakeBroker {
 
     async fn hash_records(
         &self,
-        _: Request<evenkeel_protocol::internal::v1::HashRecordsRequest>,
+        request: Request<pb::HashRecordsRequest>,
     ) -> Result<Response<Self::HashRecordsStream>, Status> {
-        Err(Status::unimplemented("HashRecords"))
+        let pb::HashRecordsRequest { partition_id, marker } = request.into_inner();
+        let cluster = self.cluster.clone();
+        let hash = cluster.state.lock().hashes[self.node as usize].ok_or(Status::unimplemented(""))?;
+        if cluster.quarantined().iter().any(|(node, id, _)| (*node, *id) == (self.node, partition_id)) {
+            return Err(Status::failed_precondition("quarantined"));
+        }
+        let hashed = async move {
+            let mut applied = cluster.applied.subscribe();
+            loop {
+                let at = cluster.state.lock().partitions[partition_id as usize].markers.get(&marker).copied();
+                if let Some(position) = at {
+                    return Ok(pb::HashRecordsResponse { position, hash: Some(hash), ..Default::default() });
+                }
+                applied.changed().await.unwrap();
+            }
+        };
+        let waiting = futures::stream::iter([Ok(pb::HashRecordsResponse::default())]);
+        Ok(Response::new(Box::pin(waiting.chain(futures::stream::once(hashed)))))
     }
 
     async fn quarantine(
         &self,
-        _: Request<evenkeel_protocol::internal::v1::QuarantineRequest>,
-    ) -> Result<Response<evenkeel_protocol::internal::v1::QuarantineResponse>, Status> {
-        Err(Status::unimplemented("Quarantine"))
+        request: Request<pb::QuarantineRequest>,
+    ) -> Result<Response<pb::QuarantineResponse>, Status> {
+        let pb::QuarantineRequest { partition_id, position } = request.into_inner();
+        self.cluster.state.lock().quarantined.push((self.node, partition_id, position));
+        Ok(Response::new(pb::QuarantineResponse {}))
     }
 
     async fn set_drained(

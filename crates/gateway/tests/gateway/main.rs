@@ -15,5 +15,6 @@ mod reading;
 mod run_ownership;
 mod streaming;
 mod topology_watching;
+mod verifying;
 mod watching;
 mod writing;
