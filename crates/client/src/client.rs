@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
-use evenkeel_protocol::v1::precondition;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{
     BatchOperation, BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, GetRequest,
@@ -19,7 +18,9 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 
 use crate::credentials::Token;
+use crate::cursor::Cursor;
 use crate::error::ClientError;
+use crate::expect::Expect;
 use crate::gateways::{Gateways, Link};
 use crate::lanes::{LANES_MAX, Lanes};
 use crate::pipeline::Pipeline;
@@ -84,7 +85,7 @@ impl Options {
     }
 }
 
-/// What must hold for a write to be applied.
+/// What must hold for a write to be applied. [`Expect`] also has conditions on revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// There is no record with this key.
@@ -93,13 +94,18 @@ pub enum Condition {
     VersionEquals(u64),
 }
 
+impl From<Condition> for Expect {
+    fn from(condition: Condition) -> Self {
+        match condition {
+            Condition::MustNotExist => Self::Absent,
+            Condition::VersionEquals(version) => Self::Version(version),
+        }
+    }
+}
+
 impl From<Condition> for Precondition {
     fn from(condition: Condition) -> Self {
-        let condition = match condition {
-            Condition::MustNotExist => precondition::Condition::MustNotExist(true),
-            Condition::VersionEquals(version) => precondition::Condition::VersionEquals(version),
-        };
-        Self { condition: Some(condition) }
+        Expect::from(condition).into()
     }
 }
 
@@ -194,12 +200,29 @@ impl Client {
         value: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<PutResponse, ClientError> {
-        let message = |request_id| PutRequest {
-            key: key.into(),
-            value: value.into(),
-            precondition: condition.map(Into::into),
-            request_id: Some(request_id),
-        };
+        self.send_put(key.into(), value.into(), condition.map(Into::into)).await
+    }
+
+    /// Writes a record if it is as expected, for example if it still has the revision that a read returned.
+    ///
+    /// # Errors
+    /// As [`Client::put`]; `Refused` with `UNIMPLEMENTED` if the cluster version is too low for the condition.
+    pub async fn put_if(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        expect: impl Into<Expect>,
+    ) -> Result<PutResponse, ClientError> {
+        self.send_put(key.into(), value.into(), Some(expect.into().into())).await
+    }
+
+    async fn send_put(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        precondition: Option<Precondition>,
+    ) -> Result<PutResponse, ClientError> {
+        let message = |request_id| PutRequest { key, value, precondition, request_id: Some(request_id) };
         let shares_stream = self.inner.shares_stream();
         let send = |link: Link, request| async move {
             if shares_stream && let Some(answer) = link.writes.put(&link.channel, &request).await {
@@ -219,11 +242,27 @@ impl Client {
         key: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<DeleteResponse, ClientError> {
-        let message = |request_id| DeleteRequest {
-            key: key.into(),
-            precondition: condition.map(Into::into),
-            request_id: Some(request_id),
-        };
+        self.send_delete(key.into(), condition.map(Into::into)).await
+    }
+
+    /// Deletes a record if it is as expected.
+    ///
+    /// # Errors
+    /// As [`Client::put_if`].
+    pub async fn delete_if(
+        &self,
+        key: impl Into<Bytes>,
+        expect: impl Into<Expect>,
+    ) -> Result<DeleteResponse, ClientError> {
+        self.send_delete(key.into(), Some(expect.into().into())).await
+    }
+
+    async fn send_delete(
+        &self,
+        key: Bytes,
+        precondition: Option<Precondition>,
+    ) -> Result<DeleteResponse, ClientError> {
+        let message = |request_id| DeleteRequest { key, precondition, request_id: Some(request_id) };
         let shares_stream = self.inner.shares_stream();
         let send = |link: Link, request| async move {
             if shares_stream && let Some(answer) = link.writes.delete(&link.channel, &request).await {
@@ -273,10 +312,11 @@ impl Client {
         Ok(response.record)
     }
 
-    /// Reads one page of records, in key order.
+    /// Reads one page of records, in key order. [`Cursor::of_list`] says where to watch from afterwards.
     ///
     /// # Errors
-    /// `Refused` for an unknown partition or a bad page token.
+    /// `Refused` for an unknown partition or a bad page token; with `OUT_OF_RANGE` for a token of another
+    /// cluster.
     pub async fn list(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
         let request = ListRequest {
             prefix: query.prefix,
@@ -298,7 +338,16 @@ impl Client {
     /// `Refused` with `OUT_OF_RANGE` if a position is no longer retained, with `RESOURCE_EXHAUSTED` when too
     /// many watches are open; `DeadlineExceeded` if no partition has a leader for too long.
     pub async fn watch(&self, query: WatchQuery) -> Result<Watch, ClientError> {
-        Watch::open(self.clone(), query).await
+        Watch::open(self.clone(), query, None).await
+    }
+
+    /// Watches the changes after a cursor, which a list or an earlier watch gave. Its positions replace
+    /// `query.after`.
+    ///
+    /// # Errors
+    /// As [`Client::watch`]; `Refused` with `OUT_OF_RANGE` if the cursor is from another cluster.
+    pub async fn watch_from(&self, cursor: Cursor, query: WatchQuery) -> Result<Watch, ClientError> {
+        Watch::open(self.clone(), WatchQuery { after: cursor.positions, ..query }, cursor.cluster).await
     }
 
     /// The cluster as a gateway sees it.

@@ -119,6 +119,13 @@ impl ClientError {
         self.code() == Some(Code::FailedPrecondition)
     }
 
+    /// Whether a different write had been applied under this one's request id, as happens if a process is
+    /// forked with its client. Nothing was written then; create a new client.
+    #[must_use]
+    pub fn is_request_id_reused(&self) -> bool {
+        self.refusal().is_some_and(|refusal| refusal.reason == "REQUEST_ID_REUSED")
+    }
+
     /// Whether nobody answered: the cluster, or the network path to it, is down.
     #[must_use]
     pub fn is_unreachable(&self) -> bool {
@@ -261,6 +268,8 @@ mod tests {
             (told(Code::ResourceExhausted, "SLOW_WATCHER"), Retry::After(None)),
             (told(Code::Unauthenticated, "CERTIFICATE_EXPIRED"), Retry::After(None)),
             (told(Code::Unauthenticated, "UNKNOWN_TOKEN"), Retry::Never),
+            (told(Code::InvalidArgument, "REQUEST_ID_REUSED"), Retry::Never),
+            (told(Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"), Retry::Never),
         ];
         for (status, expected) in cases {
             assert_eq!(retry_advice(&status), expected, "{status}");

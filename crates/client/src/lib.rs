@@ -13,6 +13,10 @@
 //! let client = Client::connect(["127.0.0.1:26500"]).await?;
 //! let put = client.put("order-1", "paid", Some(Condition::MustNotExist)).await?;
 //! println!("partition {}, version {}", put.partition_id, put.version);
+//! if let Some(revision) = put.revision {
+//!     // Fails if anybody has written or deleted the record since.
+//!     client.put_if("order-1", "shipped", revision).await?;
+//! }
 //! # Ok(())
 //! # }
 //! ```
@@ -21,7 +25,9 @@ mod backoff;
 mod call;
 mod client;
 mod credentials;
+mod cursor;
 mod error;
+mod expect;
 mod gateways;
 mod lanes;
 mod pipeline;
@@ -34,9 +40,11 @@ pub use backoff::{BACKOFF_INITIAL, BACKOFF_MAX, Backoff};
 pub use call::CARRIED_BYTES_PER_S_MIN;
 pub use client::{Client, Condition, ListQuery, Options};
 pub use credentials::{NotAToken, Token};
+pub use cursor::{Cursor, NotACursor};
 pub use error::{ClientError, Refusal};
-pub use evenkeel_protocol::v1;
+pub use evenkeel_protocol::{ClusterUuid, NotARevision, Revision, v1};
 pub use evenkeel_security::{ClientTls, ClientTlsError};
+pub use expect::Expect;
 pub use pipeline::{Pipeline, Submitted};
 pub use watch::{Watch, WatchQuery};
 pub use watch_topology::TopologyWatch;

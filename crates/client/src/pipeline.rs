@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, BatchResponse, BatchResult, DeleteResponse, PutResponse,
-    RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, WriteError, batch_operation,
-    streamed_result,
+    BatchDelete, BatchOperation, BatchPut, BatchResponse, BatchResult, DeleteResponse, Precondition,
+    PutResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, WriteError,
+    batch_operation, streamed_result,
 };
 use futures::Stream;
 use futures::task::AtomicWaker;
@@ -35,6 +35,7 @@ use self::driver::Driver;
 use crate::backoff::Backoff;
 use crate::client::{Client, Condition};
 use crate::error::{ClientError, Retry, is_full, retry_advice_of_write, status_of_write};
+use crate::expect::Expect;
 use crate::lanes::LANES_MAX;
 
 /// Most writes in one message.
@@ -45,7 +46,7 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 512 << 10;
 /// large for a gateway would break the stream, for all other writes too.
 const STREAMED_BYTES_MAX: usize = 8 << 20;
 /// Most bytes that an operation takes on the wire besides its key and value.
-const OPERATION_BYTES: usize = 40;
+const OPERATION_BYTES: usize = 60;
 /// How often to check for passed deadlines, silence, and writes that are due to be sent again.
 const LOOK_THROUGH: Duration = Duration::from_millis(10);
 /// A tag's lower bits are the lane's index, the upper ones its sequence, so an answer that comes too late
@@ -181,10 +182,32 @@ impl Pipeline {
         value: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<PutResponse, ClientError> {
-        let put = BatchPut { key: key.into(), value: value.into(), precondition: condition.map(Into::into) };
+        self.send_put(key.into(), value.into(), condition.map(Into::into)).await
+    }
+
+    /// Writes a record if it is as expected.
+    ///
+    /// # Errors
+    /// As [`Client::put_if`].
+    pub async fn put_if(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        expect: impl Into<Expect>,
+    ) -> Result<PutResponse, ClientError> {
+        self.send_put(key.into(), value.into(), Some(expect.into().into())).await
+    }
+
+    async fn send_put(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        precondition: Option<Precondition>,
+    ) -> Result<PutResponse, ClientError> {
+        let put = BatchPut { key, value, precondition };
         let (written, result) = self.one(batch_operation::Operation::Put(put)).await?;
-        let BatchResponse { partition_id, position, .. } = written;
-        Ok(PutResponse { partition_id, position, version: result.version, ..Default::default() })
+        let BatchResponse { partition_id, position, revision, .. } = written;
+        Ok(PutResponse { partition_id, position, version: result.version, revision })
     }
 
     /// Deletes a record. Deleting one that does not exist succeeds, and the response says so.
@@ -196,7 +219,27 @@ impl Pipeline {
         key: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<DeleteResponse, ClientError> {
-        let delete = BatchDelete { key: key.into(), precondition: condition.map(Into::into) };
+        self.send_delete(key.into(), condition.map(Into::into)).await
+    }
+
+    /// Deletes a record if it is as expected.
+    ///
+    /// # Errors
+    /// As [`Client::put_if`].
+    pub async fn delete_if(
+        &self,
+        key: impl Into<Bytes>,
+        expect: impl Into<Expect>,
+    ) -> Result<DeleteResponse, ClientError> {
+        self.send_delete(key.into(), Some(expect.into().into())).await
+    }
+
+    async fn send_delete(
+        &self,
+        key: Bytes,
+        precondition: Option<Precondition>,
+    ) -> Result<DeleteResponse, ClientError> {
+        let delete = BatchDelete { key, precondition };
         let (written, result) = self.one(batch_operation::Operation::Delete(delete)).await?;
         let BatchResponse { partition_id, position, .. } = written;
         Ok(DeleteResponse { partition_id, position, existed: result.existed })

@@ -70,9 +70,11 @@ impl SharedWrites {
         let PutRequest { key, value, precondition, request_id } = request.get_ref().clone();
         let put = Operation::Put(BatchPut { key, value, precondition });
         let told = self.write((channel, request), request_id, put).await?;
-        Some(told.map(|(BatchResponse { partition_id, position, .. }, BatchResult { version, .. })| {
-            Response::new(PutResponse { partition_id, position, version, ..Default::default() })
-        }))
+        Some(told.map(
+            |(BatchResponse { partition_id, position, revision, .. }, BatchResult { version, .. })| {
+                Response::new(PutResponse { partition_id, position, version, revision })
+            },
+        ))
     }
 
     /// As `put`, for a delete.

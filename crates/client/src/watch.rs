@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v1::{PartitionPosition, WatchRequest, WatchResponse};
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
 use crate::client::{Client, records};
+use crate::cursor::Cursor;
 use crate::error::{ClientError, Retry, is_full, retry_advice};
 use crate::gateways::Route;
 use crate::resumption::Resumption;
@@ -32,16 +34,22 @@ pub struct WatchQuery {
 pub struct Watch {
     client: Client,
     query: WatchQuery,
+    /// The cluster that the positions belong to, once it is known. Any other refuses to resume the watch.
+    cluster: Option<ClusterUuid>,
     /// Where the stream is open, or will be opened next.
     route: Route,
     stream: Option<Streaming<WatchResponse>>,
 }
 
 impl Watch {
-    pub(crate) async fn open(client: Client, query: WatchQuery) -> Result<Self, ClientError> {
+    pub(crate) async fn open(
+        client: Client,
+        query: WatchQuery,
+        cluster: Option<ClusterUuid>,
+    ) -> Result<Self, ClientError> {
         let timeout = client.inner().options.call_timeout;
         let route = client.inner().gateways.first();
-        let mut watch = Self { client, query, route, stream: None };
+        let mut watch = Self { client, query, cluster, route, stream: None };
         match tokio::time::timeout(timeout, watch.learn_positions()).await {
             Ok(learned) => learned?,
             // Partitions without a leader must not prevent watching the others.
@@ -72,13 +80,20 @@ impl Watch {
                 partition_ids: lacking.iter().copied().collect(),
                 after: BTreeMap::new(),
             };
-            let mut newest = Self { client: self.client.clone(), query, route: self.route, stream: None };
+            let mut newest = Self {
+                client: self.client.clone(),
+                query,
+                cluster: self.cluster,
+                route: self.route,
+                stream: None,
+            };
             newest.stream = Some(newest.open_stream().await?);
             // Under load answers are late, so each gateway gets as long as all those before it together.
             let patience = self.client.inner().options.attempt_timeout.max(silence);
             let told = tokio::time::timeout(patience, async {
                 while !lacking.is_empty() {
                     let WatchResponse { partition_id, position, .. } = newest.next().await?;
+                    self.cluster = newest.cluster;
                     if lacking.remove(&partition_id) {
                         self.query.after.insert(partition_id, position);
                     }
@@ -108,7 +123,7 @@ impl Watch {
             after: after
                 .map(|(&partition_id, &position)| PartitionPosition { partition_id, position })
                 .collect(),
-            ..Default::default()
+            cluster_uuid: ClusterUuid::to_wire(self.cluster),
         };
         let inner = self.client.inner();
         let deadline = Instant::now() + inner.options.call_timeout;
@@ -125,7 +140,7 @@ impl Watch {
     /// partition has come.
     ///
     /// # Errors
-    /// `Refused` if a position is no longer retained; `DeadlineExceeded` if the watch could not be resumed
+    /// `Refused` if a position is no longer retained, or another cluster answers; `DeadlineExceeded` if the watch could not be resumed
     /// for [`crate::Options::watch_timeout`].
     pub async fn next(&mut self) -> Result<WatchResponse, ClientError> {
         let patience = self.client.inner().options.watch_timeout;
@@ -165,15 +180,22 @@ impl Watch {
         }
     }
 
-    /// The position reached in each partition. Pass them as [`WatchQuery::after`] to continue later.
+    /// The position reached in each partition. [`Watch::cursor`] also names their cluster.
     #[must_use]
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         &self.query.after
     }
 
+    /// How far the watch has come. Pass it to [`Client::watch_from`] to continue later.
+    #[must_use]
+    pub fn cursor(&self) -> Cursor {
+        Cursor { cluster: self.cluster, positions: self.query.after.clone() }
+    }
+
     /// Records how far the partition has come and drops events delivered before. False if nothing new
     /// remains.
     fn accept(&mut self, response: &mut WatchResponse) -> bool {
+        self.cluster = self.cluster.or_else(|| ClusterUuid::from_wire(&response.cluster_uuid));
         let delivered = self.query.after.get(&response.partition_id).copied();
         let is_new = |position: u64| delivered.is_none_or(|delivered| position > delivered);
         response.events.retain(|event| event.record.as_ref().is_some_and(|record| is_new(record.position)));

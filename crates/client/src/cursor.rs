@@ -1,0 +1,79 @@
+//! Where a watch continues: positions, and the cluster that they belong to.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use evenkeel_protocol::ClusterUuid;
+use evenkeel_protocol::v1::ListResponse;
+
+/// See [`crate::Client::watch_from`]. Its text, `[UUID@]PARTITION:POSITION,…`, is that of an event id of the
+/// HTTP API, and may be stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cursor {
+    /// Any other cluster refuses the positions. `None` skips that check.
+    pub cluster: Option<ClusterUuid>,
+    /// Changes up to these positions are known, by partition.
+    pub positions: BTreeMap<u32, u64>,
+}
+
+/// Text that is not a [`Cursor`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a cursor; pass the one that a watch or a list returned, unchanged")]
+pub struct NotACursor;
+
+impl Cursor {
+    /// Where a list was read; pass its first page. `None` if the page has no positions: a broker or gateway
+    /// runs release 0.1, or the list is stale and has several pages.
+    #[must_use]
+    pub fn of_list(page: &ListResponse) -> Option<Self> {
+        (!page.positions.is_empty()).then(|| Self {
+            cluster: ClusterUuid::from_wire(&page.cluster_uuid),
+            positions: page.positions.iter().map(|at| (at.partition_id, at.position)).collect(),
+        })
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(cluster) = self.cluster {
+            write!(f, "{cluster}@")?;
+        }
+        for (index, (partition, position)) in self.positions.iter().enumerate() {
+            write!(f, "{}{partition}:{position}", if index == 0 { "" } else { "," })?;
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = NotACursor;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (cluster, parts) = match text.split_once('@') {
+            Some((uuid, parts)) => (Some(uuid.parse().map_err(|_| NotACursor)?), parts),
+            None => (None, text),
+        };
+        let position = |part: &str| {
+            let (partition, position) = part.split_once(':')?;
+            Some((partition.parse().ok().filter(|partition| *partition > 0)?, position.parse().ok()?))
+        };
+        let positions: Option<_> = parts.split_terminator(',').map(position).collect();
+        Ok(Self { cluster, positions: positions.ok_or(NotACursor)? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_round_trips() {
+        for text in ["", "1:5,2:7", "67e55044-10b1-426f-9247-bb680e5fe0c8@1:5,2:7"] {
+            assert_eq!(text.parse::<Cursor>().unwrap().to_string(), text);
+        }
+        for wrong in ["x", "1", "1:", "0:1", "1:2:3", "1=2", "@1:2", "x@1:2", "1:2,,2:3"] {
+            assert_eq!(wrong.parse::<Cursor>(), Err(NotACursor), "{wrong}");
+        }
+    }
+}
