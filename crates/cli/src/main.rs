@@ -23,7 +23,7 @@ use crate::cluster::connection::Connection;
 use crate::commands::records::{backup, delete, get, import, list, put, restore, watch};
 use crate::commands::{
     audit, check, configuration, context, doctor, drain, health, installed, ownership, partitions, pre_stop,
-    probe, rebalance, shell, status, tls, token, top,
+    probe, rebalance, shell, status, tls, token, top, verify,
 };
 use crate::flag_variables::with_variables;
 use crate::output::format::PrintArgs;
@@ -86,6 +86,8 @@ enum Command {
     Check(check::CheckArgs),
     /// Find out what is wrong, and pack what a bug report needs
     Doctor(doctor::DoctorArgs),
+    /// Hash the records on every replica and compare them; exits 10 unless all were hashed and agree
+    Verify(verify::VerifyArgs),
     /// Print and check the settings of brokers and gateways
     Config(Box<configuration::ConfigArgs>),
     /// Name clusters, and choose one
@@ -279,6 +281,7 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::Audit(args) => audit::run(args, connection).await,
         Command::Check(args) => check::run(args, connection).await,
         Command::Doctor(args) => doctor::run(args, connection).await,
+        Command::Verify(args) => verify::run(args, connection).await,
         Command::Config(args) => configuration::run(&args),
         Command::Context(args) => context::run(&args, connection),
         Command::Dashboards(args) => installed::dashboards(&args),

@@ -98,7 +98,7 @@ impl Connection {
     }
 
     /// The URLs of all gateways' HTTP APIs, unless one is named.
-    fn apis(&self) -> Vec<String> {
+    pub fn apis(&self) -> Vec<String> {
         if self.api.is_some() {
             return vec![self.api()];
         }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use evenkeel_client::{ClientTls, Token};
 use evenkeel_security::{Dialer, is_loopback, tls_problem};
 use evenkeel_traces::TRACEPARENT;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::TokioExecutor;
@@ -19,6 +21,9 @@ use crate::output::outcome::{EXIT_AUTH, Failure};
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Metrics of 10,000 partitions fit.
 const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The pieces of a body, or why the connection broke.
+pub type BodyStream = BoxStream<'static, Result<Bytes, String>>;
 
 #[derive(Debug)]
 pub struct Answer {
@@ -79,14 +84,24 @@ impl Http {
         let exchange = async {
             let response = self.client.request(request).await;
             let response = response.map_err(|error| self.trouble(method, &error))?;
-            let (head, body) = response.into_parts();
-            let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| cut_off(method, error.to_string()))?;
-            Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+            whole(method, response).await
         };
-        let late = |_| Err(Failure::timed_out(format!("no answer within {TIMEOUT:?}")));
-        let ended = tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or_else(late);
-        ended.map_err(|Failure { code, message }| Failure::new(code, format!("{method} {url}: {message}")))
+        in_time(method, url, exchange).await
+    }
+
+    /// Sends a request without a body. Returns the body of a success as it arrives, with no time limit, and
+    /// any other answer whole.
+    pub async fn stream(&self, method: &Method, url: &str) -> Result<Result<BodyStream, Answer>, Failure> {
+        let request = self.request(method, url, None)?;
+        let exchange = async {
+            let response =
+                self.client.request(request).await.map_err(|error| self.trouble(method, &error))?;
+            if !response.status().is_success() {
+                return whole(method, response).await.map(Err);
+            }
+            Ok(Ok(response.into_body().into_data_stream().map_err(|error| innermost(&error)).boxed()))
+        };
+        in_time(method, url, exchange).await
     }
 
     fn request(
@@ -137,6 +152,27 @@ impl Http {
         }
         Ok(())
     }
+}
+
+async fn whole<B>(method: &Method, response: Response<B>) -> Result<Answer, Failure>
+where
+    B: BodyExt<Error: std::error::Error + Send + Sync + 'static>,
+{
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| cut_off(method, error.to_string()))?;
+    Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+}
+
+/// Bounds an exchange in time, and names the request in its failure.
+async fn in_time<T>(
+    method: &Method,
+    url: &str,
+    exchange: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let late = |_| Err(Failure::timed_out(format!("no answer within {TIMEOUT:?}")));
+    let ended = tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or_else(late);
+    ended.map_err(|Failure { code, message }| Failure::new(code, format!("{method} {url}: {message}")))
 }
 
 /// The connection ended before the answer had arrived. A change may have been made all the same.

@@ -6,3 +6,4 @@ pub mod contexts;
 #[cfg(test)]
 pub mod fake_gateway;
 pub mod http;
+pub mod verify_api;

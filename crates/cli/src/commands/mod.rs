@@ -21,4 +21,5 @@ pub mod status;
 pub mod tls;
 pub mod token;
 pub mod top;
+pub mod verify;
 mod waiting;

@@ -152,7 +152,10 @@ impl From<ClientError> for Failure {
             // A server that speaks something other than gRPC breaks off every connection. So do some that
             // speak only TLS.
             ClientError::DeadlineExceeded { last, .. } => last.ends_with("transport error"),
-            error => error.code() == Some(Code::Unimplemented),
+            // A gateway gives a reason.
+            error => error
+                .refusal()
+                .is_some_and(|refusal| refusal.code == Code::Unimplemented && refusal.reason.is_empty()),
         };
         if is_no_gateway {
             message.push_str(
@@ -161,17 +164,25 @@ impl From<ClientError> for Failure {
             );
         }
         // The gateway speaks of preconditions and operations, and nobody has typed such a thing.
-        let version = error.refusal().and_then(|refusal| refusal.metadata.get("current_version"));
-        match version.map(String::as_str) {
-            None => {}
-            Some("0") => {
+        let detail =
+            |name| error.refusal().and_then(|refusal| refusal.metadata.get(name)).map(String::as_str);
+        let see_it = "see it with `evenkeel get KEY --output json`";
+        match (detail("current_version"), detail("current_revision"), detail("cluster_uuid")) {
+            (Some("0"), ..) => {
                 message = "there is no such record; see those that there are with `evenkeel list`".to_owned();
             }
-            Some(version) => {
+            (_, Some(revision), _) => {
+                message = format!("the record exists, and its revision is {revision}; {see_it}")
+            }
+            (Some(version), ..) => {
+                message = format!("the record exists, and its version is {version}; {see_it}")
+            }
+            (.., Some(cluster)) if error.is_precondition_failed() => {
                 message = format!(
-                    "the record exists, and its version is {version}; see it with `evenkeel get KEY --output json`"
+                    "the revision is from another cluster than this one, {cluster}; get the record's with `evenkeel get KEY --output json`"
                 );
             }
+            _ => {}
         }
         Self::new(code, message)
     }

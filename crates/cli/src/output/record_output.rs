@@ -2,7 +2,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use evenkeel_protocol::v1::Record;
+use evenkeel_protocol::Revision;
+use evenkeel_protocol::v1::{self, Record};
 use serde_json::{Map, Value, json};
 
 /// Longest part of a value that a table shows.
@@ -39,6 +40,11 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
+/// `None` while the cluster has no UUID.
+pub fn revision_text(revision: Option<v1::Revision>) -> Option<String> {
+    revision.map(|revision| Revision::from(revision).to_string())
+}
+
 /// The record as the HTTP API shows it: `key` and `value` if they are text, otherwise `keyBase64` and
 /// `valueBase64`.
 pub fn record_json(record: &Record) -> Map<String, Value> {
@@ -46,6 +52,7 @@ pub fn record_json(record: &Record) -> Map<String, Value> {
     insert_bytes(&mut object, "key", &record.key);
     insert_bytes(&mut object, "value", &record.value);
     object.insert("version".into(), json!(record.version));
+    object.insert("revision".into(), json!(revision_text(record.revision)));
     object.insert("position".into(), json!(record.position));
     object.insert("partitionId".into(), json!(record.partition_id));
     object
@@ -67,6 +74,9 @@ mod tests {
     fn json_keeps_bytes_that_are_no_text() {
         let record = Record { key: "k".into(), value: vec![0xff].into(), version: 2, ..Default::default() };
         let text = Value::Object(record_json(&record)).to_string();
-        assert_eq!(text, r#"{"key":"k","partitionId":0,"position":0,"valueBase64":"/w==","version":2}"#);
+        assert_eq!(
+            text,
+            r#"{"key":"k","partitionId":0,"position":0,"revision":null,"valueBase64":"/w==","version":2}"#
+        );
     }
 }

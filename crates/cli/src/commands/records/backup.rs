@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::Args;
-use evenkeel_client::{Client, ClientError, ListQuery, Watch, WatchQuery};
+use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, ListQuery, Watch, WatchQuery};
 use evenkeel_protocol::v1::{ListResponse, WatchResponse};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -161,6 +161,7 @@ async fn back_up(client: &Client, out: impl Write, name: &str, bar: &ProgressBar
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let mut backup = Backup {
         client,
+        cluster: ClusterUuid::from_wire(&topology.cluster_uuid),
         partitions: (1..=count).map(|id| (id, Partition::default())).collect(),
         changes: stream::pending().boxed(),
         file: BackupWriter::begin(out, &header).map_err(unwritable)?,
@@ -210,6 +211,8 @@ type Changes = Result<WatchResponse, ClientError>;
 
 struct Backup<'a, W: Write> {
     client: &'a Client,
+    /// Its watches fail if another cluster answers, so that the file never mixes two.
+    cluster: Option<ClusterUuid>,
     partitions: BTreeMap<u32, Partition>,
     /// Changes of all partitions, until it yields an error.
     changes: BoxStream<'static, Changes>,
@@ -359,9 +362,11 @@ impl<W: Write> Backup<'_, W> {
     /// Opens a watch that knows the position of every partition. Without a leader, a backup that has written
     /// nothing yet gives up as soon as any other command.
     async fn open_watch(&self, after: BTreeMap<u32, u64>) -> Result<Watch, Failure> {
-        let query = WatchQuery { after, ..WatchQuery::default() };
+        let cursor = Cursor { cluster: self.cluster, positions: after };
         let patience = (self.counts.listed > 0).then_some(LEADERS_AWAITED);
-        let ask = async || self.client.watch(query.clone()).await.map_err(Failure::from);
+        let ask = async || {
+            self.client.watch_from(cursor.clone(), WatchQuery::default()).await.map_err(Failure::from)
+        };
         let awaited = |watch: &Watch| {
             let silent = self.partitions.keys().find(|id| !watch.positions().contains_key(id))?;
             Some(leaderless(*silent).message)

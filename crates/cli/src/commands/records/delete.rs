@@ -1,7 +1,7 @@
 //! `evenkeel delete`: deletes one record.
 
 use clap::Args;
-use evenkeel_client::Condition;
+use evenkeel_client::{Expect, Revision};
 use serde_json::json;
 
 use crate::cluster::connection::Connection;
@@ -15,13 +15,19 @@ pub struct DeleteArgs {
     /// Only when the record has this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
+    /// Only when the record has this revision, which unlike a version never repeats
+    #[arg(long, value_name = "REVISION", conflicts_with = "if_version")]
+    if_revision: Option<Revision>,
     #[command(flatten)]
     shown: PrintArgs,
 }
 
 pub async fn run(args: DeleteArgs, connection: &Connection) -> Result<(), Failure> {
-    let condition = args.if_version.map(Condition::VersionEquals);
-    let deleted = connection.client().await?.delete(args.key, condition).await?;
+    let client = connection.client().await?;
+    let deleted = match args.if_version.map(Expect::Version).or(args.if_revision.map(Expect::Revision)) {
+        Some(expect) => client.delete_if(args.key, expect).await?,
+        None => client.delete(args.key, None).await?,
+    };
     let (partition, position, existed) = (deleted.partition_id, deleted.position, deleted.existed);
     args.shown.output.show(
         || match existed {

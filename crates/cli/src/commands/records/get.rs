@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use crate::cluster::connection::Connection;
 use crate::output::format::Output;
-use crate::output::outcome::{Failure, print, write_out};
-use crate::output::record_output::record_json;
+use crate::output::outcome::{Failure, note, print, write_out};
+use crate::output::record_output::{record_json, revision_text};
 
 #[derive(Args, Debug)]
 pub struct GetArgs {
@@ -18,7 +18,7 @@ pub struct GetArgs {
     /// Answer from any replica, possibly behind the leader
     #[arg(long)]
     stale: bool,
-    /// table prints the value alone, the others the whole record
+    /// table prints the value alone, wide also its revision to standard error, the others the whole record
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -32,6 +32,10 @@ pub async fn run(args: GetArgs, connection: &Connection) -> Result<(), Failure> 
     };
     if !args.output.is_for_people() {
         return args.output.print(Value::Object(record_json(&record)));
+    }
+    if args.output == Output::Wide {
+        let revision = revision_text(record.revision).unwrap_or_else(|| "none yet".to_owned());
+        note(format_args!("version {}, revision {revision}", record.version));
     }
     write_out(&record.value)?;
     // A pipe or file gets the value and nothing else.

@@ -1,9 +1,9 @@
 //! `evenkeel list`: records in key order.
 
 use clap::Args;
-use evenkeel_client::ListQuery;
+use evenkeel_client::{Cursor, ListQuery};
 use evenkeel_protocol::v1::Consistency;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cluster::connection::Connection;
 use crate::output::format::Output;
@@ -27,6 +27,9 @@ pub struct ListArgs {
     /// Answer from any replica, possibly behind the leader
     #[arg(long)]
     stale: bool,
+    /// After the records, print the positions at which they were read, for `evenkeel watch --from`
+    #[arg(long, conflicts_with = "stale")]
+    positions: bool,
     /// How to print them
     #[arg(long, value_enum, default_value_t)]
     output: Output,
@@ -42,9 +45,15 @@ pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure>
     };
     let mut rows = table(["key", "value", "version", "partition"]);
     let mut remaining = args.limit;
+    let mut cursor = None;
     loop {
         query.page_size = remaining.min(u64::from(PAGE_RECORDS_MAX)) as u32;
         let page = client.list(query.clone()).await?;
+        if args.positions && cursor.is_none() {
+            let missing = "the list has no positions, because a broker or the gateway runs release 0.1; upgrade it, \
+                           or leave out --positions";
+            cursor = Some(Cursor::of_list(&page).ok_or_else(|| Failure::refused(missing))?);
+        }
         for record in page.records.iter().take(remaining as usize) {
             match args.output {
                 Output::Table | Output::Wide => {
@@ -75,6 +84,11 @@ pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure>
     if args.output.is_for_people() && listed > 0 {
         right_align(&mut rows, &[2, 3]);
         print(rows)?;
+    }
+    match cursor {
+        Some(cursor) if args.output.is_for_people() => print(format_args!("positions {cursor}"))?,
+        Some(cursor) => args.output.print_one_of_many(json!({"positions": cursor.to_string()}))?,
+        None => {}
     }
     match (listed, query.page_token.is_empty()) {
         (0, _) => note("no records; write one with `evenkeel put KEY VALUE`"),

@@ -4,12 +4,13 @@ use std::io::Read;
 
 use bytes::Bytes;
 use clap::Args;
-use evenkeel_client::Condition;
+use evenkeel_client::{Expect, Revision};
 use serde_json::json;
 
 use crate::cluster::connection::Connection;
-use crate::output::format::PrintArgs;
+use crate::output::format::{Output, PrintArgs};
 use crate::output::outcome::Failure;
+use crate::output::record_output::revision_text;
 
 #[derive(Args, Debug)]
 pub struct PutArgs {
@@ -23,6 +24,9 @@ pub struct PutArgs {
     /// Only when the record has this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
+    /// Only when the record has this revision, which unlike a version never repeats
+    #[arg(long, value_name = "REVISION", conflicts_with_all = ["if_absent", "if_version"])]
+    if_revision: Option<Revision>,
     #[command(flatten)]
     shown: PrintArgs,
 }
@@ -37,14 +41,21 @@ pub async fn run(args: PutArgs, connection: &Connection) -> Result<(), Failure> 
         }
         _ => Bytes::from(args.value),
     };
-    let condition = match (args.if_absent, args.if_version) {
-        (true, _) => Some(Condition::MustNotExist),
-        (_, Some(version)) => Some(Condition::VersionEquals(version)),
-        _ => None,
+    let absent = args.if_absent.then_some(Expect::Absent);
+    let expect = absent.or(args.if_version.map(Expect::Version)).or(args.if_revision.map(Expect::Revision));
+    let client = connection.client().await?;
+    let put = match expect {
+        Some(expect) => client.put_if(args.key, value, expect).await?,
+        None => client.put(args.key, value, None).await?,
     };
-    let put = connection.client().await?.put(args.key, value, condition).await?;
+    let (partition, position, version) = (put.partition_id, put.position, put.version);
+    let revision = revision_text(put.revision);
+    let line = format!("partition {partition}, position {position}, version {version}");
     args.shown.output.show(
-        || format!("partition {}, position {}, version {}", put.partition_id, put.position, put.version),
-        || json!({"partitionId": put.partition_id, "position": put.position, "version": put.version}),
+        || match (args.shown.output, &revision) {
+            (Output::Wide, Some(revision)) => format!("{line}, revision {revision}"),
+            _ => line,
+        },
+        || json!({"partitionId": partition, "position": position, "version": version, "revision": revision}),
     )
 }

@@ -1,9 +1,7 @@
 //! `evenkeel watch`: prints changes as they happen, until interrupted.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
-use evenkeel_client::{Client, WatchQuery};
+use evenkeel_client::{Client, Cursor, WatchQuery};
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{Record, WatchEvent};
 use serde_json::{Value, json};
@@ -19,19 +17,44 @@ pub struct WatchArgs {
     /// Only keys that begin with this
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Only what follows this position; may be given for several partitions. Others start now
-    #[arg(long, value_name = "PARTITION=POSITION", value_parser = partition_position)]
-    from: Vec<(u32, u64)>,
+    /// Only what follows this cursor, which an earlier watch or `evenkeel list --positions` printed; or this
+    /// PARTITION=POSITION, which may be given for several partitions. Other partitions start now
+    #[arg(long, value_name = "CURSOR", value_parser = start)]
+    from: Vec<Cursor>,
     /// How to print the changes
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
-fn partition_position(text: &str) -> Result<(u32, u64), String> {
-    let parsed = text.split_once('=').and_then(|(partition, position)| {
-        Some((partition.trim().parse().ok().filter(|p| *p > 0)?, position.trim().parse().ok()?))
-    });
-    parsed.ok_or_else(|| "write partition=position, such as 3=1200".to_owned())
+fn start(text: &str) -> Result<Cursor, String> {
+    let cursor = match text.split_once('=') {
+        Some((partition, position)) => format!("{}:{}", partition.trim(), position.trim()).parse(),
+        None => text.parse(),
+    };
+    cursor.ok().filter(|cursor: &Cursor| !cursor.positions.is_empty()).ok_or_else(|| {
+        "give the cursor that a watch or list printed, or write partition=position, such as 3=1200".to_owned()
+    })
+}
+
+/// Joins all `--from`. The last position of a partition counts.
+fn joined(starts: Vec<Cursor>) -> Result<Cursor, Failure> {
+    let mut all = Cursor::default();
+    for Cursor { cluster, positions } in starts {
+        if all.cluster.zip(cluster).is_some_and(|(one, other)| one != other) {
+            return Err(Failure::usage("--from names two clusters; give the cursor of one"));
+        }
+        all.cluster = all.cluster.or(cluster);
+        all.positions.extend(positions);
+    }
+    Ok(all)
+}
+
+/// The flags that continue after a cursor. Without a cluster they are those that release 0.1.0 reads.
+fn from_flags(cursor: &Cursor) -> String {
+    if cursor.cluster.is_some() {
+        return format!(" --from {cursor}");
+    }
+    cursor.positions.iter().map(|(partition, position)| format!(" --from {partition}={position}")).collect()
 }
 
 pub async fn run(args: WatchArgs, connection: &Connection) -> Result<(), Failure> {
@@ -39,9 +62,8 @@ pub async fn run(args: WatchArgs, connection: &Connection) -> Result<(), Failure
 }
 
 async fn follow(args: WatchArgs, client: &Client) -> Result<(), Failure> {
-    let after = args.from.into_iter().collect::<BTreeMap<_, _>>();
-    let query = WatchQuery { prefix: args.prefix.clone().into(), partition_ids: Vec::new(), after };
-    let mut watch = client.watch(query).await?;
+    let query = WatchQuery { prefix: args.prefix.clone().into(), ..WatchQuery::default() };
+    let mut watch = client.watch_from(joined(args.from)?, query).await?;
     note("watching; Ctrl-C ends it");
     let stop = stop_requested()?;
     tokio::pin!(stop);
@@ -63,6 +85,7 @@ async fn follow(args: WatchArgs, client: &Client) -> Result<(), Failure> {
                     object.insert("event".into(), json!(if deleted { "delete" } else { "put" }));
                     if deleted {
                         object.remove("value");
+                        object.remove("revision");
                     }
                     data.print_one_of_many(Value::Object(object))?;
                 }
@@ -76,9 +99,7 @@ async fn follow(args: WatchArgs, client: &Client) -> Result<(), Failure> {
         "" => String::new(),
         prefix => format!(" --prefix '{}'", prefix.replace('\'', r"'\''")),
     };
-    let reached =
-        watch.positions().iter().map(|(partition, position)| format!(" --from {partition}={position}"));
-    let remedy = format!("continue with `evenkeel watch{prefix}{}`", reached.collect::<String>());
+    let remedy = format!("continue with `evenkeel watch{prefix}{}`", from_flags(&watch.cursor()));
     let Err(error) = ended else {
         note(remedy);
         return Ok(());
@@ -116,9 +137,18 @@ mod tests {
 
     #[test]
     fn a_start_position_names_its_partition() {
-        assert_eq!(partition_position("3=1200"), Ok((3, 1200)));
-        for bad in ["", "3", "=3", "0=3", "a=1", "1=-1"] {
-            assert!(partition_position(bad).is_err(), "{bad}");
+        assert_eq!(start("3=1200").unwrap().to_string(), "3:1200");
+        for bad in ["", "3", "=3", "0=3", "a=1", "1=-1", "x@1:2"] {
+            assert!(start(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn starts_are_joined_unless_their_clusters_differ() {
+        let [one, other] = [(); 2].map(|()| evenkeel_client::ClusterUuid::random());
+        let join =
+            |second: &str| joined(vec![start(&format!("{one}@1:5,2:7")).unwrap(), start(second).unwrap()]);
+        assert_eq!(from_flags(&join("2=9").unwrap()), format!(" --from {one}@1:5,2:9"));
+        assert!(join(&format!("{other}@3:1")).is_err());
     }
 }
