@@ -6,13 +6,12 @@
 //! history is judged by `evenkeel-history`. Other rounds cut the power of all brokers ([`power`]).
 //!
 //! ```sh
-//! cargo test -p evenkeel-cli --test chaos -- --nocapture                    # a short round of each kind
-//! CHAOS_MINUTES=480 cargo test -p evenkeel-cli --test chaos -- --nocapture  # rounds of 90 s, for a night
-//! CHAOS_SEED=7 cargo test -p evenkeel-cli --test chaos -- --nocapture       # the schedule of a round again
+//! cargo test --test chaos -- --include-ignored --nocapture                    # a short round of each kind
+//! CHAOS_MINUTES=480 cargo test --test chaos -- --include-ignored --nocapture  # rounds of 90 s, for a night
+//! CHAOS_SEED=7 cargo test --test chaos -- --include-ignored --nocapture       # a round's schedule again
 //! ```
 //!
-//! The tests need root, iproute2, nftables and xfsprogs. If this machine has no network namespaces or cannot
-//! mount, they are skipped, with a message that cannot be missed, unless `EVENKEEL_SKIP_NOTHING` is set.
+//! The tests need root, iproute2, nftables and xfsprogs, so they run only with `--include-ignored`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod cluster;
@@ -51,17 +50,24 @@ fn length() -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, iproute2, nftables and xfsprogs"]
 async fn whatever_is_done_to_processes_network_and_disks_nothing_acknowledged_is_lost_or_done_twice() {
-    rounds(Disks::Tmpfs, length(), round::run).await;
+    rounds("chaos", Disks::Tmpfs, length(), round::run).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, iproute2, nftables and xfsprogs"]
 async fn however_often_all_brokers_lose_their_power_nothing_acknowledged_is_lost() {
-    rounds(Disks::Ext4, length() / 2, power::run).await;
+    rounds("power losses", Disks::Ext4, length() / 2, power::run).await;
 }
 
 /// Runs rounds, each on its own cluster, until the time is up.
-async fn rounds(disks: Disks, length: Duration, run: impl AsyncFn(Cluster, u64, Duration) -> Findings) {
+async fn rounds(
+    kind: &str,
+    disks: Disks,
+    length: Duration,
+    run: impl AsyncFn(Cluster, u64, Duration) -> Findings,
+) {
     let _turn = TURN.lock().await;
     let first_seed = setting("CHAOS_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let began = Instant::now();
@@ -69,20 +75,15 @@ async fn rounds(disks: Disks, length: Duration, run: impl AsyncFn(Cluster, u64, 
     let mut rounds = 0;
     while rounds == 0 || began.elapsed() + ROUND / 2 < length {
         let seed = first_seed + rounds;
-        let cluster = match Cluster::start(disks) {
-            Ok(cluster) => cluster,
-            Err(why) => {
-                let remedy = "run as root, with Debian's packages `iproute2`, `nftables` and `xfsprogs`";
-                return harness::skip(&why, remedy);
-            }
-        };
+        let cluster = Cluster::start(disks).unwrap_or_else(|why| {
+            panic!("{why}; run as root, with Debian's packages `iproute2`, `nftables` and `xfsprogs`")
+        });
         println!("\nround with CHAOS_SEED={seed}");
         let findings = Box::pin(run(cluster, seed, length.min(ROUND))).await;
         findings.print(&format!("CHAOS_SEED={seed}"));
         all.add(findings);
         rounds += 1;
     }
-    if rounds > 1 {
-        all.print(&format!("{rounds} rounds, {:.0} minutes", began.elapsed().as_secs_f64() / 60.0));
-    }
+    let minutes = began.elapsed().as_secs_f64() / 60.0;
+    all.print(&format!("in all, {rounds} rounds of {kind} in {minutes:.1} minutes"));
 }

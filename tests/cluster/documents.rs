@@ -19,7 +19,7 @@ use tokio::sync::SemaphorePermit;
 
 use crate::dev_cluster::announcement;
 use crate::harness::{
-    PATIENCE, PATIENT_LEASE, PATIENT_STAGGER, Process, begin_again, shell, slot, wait_until,
+    PATIENCE, PATIENT_LEASE, PATIENT_STAGGER, Process, begin_again, require, shell, slot, wait_until,
 };
 use crate::readme::{page_text, parts};
 
@@ -279,7 +279,9 @@ fn fields(text: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn the_readmes_tour_goes_as_it_says() {
+    require("curl", "curl");
     goes_as_shown(async |tour| {
         let mut run = 0;
         for shown in shown_in("README.md").iter().filter(|shown| !is_left_out(&shown.command)) {
@@ -351,7 +353,9 @@ async fn what_the_pages_on_settings_and_on_trouble_show_goes_as_they_say() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn what_the_page_on_the_api_shows_goes_as_it_says() {
+    require("curl", "curl");
     goes_as_shown(async |tour| {
         tour.prepare("evenkeel pause").await?;
         for shown in shown_in("docs/api.md").iter().filter(|shown| !is_left_out(&shown.command)) {

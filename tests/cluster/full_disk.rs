@@ -9,9 +9,7 @@ use http::Method;
 use tonic::Code;
 use tonic_types::StatusExt;
 
-use crate::harness::{
-    Cluster, Load, PATIENT_PARKING, Process, SmallDisk, Spec, evenkeel, http, leaders, wait_until,
-};
+use crate::harness::{Cluster, Load, PATIENT_PARKING, Process, Spec, evenkeel, http, leaders, wait_until};
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 192 * MIB;
@@ -30,10 +28,8 @@ async fn wait_until_full(cluster: &Cluster, node: usize, full: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
 async fn a_broker_with_a_full_disk_hands_its_leaderships_over_and_no_write_fails() {
-    if !SmallDisk::can_be_made() {
-        return;
-    }
     let cluster = Cluster::start_balanced(spec().gateway("routing.park_timeout", PATIENT_PARKING)).await;
     let load = Load::without_retries(cluster.records(), 4);
     load.progress(100).await;
@@ -66,10 +62,8 @@ async fn a_broker_with_a_full_disk_hands_its_leaderships_over_and_no_write_fails
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
 async fn when_no_disk_has_room_writes_are_refused_with_the_remedy_and_reads_and_deletes_go_on() {
-    if !SmallDisk::can_be_made() {
-        return;
-    }
     let cluster = Cluster::start(spec()).await;
     let client = cluster.client();
     client.put("before", "1", None).await.unwrap();
@@ -150,10 +144,8 @@ async fn write_to_logs_alone(cluster: &Cluster, writes: u64, value_bytes: usize)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
 async fn disks_that_are_full_of_log_have_room_again_by_themselves() {
-    if !SmallDisk::can_be_made() {
-        return;
-    }
     let cluster = Cluster::start(spec().broker("data.segment_bytes_max", MIB as i64)).await;
     for disk in &cluster.disks {
         disk.fill(2 * FREE_BYTES_MIN);
@@ -163,9 +155,6 @@ async fn disks_that_are_full_of_log_have_room_again_by_themselves() {
 
 /// The log may take up a quarter of a disk, which is more than there is to spare here.
 async fn the_log_gives_way(free_bytes_min: u64) {
-    if !SmallDisk::can_be_made() {
-        return;
-    }
     let spec = spec().broker("data.free_bytes_min", free_bytes_min as i64);
     let cluster = Cluster::start(spec.broker("data.segment_bytes_max", MIB as i64)).await;
     for disk in &cluster.disks {
@@ -180,20 +169,20 @@ async fn the_log_gives_way(free_bytes_min: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
 async fn no_write_is_refused_for_the_sake_of_the_log() {
     the_log_gives_way(FREE_BYTES_MIN).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
 async fn the_log_does_not_fill_a_disk_where_nothing_is_refused_in_advance() {
     the_log_gives_way(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
 async fn a_log_that_meets_a_full_disk_waits_and_loses_nothing() {
-    if !SmallDisk::can_be_made() {
-        return;
-    }
     // Nothing is refused in advance, so every log runs into the full disk.
     let cluster = Cluster::start(spec().broker("data.free_bytes_min", 0)).await;
     let client = cluster.client();

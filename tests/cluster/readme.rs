@@ -142,6 +142,7 @@ fn settings<T: Settings>() -> BTreeSet<String> {
 
 #[test]
 fn every_link_of_the_documents_leads_somewhere() {
+    let mut followed = 0;
     let folders = ["docs/runbooks", "deploy", "dashboards"];
     for Page { path, text } in documents().into_iter().chain(folders.into_iter().flat_map(pages_in)) {
         let links = text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap());
@@ -152,6 +153,7 @@ fn every_link_of_the_documents_leads_somewhere() {
                 file => path.parent().unwrap().join(file),
             };
             assert!(root().join(&target).exists(), "{}: no {link}", path.display());
+            followed += 1;
             if !anchor.is_empty() {
                 let headings = page(target).text;
                 let mut headings = headings.lines().filter_map(|line| line.strip_prefix('#'));
@@ -163,6 +165,7 @@ fn every_link_of_the_documents_leads_somewhere() {
             }
         }
     }
+    assert!(followed > 100, "only {followed} links were found");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::chromium::{Page, installed};
+use crate::chromium::Page;
 use crate::harness::{Cluster, Spec};
 use crate::rebalancing::{patient, rebalance, until_planned};
 use crate::{asked_again, assert_clean};
@@ -94,10 +94,8 @@ async fn assert_accessible(page: &Page, place: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn on_every_page_controls_have_names_text_stands_out_and_a_telephone_is_wide_enough() {
-    if !installed() {
-        return;
-    }
     let mut cluster = Cluster::start_balanced(patient(Spec::new(3, 6))).await;
     cluster.stop_and_return(1).await;
     let run = cluster.rebalance_api(0).start(&serde_json::json!({})).await;
@@ -148,10 +146,8 @@ async fn tab_to(page: &Page, selector: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_rebalance_takes_no_mouse() {
-    if !installed() {
-        return;
-    }
     let cluster = Cluster::start_balanced(patient(Spec::new(3, 3))).await;
     cluster.give(1, 1).await;
     let page = Page::open().await;

@@ -1,7 +1,7 @@
 //! A cluster that requires credentials.
 
 use crate::assert_clean;
-use crate::chromium::{Page, installed};
+use crate::chromium::Page;
 use crate::harness::{ADMIN, Cluster, READER, Secured, Spec};
 
 async fn sign_in(page: &Page, token: &str) {
@@ -12,10 +12,8 @@ async fn sign_in(page: &Page, token: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_token_is_asked_for_kept_for_the_tab_and_sent_to_nobody_else() {
-    if !installed() {
-        return;
-    }
     let secured = Secured::new().await;
     let cluster = Cluster::start(Spec::new(1, 3).secured(&secured)).await;
     let page = Page::open().await;

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,7 +20,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::sync::oneshot;
 
-use crate::harness::{PATIENCE, skip, wait_until};
+use crate::harness::{PATIENCE, require, wait_until};
 
 const PROGRAM: &str = "chromium";
 const SCREENSHOTS: &str = "EVENKEEL_SCREENSHOTS";
@@ -46,15 +46,6 @@ const ARGUMENTS: [&str; 16] = [
     "about:blank",
 ];
 
-/// Whether Chromium is there. If not, the test should be skipped.
-pub fn installed() -> bool {
-    if Command::new(PROGRAM).arg("--version").output().is_ok_and(|output| output.status.success()) {
-        return true;
-    }
-    skip("Chromium is not installed", "install Debian's package `chromium`");
-    false
-}
-
 /// The folder for screenshots of the documents' pages, if they are wanted.
 pub fn pictures() -> Option<OsString> {
     std::env::var_os(SCREENSHOTS)
@@ -76,6 +67,7 @@ pub struct Page {
 impl Page {
     /// Opens an empty page of the usual size.
     pub async fn open() -> Self {
+        require(PROGRAM, "chromium");
         let folder = tempfile::Builder::new().prefix("evenkeel-chromium-").tempdir().unwrap();
         let mut command = tokio::process::Command::new("sh");
         command.args(["-c", ON_PIPES, PROGRAM]);

@@ -1,8 +1,7 @@
 //! The console, used in a real browser on clusters of real processes.
 //!
-//! If Chromium is not installed the tests are skipped, with a message that cannot be missed, unless
-//! `EVENKEEL_SKIP_NOTHING` is set. With `EVENKEEL_SCREENSHOTS=docs/images` they take the documents'
-//! screenshots.
+//! The tests need Chromium, so they run only with `--include-ignored`. With `EVENKEEL_SCREENSHOTS=docs/images`
+//! they take the documents' screenshots.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod accessibility;

@@ -3,9 +3,9 @@
 use http::Method;
 use serde_json::json;
 
-use crate::chromium::{Page, installed, pictures};
+use crate::chromium::{Page, pictures};
 use crate::harness::{
-    Cluster, HeldRun, PATIENT_LEASE, PATIENT_PROBE, PATIENT_STAGGER, Spec, http, shell, wait_until,
+    Cluster, HeldRun, PATIENT_LEASE, PATIENT_PROBE, PATIENT_STAGGER, Spec, http, require, shell, wait_until,
 };
 use crate::{asked_again, assert_clean};
 
@@ -72,10 +72,8 @@ async fn in_the_dark(page: &Page, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_failover_is_seen_as_it_happens_and_a_rebalance_through_the_dialogue_makes_it_balanced() {
-    if !installed() {
-        return;
-    }
     let spec = Spec::new(3, 12);
     let spec = if pictures().is_some() {
         // The documents say how long a failover takes by default, and their pictures have to agree.
@@ -144,10 +142,8 @@ async fn a_failover_is_seen_as_it_happens_and_a_rebalance_through_the_dialogue_m
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_run_is_followed_and_cancelled_on_its_page() {
-    if !installed() {
-        return;
-    }
     let mut cluster = Cluster::start_balanced(HeldRun::spec(1)).await;
     let page = Page::open().await;
     let held = HeldRun::start(&mut cluster, 0).await;
@@ -173,10 +169,8 @@ async fn a_run_is_followed_and_cancelled_on_its_page() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_plan_says_what_it_skips_and_why_and_a_broker_is_drained_and_undrained() {
-    if !installed() {
-        return;
-    }
     let mut cluster = Cluster::start_balanced(patient(Spec::new(3, 6))).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
@@ -221,10 +215,9 @@ async fn a_plan_says_what_it_skips_and_why_and_a_broker_is_drained_and_undrained
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium and curl"]
 async fn what_the_dialogue_shows_for_a_terminal_does_the_same() {
-    if !installed() {
-        return;
-    }
+    require("curl", "curl");
     let cluster = Cluster::start_balanced(patient(Spec::new(3, 3))).await;
     let page = Page::open().await;
     let origin = cluster.api("/");

@@ -3,7 +3,7 @@
 
 use rustix::process::Signal;
 
-use crate::chromium::{Page, installed};
+use crate::chromium::Page;
 use crate::harness::{Cluster, Spec};
 use crate::size::LARGE;
 
@@ -66,10 +66,8 @@ const HEARD_SINCE: &str = "(async () => {
 })()";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_gateway_that_hangs_is_not_called_live() {
-    if !installed() {
-        return;
-    }
     let mut cluster = Cluster::start_balanced(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(IMPATIENT).await;
@@ -84,10 +82,8 @@ async fn a_gateway_that_hangs_is_not_called_live() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_late_answer_takes_nobody_off_the_page_that_they_went_to() {
-    if !installed() {
-        return;
-    }
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(UNANSWERED).await;
@@ -130,10 +126,8 @@ async fn a_late_answer_takes_nobody_off_the_page_that_they_went_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_page_that_nobody_sees_holds_no_connection_and_goes_on_when_it_is_seen() {
-    if !installed() {
-        return;
-    }
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(LARGE).await;
@@ -161,10 +155,8 @@ async fn a_page_that_nobody_sees_holds_no_connection_and_goes_on_when_it_is_seen
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_proxy_that_refuses_is_asked_again_and_who_may_not_look_for_a_token() {
-    if !installed() {
-        return;
-    }
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(REFUSED_ONCE).await;

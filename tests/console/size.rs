@@ -1,7 +1,7 @@
 //! A large cluster: a thousand partitions on five brokers, as the gateway would stream them.
 
 use crate::assert_clean;
-use crate::chromium::{Page, installed};
+use crate::chromium::Page;
 use crate::harness::{Cluster, Spec};
 
 /// Replaces the stream of the topology, in the same format; everything else comes from the gateway.
@@ -51,10 +51,8 @@ pub const LARGE: &str = r#"(() => {
 })()"#;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn of_a_thousand_partitions_on_five_brokers_only_what_changed_is_drawn_anew() {
-    if !installed() {
-        return;
-    }
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     let origin = cluster.api("/");

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use evenkeel_settings::Settings;
 use serde_json::Value;
 
-use crate::harness::skip;
 use crate::tools::{answers, at_root, command, run};
 
 /// Names a Python with `helm-python-sdk` and `kubernetes-validate`.
@@ -18,18 +17,18 @@ const STOP_SECONDS_MAX: u64 = 20;
 
 type Objects = BTreeMap<String, Vec<Value>>;
 
-fn rendered(version: &str) -> Option<Objects> {
+fn rendered(version: &str) -> Objects {
     let python = std::env::var(PYTHON).unwrap_or_else(|_| "python3".into());
-    if !answers(&python, &["-c", "import helm_python, kubernetes_validate"]) {
-        let remedy = format!(
-            "install helm-python-sdk and kubernetes-validate from PyPI, and name that Python in {PYTHON}"
-        );
-        skip(&format!("{python} has no helm_python or no kubernetes_validate"), &remedy);
-        return None;
-    }
+    assert!(
+        answers(&python, &["-c", "import helm_python, kubernetes_validate"]),
+        "this test needs helm-python-sdk and kubernetes-validate: install them from PyPI, and name that Python \
+         in {PYTHON}"
+    );
     let script: PathBuf = at_root("tests/deployment/chart.py");
     let output = run(command(python, [script, at_root("deploy/helm/evenkeel")]).arg(version));
-    Some(serde_json::from_str(&output).unwrap())
+    let cases: Objects = serde_json::from_str(&output).unwrap();
+    assert!(!cases.is_empty(), "nothing was rendered");
+    cases
 }
 
 fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
@@ -46,17 +45,19 @@ fn settings(objects: &[Value]) -> &Value {
 }
 
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_chart_is_valid_for_the_oldest_and_the_newest_kubernetes() {
     for version in KUBERNETES_VERSIONS {
-        let Some(cases) = rendered(version) else { return };
+        let cases = rendered(version);
         assert_eq!(cases.len(), 5);
         assert!(cases["everything"].len() > 10, "{}", cases["everything"].len());
     }
 }
 
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_processes_take_the_configuration_that_the_chart_writes() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     for (name, objects) in &cases {
         let files = settings(objects);
         let set = find(objects, "StatefulSet", "test-evenkeel-broker");
@@ -91,8 +92,9 @@ fn container(set: &Value) -> &Value {
 }
 
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn brokers_start_together_are_spread_and_are_given_the_time_that_they_need_to_stop() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     for objects in cases.values() {
         let set = find(objects, "StatefulSet", "test-evenkeel-broker");
         let pod = &set["spec"]["template"]["spec"];
@@ -146,8 +148,9 @@ fn brokers_start_together_are_spread_and_are_given_the_time_that_they_need_to_st
 
 /// Otherwise `evenkeel doctor` would find fault with a healthy cluster.
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn commands_in_brokers_pods_reach_the_gateways_wherever_their_ports_are() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     let installed = std::fs::read_to_string(at_root("deploy/README.md")).unwrap();
     for (name, objects) in &cases {
         let set = find(objects, "StatefulSet", "test-evenkeel-broker");
@@ -174,8 +177,9 @@ fn commands_in_brokers_pods_reach_the_gateways_wherever_their_ports_are() {
 
 /// The image has no certificates, so without this a broker would not start.
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn brokers_are_given_the_authority_of_an_exporters_receiver() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     let settings = settings(&cases["everything"])["broker.toml"].as_str().unwrap();
     let settings: toml::Value = toml::from_str(settings).unwrap();
     let named = settings["exporters"].as_array().unwrap().iter().find_map(|exporter| exporter.get("ca_file"));
@@ -190,8 +194,9 @@ fn brokers_are_given_the_authority_of_an_exporters_receiver() {
 
 /// Every broker leads every partition at some time, and keeps what it exported then.
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_exporter_that_is_shown_leaves_the_volume_to_the_data() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     let objects = &cases["example"];
     let file = settings(objects)["broker.toml"].as_str().unwrap();
     let broker: evenkeel_broker::Options = toml::from_str(file).unwrap();
@@ -207,8 +212,9 @@ fn the_exporter_that_is_shown_leaves_the_volume_to_the_data() {
 
 /// More people may read ConfigMaps than Secrets.
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn an_exporters_password_is_in_a_secret() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     let holds = |object: &&Value| object.to_string().contains("password@");
     let kinds: Vec<&Value> = cases["everything"].iter().filter(holds).map(|object| &object["kind"]).collect();
     assert_eq!(kinds, ["Secret"]);
@@ -216,8 +222,9 @@ fn an_exporters_password_is_in_a_secret() {
 
 /// Anybody who fills its connections keeps probes out, and then healthy processes are restarted.
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_port_for_monitoring_is_reached_within_the_cluster_alone() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     let monitors =
         |spec: &&Value| spec["ports"].as_array().unwrap().iter().any(|port| port["name"] == "monitoring");
     for (name, objects) in &cases {
@@ -231,8 +238,9 @@ fn the_port_for_monitoring_is_reached_within_the_cluster_alone() {
 }
 
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn pods_keep_to_the_restricted_standard_with_a_read_only_root_and_ask_the_right_probes() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     for objects in cases.values() {
         for (kind, name) in [("StatefulSet", "test-evenkeel-broker"), ("Deployment", "test-evenkeel-gateway")]
         {
@@ -254,8 +262,9 @@ fn pods_keep_to_the_restricted_standard_with_a_read_only_root_and_ask_the_right_
 }
 
 #[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn rules_and_dashboard_are_those_of_the_repository() {
-    let Some(cases) = rendered(KUBERNETES_VERSIONS[1]) else { return };
+    let cases = rendered(KUBERNETES_VERSIONS[1]);
     let objects = &cases["everything"];
     for (name, wanted) in [("alerts", 10), ("recording", 3)] {
         let text = std::fs::read_to_string(at_root(&format!("dashboards/rules/{name}.yml"))).unwrap();

@@ -1,6 +1,4 @@
 //! The image, and the cluster of the compose file, on a real Docker engine.
-//!
-//! If no engine answers there is nothing to test, and the test says so.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -9,36 +7,23 @@ use std::process::{Command, Output};
 use http::Method;
 use serde_json::Value;
 
-use crate::harness::{http, skip, wait_until};
-use crate::tools::{answers, at_root, command, installed, output, run, static_binary};
+use crate::harness::{http, require, wait_until};
+use crate::tools::{answers, at_root, command, output, run, static_binary};
 
 const IMAGE_BYTES_MAX: u64 = 64 << 20;
 const SERVICES: [&str; 4] = ["broker-0", "broker-1", "broker-2", "gateway"];
-const COMPOSE_REMEDY: &str = "install Debian's package `docker-compose`";
 const WRITES_PER_STEP: usize = 10;
 const LIVENESS_URL: &str = "http://127.0.0.1:9600/actuator/health/liveness";
 const READINESS_URL: &str = "http://127.0.0.1:9600/actuator/health/readiness";
 
-fn engine_answers() -> bool {
-    let answers = answers("docker", &["version"]);
-    if !answers {
-        let test = std::thread::current().name().unwrap_or("a test").to_owned();
-        let _ = writeln!(std::io::stderr(), "\n!!! {test}: no Docker engine answers, so it is left out\n");
-    }
-    answers
-}
-
 /// `docker compose`, or the program that came before it.
-fn compose_program() -> Option<Vec<&'static str>> {
+fn compose_program() -> Vec<&'static str> {
     let known: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
     let found = known.into_iter().find(|words| {
         let args: Vec<&str> = words[1..].iter().copied().chain(["version"]).collect();
         answers(words[0], &args)
     });
-    if found.is_none() {
-        skip("there is no docker compose", COMPOSE_REMEDY);
-    }
-    found.map(<[&str]>::to_vec)
+    found.expect("this test needs Compose: install Debian's package `docker-compose`").to_vec()
 }
 
 fn docker<const N: usize>(args: [&str; N]) -> Command {
@@ -56,15 +41,17 @@ struct Image {
 }
 
 impl Image {
-    fn build() -> Option<Self> {
-        if !installed("readelf", &["--version"], "install Debian's package `binutils`") {
-            return None;
-        }
-        let binary = static_binary()?;
+    fn build() -> Self {
+        assert!(
+            answers("docker", &["version"]),
+            "this test needs a Docker engine that answers `docker version`"
+        );
+        require("readelf", "binutils");
+        let binary = static_binary();
         let tag = format!("evenkeel-test:{}-{}", std::process::id(), rand::random::<u32>());
         let mut build = command(at_root("deploy/image/build.sh"), [binary.as_os_str()]);
         assert_eq!(run(build.arg(&tag)).trim(), tag);
-        Some(Self { tag })
+        Self { tag }
     }
 }
 
@@ -76,11 +63,9 @@ impl Drop for Image {
 }
 
 #[test]
+#[ignore = "needs a Docker engine, readelf and the static binary"]
 fn the_image_is_small_and_runs_as_nobody_in_particular() {
-    if !engine_answers() {
-        return;
-    }
-    let Some(image) = Image::build() else { return };
+    let image = Image::build();
     let shown = inspect("image", &image.tag);
     let bytes = shown["Size"].as_u64().unwrap();
     assert!(bytes < IMAGE_BYTES_MAX, "{bytes}");
@@ -200,12 +185,10 @@ impl Drop for Project {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a Docker engine, Compose, readelf and the static binary"]
 async fn the_compose_files_cluster_survives_a_cut_network_and_a_killed_broker() {
-    if !engine_answers() {
-        return;
-    }
-    let Some(compose) = compose_program() else { return };
-    let Some(image) = Image::build() else { return };
+    let compose = compose_program();
+    let image = Image::build();
     let project = Project::up(compose, &image);
     project.wait_until_healthy(&SERVICES).await;
     project.write("healthy");

@@ -1,9 +1,8 @@
 //! What an operator installs from `deploy/`: image and containers, chart, systemd units and Debian package;
 //! and the probes that supervisors ask.
 //!
-//! Tests whose tool is not installed are skipped, with a message that cannot be missed, unless
-//! `EVENKEEL_SKIP_NOTHING` is set. Image and package are built from the static binary that
-//! `EVENKEEL_STATIC_BINARY` names, or from the one that `deploy/static-binary.sh` has built.
+//! Tests that need other programs run only with `--include-ignored`. Image and package are built from the
+//! static binary that `EVENKEEL_STATIC_BINARY` names, or from the one that `deploy/static-binary.sh` has built.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod chart;

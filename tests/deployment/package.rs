@@ -3,14 +3,15 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::tools::{at_root, command, installed, run, static_binary};
+use crate::harness::require;
+use crate::tools::{at_root, command, run, static_binary};
 
 #[test]
+#[ignore = "needs dpkg-deb, systemd-sysusers and the static binary"]
 fn the_package_installs_a_binary_that_runs_its_units_and_examples() {
-    if !installed("dpkg-deb", &["--version"], "install Debian's package `dpkg`") {
-        return;
-    }
-    let Some(binary) = static_binary() else { return };
+    require("dpkg-deb", "dpkg");
+    require("systemd-sysusers", "systemd");
+    let binary = static_binary();
     let folder = tempfile::tempdir().unwrap();
     let built = run(&mut command(at_root("deploy/deb/build.sh"), [binary.as_path(), folder.path()]));
     let package = Path::new(built.trim());
@@ -18,7 +19,8 @@ fn the_package_installs_a_binary_that_runs_its_units_and_examples() {
     // The binary is for this machine's architecture, and so is the package.
     let architecture =
         format!("Architecture: {}", run(&mut command("dpkg", ["--print-architecture"])).trim());
-    for wanted in ["Package: evenkeel", "Version: 0.2.0-1", &architecture, "Depends: systemd"] {
+    let version = concat!("Version: ", env!("CARGO_PKG_VERSION"), "-1");
+    for wanted in ["Package: evenkeel", version, &architecture, "Depends: systemd"] {
         assert!(control.lines().any(|line| line.starts_with(wanted)), "{wanted} is not in\n{control}");
     }
     let contents = run(command("dpkg-deb", ["--contents"]).arg(package));
@@ -59,10 +61,8 @@ fn the_package_installs_a_binary_that_runs_its_units_and_examples() {
     // The user that the units name.
     let sysusers = std::fs::read_to_string(root.join("usr/lib/sysusers.d/evenkeel.conf")).unwrap();
     assert!(sysusers.starts_with("u evenkeel "), "{sysusers}");
-    if crate::tools::answers("systemd-sysusers", &["--version"]) {
-        std::fs::create_dir(root.join("etc")).unwrap();
-        run(command("systemd-sysusers", ["--root"]).arg(&root));
-        let passwd = std::fs::read_to_string(root.join("etc/passwd")).unwrap();
-        assert!(passwd.lines().any(|line| line.starts_with("evenkeel:")), "{passwd}");
-    }
+    std::fs::create_dir(root.join("etc")).unwrap();
+    run(command("systemd-sysusers", ["--root"]).arg(&root));
+    let passwd = std::fs::read_to_string(root.join("etc/passwd")).unwrap();
+    assert!(passwd.lines().any(|line| line.starts_with("evenkeel:")), "{passwd}");
 }

@@ -1,10 +1,8 @@
-//! Programs that tests run, and what happens if they are missing.
+//! Runs other programs, and finds the static binary.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-
-use crate::harness::skip;
 
 const BINARY: &str = "EVENKEEL_STATIC_BINARY";
 const BINARY_DEFAULT: &str = "target/static/evenkeel";
@@ -14,15 +12,6 @@ pub fn at_root(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
-/// Whether the program can be run. If not, the test should be skipped.
-pub fn installed(program: &str, version: &[&str], remedy: &str) -> bool {
-    let found = answers(program, version);
-    if !found {
-        skip(&format!("{program} is not installed"), remedy);
-    }
-    found
-}
-
 /// Whether a command succeeds.
 pub fn answers(program: &str, args: &[&str]) -> bool {
     let mut command = Command::new(program);
@@ -30,15 +19,12 @@ pub fn answers(program: &str, args: &[&str]) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// The binary from which image and package are built, if there is one.
-pub fn static_binary() -> Option<PathBuf> {
+/// The binary from which image and package are built. Fails the test if there is none.
+pub fn static_binary() -> PathBuf {
     let named = std::env::var_os(BINARY).map(PathBuf::from);
     let binary = named.unwrap_or_else(|| at_root(BINARY_DEFAULT));
-    if binary.is_file() {
-        return Some(binary.canonicalize().unwrap());
-    }
-    skip(&format!("there is no {}", binary.display()), "run deploy/static-binary.sh");
-    None
+    assert!(binary.is_file(), "this test needs {}: run deploy/static-binary.sh", binary.display());
+    binary.canonicalize().unwrap()
 }
 
 /// Runs a command that must succeed, and returns what it wrote to standard output.

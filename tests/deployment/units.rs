@@ -7,17 +7,14 @@ use evenkeel_security::role_uri;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
 use rustix::process::geteuid;
 
-use crate::tools::{at_root, command, installed, output, run};
+use crate::harness::require;
+use crate::tools::{at_root, command, output, run};
 
 const UNITS: [&str; 2] = ["evenkeel-broker.service", "evenkeel-gateway.service"];
 /// In tenths, as systemd-analyze counts them with --threshold.
 const EXPOSURE_TENTHS_MAX: u32 = 15;
 /// How long a broker takes at most before it ends itself.
 const STOP_SECONDS_MIN: u64 = 20;
-
-fn analyzer() -> bool {
-    installed("systemd-analyze", &["--version"], "install Debian's package `systemd`")
-}
 
 fn unit(name: &str) -> PathBuf {
     at_root("deploy").join(name)
@@ -39,10 +36,9 @@ fn drop_in(page: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn units_leave_little_to_gain_from_breaking_in() {
-    if !analyzer() {
-        return;
-    }
+    require("systemd-analyze", "systemd");
     for name in UNITS {
         let mut analysis = command("systemd-analyze", ["security", "--no-pager", "--offline=true"]);
         analysis.arg(format!("--threshold={EXPOSURE_TENTHS_MAX}")).arg(unit(name));
@@ -53,10 +49,9 @@ fn units_leave_little_to_gain_from_breaking_in() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_understands_every_line_of_the_units() {
-    if !analyzer() {
-        return;
-    }
+    require("systemd-analyze", "systemd");
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: String| {
         let copy = folder.path().join(name);
@@ -185,13 +180,14 @@ fn a_certificate_that_is_not_valid_yet_does_not_keep_the_processes_down() {
 
 /// The units' user has no shell, so root runs the command.
 #[test]
+#[ignore = "needs root, to give a folder to another user"]
 fn what_root_has_rebuilt_belongs_to_the_brokers_user() {
     let scratch = tempfile::tempdir().unwrap();
     std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755)).unwrap();
     let folder = scratch.path().join("broker");
     std::fs::create_dir(&folder).unwrap();
-    // A test that does not run as root can only use its own user.
-    let user = if geteuid().is_root() { 65_534 } else { geteuid().as_raw() };
+    assert!(geteuid().is_root(), "run this test as root");
+    let user = 65_534;
     chown(&folder, Some(user), None).unwrap();
     let rebuild =
         ["broker", "rebuild", "--all", "--others-are-whole", "--cluster-brokers", "0=a:1,1=b:1,2=c:1"];

@@ -1,8 +1,7 @@
 //! What the gateway serves to programs that are not ours: Zeebe's Python client and a validator of OpenAPI
 //! documents, both unmodified from PyPI, in front of real processes.
 //!
-//! Tests that need Python or packages from PyPI are skipped if these are not available, with a message that
-//! cannot be missed, unless `EVENKEEL_SKIP_NOTHING` is set.
+//! Tests that need Python and packages from PyPI run only with `--include-ignored`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod exporting;

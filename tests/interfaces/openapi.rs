@@ -184,8 +184,9 @@ fn routes_are_found_in_sources() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python 3.10 with venv, and PyPI"]
 async fn a_validator_of_openapi_documents_has_nothing_to_say() {
-    let Some(python) = python() else { return };
+    let python = python();
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("openapi.json");

@@ -4,8 +4,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::harness::skip;
-
 /// Names an interpreter to use instead of the first `python3` in the path.
 const INTERPRETER: &str = "EVENKEEL_PYTHON";
 
@@ -57,14 +55,10 @@ pub fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/interfaces").join(name)
 }
 
-/// The interpreter. If there is none, or PyPI cannot be reached, the test should be skipped.
-pub fn python() -> Option<PathBuf> {
+/// The interpreter. Fails the test if there is none, or if PyPI cannot be reached.
+pub fn python() -> PathBuf {
     static MADE: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    match MADE.get_or_init(make) {
-        Ok(python) => Some(python.clone()),
-        Err(error) => {
-            skip(error, "install Python 3.10 or newer with venv, and let pip reach PyPI");
-            None
-        }
-    }
+    MADE.get_or_init(make).clone().unwrap_or_else(|error| {
+        panic!("this test needs Python 3.10 or newer with venv, and pip must reach PyPI: {error}")
+    })
 }

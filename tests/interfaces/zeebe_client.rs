@@ -80,8 +80,9 @@ async fn counted(pyzeebe: &mut Pyzeebe, cluster: &Cluster, what: &str, expected:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python 3.10 with venv, and PyPI"]
 async fn zeebes_python_client_sees_leaders_go_and_come_home() {
-    let Some(python) = python() else { return };
+    let python = python();
     let mut cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE)).await;
     let mut pyzeebe = Pyzeebe::connect(&python, cluster.ports.gateways[0][0]);
 
@@ -123,8 +124,9 @@ async fn zeebes_python_client_sees_leaders_go_and_come_home() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python 3.10 with venv, and PyPI"]
 async fn what_zeebe_has_and_evenkeel_has_not_is_unimplemented_by_name() {
-    let Some(python) = python() else { return };
+    let python = python();
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let script = "import asyncio, sys\n\
         from pyzeebe import ZeebeClient, create_insecure_channel\n\

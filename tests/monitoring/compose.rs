@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use crate::prometheus::{installed, promtool};
+use crate::prometheus::promtool;
 use crate::{at_root, read};
 
 const COMPOSE: &str = "deploy/compose/compose.yml";
@@ -58,24 +58,31 @@ fn every_service_has_a_health_check_and_is_given_files_that_are_there() {
     assert!(read(COMPOSE).contains(r#"test: ["CMD", "/evenkeel", "probe", "http", "http://"#));
 }
 
+fn rule_files(config: &str) -> &str {
+    config.split("rule_files: [").nth(1).unwrap().split(']').next().unwrap()
+}
+
 #[test]
 fn prometheus_scrapes_every_process_and_reads_the_rules() {
     let text = read(PROMETHEUS);
     for name in PROCESSES {
         assert!(text.contains(&format!("targets: [\"{name}:9600\"]")), "{name} is not scraped");
     }
-    let rules = text.split("rule_files: [").nth(1).unwrap().split(']').next().unwrap();
+    let rules = rule_files(&text);
     for file in ["alerts.yml", "recording.yml"] {
         let place = place_of("prometheus", &format!("dashboards/rules/{file}"));
         assert_eq!(rules, format!("{}/*.yml", folder_of(&place)), "{file}");
     }
     assert_eq!(place_of("prometheus", PROMETHEUS), "/etc/prometheus/prometheus.yml");
-    if !installed("promtool") {
-        return;
-    }
+}
+
+#[test]
+#[ignore = "needs promtool"]
+fn promtool_accepts_the_configuration_of_the_compose_file() {
+    let text = read(PROMETHEUS);
     let here = tempfile::tempdir().unwrap();
     let config = here.path().join("prometheus.yml");
-    let text = text.replace(rules, &format!("{}/*.yml", at_root("dashboards/rules").display()));
+    let text = text.replace(rule_files(&text), &format!("{}/*.yml", at_root("dashboards/rules").display()));
     std::fs::write(&config, text).unwrap();
     let output = promtool(&["check", "config", config.to_str().unwrap()], "");
     let said = String::from_utf8_lossy(&output.stdout);

@@ -13,7 +13,7 @@ use crate::harness::{
     Cluster, Load, PATIENT_LEASE, READER, Scrape, Secured, Spec, all_led, http, leads_per_broker,
     reserve_ports, wait_until,
 };
-use crate::prometheus::{Prometheus, installed, promtool};
+use crate::prometheus::{Prometheus, promtool};
 use crate::promql::selectors;
 use crate::rules::EXPORTED_WITH_TLS;
 use crate::runbooks::documented_queries;
@@ -264,10 +264,8 @@ fn exporter_to(folder: &Path) -> toml::Value {
 
 /// Certificates, callers and exporters have metrics that other clusters do not have.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs promtool"]
 async fn what_is_scraped_of_a_secured_cluster_that_exports_is_as_prometheus_wants_it() {
-    if !installed("promtool") {
-        return;
-    }
     let secured = Secured::new().await;
     let folder = tempfile::tempdir().unwrap();
     let spec = Spec::new(1, 1).broker("exporters", vec![exporter_to(folder.path())]);
@@ -292,10 +290,8 @@ async fn what_is_scraped_of_a_secured_cluster_that_exports_is_as_prometheus_want
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Prometheus and promtool"]
 async fn every_query_of_the_dashboard_and_the_rules_answers_with_data() {
-    if !installed("prometheus") || !installed("promtool") {
-        return;
-    }
     let folder = tempfile::tempdir().unwrap();
     // By this measure the cluster is always busy, so automatic rebalancing looks and leaves everything alone.
     let spec = Spec::new(3, 3)
@@ -324,10 +320,8 @@ async fn every_query_of_the_dashboard_and_the_rules_answers_with_data() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn complaints_of_promtool_are_seen_unless_they_are_zeebes() {
-    if !installed("promtool") {
-        return;
-    }
     let text = |name: &str, label: &str| {
         format!("# HELP {name} What it is.\n# TYPE {name} gauge\n{name}{{{label}=\"a\"}} 1\n")
     };

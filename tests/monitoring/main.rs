@@ -1,8 +1,7 @@
 //! What operators see: the dashboard, recording rules, alerts and runbooks are checked against their rules,
 //! and tried on a real Prometheus that scrapes a cluster of real processes.
 //!
-//! Tests that need Prometheus are skipped if it is not installed, with a message that cannot be missed,
-//! unless `EVENKEEL_SKIP_NOTHING` is set.
+//! Tests that need Prometheus run only with `--include-ignored`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod compose;

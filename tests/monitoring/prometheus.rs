@@ -7,23 +7,15 @@ use std::process::{Child, Command, Output, Stdio};
 use http::Method;
 use serde_json::Value;
 
-use crate::harness::{ClusterPorts, http, skip, wait_until};
+use crate::harness::{ClusterPorts, http, require, wait_until};
 use crate::read;
 
 /// Short, so that a story takes only seconds.
 const SCRAPE_INTERVAL: &str = "500ms";
 
-/// Whether the program is there. If not, the test should be skipped.
-pub fn installed(program: &str) -> bool {
-    if Command::new(program).arg("--version").output().is_ok_and(|output| output.status.success()) {
-        return true;
-    }
-    skip(&format!("{program} is not installed"), "install Debian's package `prometheus`");
-    false
-}
-
 /// Runs promtool with this text on its standard input.
 pub fn promtool(args: &[&str], input: &str) -> Output {
+    require("promtool", "prometheus");
     let mut child = Command::new("promtool")
         .args(args)
         .stdin(Stdio::piped())
@@ -57,6 +49,7 @@ impl Prometheus {
         std::fs::write(&config, configuration(cluster)).unwrap();
         let log = folder.join("prometheus.log");
         let output = std::fs::File::create(&log).unwrap();
+        require("prometheus", "prometheus");
         let child = Command::new("prometheus")
             .arg(format!("--config.file={}", config.display()))
             .arg(format!("--storage.tsdb.path={}", folder.join("tsdb").display()))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::dashboard::{COUNTER_FUNCTIONS, is_exported};
-use crate::prometheus::{installed, promtool, write_installed_configuration};
+use crate::prometheus::{promtool, write_installed_configuration};
 use crate::promql::selectors;
 use crate::{at_root, read};
 
@@ -51,10 +51,8 @@ fn succeeds(args: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_accepts_rules_and_configuration() {
-    if !installed("promtool") {
-        return;
-    }
     for rules in [RECORDING, ALERTS] {
         succeeds(&["check", "rules", "--lint=all", "--lint-fatal", at_root(rules).to_str().unwrap()]);
     }
@@ -83,10 +81,8 @@ fn the_configuration_names_who_calls_people_and_the_page_installs_what_it_reads(
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn alerts_fire_when_they_should_and_are_silent_when_not() {
-    if !installed("promtool") {
-        return;
-    }
     for tests in [ALERT_TESTS, LONG_ALERT_TESTS, RECORDING_TESTS] {
         succeeds(&["test", "rules", at_root(tests).to_str().unwrap()]);
     }

@@ -20,7 +20,9 @@ fn pages_in(folder: &str) -> Vec<(String, String)> {
     let entries = std::fs::read_dir(at_root(folder)).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let pages = names.filter(|name| name.ends_with(".md"));
-    pages.map(|name| (name.clone(), read(&format!("{folder}/{name}")))).collect()
+    let pages: Vec<_> = pages.map(|name| (name.clone(), read(&format!("{folder}/{name}")))).collect();
+    assert!(!pages.is_empty(), "{folder} has no pages");
+    pages
 }
 
 /// Lines of the page's code blocks in this language.

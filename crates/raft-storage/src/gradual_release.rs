@@ -87,6 +87,7 @@ mod tests {
     const BYTES: u64 = 5 * STEP_BYTES;
 
     #[test]
+    #[ignore = "needs 2 GiB free in the temporary folder"]
     fn a_file_shrinks_only_once_it_has_no_name_and_nobody_shares_the_handle() {
         let folder = tempfile::tempdir().unwrap();
         // A handle to release, and one through which to look at the file.
@@ -99,11 +100,7 @@ mod tests {
         let length = |file: &File| file.metadata().unwrap().len();
         let [(named, of_named), (shared, of_shared), (unused, of_unused)] =
             ["named", "shared", "unused"].map(create);
-        if !is_worth_steps(&named).unwrap() {
-            let why = "the disk is too full for files to be released gradually";
-            assert!(std::env::var_os("EVENKEEL_SKIP_NOTHING").is_none(), "{why}");
-            return println!("{why}");
-        }
+        assert!(is_worth_steps(&named).unwrap(), "this test needs 2 GiB free: set TMPDIR to a larger disk");
         let shrinks = |file: &File| {
             let began = Instant::now();
             while length(file) > STEP_BYTES {

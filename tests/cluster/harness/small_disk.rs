@@ -5,8 +5,6 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::skip;
-
 const BALLAST_FILE: &str = "ballast-of-another-program";
 const BLOCK_BYTES: usize = 64 << 10;
 
@@ -17,20 +15,9 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Whether such a disk can be mounted here. If not, the test should be skipped.
-    pub fn can_be_made() -> bool {
-        let folder = tempfile::tempdir().unwrap();
-        if mount(folder.path(), 1 << 20) {
-            unmount(folder.path());
-            return true;
-        }
-        skip("a tmpfs cannot be mounted", "run as root");
-        false
-    }
-
     pub fn make(folder: PathBuf, bytes: u64) -> Self {
         std::fs::create_dir_all(&folder).unwrap();
-        assert!(mount(&folder, bytes), "a tmpfs on {}", folder.display());
+        assert!(mount(&folder, bytes), "cannot mount a tmpfs on {}: run this test as root", folder.display());
         Self { folder }
     }
 
