@@ -9,6 +9,7 @@ mod backing_up;
 mod bad_configuration;
 mod bad_targets;
 mod commands;
+mod compatibility;
 mod connections;
 mod cursors;
 mod dev_cluster;

@@ -1,13 +1,15 @@
 //! A cluster of real processes in a temporary folder.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 
 use evenkeel_client::{Client, Options};
 use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::v1::TopologyResponse;
 use evenkeel_protocol::v1::records_client::RecordsClient;
+use flate2::read::GzDecoder;
 use http::Method;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -183,6 +185,30 @@ impl Cluster {
 
     pub async fn topology(&self) -> TopologyResponse {
         self.client_of(0).topology().await.unwrap()
+    }
+
+    /// Waits until the cluster has a UUID and this cluster version, and returns the UUID.
+    #[allow(dead_code, reason = "for tests/upgrade")]
+    pub async fn wait_for_version(&self, version: &str) -> String {
+        wait_until(&format!("a cluster UUID and cluster version {version}"), async || {
+            let answer = look(&self.spec, self.ports.gateways[0][1], "/cluster/v2/brokers").await?.json();
+            let uuid = answer["clusterUuid"].as_str().filter(|_| answer["clusterVersion"] == version);
+            uuid.map(str::to_owned).ok_or_else(|| answer.to_string())
+        })
+        .await
+    }
+
+    /// Waits until the `identity.json` of every broker states this format.
+    #[allow(dead_code, reason = "for tests/upgrade")]
+    pub async fn wait_for_folder_format(&self, format: u64) {
+        for node in 0..self.brokers.len() {
+            wait_until(&format!("the data folder of broker {node} to have format {format}"), async || {
+                let identity = std::fs::read(self.data_directory(node).join("identity.json")).unwrap();
+                let identity: serde_json::Value = serde_json::from_slice(&identity).unwrap();
+                if identity["format"] == format { Ok(()) } else { Err(identity.to_string()) }
+            })
+            .await;
+        }
     }
 
     /// Waits until this holds as the first gateway sees the cluster.
@@ -414,6 +440,12 @@ fn in_words(topology: &TopologyResponse) -> String {
     )
 }
 
+/// Unpacks a `.tar.gz` into a folder.
+pub fn unpack(archive: &Path, folder: &Path) {
+    let file = File::open(archive).unwrap_or_else(|error| panic!("{}: {error}", archive.display()));
+    tar::Archive::new(GzDecoder::new(file)).unpack(folder).unwrap();
+}
+
 fn launch(spec: &Spec) -> (TempDir, Vec<SmallDisk>, ClusterPorts, Vec<Process>, Vec<Process>) {
     let folder = tempfile::Builder::new().prefix("evenkeel-story-").tempdir().unwrap();
     let disks = match spec.disk_bytes {
@@ -423,6 +455,9 @@ fn launch(spec: &Spec) -> (TempDir, Vec<SmallDisk>, ClusterPorts, Vec<Process>, 
         }
         None => Vec::new(),
     };
+    if let Some(archive) = &spec.data_folders {
+        unpack(archive, folder.path());
+    }
     let ports = ClusterPorts {
         brokers: (0..spec.brokers).map(|_| reserve_ports().into()).collect(),
         gateways: (0..spec.gateways).map(|_| reserve_ports()).collect(),
@@ -432,7 +467,10 @@ fn launch(spec: &Spec) -> (TempDir, Vec<SmallDisk>, ClusterPorts, Vec<Process>, 
         std::fs::write(&file, config.to_string()).unwrap();
         let args = [command.as_ref(), "--config".as_ref(), file.as_os_str(), "--stop-with-stdin".as_ref()];
         let log = folder.path().join(format!("{name}.log"));
-        Process::start(name, args, &log)
+        let mut process = Process::new(name, args, &log);
+        process.binary.clone_from(&spec.binary);
+        process.restart();
+        process
     };
     let brokers = (0..spec.brokers).map(|node| {
         let data = folder.path().join(format!("broker-{node}"));

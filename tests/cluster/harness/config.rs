@@ -1,9 +1,10 @@
 //! The clusters that stories ask for, and the configuration files of their processes.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
+use super::process::BINARY;
 use super::secured::Secured;
 
 /// `raft.stagger` for stories about who succeeds a dead leader: priorities only give a head start, which is
@@ -40,6 +41,10 @@ pub struct Spec {
     pub gateways: usize,
     /// The size of each broker's own disk, on which its data folder lies.
     pub disk_bytes: Option<u64>,
+    /// The binary that all processes run at first.
+    pub binary: PathBuf,
+    /// A `.tar.gz` with the data folders that the brokers start on: `broker-0` and so on.
+    pub data_folders: Option<PathBuf>,
     broker_settings: Vec<(String, Value)>,
     gateway_settings: Vec<(String, Value)>,
     pub secured: Option<Secured>,
@@ -54,6 +59,8 @@ impl Spec {
             replication_factor: brokers.min(3) as u32,
             gateways: 1,
             disk_bytes: None,
+            binary: BINARY.into(),
+            data_folders: None,
             broker_settings: Vec::new(),
             gateway_settings: Vec::new(),
             secured: None,
@@ -65,7 +72,7 @@ impl Spec {
         self
     }
 
-    /// Only if [`super::SmallDisk::can_be_made`].
+    /// Gives each broker a tmpfs of this size. Needs root.
     pub fn disks_of(mut self, bytes: u64) -> Self {
         self.disk_bytes = Some(bytes);
         self

@@ -58,20 +58,30 @@ pub struct KeyLedger {
 impl Load {
     /// Writers whose client retries.
     pub fn with_retries(client: &Client, writers: u64) -> Self {
-        Self::start(Way::Client(client.clone()), writers)
+        Self::start(Way::Client(client.clone()), "load", writers)
     }
 
     /// Writers that send every write once, so that nothing hides a failed request.
     pub fn without_retries(client: RecordsClient<Channel>, writers: u64) -> Self {
-        Self::start(Way::Once(client), writers)
+        Self::without_retries_on("load", client, writers)
     }
 
-    fn start(way: Way, count: u64) -> Self {
+    /// The same on keys with their own prefix, so that it can run beside another load.
+    pub fn without_retries_on(prefix: &str, client: RecordsClient<Channel>, writers: u64) -> Self {
+        Self::start(Way::Once(client), prefix, writers)
+    }
+
+    fn start(way: Way, prefix: &str, count: u64) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let mut writers = JoinSet::new();
         for writer in 0..count {
-            writers.spawn(write(way.clone(), writer, stop.clone(), acknowledged.clone()));
+            writers.spawn(write(
+                way.clone(),
+                format!("{prefix}-{writer}"),
+                stop.clone(),
+                acknowledged.clone(),
+            ));
         }
         Self { stop, acknowledged, writers }
     }
@@ -103,13 +113,13 @@ impl Load {
     }
 }
 
-async fn write(way: Way, writer: u64, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicU64>) -> Ledger {
+async fn write(way: Way, prefix: String, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicU64>) -> Ledger {
     let mut ledger = Ledger::default();
     for number in 1.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let key = format!("load-{writer}-{}", number % KEYS_PER_WRITER);
+        let key = format!("{prefix}-{}", number % KEYS_PER_WRITER);
         let entry = ledger.keys.entry(key.clone()).or_default();
         entry.sent_last = number;
         entry.sent_count += 1;
@@ -150,6 +160,7 @@ impl Ledger {
     /// Reads every key. Its value must be the one acknowledged last, or a later one whose answer was lost.
     /// Its version must show that every acknowledged write was applied, and none twice.
     pub async fn check(&self, client: &Client) {
+        assert!(self.acknowledged > 0, "no write was acknowledged, so there is nothing to check");
         for (key, entry) in &self.keys {
             let record =
                 client.get(key.clone(), Consistency::Linearizable).await.unwrap().unwrap_or_default();

@@ -15,7 +15,7 @@ mod secured;
 mod small_disk;
 mod waiting;
 
-pub use cluster::{Cluster, all_led, leaders, leads_per_broker, slot, terms};
+pub use cluster::{Cluster, all_led, leaders, leads_per_broker, slot, terms, unpack};
 pub use config::{
     ClusterPorts, ENDLESS_LEASE, LONG_STAGGER, PATIENT_LEASE, PATIENT_PARKING, PATIENT_PROBE,
     PATIENT_STAGGER, Spec, fixed_partitions, set,

@@ -13,9 +13,12 @@ use super::waiting::{PATIENCE, wait_until};
 /// How many lines of a log a failed test prints.
 const LOG_LINES_SHOWN: usize = 60;
 
+/// The binary under test.
+pub const BINARY: &str = env!("CARGO_BIN_EXE_evenkeel");
+
 /// The binary under test, without any settings from this test's own environment.
 fn command() -> Command {
-    without_own_settings(Command::new(env!("CARGO_BIN_EXE_evenkeel")))
+    without_own_settings(Command::new(BINARY))
 }
 
 fn without_own_settings(mut command: Command) -> Command {
@@ -59,7 +62,7 @@ pub async fn evenkeel_unread<S: Into<OsString>>(args: impl IntoIterator<Item = S
 /// A shell for a line that an operator would type. There `evenkeel` is the binary under test, without any
 /// settings from this test's own environment.
 pub fn shell(line: &str) -> tokio::process::Command {
-    let program = Path::new(env!("CARGO_BIN_EXE_evenkeel")).parent().unwrap();
+    let program = Path::new(BINARY).parent().unwrap();
     let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap());
     let mut shell = tokio::process::Command::from(without_own_settings(Command::new("sh")));
     shell.args(["-c", line]).env("PATH", path).stdin(Stdio::null()).kill_on_drop(true);
@@ -84,6 +87,8 @@ pub struct Process {
     /// What precedes the binary on the command line: a program that turns into it, and that program's
     /// arguments.
     launcher: Vec<OsString>,
+    /// The binary that the process runs when it is started again.
+    pub binary: PathBuf,
     args: Vec<OsString>,
     /// Variables that the process gets when it is started again.
     pub environment: Vec<(String, OsString)>,
@@ -108,12 +113,27 @@ impl Process {
         args: impl IntoIterator<Item = S>,
         log: &Path,
     ) -> Self {
-        let args = args.into_iter().map(Into::into).collect();
-        let environment = Vec::new();
-        let mut process =
-            Self { name: name.into(), launcher, args, environment, log: log.to_owned(), child: None };
+        let mut process = Self::new(name, args, log);
+        process.launcher = launcher;
         process.restart();
         process
+    }
+
+    /// A process that does not run until [`Self::restart`].
+    pub fn new<S: Into<OsString>>(
+        name: impl Into<String>,
+        args: impl IntoIterator<Item = S>,
+        log: &Path,
+    ) -> Self {
+        Self {
+            name: name.into(),
+            launcher: Vec::new(),
+            binary: BINARY.into(),
+            args: args.into_iter().map(Into::into).collect(),
+            environment: Vec::new(),
+            log: log.to_owned(),
+            child: None,
+        }
     }
 
     /// Starts the process (again) with the same arguments. Its output is appended to the same log.
@@ -122,10 +142,10 @@ impl Process {
         let output = OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
         let errors = output.try_clone().unwrap();
         let mut command = match self.launcher.split_first() {
-            None => command(),
+            None => without_own_settings(Command::new(&self.binary)),
             Some((program, args)) => {
                 let mut launcher = without_own_settings(Command::new(program));
-                launcher.args(args).arg(env!("CARGO_BIN_EXE_evenkeel"));
+                launcher.args(args).arg(&self.binary);
                 launcher
             }
         };

@@ -1,0 +1,328 @@
+//! What earlier releases stored still opens, and a program written against 0.1.0 still runs.
+//!
+//! The fixtures, and how they were recorded, are in `tests/fixtures`.
+
+#[path = "../fixtures/0.1.0/program.rs"]
+mod program_of_0_1_0;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use evenkeel_client::{Client, ListQuery, WatchQuery};
+use evenkeel_protocol::internal::v1::Command;
+use evenkeel_protocol::v1::batch_operation::Operation;
+use evenkeel_protocol::v1::watch_event::Kind;
+use evenkeel_protocol::v1::{BatchOperation, BatchPut, PutRequest, Record, RequestId};
+use evenkeel_raft_storage::types::raft;
+use evenkeel_raft_storage::{PartitionReader, StateStore, StoreOptions};
+use http::Method;
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use openraft::storage::RaftStateMachine;
+use prost::Message;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::harness::{
+    Cluster, PATIENCE, PATIENT_LEASE, PATIENT_PARKING, Spec, evenkeel, http, send, unpack, wait_until,
+};
+
+/// The folders in `tests/fixtures`.
+const RELEASES: [&str; 1] = ["0.1.0"];
+const BROKERS: usize = 3;
+const ALL_RECORDS: &str = "/v1/records?limit=1000";
+
+/// A fixture's `expected.json`: what the release answered before it was killed.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Fixture {
+    #[serde(skip)]
+    folder: PathBuf,
+    cluster_id: String,
+    partitions: u32,
+    request: GrpcWrite,
+    idempotent: HttpWrite,
+    /// The body that a GET returned, by path.
+    answers: BTreeMap<String, Value>,
+    changes: Vec<Change>,
+    snapshots: Vec<RecordedSnapshot>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct GrpcWrite {
+    key: String,
+    value: String,
+    client_id: u64,
+    sequence: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct HttpWrite {
+    path: String,
+    value: String,
+    idempotency_key: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RecordedSnapshot {
+    partition: u32,
+    /// Term, node id and index.
+    last_log_id: [u64; 3],
+}
+
+/// Partition, position, `put` or `delete`, key in base64, and version.
+type Change = (u32, u64, String, String, u64);
+
+impl Fixture {
+    fn of(release: &str) -> Self {
+        let folder = fixtures().join(release);
+        let expected = std::fs::read(folder.join("expected.json")).unwrap();
+        let fixture = Self { folder, ..serde_json::from_slice(&expected).unwrap() };
+        assert!(fixture.records().len() > 100 && fixture.changes.len() > 100, "{release} expects too little");
+        fixture
+    }
+
+    fn data_folders(&self) -> PathBuf {
+        self.folder.join("data-folders.tar.gz")
+    }
+
+    fn spec(&self) -> Spec {
+        let mut spec = Spec::new(BROKERS as u64, self.partitions);
+        spec.data_folders = Some(self.data_folders());
+        spec.broker("cluster.id", self.cluster_id.as_str())
+            .broker("raft.lease", PATIENT_LEASE)
+            .gateway("routing.park_timeout", PATIENT_PARKING)
+    }
+
+    /// In key order.
+    fn records(&self) -> Vec<Record> {
+        let bytes = |record: &Value, name: &str| match record[name].as_str() {
+            Some(text) => Bytes::from(text.to_owned()),
+            None => BASE64_STANDARD.decode(record[format!("{name}Base64")].as_str().unwrap()).unwrap().into(),
+        };
+        let record = |record: &Value| Record {
+            key: bytes(record, "key"),
+            value: bytes(record, "value"),
+            version: record["version"].as_u64().unwrap(),
+            position: record["position"].as_u64().unwrap(),
+            partition_id: record["partitionId"].as_u64().unwrap().try_into().unwrap(),
+            revision: None,
+        };
+        self.answers[ALL_RECORDS]["records"].as_array().unwrap().iter().map(record).collect()
+    }
+
+    fn record(&self, key: &str) -> Record {
+        self.records().into_iter().find(|record| record.key == key).unwrap()
+    }
+
+    fn records_of(&self, partition: u32) -> Vec<Record> {
+        self.records().into_iter().filter(|record| record.partition_id == partition).collect()
+    }
+
+    fn repeated_put(&self) -> PutRequest {
+        let GrpcWrite { key, value, client_id, sequence } = &self.request;
+        PutRequest {
+            key: key.clone().into(),
+            value: value.clone().into(),
+            precondition: None,
+            request_id: Some(RequestId { client_id: *client_id, sequence: *sequence }),
+        }
+    }
+}
+
+fn fixtures() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures")
+}
+
+/// The first place where `found` differs from `expected`. Objects may have gained fields.
+fn difference(expected: &Value, found: &Value) -> Option<String> {
+    match (expected, found) {
+        (Value::Object(expected), Value::Object(found)) => expected.iter().find_map(|(name, expected)| {
+            let inner =
+                found.get(name).map_or(Some(" is missing".into()), |found| difference(expected, found));
+            Some(format!(".{name}{}", inner?))
+        }),
+        (Value::Array(expected), Value::Array(found)) if expected.len() == found.len() => {
+            let mut pairs = expected.iter().zip(found).enumerate();
+            pairs.find_map(|(at, (expected, found))| Some(format!("[{at}]{}", difference(expected, found)?)))
+        }
+        _ => (expected != found).then(|| format!(" is {found}, not {expected}")),
+    }
+}
+
+/// Compares records, runs, audit entries, the drain, the pause and a page token with the recording.
+async fn assert_answers(cluster: &Cluster, fixture: &Fixture) {
+    for (path, expected) in &fixture.answers {
+        // A new gateway needs a moment to read the system group.
+        wait_until(&format!("the recorded answer to {path}"), async || {
+            let answer = http(Method::GET, &cluster.api(path)).await?;
+            if answer.status != 200 {
+                return Err(answer.text());
+            }
+            difference(expected, &answer.json()).map_or(Ok(()), Err)
+        })
+        .await;
+    }
+}
+
+async fn assert_changes(client: &Client, fixture: &Fixture) {
+    let after = (1..=fixture.partitions).map(|partition| (partition, 0)).collect();
+    let mut watch = client.watch(WatchQuery { after, ..Default::default() }).await.unwrap();
+    let mut changes: Vec<Change> = Vec::new();
+    while changes.len() < fixture.changes.len() {
+        let response = tokio::time::timeout(PATIENCE, watch.next()).await;
+        for event in response.expect("the watch lacks changes").unwrap().events {
+            let kind = if event.kind() == Kind::Put { "put" } else { "delete" };
+            let Record { partition_id, position, key, version, .. } = event.record.unwrap();
+            changes.push((partition_id, position, kind.to_owned(), BASE64_STANDARD.encode(key), version));
+        }
+    }
+    changes.sort();
+    assert_eq!(changes, fixture.changes);
+}
+
+/// A write that the release acknowledged gets its first answer again.
+async fn assert_request_ids(cluster: &Cluster, fixture: &Fixture) {
+    let first = fixture.record(&fixture.request.key);
+    let again = cluster.records().put(fixture.repeated_put()).await.unwrap().into_inner();
+    assert_eq!((again.position, again.version), (first.position, first.version));
+
+    let HttpWrite { path, value, idempotency_key } = &fixture.idempotent;
+    let first = fixture.record(path.strip_prefix("/v1/records/").unwrap());
+    let headers = [("idempotency-key", idempotency_key.as_str())];
+    let again = send(Method::PUT, &cluster.api(path), &headers, value.clone()).await.unwrap();
+    let expected = json!({"position": first.position, "version": first.version});
+    assert_eq!(difference(&expected, &again.json()), None);
+}
+
+async fn assert_whole(cluster: &Cluster, fixture: &Fixture) {
+    assert_answers(cluster, fixture).await;
+    assert_changes(&cluster.client(), fixture).await;
+    assert_request_ids(cluster, fixture).await;
+    let refused = cluster.rebalance().await;
+    assert_eq!(refused.header("rebalance-status"), Some("refused"), "the pause no longer holds");
+    let large = fixture.record("r/040");
+    let condition = evenkeel_client::Condition::VersionEquals(large.version);
+    let written = cluster.client().put(large.key, "new", Some(condition)).await.unwrap();
+    assert_eq!(written.version, large.version + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_folders_of_0_1_0_open_and_move_to_the_newest_version() {
+    let fixture = Fixture::of("0.1.0");
+    let cluster = Cluster::start(fixture.spec()).await;
+    assert_whole(&cluster, &fixture).await;
+}
+
+/// Guards the fixtures themselves: without a tail, no log would be replayed.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_data_folder_has_tables_large_values_and_a_log_tail() {
+    for release in RELEASES {
+        let fixture = Fixture::of(release);
+        let folder = tempfile::tempdir().unwrap();
+        unpack(&fixture.data_folders(), folder.path());
+        for node in 0..BROKERS {
+            let state = folder.path().join(format!("broker-{node}/state"));
+            assert!(std::fs::read_dir(state.join("tree/blobs")).unwrap().count() > 0, "{release}");
+            let store = StateStore::open(state, StoreOptions::default()).unwrap();
+            for partition in 1..=fixture.partitions {
+                let last = fixture.records_of(partition).iter().map(|record| record.position).max().unwrap();
+                let in_tables = store.applied_at_open(partition);
+                assert!((10..last).contains(&in_tables), "{release}: {in_tables} of {last} entries");
+            }
+        }
+    }
+}
+
+fn stored_records(reader: &PartitionReader) -> Vec<Record> {
+    reader.list(b"", b"", b"", usize::MAX, usize::MAX).unwrap().0
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_snapshots_of_every_release_install_with_records_and_request_ids() {
+    for release in RELEASES {
+        let fixture = Fixture::of(release);
+        assert_eq!(fixture.snapshots.len(), fixture.partitions as usize);
+        let folder = tempfile::tempdir().unwrap();
+        let store = StateStore::open(folder.path(), StoreOptions::default()).unwrap();
+        for &RecordedSnapshot { partition, last_log_id: [term, node_id, index] } in &fixture.snapshots {
+            let log_id = |index| raft::LogId::new(raft::CommittedLeaderId { term, node_id }, index);
+            let (mut machine, reader) = store.partition(partition).unwrap();
+            let stream = std::fs::read(fixture.folder.join(format!("snapshot-{partition}.bin"))).unwrap();
+            let mut receiver = store.snapshot_receiver(partition).await.unwrap();
+            receiver.push(stream.into()).await.unwrap();
+            let meta = raft::SnapshotMeta { last_log_id: Some(log_id(index)), ..Default::default() };
+            machine.install_snapshot(&meta, receiver.finish().await.unwrap()).await.unwrap();
+            assert_eq!(stored_records(&reader), fixture.records_of(partition), "{release}");
+
+            if fixture.record(&fixture.request.key).partition_id == partition {
+                let entry = raft::Entry::new(log_id(index + 1), payload_of(fixture.repeated_put()));
+                machine.apply(futures::stream::iter([Ok((entry, None))])).await.unwrap();
+                assert_eq!(*reader.applied().borrow(), index + 1);
+                assert_eq!(
+                    stored_records(&reader),
+                    fixture.records_of(partition),
+                    "{release}: applied twice"
+                );
+            }
+        }
+    }
+}
+
+fn payload_of(PutRequest { key, value, precondition, request_id }: PutRequest) -> raft::Payload {
+    let put = BatchOperation { operation: Some(Operation::Put(BatchPut { key, value, precondition })) };
+    let command = Command { request_id, operations: vec![put], ..Default::default() };
+    EntryPayload::Normal(evenkeel_raft_storage::Command(command.encode_to_vec().into()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backup_of_every_release_restores() {
+    for release in RELEASES {
+        let fixture = Fixture::of(release);
+        let cluster = Cluster::start(Spec::new(1, 2)).await;
+        let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
+        let backup = fixture.folder.join("backup.jsonl");
+        let output = evenkeel(["restore", backup.to_str().unwrap(), &gateway]).await;
+        assert!(output.status.success(), "{release}: {output:?}");
+        let restored = cluster.client().list(ListQuery { page_size: 1000, ..Default::default() }).await;
+        let contents = |records: Vec<Record>| -> Vec<(Bytes, Bytes)> {
+            records.into_iter().map(|record| (record.key, record.value)).collect()
+        };
+        assert_eq!(contents(restored.unwrap().records), contents(fixture.records()), "{release}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_program_written_against_0_1_0_runs() {
+    let cluster = Cluster::start(Spec::new(3, 3)).await;
+    let address = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
+    let ran = tokio::time::timeout(PATIENCE, Box::pin(program_of_0_1_0::run(&address))).await;
+    ran.expect("the program hangs").unwrap();
+}
+
+#[test]
+fn every_fixture_is_tested() {
+    let entries = std::fs::read_dir(fixtures()).unwrap().map(Result::unwrap);
+    let recorded = entries.filter(|entry| entry.path().join("expected.json").exists());
+    let mut releases: Vec<_> = recorded.map(|entry| entry.file_name()).collect();
+    releases.sort();
+    assert_eq!(releases, RELEASES);
+}
+
+#[test]
+fn an_answer_may_gain_fields_and_nothing_else() {
+    let expected = json!({"list": [{"a": 1, "b": null}]});
+    for (found, wanted) in [
+        (json!({"list": [{"a": 1, "b": null, "c": 3}], "more": 1}), None),
+        (json!({"list": [{"a": 2, "b": null}]}), Some(".list[0].a is 2, not 1")),
+        (json!({"list": [{"a": 1}]}), Some(".list[0].b is missing")),
+        (json!({"list": []}), Some(r#".list is [], not [{"a":1,"b":null}]"#)),
+    ] {
+        assert_eq!(difference(&expected, &found).as_deref(), wanted);
+    }
+}
