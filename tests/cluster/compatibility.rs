@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use evenkeel_client::{Client, ListQuery, WatchQuery};
+use evenkeel_protocol::Position;
 use evenkeel_protocol::internal::v1::Command;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::watch_event::Kind;
-use evenkeel_protocol::v1::{BatchOperation, BatchPut, PutRequest, Record, RequestId};
+use evenkeel_protocol::v1::{BatchOperation, BatchPut, PutRequest, Record, RequestId, WatchEvent};
 use evenkeel_raft_storage::types::raft;
 use evenkeel_raft_storage::{PartitionReader, StateStore, StoreOptions};
 use http::Method;
@@ -30,7 +31,7 @@ use crate::harness::{
 };
 
 /// The folders in `tests/fixtures`.
-const RELEASES: [&str; 1] = ["0.1.0"];
+const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v1/records?limit=1000";
 
@@ -77,6 +78,12 @@ struct RecordedSnapshot {
 
 /// Partition, position, `put` or `delete`, key in base64, and version.
 type Change = (u32, u64, String, String, u64);
+
+fn change_of(event: WatchEvent) -> Change {
+    let kind = if event.kind() == Kind::Put { "put" } else { "delete" };
+    let Record { partition_id, position, key, version, .. } = event.record.unwrap();
+    (partition_id, position, kind.to_owned(), BASE64_STANDARD.encode(key), version)
+}
 
 impl Fixture {
     fn of(release: &str) -> Self {
@@ -176,11 +183,7 @@ async fn assert_changes(client: &Client, fixture: &Fixture) {
     let mut changes: Vec<Change> = Vec::new();
     while changes.len() < fixture.changes.len() {
         let response = tokio::time::timeout(PATIENCE, watch.next()).await;
-        for event in response.expect("the watch lacks changes").unwrap().events {
-            let kind = if event.kind() == Kind::Put { "put" } else { "delete" };
-            let Record { partition_id, position, key, version, .. } = event.record.unwrap();
-            changes.push((partition_id, position, kind.to_owned(), BASE64_STANDARD.encode(key), version));
-        }
+        changes.extend(response.expect("the watch lacks changes").unwrap().events.into_iter().map(change_of));
     }
     changes.sort();
     assert_eq!(changes, fixture.changes);
@@ -215,7 +218,39 @@ async fn assert_whole(cluster: &Cluster, fixture: &Fixture) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_data_folders_of_0_1_0_open_and_move_to_the_newest_version() {
     let fixture = Fixture::of("0.1.0");
+    let mut cluster = Cluster::start(fixture.spec()).await;
+    let uuid = cluster.wait_for_version("0.2").await;
+    cluster.wait_for_folder_format(2).await;
+    assert_answers(&cluster, &fixture).await;
+
+    // The converted folders must open, too.
+    for node in 0..BROKERS {
+        cluster.kill(node);
+    }
+    cluster.gateways[0].kill();
+    for process in cluster.brokers.iter_mut().chain(&mut cluster.gateways) {
+        process.restart();
+    }
+    assert_eq!(cluster.wait_for_version("0.2").await, uuid);
+    assert_whole(&cluster, &fixture).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_folders_of_0_1_0_keep_their_format_while_the_version_is_held_back() {
+    let fixture = Fixture::of("0.1.0");
+    let cluster = Cluster::start(fixture.spec().broker("cluster.version_max", "0.1")).await;
+    // Without the hold, the version would rise together with the UUID's adoption.
+    let uuid = cluster.wait_for_version("0.1").await;
+    assert_whole(&cluster, &fixture).await;
+    assert_eq!(cluster.wait_for_version("0.1").await, uuid);
+    cluster.wait_for_folder_format(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_folders_of_0_2_0_open_with_their_cluster_uuid() {
+    let fixture = Fixture::of("0.2.0");
     let cluster = Cluster::start(fixture.spec()).await;
+    assert_eq!(cluster.wait_for_version("0.2").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
     assert_whole(&cluster, &fixture).await;
 }
 
@@ -259,6 +294,14 @@ async fn the_snapshots_of_every_release_install_with_records_and_request_ids() {
             let meta = raft::SnapshotMeta { last_log_id: Some(log_id(index)), ..Default::default() };
             machine.install_snapshot(&meta, receiver.finish().await.unwrap()).await.unwrap();
             assert_eq!(stored_records(&reader), fixture.records_of(partition), "{release}");
+            // Format 1 has no changes.
+            if release != "0.1.0" {
+                let kept = reader.changes(Position(0), b"", usize::MAX, usize::MAX).unwrap().events;
+                let recorded = fixture.changes.iter().filter(|change| change.0 == partition).cloned();
+                let mut kept: Vec<Change> = kept.into_iter().map(change_of).collect();
+                kept.sort();
+                assert_eq!(kept, recorded.collect::<Vec<_>>(), "{release}");
+            }
 
             if fixture.record(&fixture.request.key).partition_id == partition {
                 let entry = raft::Entry::new(log_id(index + 1), payload_of(fixture.repeated_put()));

@@ -360,7 +360,7 @@ async fn what_the_page_on_the_api_shows_goes_as_it_says() {
         tour.prepare("evenkeel pause").await?;
         for shown in shown_in("docs/api.md").iter().filter(|shown| !is_left_out(&shown.command)) {
             match shown.command.as_str() {
-                command if command.contains("/v1/records/lights/kitchen --data-binary") => {
+                command if command.contains("/records/lights/kitchen --data-binary") => {
                     tour.prepare("evenkeel resume").await?;
                 }
                 "curl -s localhost:8080/cluster/v2/rebalance/2" => {

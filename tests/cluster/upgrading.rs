@@ -36,14 +36,15 @@ async fn every_broker_is_restarted_under_load_and_no_request_fails() {
 async fn data_of_a_newer_version_is_refused_with_both_versions_and_left_alone() {
     let mut cluster = Cluster::start(Spec::new(1, 1)).await;
     cluster.client().put("key", "value", None).await.unwrap();
+    cluster.wait_for_folder_format(2).await;
     cluster.kill(0);
     let folder = cluster.data_directory(0);
     let segment = folder.join("log").join("00000000000000000001.log");
     type Raise = fn(&mut Vec<u8>);
     let cases: [(&Path, &str, Raise); 2] = [
-        (&folder.join("identity.json"), "newer than 1", |bytes| {
+        (&folder.join("identity.json"), "newer than 2", |bytes| {
             let text = String::from_utf8(std::mem::take(bytes)).unwrap();
-            *bytes = text.replace("\"format\": 1", "\"format\": 7").into_bytes();
+            *bytes = text.replace("\"format\": 2", "\"format\": 7").into_bytes();
         }),
         (&segment, "newer than 2", |bytes| bytes[8] = 7),
     ];
@@ -78,7 +79,7 @@ async fn a_peer_that_speaks_only_newer_versions_is_refused_with_both_ranges() {
     let as_broker = RaftClient::new(newer).probe(ProbeRequest::default()).await.unwrap_err();
     for refused in [as_gateway, as_broker] {
         assert_eq!(refused.code(), Code::FailedPrecondition);
-        for part in ["8 to 9", "1 to 1", "upgrade"] {
+        for part in ["8 to 9", "1 to 2", "upgrade"] {
             assert!(refused.message().contains(part), "{part:?} is missing in: {}", refused.message());
         }
     }

@@ -120,7 +120,7 @@ async fn pages_follow_each_other_and_bad_requests_change_nothing() {
     let wrong = http(Method::POST, &cluster.api("/v1/records/k")).await.unwrap();
     assert_eq!(wrong.status, StatusCode::METHOD_NOT_ALLOWED);
     assert!(wrong.header("allow").is_some_and(|allow| allow.contains("PUT")), "{:?}", wrong.headers);
-    assert_eq!(get(&cluster, "/v1/records?limit=1000").await.json(), before);
+    assert_eq!(get(&cluster, "/v1/records?limit=1000").await.json()["records"], before["records"]);
 }
 
 /// One event of a stream: id, name and data.

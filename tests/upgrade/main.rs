@@ -210,7 +210,7 @@ impl Upgrade {
         self.launch_broker(node, Release::Old);
         wait_until("the empty broker of the old release to be refused", async || {
             let since = self.cluster.brokers[node].log().split_off(log.len());
-            if since.contains("wire version") { Ok(()) } else { Err(since) }
+            if since.contains("the caller runs release 0.1.0") { Ok(()) } else { Err(since) }
         })
         .await;
         self.progress().await;

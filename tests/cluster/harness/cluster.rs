@@ -20,7 +20,7 @@ use super::config::{ClusterPorts, Spec};
 use super::http::{Answer, http};
 use super::metrics::{PARTITIONS, Scrape};
 use super::ports::reserve_ports;
-use super::process::Process;
+use super::process::{BINARY, Process};
 use super::rebalance_api::{RebalanceApi, run_of};
 use super::secured::ADMIN;
 use super::small_disk::SmallDisk;
@@ -53,7 +53,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts every process, and waits until the gateways know a leader for every partition.
+    /// Starts every process, and waits until the gateways know a leader for every partition and the
+    /// cluster's UUID.
     pub async fn start(spec: Spec) -> Self {
         let slot = slot().await;
         let mut attempt = 1;
@@ -68,6 +69,10 @@ impl Cluster {
         let cluster = Self { spec, ports, brokers, gateways, disks, folder, _slot: slot };
         for gateway in 0..cluster.gateways.len() {
             cluster.wait_for_gateway(gateway, "all brokers and all leaders", all_led).await;
+            // Release 0.1.0 has none.
+            if cluster.spec.binary == Path::new(BINARY) {
+                cluster.wait_for_gateway(gateway, "the cluster's UUID", |t| !t.cluster_uuid.is_empty()).await;
+            }
         }
         cluster
     }
@@ -188,7 +193,6 @@ impl Cluster {
     }
 
     /// Waits until the cluster has a UUID and this cluster version, and returns the UUID.
-    #[allow(dead_code, reason = "for tests/upgrade")]
     pub async fn wait_for_version(&self, version: &str) -> String {
         wait_until(&format!("a cluster UUID and cluster version {version}"), async || {
             let answer = look(&self.spec, self.ports.gateways[0][1], "/cluster/v2/brokers").await?.json();
@@ -199,7 +203,6 @@ impl Cluster {
     }
 
     /// Waits until the `identity.json` of every broker states this format.
-    #[allow(dead_code, reason = "for tests/upgrade")]
     pub async fn wait_for_folder_format(&self, format: u64) {
         for node in 0..self.brokers.len() {
             wait_until(&format!("the data folder of broker {node} to have format {format}"), async || {
