@@ -1,1 +1,206 @@
-//! Conditions on revisions.
+//! Revisions and the conditions on them, over gRPC, HTTP and the command line.
+
+use std::process::Output;
+
+use evenkeel_client::{ClusterUuid, Expect, ListQuery, Revision, WatchQuery};
+use evenkeel_protocol::v1::{
+    BatchOperation, BatchPut, Consistency, PutRequest, RequestId, StreamedWrite, StreamedWrites,
+    batch_operation, streamed_result,
+};
+use http::Method;
+use serde_json::Value;
+use tonic::Code;
+use tonic_types::StatusExt;
+
+use crate::harness::{Answer, Cluster, Spec, evenkeel, send};
+
+/// Starts a cluster, and waits until it has its UUID and this cluster version.
+pub async fn start_at(version: &str, spec: Spec) -> (Cluster, ClusterUuid) {
+    let cluster = Cluster::start(spec.broker("cluster.version_max", version)).await;
+    let topology = cluster
+        .wait_for("a cluster UUID", |view| !view.cluster_uuid.is_empty() && view.cluster_version == version)
+        .await;
+    (cluster, topology.cluster_uuid.parse().unwrap())
+}
+
+/// Runs a command against the first gateway.
+pub async fn cli(cluster: &Cluster, words: &[&str]) -> Output {
+    let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
+    evenkeel([words, &[&gateway, "--api", &cluster.api("")]].concat()).await
+}
+
+/// Backs a cluster up, ends it, and restores its records into a new one of the same shape.
+pub async fn restored(cluster: Cluster) -> (Cluster, ClusterUuid) {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup.jsonl");
+    let backup = cli(&cluster, &["backup", file.to_str().unwrap()]).await;
+    assert!(backup.status.success(), "{backup:?}");
+    let spec = cluster.spec.clone();
+    drop(cluster);
+    let (cluster, uuid) = start_at("0.2", spec).await;
+    let restore = cli(&cluster, &["restore", file.to_str().unwrap()]).await;
+    assert!(restore.status.success(), "{restore:?}");
+    (cluster, uuid)
+}
+
+async fn lock(cluster: &Cluster, method: Method, headers: &[(&str, &str)], body: &str) -> Answer {
+    send(method, &cluster.api("/v2/records/lock"), headers, body.to_owned()).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revision_does_not_match_a_recreated_record() {
+    let (cluster, uuid) = start_at("0.2", Spec::new(1, 2)).await;
+    let client = cluster.client();
+    let pipeline = client.pipeline(4);
+    let mut watch = client.watch(WatchQuery::default()).await.unwrap();
+    let mine = client.put_if("lock", "A", Expect::Absent).await.unwrap();
+    client.delete("lock", None).await.unwrap();
+    let theirs = pipeline.put_if("lock", "B", Expect::Absent).await.unwrap();
+    assert_eq!((mine.version, theirs.version), (1, 1));
+    let (stale, current) = (mine.revision.unwrap(), theirs.revision.unwrap());
+    assert_eq!(Revision::from(current).cluster, uuid);
+
+    let refusals = [
+        client.delete_if("lock", stale).await.unwrap_err(),
+        client.put_if("lock", "A", stale).await.unwrap_err(),
+        pipeline.delete_if("lock", stale).await.unwrap_err(),
+    ];
+    for refused in refusals {
+        assert!(refused.is_precondition_failed(), "{refused}");
+        assert_eq!(
+            refused.refusal().unwrap().metadata["current_revision"],
+            Revision::from(current).to_string()
+        );
+    }
+    let read = client.get("lock", Consistency::Linearizable).await.unwrap().unwrap();
+    assert_eq!((&read.value[..], read.revision), (&b"B"[..], Some(current)));
+    assert_eq!(client.list(ListQuery::default()).await.unwrap().records, [read]);
+    let mut watched = Vec::new();
+    while watched.len() < 3 {
+        let events = watch.next().await.unwrap().events;
+        watched.extend(events.into_iter().map(|event| event.record.unwrap().revision));
+    }
+    assert_eq!(watched, [Some(stale), None, Some(current)]);
+
+    assert!(pipeline.delete_if("lock", current).await.unwrap().existed);
+    assert!(client.put_if("lock", "C", Expect::Present).await.unwrap_err().is_precondition_failed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn v2_uses_the_revision_as_its_etag() {
+    // No wait for the UUID: the first request does that.
+    let cluster = Cluster::start(Spec::new(1, 2)).await;
+    assert_eq!(lock(&cluster, Method::PUT, &[("if-match", "*")], "A").await.status, 412);
+    let mine = lock(&cluster, Method::PUT, &[("if-none-match", "*")], "A").await;
+    let stale = mine.header("etag").unwrap();
+    assert_eq!((mine.status.as_u16(), stale), (201, &*mine.json()["revision"].to_string()));
+    let unchanged = lock(&cluster, Method::GET, &[("if-none-match", stale)], "").await;
+    assert_eq!(
+        (unchanged.status.as_u16(), unchanged.header("etag"), &*unchanged.text()),
+        (304, Some(stale), "")
+    );
+
+    assert_eq!(lock(&cluster, Method::DELETE, &[("if-match", "*")], "").await.status, 200);
+    assert_eq!(lock(&cluster, Method::GET, &[("if-none-match", stale)], "").await.status, 404);
+    let theirs = lock(&cluster, Method::PUT, &[("if-none-match", "*")], "B").await;
+    let current = theirs.header("etag").unwrap();
+    for method in [Method::GET, Method::PUT, Method::DELETE] {
+        assert_eq!(lock(&cluster, method, &[("if-match", stale)], "").await.status, 412);
+    }
+    for unusable in ["\"1\"", &format!("W/{current}"), &format!("{stale}, {current}")] {
+        let refused = lock(&cluster, Method::DELETE, &[("if-match", unusable)], "").await;
+        assert_eq!((refused.status.as_u16(), &refused.json()["reason"]), (400, &"BAD_PRECONDITION".into()));
+    }
+    assert_eq!(lock(&cluster, Method::GET, &[("if-none-match", stale)], "").await.text(), "B");
+    let url = cluster.api("/v1/records/lock");
+    let v1 = send(Method::GET, &url, &[("if-none-match", "\"1\"")], String::new()).await.unwrap();
+    assert_eq!((v1.header("etag"), &*v1.text()), (Some("\"1\""), "B"));
+
+    let retried = [("if-match", current), ("idempotency-key", "once")];
+    let first = lock(&cluster, Method::PUT, &retried, "C").await;
+    let again = lock(&cluster, Method::PUT, &retried, "C").await;
+    assert_eq!((first.status.as_u16(), first.json()), (200, again.json()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_line_writes_on_a_revision() {
+    let (cluster, _) = start_at("0.2", Spec::new(1, 1)).await;
+    let revision = async |words: &[&str]| {
+        let output = cli(&cluster, &[words, &["--output", "json"]].concat()).await;
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()["revision"].as_str().unwrap().to_owned()
+    };
+    let stale = revision(&["put", "k", "1"]).await;
+    let current = revision(&["put", "k", "2", "--if-revision", &stale]).await;
+    assert_eq!(revision(&["get", "k"]).await, current);
+    for (given, code, text) in [(&*stale, 1, &*current), ("2", 2, "not a revision")] {
+        let refused = cli(&cluster, &["delete", "k", "--if-revision", given]).await;
+        assert_eq!(refused.status.code(), Some(code), "{refused:?}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(text), "{refused:?}");
+    }
+    assert!(cli(&cluster, &["delete", "k", "--if-revision", &current]).await.status.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revision_from_before_a_restore_matches_nothing() {
+    let (cluster, old_uuid) = start_at("0.2", Spec::new(1, 1)).await;
+    let before = cluster.client().put("lock", "A", None).await.unwrap().revision.unwrap();
+    let (cluster, new_uuid) = restored(cluster).await;
+    let client = cluster.client();
+    let record = client.get("lock", Consistency::Linearizable).await.unwrap().unwrap();
+    // Brokers compare only the position.
+    let same_position = Revision { cluster: old_uuid, ..record.revision.unwrap().into() };
+    for stale in [before.into(), same_position] {
+        let unary = client.delete_if("lock", stale).await.unwrap_err();
+        let streamed = client.pipeline(1).delete_if("lock", stale).await.unwrap_err();
+        for refused in [unary, streamed] {
+            let names_both =
+                [old_uuid, new_uuid].iter().all(|uuid| refused.to_string().contains(&uuid.to_string()));
+            assert!(refused.is_precondition_failed() && names_both, "{refused}");
+        }
+        let tag = format!("\"{stale}\"");
+        assert_eq!(lock(&cluster, Method::DELETE, &[("if-match", &tag)], "").await.status, 412);
+        assert_eq!(lock(&cluster, Method::GET, &[("if-none-match", &tag)], "").await.text(), "A");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_is_held_back_refuses_the_new_conditions() {
+    let (cluster, _) = start_at("0.1", Spec::new(1, 1)).await;
+    let client = cluster.client();
+    let pipeline = client.pipeline(1);
+    let written = client.put("lock", "A", None).await.unwrap();
+    let (unary, streamed, over_http) = tokio::join!(
+        client.put_if("lock", "B", written.revision.unwrap()),
+        pipeline.put_if("lock", "B", Expect::Present),
+        lock(&cluster, Method::PUT, &[("if-match", "*")], "B"),
+    );
+    for refused in [unary.unwrap_err(), streamed.unwrap_err()] {
+        assert_eq!(refused.refusal().unwrap().reason, "CLUSTER_VERSION_TOO_LOW");
+        assert!(!refused.is_precondition_failed() && refused.to_string().contains("cluster.version_max"));
+    }
+    assert_eq!(over_http.status, 501);
+    assert_eq!(client.put_if("lock", "B", Expect::Version(1)).await.unwrap().version, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reused_request_id_has_its_own_reason_and_no_retry() {
+    let (cluster, _) = start_at("0.2", Spec::new(1, 1)).await;
+    let request_id = Some(RequestId { client_id: 7, sequence: 1 });
+    let put = |key: &'static str| PutRequest { key: key.into(), request_id, ..PutRequest::default() };
+    cluster.records().put(put("a")).await.unwrap();
+    let unary = cluster.records().put(put("b")).await.unwrap_err();
+    assert_eq!(unary.code(), Code::InvalidArgument);
+    assert_eq!(unary.get_details_error_info().unwrap().reason, "REQUEST_ID_REUSED");
+    assert!(unary.get_details_retry_info().is_none());
+
+    let operation =
+        Some(batch_operation::Operation::Put(BatchPut { key: "b".into(), ..BatchPut::default() }));
+    let write =
+        StreamedWrite { operations: vec![BatchOperation { operation }], request_id, ..Default::default() };
+    let writes = futures::stream::iter([StreamedWrites { writes: vec![write] }]);
+    let mut results = cluster.records().write_stream(writes).await.unwrap().into_inner();
+    let result = results.message().await.unwrap().unwrap().results.remove(0).result;
+    let Some(streamed_result::Result::Error(error)) = result else { panic!("{result:?}") };
+    assert_eq!((&*error.reason, error.retry_after_ms), ("REQUEST_ID_REUSED", None));
+}
