@@ -354,6 +354,7 @@ mod tests {
     #[test]
     fn every_partition_gets_its_keys() {
         let keys = keys_by_partition("p-", 7);
+        assert_eq!(keys.len(), 7);
         for (index, keys) in keys.iter().enumerate() {
             assert_eq!(keys.len(), KEYS_PER_PARTITION);
             assert!(keys.iter().all(|key| partition_of(key, 7).0 as usize == index + 1));

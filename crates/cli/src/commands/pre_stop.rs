@@ -127,12 +127,14 @@ mod tests {
         assert!((SILENCE_MAX..LONG).contains(&began.elapsed()), "{:?}", began.elapsed());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_gateway_that_never_answers_takes_no_longer_than_given() {
         // It accepts connections and never answers.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connection = Connection::to_api(format!("http://{}", silent.local_addr().unwrap()));
+        let began = tokio::time::Instant::now();
         run(args(Duration::from_millis(200)), &connection).await.unwrap();
+        assert!(began.elapsed() < RISK_TIMEOUT);
     }
 
     /// The answer about broker 1, which leads a partition with this reason against a restart.

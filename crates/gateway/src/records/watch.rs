@@ -519,6 +519,21 @@ mod tests {
         assert!(has_room.elapsed() >= UNWATCHABLE_MAX);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_adopts_the_first_uuid_and_ends_at_another() {
+        let (theirs, ours) = (ClusterUuid::random(), ClusterUuid::random());
+        let view = |cluster_uuid| Arc::new(Topology { cluster_uuid, ..Topology::clone(&led_by(2)) });
+        let (publish, topology) = published::channel(view(None));
+        let router = Router::out_of_reach(&contacts(), topology);
+        let mut watch = interrupted(&router);
+        let ended = tokio::spawn(async move { watch.next().await.err() });
+        for uuid in [theirs, ours] {
+            tokio::time::sleep(CUT_OFF_MAX).await;
+            publish.send_replace(view(Some(uuid)));
+        }
+        assert_eq!(ended.await.unwrap(), Some(Refusal::ForeignCursor { theirs, ours: Some(ours) }));
+    }
+
     #[test]
     fn a_watch_covers_what_was_asked_for_and_refuses_contradictions() {
         let all = starts(&request(&[], &[(2, 7)]), 3).unwrap();

@@ -189,6 +189,7 @@ async fn a_connection_ends_when_strangers_are_answered_too_many_errors() {
         errors += 1;
         assert!(errors < BEYOND_BOUND);
     }
+    assert!(errors > 0);
     until("another connection to serve", async || {
         health.clone().check(HealthCheckRequest::default()).await.is_ok()
     })

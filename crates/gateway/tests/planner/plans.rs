@@ -117,6 +117,7 @@ proptest! {
     fn exactly_the_misplaced_partitions_go_home(cluster in clusters(1..7, 0..20)) {
         let request = PlanRequest::default();
         let plan = plan(&cluster, &request);
+        prop_assert_eq!(plan.decisions.len(), cluster.partitions.len());
         for (decision, partition) in plan.decisions.iter().zip(&cluster.partitions) {
             let broker = |node: NodeId| cluster.brokers.iter().find(|b| b.node == node).unwrap();
             let highest = partition.replicas.iter().map(|r| r.priority).max().unwrap();
