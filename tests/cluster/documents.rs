@@ -385,13 +385,15 @@ async fn what_the_page_on_the_api_shows_goes_as_it_says() {
 }
 
 /// Commands in runbooks that are meant for the operator's machines, by their beginning.
-const OF_THE_MACHINE: [&str; 9] = [
+const OF_THE_MACHINE: [&str; 10] = [
     "systemctl ",
     "journalctl ",
     "iostat ",
     "du -sh /var/lib/",
     "kubectl ",
     "helm upgrade ",
+    // tests/cluster/divergence.rs has a replica to rebuild.
+    "evenkeel broker rebuild --config /etc/",
     // Would be remembered for whoever runs the tests.
     "evenkeel context ",
     // tests/cluster/security.rs has certificates to inspect.

@@ -31,7 +31,10 @@ async fn a_broker_that_was_away_past_the_logs_start_catches_up_from_a_snapshot()
     assert!(installed >= 1.0, "the log alone cannot have brought it up to date");
 
     // As the broker itself has them, without asking the leader.
-    let expected = client.list(ListQuery { page_size: 1000, ..Default::default() }).await.unwrap().records;
+    let mut expected =
+        client.list(ListQuery { page_size: 1000, ..Default::default() }).await.unwrap().records;
+    // Only gateways add revisions.
+    expected.iter_mut().for_each(|record| record.revision = None);
     assert_eq!(expected.len(), 629);
     wait_until("the same records on the broker that was away", async || {
         let request = BrokerListRequest {

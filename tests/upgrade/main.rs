@@ -19,11 +19,10 @@ use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
 use evenkeel_protocol::v1::records_client::RecordsClient;
-use http::Method;
 use rustix::process::Signal;
 
 use crate::harness::{
-    Cluster, Load, PARTITIONS, PATIENT_LEASE, PATIENT_PARKING, Spec, all_led, evenkeel, http, set, wait_until,
+    Cluster, Load, PARTITIONS, PATIENT_LEASE, PATIENT_PARKING, Spec, all_led, evenkeel, set, wait_until,
 };
 
 const OLD_BINARY: &str = "EVENKEEL_OLD_BINARY";
@@ -199,31 +198,27 @@ impl Upgrade {
     /// The old release refuses the broker's folder, and the cluster refuses it on an empty one.
     async fn assert_no_way_back(&mut self, node: usize) {
         self.stop_broker(node).await;
-        self.launch_broker(node, Release::Old);
-        assert_eq!(self.cluster.brokers[node].ended().await.code(), Some(2));
-        let log = self.cluster.brokers[node].log();
-        assert!(log.lines().last().unwrap().contains("format 2 is newer than 1"), "{log}");
-
+        self.assert_old_broker_exits(node, "format 2 is newer than 1").await;
         let folder = self.cluster.data_directory(node);
         let aside = folder.with_extension("aside");
         std::fs::rename(&folder, &aside).unwrap();
-        self.launch_broker(node, Release::Old);
-        wait_until("the empty broker of the old release to be refused", async || {
-            let since = self.cluster.brokers[node].log().split_off(log.len());
-            if since.contains("the caller runs release 0.1.0") { Ok(()) } else { Err(since) }
-        })
-        .await;
-        self.progress().await;
-        let readiness =
-            format!("http://127.0.0.1:{}/actuator/health/readiness", self.cluster.ports.brokers[node].1);
-        assert_eq!(http(Method::GET, &readiness).await.unwrap().status, 503);
-        let metrics = self.cluster.scrape_broker(node).await.unwrap();
-        assert_eq!(metrics.sum("atomix_partition_raft_commit_index", &[]), 0.0, "it was sent entries");
-
-        self.cluster.kill(node);
+        self.assert_old_broker_exits(node, "the cluster version is 0.2, and the caller runs release 0.1.0")
+            .await;
         std::fs::remove_dir_all(&folder).unwrap();
         std::fs::rename(&aside, &folder).unwrap();
         self.start_broker(node, Release::New).await;
+    }
+
+    async fn assert_old_broker_exits(&mut self, node: usize, reason: &str) {
+        self.launch_broker(node, Release::Old);
+        let status = self.cluster.brokers[node].ended().await;
+        let log = self.cluster.brokers[node].log();
+        let error = log.lines().rev().find(|line| line.starts_with("error: "));
+        assert!(
+            !status.success() && error.is_some_and(|error| error.contains(reason)),
+            "{status}: {error:?}"
+        );
+        self.progress().await;
     }
 
     async fn finish(self) -> Totals {
