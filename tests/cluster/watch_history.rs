@@ -1,1 +1,145 @@
 //! Replicas built from a snapshot keep the change history.
+
+use std::path::Path;
+
+use evenkeel_protocol::internal::v1::WatchStatusRequest;
+use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
+use http::Method;
+use serde_json::Value;
+use toml::Table;
+use tonic::{Code, Status};
+
+use crate::harness::{Cluster, PATIENCE, Spec, http, wait_until};
+
+/// The broker that gets a snapshot.
+const REBUILT: usize = 2;
+
+fn spec() -> Spec {
+    Spec::new(3, 1).broker("raft.snapshot_after_entries", 50).broker("raft.log_entries_kept", 10)
+}
+
+/// Returns the positions of the writes.
+async fn write(cluster: &Cluster, count: usize) -> Vec<u64> {
+    let client = cluster.client();
+    let mut positions = Vec::new();
+    for number in 0..count {
+        positions.push(client.put(format!("key-{}", number % 7), "v", None).await.unwrap().position);
+    }
+    positions
+}
+
+async fn start_at_version_0_2(spec: Spec) -> Cluster {
+    let cluster = Cluster::start_balanced(spec).await;
+    for node in 0..3 {
+        wait_until("cluster version 0.2", async || {
+            let statuses = cluster.broker_service(node).watch_status(WatchStatusRequest::default()).await;
+            let status = statuses.map_err(|status| status.to_string())?.into_inner().message().await;
+            let version = status.ok().flatten().ok_or("no status")?.cluster_version;
+            if version >= 2 { Ok(()) } else { Err(format!("broker {node} is at 0.{version}")) }
+        })
+        .await;
+    }
+    cluster
+}
+
+/// Writes while a broker is down, until it needs a snapshot, then starts it and makes it the leader. Returns
+/// the positions of the writes.
+async fn lead_from_a_snapshot(cluster: &mut Cluster, empty_its_disk: bool) -> Vec<u64> {
+    cluster.stop(REBUILT).await;
+    // openraft purges no fewer than 256 entries at once.
+    let positions = write(cluster, 600).await;
+    cluster.wait_until_past_the_logs(REBUILT).await;
+    if empty_its_disk {
+        std::fs::remove_dir_all(cluster.data_directory(REBUILT)).unwrap();
+    }
+    cluster.restart(REBUILT);
+    cluster.wait_until_caught_up(REBUILT).await;
+    cluster.give(1, REBUILT as u64).await;
+    let scrape = cluster.scrape_broker(REBUILT).await.unwrap();
+    assert!(scrape.sum("atomix_snapshot_replication_count", &[("partition", "1")]) >= 1.0);
+    positions
+}
+
+/// The positions of the changes after `after`, up to `last`.
+async fn watched(cluster: &Cluster, after: u64, last: u64) -> Result<Vec<u64>, Status> {
+    let after = vec![PartitionPosition { partition_id: 1, position: after }];
+    let mut changes =
+        cluster.records().watch(WatchRequest { after, ..Default::default() }).await?.into_inner();
+    let mut positions = Vec::new();
+    while positions.last() < Some(&last) {
+        let response = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap()?.unwrap();
+        positions.extend(response.events.into_iter().map(|event| event.record.unwrap().position));
+    }
+    Ok(positions)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_resumes_at_a_leader_that_was_rebuilt_from_an_empty_disk() {
+    let mut cluster = start_at_version_0_2(spec()).await;
+    let mut positions = write(&cluster, 5).await;
+    positions.extend(lead_from_a_snapshot(&mut cluster, true).await);
+    positions.extend(write(&cluster, 5).await);
+    let last = *positions.last().unwrap();
+    assert_eq!(watched(&cluster, positions[0], last).await.unwrap(), positions[1..]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_history_is_sent_while_the_cluster_version_is_held_back() {
+    let mut cluster = Cluster::start_balanced(spec().broker("cluster.version_max", "0.1")).await;
+    write(&cluster, 5).await;
+    let positions = lead_from_a_snapshot(&mut cluster, false).await;
+    let refused = watched(&cluster, positions[0], positions[1]).await.unwrap_err();
+    assert_eq!(refused.code(), Code::OutOfRange, "{refused:?}");
+}
+
+/// Every complete line in the files below a folder.
+fn exported_lines(folder: &Path) -> Vec<Value> {
+    let mut lines = Vec::new();
+    for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            lines.extend(exported_lines(&path));
+        } else {
+            let text = std::fs::read_to_string(&path).unwrap();
+            let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+            lines.extend(complete.map(|line| serde_json::from_str::<Value>(line).unwrap()));
+        }
+    }
+    lines
+}
+
+async fn wait_until_exported(folder: &Path, positions: &[u64]) {
+    wait_until("every write to be exported", async || {
+        let lines = exported_lines(folder);
+        assert_eq!(lines.iter().find(|line| line["type"] == "gap"), None);
+        match positions.iter().find(|position| !lines.iter().any(|line| line["position"] == **position)) {
+            Some(position) => Err(format!("position {position} is missing")),
+            None => Ok(()),
+        }
+    })
+    .await;
+}
+
+async fn set_exporting(cluster: &Cluster, action: &str) {
+    wait_until(action, async || {
+        let answer =
+            http(Method::POST, &cluster.monitoring(&format!("/actuator/exporting/{action}"))).await?;
+        if answer.status == 204 { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exporter_keeps_its_place_at_a_leader_that_got_a_snapshot() {
+    let folder = tempfile::tempdir().unwrap();
+    let directory = folder.path().display().to_string();
+    let exporter = [("name", "files"), ("kind", "json-lines"), ("directory", &directory)];
+    let exporter: Table = exporter.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
+    let mut cluster = start_at_version_0_2(spec().broker("exporters", vec![exporter])).await;
+    wait_until_exported(folder.path(), &write(&cluster, 5).await).await;
+
+    set_exporting(&cluster, "pause").await;
+    let positions = lead_from_a_snapshot(&mut cluster, false).await;
+    assert!(exported_lines(folder.path()).iter().all(|line| line["position"] != positions[0]));
+    set_exporting(&cluster, "resume").await;
+    wait_until_exported(folder.path(), &positions).await;
+}
