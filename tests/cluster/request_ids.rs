@@ -4,7 +4,8 @@ use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::{
     BatchOperation, BatchPut, BatchRequest, Consistency, DeleteRequest, PutRequest, RequestId,
 };
-use tonic::Status;
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
 use crate::harness::{Cluster, PATIENT_PARKING, Spec, all_led};
 
@@ -17,7 +18,8 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
 #[track_caller]
 fn assert_refused<T: std::fmt::Debug>(answer: Result<T, Status>) {
     let status = answer.unwrap_err();
-    assert!(status.message().contains("different write"), "{status:?}");
+    assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
+    assert_eq!(status.get_details_error_info().unwrap().reason, "REQUEST_ID_REUSED");
 }
 
 /// The value and version of a record.
