@@ -112,6 +112,7 @@ async fn every_flipped_bit_of_a_frame_concerns_its_group_alone() {
     let frames = frames(&disk);
     let (last, last_offset) = last_write(&disk);
     let durable = frames.iter().filter(|(path, offset, ..)| *path != last || *offset < last_offset);
+    assert!(durable.clone().count() > 0);
     for (path, offset, length, group) in durable {
         let whole = disk.content(path).unwrap();
         for bit in (0..length * 8).step_by(3) {
