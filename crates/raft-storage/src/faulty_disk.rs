@@ -199,6 +199,14 @@ impl FaultyDisk {
         }
     }
 
+    /// Removes all files, durably.
+    pub fn erase(&self) {
+        let mut state = self.shared.state.lock();
+        state.names.clear();
+        state.synced_names.clear();
+        state.unsynced_changes.clear();
+    }
+
     fn handle(&self, state: &State, inode: usize) -> Arc<dyn DiskFile> {
         Arc::new(FaultyFile { shared: self.shared.clone(), inode, incarnation: state.incarnation })
     }

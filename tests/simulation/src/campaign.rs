@@ -1,6 +1,6 @@
 //! Runs many seeds, each in its own process, a few at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,14 +11,18 @@ use parking_lot::Mutex;
 
 use crate::process;
 use crate::run::{Plan, Report};
+use crate::shape::Shape;
 
 /// A known bug must be found within this many seeds.
 const FISH_SEEDS_MAX: u64 = 50;
-/// A known bug that few seeds find, and the first seed that does. The search begins there.
-const FOUND_LATE: (&str, u64) = ("serve-expired-lease", 18);
 /// Faults that may be over before they have an effect, and what is counted when they have one.
-const FELT_AS: [(&str, &str); 2] =
-    [("full disks", "logs that waited for room"), ("flipped bits", "damaged logs refused")];
+const FELT_AS: [(&str, &str); 5] = [
+    ("full disks", "logs that waited for room"),
+    ("flipped bits", "damaged logs refused"),
+    ("emptied disks", "disks rebuilt"),
+    ("foreign disks", "strangers that ended"),
+    ("harmful reverts", "partitions that lost writes"),
+];
 /// Out of this many faults, at least one must have had an effect.
 const FELT_WITHIN: u64 = 20;
 
@@ -29,10 +33,13 @@ struct Ran {
 }
 
 impl Ran {
-    /// How often this was counted.
-    fn count(&self, what: &str) -> u64 {
-        let counted = self.output.split_once(&format!(" {what} "));
-        counted.and_then(|(_, rest)| rest.split([',', '\n']).next()?.parse().ok()).unwrap_or(0)
+    /// What was counted, and how often.
+    fn counts(&self) -> impl Iterator<Item = (&str, u64)> {
+        let listed = self.output.split_once(" events; ").and_then(|(_, rest)| rest.lines().next());
+        listed.into_iter().flat_map(|listed| listed.split(", ")).filter_map(|counted| {
+            let (what, count) = counted.rsplit_once(' ')?;
+            Some((what, count.parse().ok()?))
+        })
     }
 }
 
@@ -49,20 +56,25 @@ impl Default for Campaign {
     }
 }
 
+fn listed(counts: &BTreeMap<&str, u64>) -> String {
+    counts.iter().map(|(what, count)| format!("{what} {count}")).collect::<Vec<_>>().join(", ")
+}
+
 /// Prints the outcome of one seed and the processor time that it took. Returns whether everything was as it
 /// should be.
 pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<&str>) -> bool {
     let Plan { seed, simulated, .. } = plan;
-    let counts: Vec<String> = report.counts.iter().map(|(what, count)| format!("{what} {count}")).collect();
     let verdict = if report.failure.is_some() { "FAILED" } else { "ok" };
+    let Shape { brokers, replication_factor, partitions, .. } = Shape::of(seed);
     println!(
-        "seed {seed}: {verdict}, {} s in {:.1} s, led again after {} ms, trace {:016x} of {} events; {}",
+        "seed {seed}: {verdict}, {brokers} brokers, {partitions} partitions of {replication_factor} replicas, {} s in {:.1} s, \
+         led again after {} ms, trace {:016x} of {} events; {}",
         simulated.as_secs(),
         took.as_secs_f64(),
         report.led_after.as_millis(),
         report.hash,
         report.events,
-        counts.join(", ")
+        listed(&report.counts)
     );
     let Some(failure) = &report.failure else { return true };
     println!("seed {seed} failed: {failure}");
@@ -98,10 +110,15 @@ impl Campaign {
             per_minute(took),
             per_minute(used)
         );
+        let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
+        for (what, count) in ran.values().flat_map(Ran::counts) {
+            *totals.entry(what).or_default() += count;
+        }
+        println!("in all: {}", listed(&totals));
         for seed in &failed {
             println!("failed: seed {seed}");
         }
-        let counted = |what: &str| ran.values().map(|ran| ran.count(what)).sum::<u64>();
+        let counted = |what: &str| totals.get(what).copied().unwrap_or(0);
         let is_unfelt = |(fault, felt): &(&str, &str)| counted(fault) >= FELT_WITHIN && counted(felt) == 0;
         let unfelt = FELT_AS.into_iter().find(is_unfelt);
         if let Some((fault, felt)) = unfelt {
@@ -110,35 +127,38 @@ impl Campaign {
         Ok(failed.is_empty() && unfelt.is_none())
     }
 
-    /// Looks for each known bug, seed after seed, until it is found. A run without any known bug must
-    /// succeed: otherwise whatever ends it would pass for each of them.
+    /// Looks for each known bug, seed after seed, until it is found. The seed that finds it must succeed
+    /// without the bug: otherwise whatever ends that run would pass for the bug.
     pub fn fish(&self) -> anyhow::Result<bool> {
         let names = bugs();
         anyhow::ensure!(
             !names.is_empty(),
             "known bugs are not compiled in: build with --features known-bugs"
         );
-        let without = Self { bug: None, ..*self }.each(0..1, true)?;
-        if let Some(failed) = without.values().find(|ran| !ran.is_ok) {
-            println!("a run fails though it has no known bug:\n{}", failed.output);
-            return Ok(false);
-        }
+        let mut finders = BTreeSet::new();
         let mut all_found = true;
         for name in names {
             let began = Instant::now();
             let hunt = Self { bug: Some(name.to_owned()), ..*self };
-            let first = if name == FOUND_LATE.0 { FOUND_LATE.1 } else { 0 };
-            let ran = hunt.each(first..first + FISH_SEEDS_MAX, true)?;
+            let ran = hunt.each(0..FISH_SEEDS_MAX, true)?;
             match ran.iter().find(|(_, ran)| !ran.is_ok) {
                 Some((seed, Ran { output, .. })) => {
                     let marker = format!("seed {seed} failed: ");
                     let why = output.split(&marker).nth(1).and_then(|rest| rest.lines().next()).unwrap_or("");
                     println!("{name}: found by seed {seed}, {:.0} s: {why}", began.elapsed().as_secs_f64());
+                    finders.insert(*seed);
                 }
                 None => {
                     println!("{name}: NOT found within {FISH_SEEDS_MAX} seeds");
                     all_found = false;
                 }
+            }
+        }
+        for seed in finders {
+            let without = Self { bug: None, ..*self }.each(seed..seed + 1, true)?;
+            if let Some(failed) = without.values().find(|ran| !ran.is_ok) {
+                println!("a run fails though it has no known bug:\n{}", failed.output);
+                return Ok(false);
             }
         }
         Ok(all_found)

@@ -1,27 +1,23 @@
-//! The cluster's users, who go through a gateway: clients that read and write, watchers, and an operator.
+//! The cluster's users, who go through a gateway: clients that read and write, and watchers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_gateway::InProcess;
-use evenkeel_history::{Answer, Change, Condition, Delivery, OperationId, Request, Stored};
-use evenkeel_protocol::internal::v1::StepDownRequest;
-use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
-use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
+use evenkeel_history::{Answer, Change, Condition, Delivery, Request, Stored};
+use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
-    DeleteRequest, GetRequest, PartitionPosition, Precondition, PutRequest, RequestId, WatchRequest,
-    precondition, watch_event::Kind,
+    DeleteRequest, GetRequest, PartitionPosition, Precondition, PutRequest, Record, RequestId, Revision,
+    WatchRequest, precondition, watch_event::Kind,
 };
-use evenkeel_protocol::{Dialer, partition_of};
 use futures::StreamExt;
 use tonic::Status;
-use tonic::transport::Endpoint;
 use tonic_types::StatusExt;
-use tower::ServiceExt;
 
 use crate::chance::Chance;
-use crate::machine;
+use crate::ledger::WRITTEN_ONCE;
 use crate::witness::Shared;
 
 /// How often a write whose outcome is unknown is sent again, with the same request id.
@@ -32,12 +28,25 @@ const RETRIES_MAX: usize = 4;
 const DAY: Duration = Duration::from_secs(3);
 const SLEEP: Duration = Duration::from_millis(700);
 
-pub fn key(number: usize) -> String {
+/// How many keys the clients share.
+const KEYS: usize = 12;
+
+fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-fn value(id: RequestId) -> Vec<u8> {
-    format!("{:x}.{}", id.client_id >> 40, id.sequence).into_bytes()
+/// The shared keys of a partition.
+pub fn keys_of(partition: u32, partitions: u32) -> impl Iterator<Item = String> {
+    (0..KEYS).map(key).filter(move |key| partition_of(key.as_bytes(), partitions).0 == partition)
+}
+
+pub fn stored(record: &Record) -> Stored {
+    Stored { value: record.value.to_vec(), version: record.version, position: record.position }
+}
+
+/// Text that no other request has.
+fn unique(id: RequestId) -> String {
+    format!("{:x}.{}", id.client_id >> 24, id.sequence)
 }
 
 /// The outcome of a request.
@@ -54,8 +63,10 @@ pub struct Client {
     pub shared: Shared,
     pub chance: Chance,
     pub number: u64,
-    pub keys: usize,
     pub partitions: u32,
+    pub value_prefix: &'static str,
+    /// The last revision of each key that a judged answer has reported.
+    pub revisions: BTreeMap<String, Revision>,
 }
 
 impl Client {
@@ -69,9 +80,15 @@ impl Client {
             if time_of_day < SLEEP.as_millis() {
                 tokio::time::sleep(SLEEP).await;
             }
-            let key = key(self.chance.index(self.keys));
             id.sequence += 1;
-            let request = self.request(id, version);
+            let (key, request) = if self.chance.percent(5) {
+                let put = Request::Put { value: self.value(id), condition: None };
+                (format!("{WRITTEN_ONCE}{}", unique(id)), put)
+            } else {
+                let key = key(self.chance.index(KEYS));
+                let request = self.request(&key, id, version);
+                (key, request)
+            };
             let outcome = self.carry_out(&key, &request, id).await;
             match outcome {
                 Outcome::Answer(Answer::Put { version: put, .. }) => version = put,
@@ -83,45 +100,51 @@ impl Client {
         }
     }
 
-    fn request(&mut self, id: RequestId, version: u64) -> Request {
-        let value = value(id);
+    fn value(&self, id: RequestId) -> Vec<u8> {
+        format!("{}{}", self.value_prefix, unique(id)).into_bytes()
+    }
+
+    fn request(&mut self, key: &str, id: RequestId, version: u64) -> Request {
+        let value = self.value(id);
+        let unchanged = match self.revisions.get(key) {
+            Some(revision) if self.chance.percent(50) => Condition::PositionEquals(revision.position),
+            _ => Condition::VersionEquals(version),
+        };
         match self.chance.between(0, 100) {
             0..35 => Request::Get,
-            35..75 => Request::Put { value, condition: None },
-            75..80 => Request::Put { value, condition: Some(Condition::MustNotExist) },
-            80..90 => Request::Put { value, condition: Some(Condition::VersionEquals(version)) },
-            90..95 => Request::Delete { condition: Some(Condition::VersionEquals(version)) },
+            35..70 => Request::Put { value, condition: None },
+            70..75 => Request::Put { value, condition: Some(Condition::MustNotExist) },
+            75..90 => Request::Put { value, condition: Some(unchanged) },
+            90..95 => Request::Delete { condition: Some(unchanged) },
             _ => Request::Delete { condition: None },
         }
     }
 
+    fn partition(&self, key: &str) -> u32 {
+        partition_of(key.as_bytes(), self.partitions).0
+    }
+
     async fn carry_out(&mut self, key: &str, request: &Request, id: RequestId) -> Outcome {
-        let partition = partition_of(key.as_bytes(), self.partitions).0;
-        let operation = self.shared.lock().call(self.number, key, request.clone());
+        let (partition, who) = (self.partition(key), format!("client {} {key}", self.number));
+        let operation = self.shared.lock().ledger(partition).call(self.number, key, request.clone());
         let mut in_doubt = false;
         for _ in 0..=RETRIES_MAX {
             let outcome = self.ask(key, request, id).await;
             match outcome {
                 Outcome::Answer(answer) => {
-                    self.shared.lock().answer(operation, partition, answer.clone());
+                    self.shared.lock().answer(partition, operation, &who, answer.clone());
                     self.ask_again(key, request, id, &answer).await;
                     return Outcome::Answer(answer);
                 }
                 Outcome::NotDone if !in_doubt => {
-                    self.shared.lock().answer(operation, partition, Answer::NotDone);
+                    self.shared.lock().answer(partition, operation, &who, Answer::NotDone);
                     return Outcome::NotDone;
                 }
                 Outcome::NotDone | Outcome::Unknown => in_doubt = true,
             }
         }
-        self.leave_open(operation);
+        self.shared.lock().event("operations of unknown outcome", &format!("{who}: stays open"));
         Outcome::Unknown
-    }
-
-    fn leave_open(&self, operation: OperationId) {
-        let mut shared = self.shared.lock();
-        shared.count("operations of unknown outcome");
-        shared.note(&format!("client {}: operation {} stays open", self.number, operation.index()));
     }
 
     /// Sometimes repeats a request that was answered: it must get the same answer again, and have no second
@@ -134,47 +157,65 @@ impl Client {
             let mut shared = self.shared.lock();
             shared.count("answered requests repeated");
             if again != *answer {
-                shared.fail(format!(
-                    "client {}: {key}: first answered {answer:?}, then {again:?}",
-                    self.number
-                ));
+                let what =
+                    format!("client {}: {key}: first answered {answer:?}, then {again:?}", self.number);
+                shared.fail_unless_harmed(self.partition(key), &what);
             }
         }
     }
 
-    async fn ask(&self, key: &str, request: &Request, id: RequestId) -> Outcome {
+    async fn ask(&mut self, name: &str, request: &Request, id: RequestId) -> Outcome {
         let records = self.gateway.records();
-        let key = bytes::Bytes::copy_from_slice(key.as_bytes());
+        let key = bytes::Bytes::copy_from_slice(name.as_bytes());
         let request_id = Some(id);
         let answered = match request.clone() {
             Request::Get => {
                 let asked = records.get(tonic::Request::new(GetRequest { key, consistency: 0 })).await;
                 asked.map(|answer| {
-                    Answer::Read(answer.into_inner().record.map(|record| Stored {
-                        value: record.value.to_vec(),
-                        version: record.version,
-                        position: record.position,
-                    }))
+                    let record = answer.into_inner().record;
+                    let is_judged = self.shared.lock().judge_reads;
+                    let revision = record.as_ref().and_then(|record| record.revision).filter(|_| is_judged);
+                    (Answer::Read(record.as_ref().map(stored)), revision)
                 })
             }
             Request::Put { value, condition } => {
-                let precondition = condition.map(precondition);
+                let precondition = condition.map(|condition| self.precondition(name, condition));
                 let put = PutRequest { key, value: value.into(), precondition, request_id };
                 let asked = records.put(tonic::Request::new(put)).await.map(tonic::Response::into_inner);
-                asked.map(|put| Answer::Put { version: put.version, position: put.position })
+                asked.map(|put| (Answer::Put { version: put.version, position: put.position }, put.revision))
             }
             Request::Delete { condition } => {
-                let precondition = condition.map(precondition);
+                let precondition = condition.map(|condition| self.precondition(name, condition));
                 let delete = DeleteRequest { key, precondition, request_id };
                 let asked =
                     records.delete(tonic::Request::new(delete)).await.map(tonic::Response::into_inner);
-                asked.map(|deleted| Answer::Deleted { existed: deleted.existed, position: deleted.position })
+                asked.map(|gone| (Answer::Deleted { existed: gone.existed, position: gone.position }, None))
             }
         };
-        answered.map_or_else(|status| self.refused(request, &status), Outcome::Answer)
+        let (answer, revision) = match answered {
+            Ok(answered) => answered,
+            Err(status) => return self.refused(name, request, &status),
+        };
+        if let Some(revision) = revision {
+            self.shared.lock().gateway_knows_cluster = true;
+            self.revisions.insert(name.to_owned(), revision);
+        }
+        Outcome::Answer(answer)
     }
 
-    fn refused(&self, request: &Request, status: &Status) -> Outcome {
+    fn precondition(&self, key: &str, condition: Condition) -> Precondition {
+        let condition = match condition {
+            Condition::MustNotExist => precondition::Condition::MustNotExist(true),
+            Condition::VersionEquals(version) => precondition::Condition::VersionEquals(version),
+            Condition::PositionEquals(position) => {
+                self.shared.lock().count("conditions on revisions");
+                precondition::Condition::RevisionEquals(Revision { position, ..self.revisions[key] })
+            }
+        };
+        Precondition { condition: Some(condition) }
+    }
+
+    fn refused(&self, key: &str, request: &Request, status: &Status) -> Outcome {
         let info = status.get_details_error_info();
         match info.as_ref().map_or("", |info| info.reason.as_str()) {
             "PRECONDITION_FAILED" => {
@@ -192,29 +233,18 @@ impl Client {
             | "STOPPING" => Outcome::NotDone,
             "NO_ANSWER" if *request == Request::Get => Outcome::NotDone,
             _ => {
-                self.shared
-                    .lock()
-                    .fail(format!("client {}: refused for no good reason: {status}", self.number));
+                let what = format!("client {}: refused for no good reason: {status}", self.number);
+                self.shared.lock().fail_unless_harmed(self.partition(key), &what);
                 Outcome::Unknown
             }
         }
     }
 }
 
-fn precondition(condition: Condition) -> Precondition {
-    let condition = match condition {
-        Condition::MustNotExist => precondition::Condition::MustNotExist(true),
-        Condition::VersionEquals(version) => precondition::Condition::VersionEquals(version),
-        Condition::PositionEquals(_) => unreachable!("the clients set no conditions on revisions"),
-    };
-    Precondition { condition: Some(condition) }
-}
-
-/// Writes every key until the write is acknowledged, and then reads it until the read is answered. Both must
+/// Writes each key of a partition until the write is acknowledged, and then reads it until the read is answered. Both must
 /// work again, and whatever was acknowledged must still be there, which the new version shows too.
-pub async fn write_and_read_back(mut client: Client) {
-    for number in 0..client.keys {
-        let key = key(number);
+pub async fn write_and_read_back(mut client: Client, partition: u32) {
+    for key in keys_of(partition, client.partitions) {
         for reads in [false, true] {
             loop {
                 // A request of unknown outcome may still be applied, and the contract then requires another
@@ -222,7 +252,7 @@ pub async fn write_and_read_back(mut client: Client) {
                 let id = RequestId { client_id: client.chance.number(), sequence: 1 };
                 let request = match reads {
                     true => Request::Get,
-                    false => Request::Put { value: value(id), condition: None },
+                    false => Request::Put { value: client.value(id), condition: None },
                 };
                 if let Outcome::Answer(_) = client.carry_out(&key, &request, id).await {
                     break;
@@ -230,17 +260,16 @@ pub async fn write_and_read_back(mut client: Client) {
                 tokio::time::sleep(client.chance.millis(10, 50)).await;
             }
         }
-        client.shared.lock().read_back += 1;
+        client.shared.lock().ledger(partition).unread -= 1;
     }
 }
 
 /// Watches one partition from its beginning, and resumes where it was. If that is no longer kept, it begins a
 /// new watch.
 pub async fn watch(gateway: Arc<InProcess>, shared: Shared, partition: u32) {
-    let mut watcher = u64::from(partition);
-    shared.lock().watch_begun(watcher, partition, 0);
+    shared.lock().ledger(partition).watch_begun(0);
     loop {
-        let position = shared.lock().watch_position(watcher, partition).unwrap_or(0);
+        let position = shared.lock().ledger(partition).watch_position();
         let after = vec![PartitionPosition { partition_id: partition, position }];
         let request = WatchRequest { partition_ids: vec![partition], after, ..Default::default() };
         let opened = gateway.records().watch(tonic::Request::new(request)).await;
@@ -253,7 +282,9 @@ pub async fn watch(gateway: Arc<InProcess>, shared: Shared, partition: u32) {
                         Some(Ok(message)) => {
                             let changes = message.events.iter().filter_map(change).collect();
                             let delivery = Delivery { changes, position: message.position };
-                            shared.lock().delivered(watcher, partition, delivery);
+                            let mut witness = shared.lock();
+                            witness.count("deliveries");
+                            witness.ledger(partition).delivered(delivery);
                         }
                         Some(Err(status)) => break Some(status),
                         None => break None,
@@ -262,10 +293,9 @@ pub async fn watch(gateway: Arc<InProcess>, shared: Shared, partition: u32) {
             }
         };
         if let Some(first) = ended.as_ref().and_then(first_available) {
-            watcher += 100;
             let mut shared = shared.lock();
             shared.count("watches begun anew");
-            shared.watch_begun(watcher, partition, first - 1);
+            shared.ledger(partition).watch_begun(first.saturating_sub(1));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -280,95 +310,4 @@ fn change(event: &evenkeel_protocol::v1::WatchEvent) -> Option<Change> {
 fn first_available(status: &Status) -> Option<u64> {
     let info = status.get_details_error_info()?;
     info.metadata.get("first_available_position")?.parse().ok()
-}
-
-/// Now and then rebalances, drains, and asks for transfers.
-pub struct Operator {
-    pub gateway: Arc<InProcess>,
-    pub shared: Shared,
-    pub chance: Chance,
-    pub brokers: usize,
-    pub partitions: u32,
-    pub dialer: Dialer,
-}
-
-impl Operator {
-    pub async fn run(mut self) {
-        let mut drained = None;
-        loop {
-            tokio::time::sleep(self.chance.millis(300, 2_500)).await;
-            if self.shared.lock().quiet {
-                // A drained broker would not lead, which is for other runs to show.
-                if let Some(node) = drained.take() {
-                    self.http("DELETE", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
-                }
-                return;
-            }
-            match self.chance.between(0, 10) {
-                0..2 => self.http("POST", "/actuator/rebalance", true).await,
-                2 => {
-                    let node = self.chance.index(self.brokers);
-                    if let Some(before) = drained.replace(node) {
-                        self.http("DELETE", &format!("/cluster/v2/brokers/{before}/drain"), false).await;
-                    }
-                    self.http("PUT", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
-                }
-                3 => {
-                    if let Some(node) = drained.take() {
-                        self.http("DELETE", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
-                    }
-                }
-                _ => self.transfer().await,
-            }
-        }
-    }
-
-    async fn http(&self, method: &str, path: &str, monitoring: bool) {
-        let routes = if monitoring { self.gateway.monitoring() } else { self.gateway.api() };
-        let request = http::Request::builder().method(method).uri(path).body(axum::body::Body::empty());
-        let Ok(request) = request else { return };
-        let Ok(response) = routes.oneshot(request).await;
-        self.shared.lock().count(match (method, monitoring) {
-            (_, true) => "rebalances",
-            ("PUT", _) => "drains",
-            _ => "drains ended",
-        });
-        self.shared.lock().note(&format!("operator: {method} {path}: {}", response.status()));
-    }
-
-    /// Asks the leader of a partition to hand it to a broker chosen at random.
-    async fn transfer(&mut self) {
-        let partition = 1 + self.chance.index(self.partitions as usize) as u32;
-        let target = self.chance.index(self.brokers) as u64;
-        let leader = {
-            let shared = self.shared.lock();
-            let replicas = shared.replicas();
-            replicas
-                .iter()
-                .find(|(_, seen)| seen.partition.0 == partition && seen.leads.is_some())
-                .map(|(n, _)| *n)
-        };
-        let Some(leader) = leader.filter(|leader| *leader as u64 != target) else { return };
-        let Ok(endpoint) =
-            Endpoint::from_shared(format!("http://{}:{}", machine::name(leader), machine::PORT))
-        else {
-            return;
-        };
-        let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(Duration::from_secs(8));
-        let mut client = BrokerClient::new(self.dialer.channel(endpoint));
-        let ask = StepDownRequest { partition_id: partition, candidates: vec![target], ..Default::default() };
-        let Ok(Ok(answer)) = tokio::time::timeout(Duration::from_secs(9), client.step_down(ask)).await else {
-            return;
-        };
-        let answer = answer.into_inner();
-        let mut shared = self.shared.lock();
-        let result = answer.result();
-        shared.note(&format!(
-            "operator: partition {partition} from {leader} to {target}: {result:?} {}",
-            answer.detail
-        ));
-        if result == StepDown::Transferred {
-            shared.claimed(partition, answer.term, answer.to.unwrap_or(target));
-        }
-    }
 }

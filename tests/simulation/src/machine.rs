@@ -1,26 +1,26 @@
 //! A broker's machine: its disk, its clock, and the real broker that runs on them.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use evenkeel_broker::{Options, Surroundings, run_on};
+use evenkeel_broker::{BrokerError, Options, Surroundings, run_on};
 use evenkeel_raft_storage::faulty_disk::FaultyDisk;
 use evenkeel_raft_storage::{
     CommitterDriver, DataDirectory, DiskSpace, LogOptions, Offload, SharedLog, SimulatedState, StateStore,
     StoreOptions,
 };
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::{Notify, watch};
 
 use crate::network;
-use crate::witness::Shared;
+use crate::shape::Shape;
+use crate::witness::{Ended, Shared};
 
 pub const PORT: u16 = 26501;
-/// Why a broker ended that stopped in an orderly way.
-pub const ASKED_TO: &str = "asked to";
 const CLUSTER: &str = "simulated";
 /// What brokers report about their disks: the room on the disk that the tests run on is not a function of the
 /// seed.
@@ -34,10 +34,12 @@ const TRIES_AGAIN: Duration = Duration::from_millis(75);
 pub struct Machine {
     pub node: usize,
     pub disk: FaultyDisk,
-    pub state: SimulatedState,
+    pub state: Mutex<SimulatedState>,
     /// The identity and the lock of the data folder, on the real disk. Made before chance is simulated,
     /// because how many names are tried depends on the folders that exist.
     folder: TempDir,
+    /// The data folder as the running broker has opened it.
+    data: Mutex<Weak<DataDirectory>>,
     /// Asks the broker to stop in an orderly way.
     pub stop: Notify,
     /// By how many millionths the clock runs too fast.
@@ -45,16 +47,6 @@ pub struct Machine {
     /// By how many milliseconds the clock is to jump forward.
     pub jump_ms: AtomicU64,
     shape: Shape,
-}
-
-/// What all machines of a run have in common.
-#[derive(Debug, Clone)]
-pub struct Shape {
-    pub brokers: usize,
-    pub partitions: u32,
-    pub snapshot_after_entries: u64,
-    pub log_entries_kept: u64,
-    pub lease: Duration,
 }
 
 pub fn name(node: usize) -> String {
@@ -71,13 +63,24 @@ impl Machine {
         Arc::new(Self {
             node,
             disk: FaultyDisk::new(),
-            state: SimulatedState::new(),
+            state: Mutex::default(),
             folder,
+            data: Mutex::default(),
             stop: Notify::new(),
             drift_ppm: AtomicU64::new(0),
             jump_ms: AtomicU64::new(0),
             shape,
         })
+    }
+
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// Whether the broker runs, and all its replicas count towards quorums.
+    pub fn counts(&self) -> bool {
+        let data = self.data.lock().upgrade();
+        data.is_some_and(|data| data.rebuilding().is_ok_and(|uncounted| uncounted.groups.is_empty()))
     }
 
     fn options(&self) -> Options {
@@ -86,7 +89,7 @@ impl Machine {
         options.cluster.node_id = self.node as u64;
         options.cluster.brokers = contacts(self.shape.brokers);
         options.cluster.partitions = self.shape.partitions;
-        options.cluster.replication_factor = 3;
+        options.cluster.replication_factor = self.shape.replication_factor;
         options.network.host = name(self.node);
         // Nobody else is on the simulated network.
         options.network.insecure = true;
@@ -104,8 +107,18 @@ impl Machine {
     pub async fn run(self: Arc<Self>, shared: Shared) {
         tokio::spawn(self.clone().misset_clock());
         let ended = match Box::pin(self.clone().serve(&shared)).await {
-            Ok(()) => ASKED_TO.to_owned(),
-            Err(error) => format!("{error:#}"),
+            Ok(()) => Ended::AskedTo,
+            Err(error) => {
+                // The folder's name is not a function of the seed, and the trace has to be.
+                let why = format!("{error:#}").replace(&self.folder().display().to_string(), "DATA");
+                match error.downcast_ref() {
+                    Some(BrokerError::OtherCluster { .. }) => Ended::OtherCluster,
+                    Some(BrokerError::ReplicaStopped { partition, .. }) => {
+                        Ended::ReplicaStopped(*partition, why)
+                    }
+                    _ => Ended::Failed(why),
+                }
+            }
         };
         shared.lock().broker_ended(self.node, ended);
     }
@@ -116,6 +129,8 @@ impl Machine {
         let (node, partitions) = (options.cluster.node_id, options.cluster.partitions);
         let data = DataDirectory::open(&options.data.directory, CLUSTER, node, partitions)?
             .with_space(watch::channel(SPACE).1);
+        let data = Arc::new(data);
+        *self.data.lock() = Arc::downgrade(&data);
         let mut log_options = LogOptions::new(PathBuf::from("/log"));
         log_options.driver = CommitterDriver::Task;
         log_options.node = Some(node);
@@ -127,11 +142,11 @@ impl Machine {
         log_options.room_bytes = 512;
         let log = SharedLog::open(Arc::new(self.disk.clone()), log_options)?;
         tokio::spawn(count_waits_for_room(log.full(), shared.clone()));
-        let store = StateStore::open_simulated(&self.state, StoreOptions::default())?;
+        let store = StateStore::open_simulated(&self.state.lock(), StoreOptions::default())?;
         let surroundings = Surroundings {
             log,
             store,
-            data: Arc::new(data),
+            data,
             offload: Offload::InPlace,
             dialer: network::dialer(),
             incoming: Box::pin(incoming),

@@ -2,16 +2,25 @@
 //! disks, network and time, once per seed. `evenkeel-simulation seed 17 --trace` replays one seed. See
 //! docs/reliability.md.
 
+mod accidents;
 mod campaign;
 mod chance;
 mod clients;
+mod direct_calls;
+mod disk_image;
 mod flipped_bit;
+mod group_safety;
+mod ledger;
 mod machine;
 mod nemesis;
 mod network;
+mod operator;
 mod process;
 mod run;
+mod shape;
+mod stranger;
 mod trace;
+mod verdict;
 mod witness;
 
 use std::process::ExitCode;

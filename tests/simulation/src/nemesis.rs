@@ -7,24 +7,16 @@ use std::time::Duration;
 use evenkeel_raft_storage::faulty_disk::Crash;
 use turmoil::Sim;
 
+use crate::accidents::{Accidents, Outage};
 use crate::chance::Chance;
 use crate::flipped_bit::FlippedBit;
-use crate::machine::{ASKED_TO, Machine, name};
-use crate::witness::Shared;
+use crate::machine::{Machine, name};
+use crate::shape::Clocks;
+use crate::witness::{Ended, Shared};
 
 pub const GATEWAY: &str = "gateway";
 /// How long a normal disk takes to sync.
 const SYNC_FAST: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(4));
-
-/// How accurate the clocks are in a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Clocks {
-    Right,
-    /// Wrong by less than the margin that elections leave beyond the lease.
-    Drifting,
-    /// Wrong by any amount. Leases then prove nothing, but everything else must hold.
-    Wild,
-}
 
 /// Ends a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +30,7 @@ enum Remedy {
 }
 
 pub struct Nemesis {
+    pub accidents: Accidents,
     chance: Chance,
     machines: Vec<Arc<Machine>>,
     clocks: Clocks,
@@ -53,12 +46,13 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    pub fn new(seed: u64, machines: Vec<Arc<Machine>>, clocks: Clocks) -> Self {
+    pub fn new(seed: u64, machines: Vec<Arc<Machine>>, clocks: Clocks, accidents: Accidents) -> Self {
         let count = machines.len();
         for machine in &machines {
             machine.disk.slow_syncs(SYNC_FAST.0, SYNC_FAST.1, seed + machine.node as u64);
         }
         let mut nemesis = Self {
+            accidents,
             chance: Chance::new(seed, "nemesis"),
             machines,
             clocks,
@@ -98,13 +92,34 @@ impl Nemesis {
             self.remedy(&remedy, sim, shared);
         }
         if now >= self.next_at {
-            self.next_at = now + self.chance.millis(200, 3_000);
+            // Larger clusters get more faults, so that enough of them overlap to threaten a majority.
+            self.next_at = now + self.chance.millis(200, 12_000 / self.machines.len().max(4) as u64);
             self.strike(now, sim, shared);
         }
+        let outages = self.accidents.act(&mut shared.lock(), self.flipped.as_ref().map(|bit| bit.node));
+        match outages {
+            Ok(outages) => outages.into_iter().for_each(|outage| self.take_down(outage, now, sim, shared)),
+            Err(error) => shared.lock().fail(format!("copying a disk: {error}")),
+        }
+    }
+
+    fn take_down(
+        &mut self,
+        Outage { node, until, .. }: Outage,
+        now: Duration,
+        sim: &mut Sim<'_>,
+        shared: &Shared,
+    ) {
+        if !self.down[node] {
+            self.crash(node, now, sim, shared);
+        }
+        self.remedies.retain(|(_, remedy)| *remedy != Remedy::Restart(node));
+        self.remedies.push((until, Remedy::Restart(node)));
     }
 
     /// Ends all faults and starts all brokers.
     pub fn heal(&mut self, sim: &mut Sim<'_>, shared: &Shared) {
+        self.accidents.heal(sim.elapsed());
         if self.must_refuse.is_none() {
             self.put_bit_back(shared);
         }
@@ -249,7 +264,8 @@ impl Nemesis {
 
     fn cut(&mut self, now: Duration, sim: &Sim<'_>, shared: &Shared) {
         let (a, b) = self.link();
-        match self.chance.between(0, 3) {
+        // With up to three brokers, every split is an isolation.
+        match self.chance.between(0, if self.machines.len() > 3 { 5 } else { 3 }) {
             0 => {
                 note(shared, "one-way cuts", &format!("{b} hears nothing of {a}"));
                 sim.partition_oneway(a.as_str(), b.as_str());
@@ -260,6 +276,7 @@ impl Nemesis {
                 sim.partition(a.as_str(), b.as_str());
                 self.later(now, 200, 5_000, Remedy::Repair(a, b));
             }
+            3.. => self.split(now, sim, shared),
             _ => {
                 note(shared, "isolations", &format!("{a} hears no broker, and none hears it"));
                 let others: Vec<String> =
@@ -270,6 +287,19 @@ impl Nemesis {
                     self.remedies.push((now + until, Remedy::Repair(a.clone(), other)));
                 }
             }
+        }
+    }
+
+    /// Cuts the brokers into two sides of at least two each. The gateway hears both.
+    fn split(&mut self, now: Duration, sim: &Sim<'_>, shared: &Shared) {
+        let mut rest: Vec<usize> = (0..self.machines.len()).collect();
+        let size = 2 + self.chance.index(rest.len() / 2 - 1);
+        let side: Vec<usize> = (0..size).map(|_| rest.remove(self.chance.index(rest.len()))).collect();
+        note(shared, "splits", &format!("brokers {side:?} and {rest:?} do not hear each other"));
+        let until = now + self.chance.millis(200, 6_000);
+        for (a, b) in side.iter().flat_map(|a| rest.iter().map(|b| (name(*a), name(*b)))) {
+            sim.partition(a.as_str(), b.as_str());
+            self.remedies.push((until, Remedy::Repair(a, b)));
         }
     }
 
@@ -295,12 +325,13 @@ impl Nemesis {
         let machine = &self.machines[node];
         machine.disk.crash(crash);
         machine.disk.limit_bytes(None);
+        let state = machine.state.lock().clone();
         let kept = match crash {
             Crash::ProcessOnly => usize::MAX,
             Crash::LosesUnsynced => 0,
-            Crash::Tears { .. } | Crash::Scatters { .. } => self.chance.index(machine.state.unsynced() + 1),
+            Crash::Tears { .. } | Crash::Scatters { .. } => self.chance.index(state.unsynced() + 1),
         };
-        machine.state.crash(kept);
+        state.crash(kept);
         self.down[node] = true;
         self.disk_trouble[node] = false;
         self.must_refuse = self.must_refuse.filter(|other| *other != node);
@@ -315,12 +346,12 @@ impl Nemesis {
             let damaged = damaged.map(|bit| bit.file.display().to_string());
             if let (Some(file), true) = (damaged, self.must_refuse == Some(node)) {
                 self.must_refuse = None;
-                if why.contains(&file) {
-                    note(shared, "damaged logs refused", &format!("broker {node} refuses to start: {why}"));
+                if matches!(&why, Ended::Failed(why) if why.contains(&file)) {
+                    note(shared, "damaged logs refused", &format!("broker {node} refuses to start: {why:?}"));
                 } else {
                     shared
                         .lock()
-                        .fail(format!("broker {node} ended without naming the damaged {file}: {why}"));
+                        .fail(format!("broker {node} ended without naming the damaged {file}: {why:?}"));
                 }
                 self.put_bit_back(shared);
                 sim.crash(name(node));
@@ -328,11 +359,29 @@ impl Nemesis {
                 self.later(now, 50, 3_000, Remedy::Restart(node));
                 continue;
             }
-            if !self.disk_trouble[node] && why != ASKED_TO {
-                shared.lock().fail(format!("broker {node} ended: {why}"));
-                continue;
-            }
-            let crash = if why == ASKED_TO { Crash::ProcessOnly } else { Crash::LosesUnsynced };
+            let (is_stranger, is_harmed) = {
+                let witness = shared.lock();
+                let is_harmed = matches!(why, Ended::ReplicaStopped(group, _) if witness.is_harmed(group));
+                (witness.is_stranger(node), is_harmed)
+            };
+            let crash = match why {
+                Ended::AskedTo => Crash::ProcessOnly,
+                Ended::OtherCluster if is_stranger => {
+                    shared.lock().count("strangers that ended");
+                    Crash::ProcessOnly
+                }
+                Ended::ReplicaStopped(..) | Ended::Failed(_) if self.disk_trouble[node] => {
+                    Crash::LosesUnsynced
+                }
+                _ if is_harmed => {
+                    shared.lock().count("replicas stopped by a revert");
+                    Crash::ProcessOnly
+                }
+                _ => {
+                    shared.lock().fail(format!("broker {node} ended: {why:?}"));
+                    continue;
+                }
+            };
             // This also ends the tasks that it left behind.
             sim.crash(name(node));
             self.after_death(node, crash, shared);
@@ -345,6 +394,9 @@ impl Nemesis {
         match remedy {
             Remedy::Restart(node) => {
                 self.down[*node] = false;
+                if self.accidents.concerns(*node) {
+                    self.replace_disk(*node, shared);
+                }
                 if self.flipped.as_ref().is_some_and(|bit| !bit.is_there(&self.machines[bit.node].disk)) {
                     self.flipped = None;
                 }
@@ -368,10 +420,14 @@ impl Nemesis {
         }
     }
 
-    /// Whether all brokers run.
-    pub fn all_run(&self, shared: &Shared) -> bool {
-        let shared = shared.lock();
-        (0..self.machines.len()).all(|node| shared.runs(node))
+    fn replace_disk(&mut self, node: usize, shared: &Shared) {
+        if self.flipped.as_ref().is_some_and(|bit| bit.node == node) {
+            self.put_bit_back(shared);
+        }
+        let mut witness = shared.lock();
+        if let Err(error) = self.accidents.before_start(node, &mut witness) {
+            witness.fail(format!("replacing the disk of broker {node}: {error}"));
+        }
     }
 }
 
@@ -379,7 +435,5 @@ impl Nemesis {
 pub const LATENCY_MAX: Duration = Duration::from_millis(4);
 
 fn note(shared: &Shared, counted: &'static str, what: &str) {
-    let mut shared = shared.lock();
-    shared.count(counted);
-    shared.note(what);
+    shared.lock().event(counted, what);
 }

@@ -12,19 +12,28 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use turmoil::{Builder, Sim};
 
+use crate::accidents::Accidents;
 use crate::chance::Chance;
-use crate::clients::{Client, Operator, watch, write_and_read_back};
-use crate::machine::{Machine, Shape, contacts, name};
-use crate::nemesis::{Clocks, GATEWAY, LATENCY_MAX, Nemesis};
+use crate::clients::{Client, keys_of, watch, write_and_read_back};
+use crate::direct_calls::read_from_deposed_leaders;
+use crate::disk_image::DiskImage;
+use crate::machine::{Machine, contacts, name};
+use crate::nemesis::{GATEWAY, LATENCY_MAX, Nemesis};
+use crate::operator::Operator;
+use crate::shape::{Disks, Shape};
+use crate::stranger::FOREIGN_VALUE;
 use crate::witness::{Shared, Witness};
-use crate::{network, process};
+use crate::{network, process, verdict};
 
 /// After the last fault, every partition must have a leader within this time.
 const LED_WITHIN: Duration = Duration::from_secs(12);
 /// And within this time every key must be written and read back, watchers must know of it, and all replicas
 /// must hold the same.
 const SETTLED_WITHIN: Duration = Duration::from_secs(40);
-const BROKERS: usize = 3;
+/// How long the cluster that foreign disks come from takes writes. The first fault would come then.
+const OTHER_CLUSTER_RUNS: Duration = Duration::from_secs(2);
+/// How often the cluster is asked whether it has settled.
+const SETTLED_INTERVAL_MS: u128 = 20;
 const LATENCY_MIN: Duration = Duration::from_micros(200);
 const TICK: Duration = Duration::from_millis(1);
 /// How many segments may be under way on one connection: far more than flow control lets accumulate.
@@ -51,149 +60,169 @@ pub struct Report {
     pub tail: Vec<String>,
 }
 
+/// One simulated cluster. A run has two in a row if it needs foreign disks.
+struct Cluster {
+    sim: Sim<'static>,
+    shared: Shared,
+    machines: Vec<Arc<Machine>>,
+    nemesis: Nemesis,
+    /// The process's clock when the cluster began. It must not go back for the second one.
+    began_at: Duration,
+    /// How long partitions were without a leader after the last fault.
+    led_after: Duration,
+}
+
 /// Simulates one seed. Afterwards this process is good for nothing else.
 ///
 /// # Errors
 /// If the run could not be set up.
 pub fn run(plan: Plan) -> anyhow::Result<Report> {
-    let folders = prepare()?;
+    let shape = Shape::of(plan.seed);
+    let needs_other = shape.disks == Disks::Foreign;
+    let mut folders = prepare(shape.brokers * if needs_other { 2 } else { 1 })?;
     process::simulate(plan.seed);
-    let mut chance = Chance::new(plan.seed, "shape");
-    let (snapshot_after_entries, log_entries_kept) = (chance.between(40, 400), chance.between(10, 100));
-    let clocks = match chance.between(0, 10) {
-        0..5 => Clocks::Right,
-        5..8 => Clocks::Drifting,
-        _ => Clocks::Wild,
-    };
-    // Mostly the usual lease, but sometimes one long enough for brokers to come back within it.
-    let lease = Duration::from_millis(if chance.between(0, 4) == 0 { 2_000 } else { 500 });
-    let shape = Shape { brokers: BROKERS, partitions: 2, snapshot_after_entries, log_entries_kept, lease };
-    let shared: Shared = Arc::new(Mutex::new(Witness::new(shape.brokers, clocks != Clocks::Wild, plan.loud)));
-    shared.lock().note(&format!("seed {}: {shape:?}, clocks {clocks:?}", plan.seed));
-    fail_on_panic(&shared);
-    let mut sim = Builder::new()
-        .tick_duration(TICK)
-        .simulation_duration(Duration::MAX)
-        .epoch(std::time::SystemTime::now())
-        .min_message_latency(LATENCY_MIN)
-        .max_message_latency(LATENCY_MAX)
-        .tcp_capacity(SEGMENTS_MAX)
-        .enable_random_order()
-        .rng_seed(plan.seed)
-        .build();
-    let machines: Vec<_> = folders
-        .into_iter()
-        .enumerate()
-        .map(|(node, folder)| Machine::new(node, folder, shape.clone()))
-        .collect();
-    for machine in &machines {
-        let (machine, shared) = (machine.clone(), shared.clone());
-        sim.host(name(machine.node), move || {
+    let (mut foreign, mut began_at) = (Vec::new(), Duration::ZERO);
+    if needs_other {
+        let plan = Plan { seed: !plan.seed, simulated: OTHER_CLUSTER_RUNS, loud: false };
+        let shape = Shape { disks: Disks::Kept, ..shape };
+        let mut other =
+            Cluster::new(plan, shape, folders.split_off(shape.brokers), Vec::new(), FOREIGN_VALUE);
+        other.drive(plan.simulated);
+        if !other.shared.lock().gateway_knows_cluster {
+            other.shared.lock().fail("the other cluster got no UUID".into());
+        }
+        if other.shared.lock().failure.is_some() {
+            return Ok(other.report());
+        }
+        foreign = other.machines.iter().map(|machine| DiskImage::of(machine)).collect::<Result<_, _>>()?;
+        began_at = other.sim.elapsed();
+    }
+    let mut cluster = Cluster { began_at, ..Cluster::new(plan, shape, folders, foreign, "") };
+    cluster.drive(plan.simulated);
+    Ok(cluster.report())
+}
+
+impl Cluster {
+    /// Clients begin all their values with `value_prefix`.
+    fn new(
+        plan: Plan,
+        shape: Shape,
+        folders: Vec<TempDir>,
+        foreign: Vec<DiskImage>,
+        value_prefix: &'static str,
+    ) -> Self {
+        let shared: Shared = Arc::new(Mutex::new(Witness::new(&shape, plan.loud)));
+        shared.lock().note(&format!("seed {}: {shape:?}", plan.seed));
+        for partition in 1..=shape.partitions {
+            shared.lock().ledger(partition).unread = keys_of(partition, shape.partitions).count();
+        }
+        fail_on_panic(&shared);
+        let mut sim = Builder::new()
+            .tick_duration(TICK)
+            .simulation_duration(Duration::MAX)
+            .epoch(std::time::SystemTime::now())
+            .min_message_latency(LATENCY_MIN)
+            .max_message_latency(LATENCY_MAX)
+            .tcp_capacity(SEGMENTS_MAX)
+            .enable_random_order()
+            .rng_seed(plan.seed)
+            .build();
+        let machines: Vec<_> =
+            folders.into_iter().enumerate().map(|(node, folder)| Machine::new(node, folder, shape)).collect();
+        for machine in &machines {
             let (machine, shared) = (machine.clone(), shared.clone());
-            async move {
-                machine.run(shared).await;
-                Ok(())
+            sim.host(name(machine.node), move || {
+                let (machine, shared) = (machine.clone(), shared.clone());
+                async move {
+                    machine.run(shared).await;
+                    Ok(())
+                }
+            });
+        }
+        let of_users = shared.clone();
+        sim.host(GATEWAY, move || use_cluster(plan.seed, of_users.clone(), shape, value_prefix));
+        let accidents = Accidents::new(plan.seed, shape.disks, &machines, foreign);
+        let nemesis = Nemesis::new(plan.seed, machines.clone(), shape.clocks, accidents);
+        Self { sim, shared, machines, nemesis, began_at: Duration::ZERO, led_after: Duration::ZERO }
+    }
+
+    /// Steps through the time with faults and the time after them, until the end or the first failure.
+    fn drive(&mut self, with_faults: Duration) {
+        while self.sim.elapsed() < with_faults {
+            if !self.step() {
+                return;
             }
-        });
+        }
+        self.nemesis.heal(&mut self.sim, &self.shared);
+        self.shared.lock().quiet = true;
+        if self.settle() {
+            verdict::check_records(&mut self.shared.lock());
+        }
     }
-    {
-        let (shared, shape) = (shared.clone(), shape.clone());
-        sim.host(GATEWAY, move || use_cluster(plan.seed, shared.clone(), shape.clone()));
-    }
-    let mut nemesis = Nemesis::new(plan.seed, machines, clocks);
-    let led_after = drive(plan, &shape, &mut sim, &mut nemesis, &shared);
-    let mut witness = shared.lock();
-    Ok(Report {
-        failure: witness.failure.clone(),
-        hash: witness.trace.hash(),
-        events: witness.trace.count(),
-        counts: std::mem::take(&mut witness.counts),
-        led_after,
-        tail: witness.trace.tail().map(str::to_owned).collect(),
-    })
-}
 
-/// Steps through the time with faults and the time after them. Returns how long it took after the faults
-/// until all partitions were led.
-fn drive(plan: Plan, shape: &Shape, sim: &mut Sim<'_>, nemesis: &mut Nemesis, shared: &Shared) -> Duration {
-    while sim.elapsed() < plan.simulated {
-        nemesis.act(sim.elapsed(), sim, shared);
-        if !step(sim, shared) {
-            return Duration::ZERO;
+    /// Returns whether the cluster has settled in time.
+    fn settle(&mut self) -> bool {
+        let (mut healed_at, mut is_led) = (self.sim.elapsed(), false);
+        while self.step() {
+            let now = self.sim.elapsed();
+            if self.nemesis.accidents.awaits_operator() {
+                healed_at = now;
+                continue;
+            }
+            let (since, mut witness) = (now - healed_at, self.shared.lock());
+            if !is_led {
+                (is_led, self.led_after) = (verdict::is_led(&witness), since);
+                if since > LED_WITHIN {
+                    let replicas = verdict::describe(&witness);
+                    witness.fail(format!(
+                        "a partition has no leader {LED_WITHIN:?} after the last fault:\n{replicas}"
+                    ));
+                }
+            } else if now.as_millis().is_multiple_of(SETTLED_INTERVAL_MS) {
+                let settled = match self.nemesis.accidents.unrecovered(&witness) {
+                    Some(node) => Err(format!("broker {node} has not recovered from the loss of its disk")),
+                    None => verdict::check_settled(&witness),
+                };
+                let Err(what) = settled else { return true };
+                if since > SETTLED_WITHIN {
+                    let replicas = verdict::describe(&witness);
+                    witness.fail(format!("{SETTLED_WITHIN:?} after the last fault: {what}\n{replicas}"));
+                }
+            }
         }
+        false
     }
-    nemesis.heal(sim, shared);
-    shared.lock().quiet = true;
-    let healed_at = sim.elapsed();
-    let mut led_after = None;
-    loop {
-        // Disks that have failed still end their brokers, which are then restarted.
-        nemesis.act(sim.elapsed(), sim, shared);
-        if !step(sim, shared) {
-            return Duration::ZERO;
-        }
-        let since = sim.elapsed() - healed_at;
-        let mut witness = shared.lock();
-        if led_after.is_none() && witness.is_led(shape.partitions) {
-            led_after = Some(since);
-        }
-        if led_after.is_none() && since > LED_WITHIN {
-            witness.fail(format!("a partition is without leader {LED_WITHIN:?} after the last fault"));
-            return since;
-        }
-        let read_back = witness.read_back == keys(shape);
-        let settled = read_back && witness.untold().is_empty() && witness.is_settled(shape.partitions);
-        drop(witness);
-        if settled && nemesis.all_run(shared) {
-            break;
-        }
-        if since > SETTLED_WITHIN {
-            let mut witness = shared.lock();
-            let (read, untold) = (witness.read_back, witness.untold());
-            let states: Vec<String> = witness
-                .replicas()
-                .iter()
-                .map(|(node, seen)| {
-                    format!(
-                        "broker {node} partition {}: term {}, leads {:?}, applied {}, appended {}",
-                        seen.partition, seen.term, seen.leads, seen.applied, seen.appended
-                    )
-                })
-                .collect();
-            let states = states.join("\n");
-            witness.fail(format!(
-                "{SETTLED_WITHIN:?} after the last fault {read} of {} keys were written and read back, changes of \
-                 partitions {untold:?} were not told, and:\n{states}",
-                keys(shape)
-            ));
-            return since;
-        }
-    }
-    let mut witness = shared.lock();
-    witness.check_replicas_are_equal();
-    witness.check_records();
-    led_after.unwrap_or_default()
-}
 
-/// Runs one tick. Returns false once something has failed.
-fn step(sim: &mut Sim<'_>, shared: &Shared) -> bool {
-    process::set_elapsed(sim.elapsed());
-    let stepped = sim.step();
-    let mut witness = shared.lock();
-    witness.now = sim.elapsed();
-    if let Err(error) = stepped {
-        witness.fail(format!("a host failed: {error}"));
+    /// Runs one tick. Returns false once something has failed.
+    fn step(&mut self) -> bool {
+        // Also after the last fault: disks that have failed still end their brokers, which are restarted.
+        self.nemesis.act(self.sim.elapsed(), &mut self.sim, &self.shared);
+        process::set_elapsed(self.began_at + self.sim.elapsed());
+        let stepped = self.sim.step();
+        let mut witness = self.shared.lock();
+        witness.now = self.sim.elapsed();
+        if let Err(error) = stepped {
+            witness.fail(format!("a host failed: {error}"));
+        }
+        witness.check_now();
+        witness.failure.is_none()
     }
-    witness.check_now();
-    witness.failure.is_none()
-}
 
-fn keys(shape: &Shape) -> usize {
-    6 * shape.partitions as usize
+    fn report(&self) -> Report {
+        let witness = self.shared.lock();
+        Report {
+            failure: witness.failure.clone(),
+            hash: witness.trace.hash(),
+            events: witness.trace.count(),
+            counts: witness.counts.clone(),
+            led_after: self.led_after,
+            tail: witness.trace.tail().map(str::to_owned).collect(),
+        }
+    }
 }
 
 /// A gateway and its users.
-async fn use_cluster(seed: u64, shared: Shared, shape: Shape) -> turmoil::Result {
+async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'static str) -> turmoil::Result {
     const CLIENTS: u64 = 5;
     let mut options = Options::default();
     options.cluster.brokers = contacts(shape.brokers);
@@ -204,8 +233,9 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape) -> turmoil::Result
         shared: shared.clone(),
         chance: Chance::new(seed, &format!("client {number}")),
         number,
-        keys: keys(&shape),
         partitions: shape.partitions,
+        value_prefix,
+        revisions: BTreeMap::new(),
     };
     for partition in 1..=shape.partitions {
         tokio::spawn(watch(gateway.clone(), shared.clone(), partition));
@@ -216,32 +246,35 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape) -> turmoil::Result
         chance: Chance::new(seed, "operator"),
         brokers: shape.brokers,
         partitions: shape.partitions,
-        dialer: network::dialer(),
     };
     tokio::spawn(Box::pin(operator.run()));
+    tokio::spawn(read_from_deposed_leaders(shared.clone(), Chance::new(seed, "deposed"), shape.partitions));
     let clients = (0..CLIENTS).map(|number| tokio::spawn(client(number).run())).collect::<Vec<_>>();
     for client in clients {
         client.await?;
     }
-    write_and_read_back(client(CLIENTS)).await;
+    for partition in 1..=shape.partitions {
+        tokio::spawn(write_and_read_back(client(CLIENTS + u64::from(partition)), partition));
+    }
     std::future::pending().await
 }
 
 /// Does what is not a function of the seed on another thread, so that this one has yet to make its first hash
-/// map and draw its first random number. Returns the brokers' folders.
-fn prepare() -> anyhow::Result<Vec<TempDir>> {
-    let prepared = std::thread::spawn(|| {
+/// map and draw its first random number. Returns this many data folders.
+fn prepare(folders: usize) -> anyhow::Result<Vec<TempDir>> {
+    let prepared = std::thread::spawn(move || {
         // The metrics library's clock compares the processor's counter with the kernel's clock once, and
         // would wait for ever for a simulated clock to move.
         drop(PrometheusBuilder::new().build_recorder());
-        (0..BROKERS).map(|_| tempfile::tempdir()).collect::<Result<Vec<_>, _>>()
+        (0..folders).map(|_| tempfile::tempdir()).collect::<Result<Vec<_>, _>>()
     });
     let Ok(folders) = prepared.join() else { anyhow::bail!("the preparation panicked") };
     folders.context("create a folder for each broker")
 }
 
 /// Makes a panic fail the run, because tokio keeps a task's panic to itself. With `RUST_BACKTRACE=1` the
-/// failure says where it came from.
+/// failure says where it came from. After a harmful revert, openraft may find its own assertions broken: that
+/// stops the replica, and the nemesis judges whether its group was the harmed one.
 fn fail_on_panic(shared: &Shared) {
     let shared = shared.clone();
     std::panic::set_hook(Box::new(move |panic| {
@@ -250,8 +283,10 @@ fn fail_on_panic(shared: &Shared) {
         if backtrace.status() == BacktraceStatus::Captured {
             text.push_str(&format!("\n{backtrace}"));
         }
+        let is_openraft = panic.location().is_some_and(|location| location.file().contains("/openraft-"));
         // The thread that panics may hold the lock.
         match shared.try_lock() {
+            Some(mut witness) if is_openraft && witness.is_any_harmed() => witness.note(&text),
             Some(mut witness) => witness.fail(text),
             None => {
                 eprintln!("{text}");

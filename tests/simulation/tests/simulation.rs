@@ -21,7 +21,7 @@ fn text(output: &Output) -> String {
 /// `EVENKEEL_SIMULATION_SEEDS=FROM..TO` and `EVENKEEL_SIMULATION_SECONDS` ask for more seeds and longer runs.
 #[test]
 fn clusters_keep_their_promises_whatever_the_seed() {
-    let seeds = std::env::var("EVENKEEL_SIMULATION_SEEDS").unwrap_or_else(|_| "0..6".into());
+    let seeds = std::env::var("EVENKEEL_SIMULATION_SEEDS").unwrap_or_else(|_| "0..8".into());
     let seconds = std::env::var("EVENKEEL_SIMULATION_SECONDS").unwrap_or_else(|_| "20".into());
     let ran = simulate(&["seeds", &seeds, "--seconds", &seconds]);
     assert!(ran.status.success(), "{}", text(&ran));

@@ -1,0 +1,87 @@
+//! Calls that go to a broker without the gateway: transfers to any target, and reads from deposed leaders.
+
+use std::time::Duration;
+
+use evenkeel_history::{Answer, Request};
+use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
+use evenkeel_protocol::internal::v1::broker_get_response::Result as Got;
+use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
+use evenkeel_protocol::internal::v1::{BrokerGetRequest, StepDownRequest};
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::chance::Chance;
+use crate::clients::{keys_of, stored};
+use crate::witness::Shared;
+use crate::{machine, network};
+
+/// The number of the client that reads from deposed leaders.
+const READER: u64 = 99;
+
+fn broker(node: usize) -> Option<BrokerClient<Channel>> {
+    let endpoint = Endpoint::from_shared(format!("http://{}:{}", machine::name(node), machine::PORT)).ok()?;
+    let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(Duration::from_secs(8));
+    Some(BrokerClient::new(network::dialer().channel(endpoint)))
+}
+
+/// The brokers that believe that they lead the partition, from the oldest epoch to the newest.
+fn leaders(shared: &Shared, partition: u32) -> Vec<usize> {
+    let mut epochs: Vec<_> =
+        shared.lock().replicas_of(partition).iter().filter_map(|(_, seen)| seen.leads).collect();
+    epochs.sort();
+    epochs.into_iter().map(|epoch| epoch.node.0 as usize).collect()
+}
+
+/// Asks the leader of a partition to hand it to a random broker, which sometimes has no replica of it.
+pub async fn transfer(shared: &Shared, chance: &mut Chance, brokers: usize, partitions: u32) {
+    let partition = 1 + chance.index(partitions as usize) as u32;
+    let members = shared.lock().groups[partition as usize].members.clone();
+    let target =
+        if chance.percent(10) { chance.index(brokers) } else { members[chance.index(members.len())] };
+    let leaders = leaders(shared, partition);
+    let Some(&leader) = leaders.get(chance.index(leaders.len())).filter(|leader| **leader != target) else {
+        return;
+    };
+    let Some(mut client) = broker(leader) else { return };
+    let ask =
+        StepDownRequest { partition_id: partition, candidates: vec![target as u64], ..Default::default() };
+    let Ok(Ok(answer)) = timeout(Duration::from_secs(9), client.step_down(ask)).await else { return };
+    let (answer, mut witness) = (answer.into_inner(), shared.lock());
+    let result = answer.result();
+    witness.note(&format!(
+        "operator: partition {partition} from {leader} to {target}: {result:?} {}",
+        answer.detail
+    ));
+    if result == StepDown::Transferred {
+        witness.claimed(partition, answer.term, answer.to.unwrap_or(target as u64));
+    }
+}
+
+/// Reads from leaders that have a successor, as a second gateway would that has not heard of the successor.
+/// The one real gateway hardly ever does.
+pub async fn read_from_deposed_leaders(shared: Shared, mut chance: Chance, partitions: u32) {
+    while !shared.lock().quiet {
+        tokio::time::sleep(chance.millis(50, 250)).await;
+        for partition in 1..=partitions {
+            let [deposed, _, ..] = leaders(&shared, partition)[..] else { continue };
+            let keys: Vec<String> = keys_of(partition, partitions).collect();
+            if let Some(key) = keys.get(chance.index(keys.len())) {
+                tokio::spawn(read(shared.clone(), deposed, partition, key.clone()));
+            }
+        }
+    }
+}
+
+async fn read(shared: Shared, node: usize, partition: u32, key: String) {
+    let Some(mut client) = broker(node) else { return };
+    let operation = shared.lock().ledger(partition).call(READER, &key, Request::Get);
+    shared.lock().count("reads from deposed leaders");
+    let get = BrokerGetRequest { partition_id: partition, key: key.clone().into(), stale: false };
+    let Ok(Ok(answer)) = timeout(Duration::from_secs(2), client.get(get)).await else { return };
+    let mut witness = shared.lock();
+    // This call names no cluster, so a broker that has got a foreign disk since then cannot refuse it.
+    if let Some(Got::Found(found)) = answer.into_inner().result.filter(|_| !witness.is_stranger(node)) {
+        let answer = Answer::Read(found.record.as_ref().map(stored));
+        witness.answer(partition, operation, &format!("broker {node} {key}"), answer);
+    }
+}

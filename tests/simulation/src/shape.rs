@@ -1,0 +1,106 @@
+//! The cluster that a seed simulates: its size, its settings, and which kinds of faults it meets.
+
+use std::time::Duration;
+
+use evenkeel_broker::distribution::{Distribution, Replica};
+use evenkeel_protocol::NodeId;
+
+use crate::chance::Chance;
+
+/// Each size is drawn as often as it is listed. Large clusters cost the most processor time.
+const BROKERS: [usize; 16] = [1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 6, 7];
+/// The same for replication factors, of which those above the number of brokers are left out.
+const REPLICATION_FACTORS: [u32; 12] = [1, 2, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5];
+/// Partitions times the replication factor stay within this.
+const REPLICAS_MAX: u32 = 8;
+
+/// How accurate the clocks are in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Clocks {
+    Right,
+    /// Wrong by less than the margin that elections leave beyond the lease.
+    Drifting,
+    /// Wrong by any amount. Leases then prove nothing, but everything else must hold.
+    Wild,
+}
+
+/// The worst accident that may happen to disks in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disks {
+    /// Each broker keeps its disk.
+    Kept,
+    /// Disks are emptied and reverted, but only where that can lose nothing.
+    Replaced,
+    /// Brokers also get the disks of another cluster.
+    Foreign,
+    /// One revert may lose acknowledged writes.
+    HarmfullyReverted,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Shape {
+    pub brokers: usize,
+    pub replication_factor: u32,
+    pub partitions: u32,
+    pub snapshot_after_entries: u64,
+    pub log_entries_kept: u64,
+    pub lease: Duration,
+    pub clocks: Clocks,
+    pub disks: Disks,
+}
+
+impl Shape {
+    pub fn of(seed: u64) -> Self {
+        let mut chance = Chance::new(seed, "shape");
+        let brokers = BROKERS[chance.index(BROKERS.len())];
+        let factors = REPLICATION_FACTORS.partition_point(|factor| *factor as usize <= brokers);
+        let replication_factor = REPLICATION_FACTORS[chance.index(factors)];
+        Self {
+            brokers,
+            replication_factor,
+            partitions: (REPLICAS_MAX / replication_factor).min(brokers.max(2) as u32),
+            snapshot_after_entries: chance.between(40, 400),
+            log_entries_kept: chance.between(10, 100),
+            // Mostly the usual lease, but sometimes one long enough for brokers to come back within it.
+            lease: Duration::from_millis(if chance.percent(25) { 2_000 } else { 500 }),
+            clocks: match chance.between(0, 10) {
+                0..5 => Clocks::Right,
+                5..8 => Clocks::Drifting,
+                _ => Clocks::Wild,
+            },
+            disks: match chance.between(0, 20) {
+                0..5 => Disks::Kept,
+                5..11 => Disks::Replaced,
+                // A gateway must take a whole cluster with another UUID for a restored one.
+                11..17 if brokers == 1 => Disks::Kept,
+                11..17 => Disks::Foreign,
+                _ => Disks::HarmfullyReverted,
+            },
+        }
+    }
+
+    /// The brokers of each Raft group, by group id. Group 0 is the system group.
+    pub fn groups(&self) -> Vec<Vec<usize>> {
+        let nodes: Vec<NodeId> = (0..self.brokers as u64).map(NodeId).collect();
+        let distribution = Distribution::round_robin(&nodes, self.partitions, self.replication_factor)
+            .expect("a shape has partitions, and enough brokers for their replicas");
+        let members = |replicas: &[Replica]| replicas.iter().map(|replica| replica.node.0 as usize).collect();
+        let partitions = distribution.partitions().map(|partition| members(distribution.replicas(partition)));
+        std::iter::once(members(&Distribution::system_group(&nodes))).chain(partitions).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_thousand_seeds_cover_every_size_and_replication_factor() {
+        let drawn: BTreeSet<_> =
+            (0..1_000).map(Shape::of).map(|shape| (shape.brokers, shape.groups()[1].len())).collect();
+        let all = (1..=7).flat_map(|brokers| (1..=brokers.min(5)).map(move |factor| (brokers, factor)));
+        assert_eq!(drawn, all.collect());
+    }
+}

@@ -1,0 +1,110 @@
+//! What must hold once all faults have ended.
+
+use evenkeel_broker::Observed;
+use evenkeel_protocol::v1::Record;
+
+use crate::stranger::{is_foreign, records};
+use crate::witness::Witness;
+
+/// Whether every group that promises it has a leader.
+pub fn is_led(witness: &Witness) -> bool {
+    let has_leader = |id| witness.replicas().any(|(_, seen)| seen.partition.0 == id && seen.leads.is_some());
+    (0..).zip(&witness.groups).all(|(id, group)| group.is_harmed || has_leader(id))
+}
+
+/// Says what the cluster has yet to do before the run can end.
+pub fn check_settled(witness: &Witness) -> Result<(), String> {
+    if !witness.all_run() {
+        return Err("a broker does not run".into());
+    }
+    (0..witness.groups.len() as u32)
+        .try_for_each(|id| check_group_settled(witness, id).map_err(|what| format!("partition {id}: {what}")))
+}
+
+fn check_group_settled(witness: &Witness, id: u32) -> Result<(), String> {
+    let group = &witness.groups[id as usize];
+    let replicas = in_service(witness, id);
+    if group.is_harmed && is_disputed(&replicas) {
+        return Ok(());
+    }
+    if group.ledger.unread > 0 {
+        return Err(format!("{} keys were not written and read back", group.ledger.unread));
+    }
+    if !group.is_harmed && !group.ledger.is_watch_up_to_date() {
+        return Err("its watch has not delivered all acknowledged changes".into());
+    }
+    let (_, leader) = replicas.iter().find(|(_, seen)| seen.leads.is_some()).ok_or("it has no leader")?;
+    if replicas.iter().any(|(_, seen)| (seen.applied, seen.appended) != (leader.appended, leader.appended)) {
+        return Err("its replicas have not all applied the leader's whole log".into());
+    }
+    // It takes a few seconds until a difference is reported.
+    if group.is_harmed { common_records(&replicas).map(drop) } else { Ok(()) }
+}
+
+/// Checks the records of a settled cluster, and everything that its clients saw.
+pub fn check_records(witness: &mut Witness) {
+    for id in 0..witness.groups.len() as u32 {
+        if let Err(what) = check_group_records(witness, id) {
+            witness.fail(format!("partition {id}: {what}"));
+        }
+    }
+}
+
+fn check_group_records(witness: &mut Witness, id: u32) -> Result<(), String> {
+    let replicas = in_service(witness, id);
+    if is_disputed(&replicas) {
+        witness.count("partitions disputed");
+        return Ok(());
+    }
+    let records = common_records(&replicas)?;
+    if let Some(record) = records.iter().find(|record| witness.has_foreign_disks && is_foreign(record)) {
+        return Err(format!("it holds a record of another cluster: {record:?}"));
+    }
+    let lost = witness.ledger(id).lost(&records);
+    if witness.is_harmed(id) {
+        if let Some(key) = lost {
+            witness.event("partitions that lost writes", &format!("partition {id} has lost {key}"));
+        }
+        return Ok(());
+    }
+    witness.ledger(id).check()?;
+    lost.map_or(Ok(()), |key| Err(format!("{key} was acknowledged, and is lost")))
+}
+
+/// One line for each replica, for the report of a failure.
+pub fn describe(witness: &Witness) -> String {
+    let line = |(node, seen): (usize, Observed)| {
+        let Observed { partition, term, leads, applied, appended, quarantined, disputed, .. } = seen;
+        format!(
+            "broker {node} partition {partition}: term {term}, leads {leads:?}, applied {applied}, appended \
+             {appended}, quarantined {quarantined}, disputed {disputed}"
+        )
+    };
+    witness.replicas().map(line).collect::<Vec<_>>().join("\n")
+}
+
+fn in_service(witness: &Witness, group: u32) -> Vec<(usize, Observed)> {
+    witness.replicas_of(group).into_iter().filter(|(_, seen)| !seen.quarantined).collect()
+}
+
+fn is_disputed(replicas: &[(usize, Observed)]) -> bool {
+    replicas.iter().any(|(_, seen)| seen.disputed)
+}
+
+/// The records of the replicas, which must all hold the same.
+fn common_records(replicas: &[(usize, Observed)]) -> Result<Vec<Record>, String> {
+    let ((first, seen), others) = replicas.split_first().ok_or("no replica is in service")?;
+    let expected = records(seen)?;
+    for (node, seen) in others {
+        let held = records(seen)?;
+        if held != expected {
+            let differs = expected.iter().zip(&held).find(|(a, b)| a != b);
+            return Err(format!(
+                "brokers {first} and {node} hold different records ({} and {}): {differs:?}",
+                expected.len(),
+                held.len()
+            ));
+        }
+    }
+    Ok(expected)
+}
