@@ -11,7 +11,7 @@ async fn ends_the_broker_and_loses_nothing(accident: fn(&Path)) {
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;
     cluster.client().put("k", "v", None).await.unwrap();
     accident(&cluster.data_directory(1));
-    assert_eq!(cluster.brokers[1].ended().await.code(), Some(1));
+    assert_eq!(cluster.brokers[1].ended().await.code(), Some(2));
     let log = cluster.brokers[1].log();
     assert!(log.contains("was deleted, moved or unmounted while the broker ran"), "{log}");
     cluster.wait_until_abandoned(1).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use evenkeel_http_server::{Connections, bind, listen};
 use evenkeel_process_metrics::ThreadTimes;
-use evenkeel_protocol::Dialer;
+use evenkeel_protocol::{Dialer, NodeId};
 use evenkeel_raft_storage::data_directory::Presence;
 use evenkeel_raft_storage::{DataDirectory, DataDirectoryError, Offload, SharedLog, StateStore};
 use evenkeel_security::Security;
@@ -227,6 +227,7 @@ where
         identity: cluster.clone(),
         layout: seal.to_string(),
         settings,
+        relies_on: marks.uncounted().await.relies_on.iter().map(|(_, node)| NodeId(*node)).collect(),
         replicas: replicas.clone(),
         peers: peers.clone(),
         store: store.clone(),

@@ -52,7 +52,8 @@ pub enum BrokerError {
     TurnedAway { node: NodeId, address: String, reason: String },
     #[error(
         "data.directory: this folder {}, but most brokers belong to cluster {theirs}; give this broker its own volume, or \
-         move the folder aside so that it fetches the cluster's records. If the folder is right, correct cluster.brokers",
+         move the folder aside so that it fetches the cluster's records. If this folder is the right one, keep it, and \
+         correct cluster.brokers or the other brokers' volumes",
         belongs_to(*.ours)
     )]
     OtherCluster { ours: Option<ClusterUuid>, theirs: ClusterUuid },
@@ -124,6 +125,8 @@ impl BrokerError {
             // Another start would find the same.
             E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::TurnedAway { .. } => true,
             E::OtherCluster { .. } => true,
+            // Another start would begin on an empty folder, perhaps on the wrong disk.
+            E::Vanished { .. } => true,
             E::Log(error) => matches!(error, OpenLogError::NewerFormat { .. }),
             E::Store(error) => matches!(error, OpenStoreError::NewerFormat { .. }),
             _ => false,

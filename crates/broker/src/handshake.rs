@@ -1,7 +1,7 @@
 //! Asks the other brokers who they are, in rounds, and carries out what [`rules`] decides: draws or adopts
 //! the cluster's UUID, raises the cluster version, and cuts strangers off.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -54,6 +54,8 @@ pub struct Handshake {
     /// The layout's seal.
     pub layout: String,
     pub settings: Vec<pb::SharedSetting>,
+    /// The brokers that an operator named with `--rely-on`.
+    pub relies_on: BTreeSet<NodeId>,
     pub replicas: Replicas,
     pub peers: Peers,
     pub store: StateStore,
@@ -75,13 +77,21 @@ impl Handshake {
     pub async fn run(&self) -> BrokerError {
         let started = Instant::now();
         let mut system = self.replicas.get(SYSTEM_GROUP.0).map(|replica| replica.reader.applied());
+        let mut has_warned = false;
         self.publish();
         loop {
             let replies = self.round().await;
             let has_waited = started.elapsed() >= Duration::from_millis(PATIENCE_MS);
             let me = self.identity.get();
-            let facts = Facts { is_blank: me.cluster.uuid.is_none() && self.is_blank(), has_waited };
+            let facts = Facts {
+                is_blank: me.cluster.uuid.is_none() && self.is_blank(),
+                has_waited,
+                relies_on: &self.relies_on,
+            };
             let action = rules::decide(&me, &replies, facts);
+            if action == Action::Wait && has_waited && !std::mem::replace(&mut has_warned, true) {
+                warn_undecided(&replies);
+            }
             let changed = match self.carry_out(action).await {
                 Ok(changed) => changed,
                 Err(error @ BrokerError::OtherCluster { .. }) => return error,
@@ -93,7 +103,7 @@ impl Handshake {
             };
             self.identity.set_checked();
             let has_uuid = self.identity.uuid().is_some();
-            let is_settled = !changed && (has_uuid || !matches!(action, Action::Propose(_)));
+            let is_settled = !changed && (has_uuid || !matches!(action, Action::Propose(_) | Action::Wait));
             self.state.settled.store(is_settled, Ordering::Relaxed);
             if changed {
                 // The next round tells the others.
@@ -247,7 +257,7 @@ impl Handshake {
             (None, Action::Leave(theirs)) => {
                 return Err(BrokerError::OtherCluster { ours: self.identity.uuid(), theirs });
             }
-            (None, Action::None | Action::Propose(_)) => Ok(false),
+            (None, Action::None | Action::Wait | Action::Propose(_)) => Ok(false),
         };
         changed.map_err(BrokerError::WriteIdentity)
     }
@@ -291,6 +301,21 @@ impl Handshake {
             );
         }
     }
+}
+
+fn warn_undecided(replies: &Replies) {
+    let describe = |(node, reply): (&NodeId, &Reply)| match reply {
+        Reply::Member(Member { cluster: ClusterIdentity { uuid: Some(uuid), .. }, .. }) => {
+            Some(format!("broker {node} belongs to cluster {uuid}"))
+        }
+        Reply::Silent => Some(format!("broker {node} does not answer")),
+        _ => None,
+    };
+    tracing::warn!(
+        "this data folder is empty, and it is not certain which cluster to join: {}; start the brokers that are down, with an \
+         empty data.directory if their disks are lost",
+        replies.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
+    );
 }
 
 fn adopt(cluster: &mut ClusterIdentity, uuid: ClusterUuid, version: ClusterVersion) {

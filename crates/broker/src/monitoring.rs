@@ -9,7 +9,10 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use evenkeel_http_server::{Health, HostNames, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors};
+use evenkeel_http_server::{
+    Health, HostNames, IntentPolicy, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors,
+    with_intent_check,
+};
 use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
 use evenkeel_raft_storage::DataDirectory;
 use evenkeel_security::{Need, Role, Security};
@@ -92,7 +95,11 @@ impl MonitoringPort {
             .route("/actuator/health/liveness", get(liveness))
             .route("/actuator/health/readiness", get(readiness))
             .route("/actuator/health/startup", get(startup));
-        let routes = with_errors(routes.merge(http::routes(running.clone())), error).with_state(state);
+        let routes = with_errors(
+            with_intent_check(routes.merge(http::routes(running.clone())), IntentPolicy::default()),
+            error,
+        )
+        .with_state(state);
         let mut server = JoinSet::new();
         let stopped = stop.clone().cancelled_owned();
         server.spawn(async move {

@@ -71,6 +71,10 @@ export function verdict(view, operations) {
   const start = away.length ? `${look} ${startable.length ? `Start ${startable.length === 1 ? "broker" : "brokers"} ${some(startable)}.` : ""}`.trim() : "";
   if (away.length === brokers.length) return told("bad", "No broker can be reached.", "See whether the brokers run, and whether this gateway's cluster.brokers names them.");
   if (partitions.length === 0) return told("warn", "No partition is known yet.", "Wait for the brokers to report.");
+  const diverged = brokers.filter((broker) => broker.quarantinedPartitions?.length || broker.disputedPartitions?.length).map((broker) => broker.nodeId);
+  if (diverged.length) return told("bad", `Replicas on broker ${some(diverged)} hold other data than their peers.`, "Run evenkeel health, and see docs/runbooks/EvenkeelReplicaDiverged.md.");
+  const refused = brokers.find((broker) => broker.refused);
+  if (refused) return told("bad", `The gateway ignores broker ${refused.nodeId}.`, refused.refused);
   if (leaderless.length) {
     const which = leaderless.length === partitions.length ? "No partition has a leader" : `${plural(leaderless.length, "partition")} of ${count(partitions.length)} ${leaderless.length === 1 ? "has" : "have"} no leader (${some(leaderless)})`;
     return told("bad", `${which}: reads and writes wait.`, start || "An election is probably under way; if it lasts, look at the brokers' logs.");

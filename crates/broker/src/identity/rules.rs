@@ -3,9 +3,10 @@
 //! The leader of the system group draws the UUID and commits it there, so there is only one. It spreads by
 //! handshake. A folder with data but no UUID, as release 0.1.0 leaves it, takes one only from a broker that
 //! met this very folder while neither had a UUID. A volume from another cluster was never met, and so stays a
-//! stranger. A folder without data takes the UUID that most brokers have.
+//! stranger. A folder without data takes the UUID that most brokers have, once those that are down could not
+//! outvote it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 use evenkeel_raft_storage::data_directory::ClusterIdentity;
@@ -99,6 +100,8 @@ pub enum Action {
     Adopt(ClusterUuid),
     /// Take the UUID as a newcomer. Folders that it met before may be of another cluster.
     Join(ClusterUuid),
+    /// A newcomer cannot tell yet which cluster is the right one.
+    Wait,
     /// If it leads the system group: commit a new UUID with this version.
     Propose(ClusterVersion),
     Raise(ClusterVersion),
@@ -108,14 +111,16 @@ pub enum Action {
 
 /// What `me` knows besides the replies.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts {
+pub struct Facts<'a> {
     /// Its replicas hold no record, and have promised nothing to other replicas.
     pub is_blank: bool,
     /// Brokers that are down have had their time to take part in the bootstrap.
     pub has_waited: bool,
+    /// The brokers that an operator named with `--rely-on`.
+    pub relies_on: &'a BTreeSet<NodeId>,
 }
 
-pub fn decide(me: &Member, replies: &Replies, facts: Facts) -> Action {
+pub fn decide(me: &Member, replies: &Replies, facts: Facts<'_>) -> Action {
     let agreed = members(replies).map(|member| member.version_max).fold(me.version_max, Ord::min);
     let others = most_common(replies).filter(|(uuid, _)| Some(*uuid) != me.cluster.uuid);
     let majority = others.filter(|(_, count)| is_majority(*count, replies)).map(|(uuid, _)| uuid);
@@ -135,13 +140,12 @@ pub fn decide(me: &Member, replies: &Replies, facts: Facts) -> Action {
         return Action::Adopt(uuid);
     }
     if members(replies).any(|member| member.cluster.uuid.is_some()) {
+        if facts.is_blank {
+            return cluster_to_join(replies, facts.relies_on).map_or(Action::Wait, Action::Join);
+        }
         // A broker that is down may know this folder. So may one that has yet to take the UUID.
         let is_unknown = have_all_replied(replies) && !members(replies).any(|member| member.knows(me));
-        return match (others, majority) {
-            (Some((uuid, _)), _) if facts.is_blank => Action::Join(uuid),
-            (_, Some(theirs)) if is_unknown => Action::Leave(theirs),
-            _ => Action::None,
-        };
+        return majority.filter(|_| is_unknown).map_or(Action::None, Action::Leave);
     }
     // An existing cluster waits for every broker: one that is down may still run 0.1.0.
     let is_new = me.cluster.bootstrapping
@@ -152,6 +156,17 @@ pub fn decide(me: &Member, replies: &Replies, facts: Facts) -> Action {
     } else {
         Action::None
     }
+}
+
+/// A newcomer that joined a stranger would help it to a majority.
+fn cluster_to_join(replies: &Replies, relies_on: &BTreeSet<NodeId>) -> Option<ClusterUuid> {
+    let silent = replies.values().filter(|reply| **reply == Reply::Silent).count();
+    let identified = members(replies).filter(|member| member.cluster.uuid.is_some()).count();
+    let certain = most_common(replies).filter(|(_, count)| 2 * count > identified + silent);
+    let named = members(replies)
+        .filter(|member| relies_on.contains(&member.node))
+        .find_map(|member| member.cluster.uuid);
+    named.or(certain.map(|(uuid, _)| uuid))
 }
 
 /// What a broker's user agent says about it.
@@ -218,14 +233,15 @@ mod tests {
         Member { node: NodeId(node), folder: Uuid::from_u128(node.into()), cluster, version_max }
     }
 
-    /// What broker 0 does. Further letters for it: `b` blank, `w` has waited.
+    /// What broker 0 does. Further letters for it: `b` blank, `w` has waited, `r` relies on broker 1.
     fn decided(me: &str, others: &[&str]) -> Action {
         let reply = |(node, letters): (u64, &&str)| match *letters {
             "down" => (NodeId(node), Reply::Silent),
             "0.1.0" => (NodeId(node), Reply::Legacy),
             letters => (NodeId(node), Reply::Member(member(node, letters))),
         };
-        let facts = Facts { is_blank: me.contains('b'), has_waited: me.contains('w') };
+        let relies_on = &me.contains('r').then_some(NodeId(1)).into_iter().collect();
+        let facts = Facts { is_blank: me.contains('b'), has_waited: me.contains('w'), relies_on };
         decide(&member(0, me), &(1..).zip(others).map(reply).collect(), facts)
     }
 
@@ -253,9 +269,12 @@ mod tests {
 
     #[test]
     fn a_blank_folder_joins_the_most_common_cluster() {
-        assert_eq!(decided("nb", &["x", "down"]), Action::Join(X));
+        assert_eq!(decided("nb", &["x", "nb"]), Action::Join(X));
+        assert_eq!(decided("nb", &["x", "x", "down"]), Action::Join(X));
+        assert_eq!(decided("nbw", &["x", "down"]), Action::Wait);
+        assert_eq!(decided("nbr", &["x", "down"]), Action::Join(X));
         assert_eq!(decided("nb", &["x", "y", "y"]), Action::Join(Y));
-        assert_eq!(decided("nb", &["x", "y"]), Action::None);
+        assert_eq!(decided("nb", &["x", "y"]), Action::Wait);
     }
 
     #[test]
