@@ -3,12 +3,13 @@ use std::path::PathBuf;
 
 use prost::Message;
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/internal/v1/command.proto",
     "evenkeel/internal/v1/raft.proto",
     "evenkeel/internal/v1/broker.proto",
+    "evenkeel/internal/v1/integrity.proto",
     "gateway_protocol/gateway.proto",
 ];
 

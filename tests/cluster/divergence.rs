@@ -1,5 +1,6 @@
 //! Replicas that hold different records are found and taken out of service.
 
+use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::{Command, Write, WriteFrame};
 use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use futures::StreamExt;
@@ -179,7 +180,8 @@ async fn a_quiesced_leader_that_is_quarantined_is_replaced() {
     })
     .await;
     let request = evenkeel_protocol::internal::v1::QuarantineRequest { partition_id: 1, position: 1 };
-    cluster.broker_service(0).quarantine(request).await.unwrap();
+    let broker = IntegrityClient::connect(format!("http://127.0.0.1:{}", cluster.ports.brokers[0].0));
+    broker.await.unwrap().quarantine(request).await.unwrap();
     until_quarantined(&cluster, 0).await;
     assert_eq!(read(&cluster, Consistency::Linearizable).await, "v");
 }
@@ -192,7 +194,11 @@ async fn a_log_that_went_backwards_is_reported_and_caught_up() {
     copy_over(&cluster.data_directory(2), copy.path());
     cluster.restart(2);
     write(&cluster, "v", 5).await;
-    cluster.wait_until_caught_up(2).await;
+    // A write that needs broker 2 shows that the leader has its acknowledgement.
+    cluster.stop(1).await;
+    write(&cluster, "v", 1).await;
+    cluster.restart(1);
+    cluster.wait_until_caught_up(1).await;
     cluster.stop(2).await;
     copy_over(copy.path(), &cluster.data_directory(2));
     cluster.restart(2);

@@ -308,13 +308,6 @@ impl Raft for VotesOnly {
         not_played()
     }
 
-    async fn checksums(
-        &self,
-        _: Request<evenkeel_protocol::internal::v1::ChecksumsRequest>,
-    ) -> Result<Response<evenkeel_protocol::internal::v1::ChecksumsResponse>, Status> {
-        Err(Status::unimplemented("Checksums"))
-    }
-
     async fn introduce(&self, _: Request<Introduction>) -> Result<Response<Introduction>, Status> {
         not_played()
     }

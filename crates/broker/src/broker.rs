@@ -11,7 +11,7 @@ use evenkeel_raft_storage::data_directory::Presence;
 use evenkeel_raft_storage::{DataDirectory, DataDirectoryError, Offload, SharedLog, StateStore};
 use evenkeel_security::Security;
 use evenkeel_supervision::Progress;
-use futures::{FutureExt, Stream};
+use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
@@ -20,11 +20,11 @@ use tonic::transport::server::Connected;
 
 use crate::broker_error::BrokerError;
 use crate::exporting::exporter::Exporting;
-use crate::grpc_port;
+use crate::grpc_port::{self, Services};
 use crate::handshake::{Handshake, HandshakeState};
 use crate::identity::LocalIdentity;
 use crate::integrity::checker::Checker;
-use crate::integrity::{Checksums, Quarantine};
+use crate::integrity::{IntegrityService, Quarantine};
 use crate::leadership::drained::Drained;
 use crate::leadership::election::{ElectionTimes, Order};
 use crate::leadership::elector::Elector;
@@ -234,7 +234,7 @@ where
         status: status.clone(),
         state: HandshakeState::default(),
     });
-    let checksums = Checksums::new(replicas.clone());
+    let integrity = IntegrityService::new(quarantine.clone());
     let drained = Drained::remembered(data.clone(), offload, elector.clone(), status.clone());
     let drained = drained
         .map_err(|source| BrokerError::ReadDrained { directory: options.data.directory.clone(), source })?;
@@ -264,7 +264,7 @@ where
         peers: peers.clone(),
         identity: cluster.clone(),
         status: status.clone(),
-        quarantine: quarantine.clone(),
+        quarantine,
     };
     background.spawn(checker.run(stop.clone()));
     if let Some(monitoring) = &monitoring {
@@ -327,7 +327,6 @@ where
         turns: Arc::new(ProposalTurns::new(tokio::runtime::Handle::current().metrics().num_workers())),
         disk_room: disk_room.clone(),
         identity: cluster,
-        quarantine,
     };
     let raft_service = RaftService {
         replicas: replicas.clone(),
@@ -337,17 +336,11 @@ where
         newest: NewestExchanges::default(),
         append_room: AppendRoom::default(),
         pasts: pasts.clone(),
-        checksums: Box::new(move |request| checksums.clone().answer(request).boxed()),
     };
-    let mut grpc_server = tokio::spawn(grpc_port::serve(
-        incoming,
-        security.peer_guard(),
-        seal,
-        handshake.clone(),
-        raft_service,
-        broker_service,
-        stop.clone(),
-    ));
+    let services =
+        Services { raft: raft_service, broker: broker_service, handshake: handshake.clone(), integrity };
+    let mut grpc_server =
+        tokio::spawn(grpc_port::serve(incoming, security.peer_guard(), seal, services, stop.clone()));
     let mut http_server = tokio::spawn(serve_monitoring(monitoring, stop.clone()));
     let admission =
         Admission { peers: peers.clone(), marks, elector: elector.clone(), status: status.clone() };
@@ -500,6 +493,8 @@ async fn serve_monitoring(port: Option<MonitoringPort>, mut stop: Stop) {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     #[tokio::test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use evenkeel_http_server::in_pieces;
 use evenkeel_protocol::internal::v1::broker_server::BrokerServer;
 use evenkeel_protocol::internal::v1::handshake_server::HandshakeServer;
+use evenkeel_protocol::internal::v1::integrity_server::IntegrityServer;
 use evenkeel_protocol::internal::v1::raft_server::RaftServer;
 use evenkeel_protocol::{MESSAGE_BYTES_MAX, wire_version};
 use evenkeel_security::{GrpcGuard, Guard, Need};
@@ -18,6 +19,7 @@ use tonic::transport::server::Connected;
 use tower::util::MapResponseLayer;
 
 use crate::handshake::Handshake;
+use crate::integrity::IntegrityService;
 use crate::replication::raft_service::RaftService;
 use crate::replication::snapshot_transfer::AT_ONCE_MAX;
 use crate::requests::broker_service::BrokerService;
@@ -66,13 +68,18 @@ fn server() -> Server {
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
 }
 
+pub struct Services {
+    pub raft: RaftService,
+    pub broker: BrokerService,
+    pub handshake: Arc<Handshake>,
+    pub integrity: IntegrityService,
+}
+
 pub async fn serve<I, C, E>(
     incoming: I,
     guard: Option<Arc<Guard>>,
     layout: LayoutSeal,
-    handshake: Arc<Handshake>,
-    raft: RaftService,
-    broker: BrokerService,
+    Services { raft, broker, handshake, integrity }: Services,
     mut stop: Stop,
 ) -> Result<(), tonic::transport::Error>
 where
@@ -80,8 +87,9 @@ where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let (of_brokers, of_gateways) = (handshake.identity.clone(), handshake.identity.clone());
-    let me = handshake.identity.get().node;
+    let (identity, me) = (handshake.identity.clone(), handshake.identity.get().node);
+    let of_brokers = identity.clone();
+    let of_cluster = move |request| identity.check_gateway(wire_version::check(request, me)?);
     let handshake = HandshakeServer::from_arc(handshake);
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -100,9 +108,8 @@ where
         .add_service(InterceptedService::new(raft, move |request| {
             of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)
         }))
-        .add_service(InterceptedService::new(broker, move |request| {
-            of_gateways.check_gateway(wire_version::check(request, me)?)
-        }))
+        .add_service(InterceptedService::new(broker, of_cluster.clone()))
+        .add_service(InterceptedService::new(IntegrityServer::new(integrity), of_cluster))
         .add_service(InterceptedService::new(handshake, move |request| wire_version::check(request, me)))
         .serve_with_incoming(incoming);
     tokio::select! {

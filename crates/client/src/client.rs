@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 
+use crate::Cursor;
 use crate::credentials::Token;
-use crate::cursor::Cursor;
 use crate::error::ClientError;
 use crate::expect::Expect;
 use crate::gateways::{Gateways, Link};

@@ -10,8 +10,8 @@ use evenkeel_protocol::v1::{PartitionPosition, WatchRequest, WatchResponse};
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
+use crate::Cursor;
 use crate::client::{Client, records};
-use crate::cursor::Cursor;
 use crate::error::{ClientError, Retry, is_full, retry_advice};
 use crate::gateways::Route;
 use crate::resumption::Resumption;

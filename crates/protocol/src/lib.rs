@@ -7,6 +7,7 @@
 mod agent_prefix;
 mod cluster_uuid;
 mod cluster_version;
+mod cursor;
 mod dialer;
 mod freeze;
 mod group_standing;
@@ -20,6 +21,7 @@ pub mod wire_version;
 pub use agent_prefix::{AgentPrefix, PrefixedChannel};
 pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
+pub use cursor::{Cursor, NotACursor};
 pub use dialer::{Dialer, NotServed, could_not_connect, is_refusal, nobody_is_there};
 pub use freeze::{FREEZE_MS_MAX, freeze_left};
 pub use group_standing::group_standings;

@@ -155,7 +155,7 @@ impl PeerState {
             }
         }
         for applied in due.chunks(GROUPS_PER_REQUEST) {
-            let mut client = self.peer.client();
+            let mut client = self.peer.integrity_client();
             let request = client.checksums(pb::ChecksumsRequest { applied: applied.to_vec() });
             let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, request).await else { break };
             let pb::ChecksumsResponse { replicas: answers, process } = response.into_inner();

@@ -56,25 +56,23 @@ pub fn point_from_wire(wire: &pb::ReplicaChecksum) -> Option<Point> {
     Some(Point { log_id: decode_log_id(wire.log_id.as_ref()?), sum })
 }
 
-/// Answers `Raft.Checksums`. Cheap handle.
-#[derive(Clone)]
+/// Answers other brokers.
 pub struct Checksums {
     replicas: Replicas,
     process: u64,
-    last_indexes_at_start: Arc<HashMap<u32, u64>>,
+    last_indexes_at_start: HashMap<u32, u64>,
 }
 
 impl Checksums {
-    /// To be called before the replicas are sent anything.
     pub fn new(replicas: Replicas) -> Self {
         let last_index = |replica: &Arc<Replica>| {
             (replica.partition.0, replica.log.state().last_log_id.map_or(0, |id| id.index))
         };
-        let last_indexes_at_start = Arc::new(replicas.iter().map(last_index).collect());
+        let last_indexes_at_start = replicas.iter().map(last_index).collect();
         Self { replicas, process: rand::random(), last_indexes_at_start }
     }
 
-    pub async fn answer(self, request: pb::ChecksumsRequest) -> pb::ChecksumsResponse {
+    pub async fn answer(&self, request: pb::ChecksumsRequest) -> pb::ChecksumsResponse {
         let mut replicas = Vec::new();
         for (group, index) in request.applied.into_iter().map(|asked| (asked.group, asked.index)) {
             let Some(replica) = self.replicas.get(group).filter(|r| !r.rebuilding.is_under_way()) else {

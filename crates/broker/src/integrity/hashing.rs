@@ -1,4 +1,4 @@
-//! Answers `Broker.HashRecords`.
+//! Hashes a replica's stored records, with progress.
 
 use std::io;
 use std::time::Duration;

@@ -10,7 +10,7 @@ mod checksums;
 mod compare;
 mod hashing;
 mod quarantine;
+mod service;
 
-pub use checksums::Checksums;
-pub use hashing::hash_records;
 pub use quarantine::Quarantine;
+pub use service::IntegrityService;

@@ -6,6 +6,7 @@
 
 mod pipeline;
 
+use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -26,6 +27,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftMetrics};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -77,6 +79,8 @@ pub struct Traffic {
     /// The log has no room for entries up to this one. A follower that lacks some of them for long gets a
     /// snapshot.
     pub without_room: Arc<AtomicU64>,
+    /// The highest index that each follower has acknowledged in this leadership, to entries or heartbeats.
+    acknowledged: Arc<Mutex<HashMap<NodeId, u64>>>,
 }
 
 impl Traffic {
@@ -172,6 +176,8 @@ impl RaftNetworkFactory<C> for Network {
     type Network = Box<Client>;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Box<Client> {
+        // A later leader may have replaced what an earlier leadership had sent.
+        self.traffic.acknowledged.lock().remove(&NodeId(target));
         self.client(target, false)
     }
 
@@ -259,10 +265,16 @@ impl Client {
 
     fn learn(&mut self, answer: &StreamAppendResult<C>) {
         match answer {
-            Ok(matching) => self.matching = self.matching.max(*matching),
+            Ok(matching) => {
+                self.matching = self.matching.max(*matching);
+                let mut acknowledged = self.traffic.acknowledged.lock();
+                let highest = acknowledged.entry(self.target).or_default();
+                *highest = matching.map_or(*highest, |id| id.index.max(*highest));
+            }
             Err(StreamAppendError::Conflict(conflict)) => {
-                if self.matching.is_some_and(|matching| conflict.index <= matching.index) {
-                    log_went_backwards(self.group, self.target, conflict.index);
+                let acknowledged = self.traffic.acknowledged.lock().remove(&self.target);
+                if let Some(index) = acknowledged.filter(|index| conflict.index <= *index) {
+                    log_went_backwards(self.group, self.target, index);
                 }
                 self.matching = None;
                 self.traffic.voter_logs.forget(self.target);

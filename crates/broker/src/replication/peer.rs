@@ -11,6 +11,7 @@ use std::time::Duration;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::handshake_client::HandshakeClient;
+use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::{
     AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, wire_version,
@@ -159,6 +160,10 @@ impl Peer {
         BrokerClient::new(self.channel.read().clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub fn integrity_client(&self) -> IntegrityClient<PrefixedChannel> {
+        IntegrityClient::new(self.channel.read().clone())
     }
 
     pub fn handshake_client(&self) -> HandshakeClient<PrefixedChannel> {

@@ -6,7 +6,6 @@ use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::raft_server;
 use evenkeel_security::Connection;
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use openraft::raft::VoteResponse;
 use tonic::{Request, Response, Status, Streaming};
@@ -27,10 +26,6 @@ use crate::storage::rebuilding;
 /// The answer to a broker that wants to hand over a leadership.
 const IS_STOPPING: &str = "this broker is stopping and takes no leadership any more";
 
-/// Answers `Checksums`. A function, because the code behind it lies above replication.
-pub type ChecksumsHandler =
-    Box<dyn Fn(pb::ChecksumsRequest) -> BoxFuture<'static, pb::ChecksumsResponse> + Send + Sync>;
-
 pub struct RaftService {
     pub replicas: Replicas,
     pub peers: Peers,
@@ -39,7 +34,6 @@ pub struct RaftService {
     pub newest: NewestExchanges,
     pub append_room: AppendRoom,
     pub pasts: Pasts,
-    pub checksums: ChecksumsHandler,
 }
 
 impl RaftService {
@@ -211,13 +205,6 @@ impl raft_server::Raft for RaftService {
         let request = request.into_inner();
         let replica = self.replica(request.group)?;
         Ok(Response::new(rebuilding::tell(replica, NodeId(request.node_id)).await))
-    }
-
-    async fn checksums(
-        &self,
-        request: Request<pb::ChecksumsRequest>,
-    ) -> Result<Response<pb::ChecksumsResponse>, Status> {
-        Ok(Response::new((self.checksums)(request.into_inner()).await))
     }
 
     async fn introduce(

@@ -20,7 +20,6 @@ use super::proposing::{self, Arrived};
 use super::watches::Watches;
 use crate::exporting::exporter::Exporting;
 use crate::identity::LocalIdentity;
-use crate::integrity::{Quarantine, hash_records};
 use crate::leadership::drained::Drained;
 use crate::leadership::handover::{Handover, Purpose};
 use crate::replica::{Answer, ReadRefusal, Replica};
@@ -52,7 +51,6 @@ pub struct BrokerService {
     pub turns: Arc<ProposalTurns>,
     pub disk_room: DiskRoom,
     pub identity: LocalIdentity,
-    pub quarantine: Quarantine,
 }
 
 /// What may be under way at once; more is refused. What the cluster remembers about itself takes no room: it
@@ -139,7 +137,6 @@ impl broker_server::Broker for BrokerService {
     type WriteStream = BoxStream<'static, Result<pb::WriteResultFrame, Status>>;
     type GetsStream = BoxStream<'static, Result<pb::GetResponseFrame, Status>>;
     type WatchStream = BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>;
-    type HashRecordsStream = futures::stream::BoxStream<'static, Result<pb::HashRecordsResponse, Status>>;
     type WatchStatusStream = BoxStream<'static, Result<pb::BrokerStatus, Status>>;
 
     async fn write(
@@ -261,29 +258,6 @@ impl broker_server::Broker for BrokerService {
         Ok(Response::new(response))
     }
 
-    async fn hash_records(
-        &self,
-        request: Request<pb::HashRecordsRequest>,
-    ) -> Result<Response<Self::HashRecordsStream>, Status> {
-        let pb::HashRecordsRequest { partition_id, marker } = request.into_inner();
-        hash_records(self.hosted(partition_id)?, marker).map(Response::new)
-    }
-
-    async fn quarantine(
-        &self,
-        request: Request<pb::QuarantineRequest>,
-    ) -> Result<Response<pb::QuarantineResponse>, Status> {
-        let pb::QuarantineRequest { partition_id, position } = request.into_inner();
-        let (replica, quarantine) = (self.hosted(partition_id)?.clone(), self.quarantine.clone());
-        let reason = format!(
-            "`evenkeel verify` found that its records differ from the majority's at position {position}"
-        );
-        // In a task, so that a caller that goes away does not leave it half done.
-        let imposed = tokio::spawn(async move { quarantine.impose(&replica, &reason).await }).await;
-        imposed.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Response::new(pb::QuarantineResponse {}))
-    }
-
     async fn set_drained(
         &self,
         request: Request<pb::SetDrainedRequest>,
@@ -309,10 +283,6 @@ impl broker_server::Broker for BrokerService {
 }
 
 impl BrokerService {
-    fn hosted(&self, partition: u32) -> Result<&Arc<Replica>, Status> {
-        self.replicas.get(partition).ok_or_else(|| Status::not_found(unknown_partition(partition).detail))
-    }
-
     /// The replica to read from, and room to do so.
     async fn readable(
         &self,

@@ -7,7 +7,6 @@ mod cluster_json;
 mod console;
 mod entity_tags;
 mod esc;
-mod event_id;
 mod exporting;
 mod grpc_problem;
 mod health;

@@ -14,14 +14,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{Consistency, DeleteRequest, GetRequest, ListRequest, PutRequest, RequestId};
-use evenkeel_protocol::{ClusterUuid, Revision};
+use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tonic::{Request, Status};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::entity_tags::{ReadAnswer, ReadConditions, TagKind};
-use super::event_id::EventId;
 use super::grpc_problem;
 use super::records_json::{page_token, record_json, revision_json, token_text};
 use super::routes::problem_with;
@@ -178,8 +177,7 @@ async fn list_or_watch(State(api): State<Api>, uri: Uri, headers: HeaderMap) -> 
         let shown: Vec<_> = page.records.iter().map(record_json).collect();
         let next = token_text(&page.next_page_token);
         let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
-        let positions =
-            (!page.positions.is_empty()).then(|| EventId::new(cluster, &page.positions).to_string());
+        let positions = Cursor::of_list(&page).map(|cursor| Cursor { cluster, ..cursor }.to_string());
         let told = json!({"records": shown, "nextPageToken": next, "positions": positions}).to_string();
         // As JSON a record takes up to six times its bytes, and it is the JSON that waits for the client.
         let share = records.untaken.share(told.len(), None)?;

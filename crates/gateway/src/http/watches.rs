@@ -22,16 +22,15 @@ use axum::http::{HeaderMap, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_http_server::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_pieces};
-use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
+use evenkeel_protocol::{ClusterUuid, Cursor};
 use futures::{Stream, StreamExt};
 use serde_json::json;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
-use super::event_id::EventId;
 use super::grpc_problem;
 use super::records::Parameters;
 use super::records_json::{deleted_json, record_json};
@@ -98,7 +97,11 @@ async fn begin(
         Some(value) => value.as_bytes().to_vec(),
         None => parameters.bytes("lastEventId").to_vec(),
     };
-    let place = EventId::parse(&String::from_utf8_lossy(&given))?;
+    let place = String::from_utf8_lossy(&given).parse::<Cursor>().map_err(|_| {
+        let problem =
+            "Last-Event-ID: not a list of PARTITION:POSITION; send the id of an event as it was, or none";
+        Refusal::invalid("BAD_AFTER", "Last-Event-ID", problem)
+    })?;
     let (prefix, after) = (parameters.bytes("prefix"), place.after());
     let cluster_uuid = ClusterUuid::to_wire(place.cluster);
     let mut request = Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
@@ -119,8 +122,8 @@ async fn begin(
 
 /// Browsers reconnect by themselves. Without an id they would miss what changed in between, and not know it.
 /// Partitions that have yet to begin may still be missing from the place.
-fn check_length(place: &EventId, partitions: usize) -> Result<(), Refusal> {
-    if place.to_string().len() * partitions / place.partitions().max(1) <= ID_BYTES_MAX {
+fn check_length(place: &Cursor, partitions: usize) -> Result<(), Refusal> {
+    if place.to_string().len() * partitions / place.positions.len().max(1) <= ID_BYTES_MAX {
         return Ok(());
     }
     let problem = "the cluster has too many partitions for ids of events; watch over gRPC";
@@ -130,7 +133,7 @@ fn check_length(place: &EventId, partitions: usize) -> Result<(), Refusal> {
 struct EventStream {
     /// `None` once they have ended.
     changes: Option<Changes>,
-    place: EventId,
+    place: Cursor,
     topology: Receiver<SharedTopology>,
     /// No ids are sent until this many have begun.
     partitions: usize,
@@ -146,7 +149,7 @@ struct EventStream {
 
 impl EventStream {
     /// Sends no ids until it is known how many partitions have to begin.
-    fn new(changes: Changes, place: EventId, topology: Receiver<SharedTopology>) -> Self {
+    fn new(changes: Changes, place: Cursor, topology: Receiver<SharedTopology>) -> Self {
         Self {
             changes: Some(changes),
             place,
@@ -245,7 +248,7 @@ impl EventStream {
 
     /// How far the stream has got, if that is news and an id is due.
     fn id(&mut self) -> Option<String> {
-        let begun = self.place.partitions();
+        let begun = self.place.positions.len();
         let lacks_none = begun == self.last_id_partitions;
         let interval_max = if lacks_none { ID_INTERVAL_MAX } else { LATE_ID_INTERVAL_MAX };
         let is_due = || {
@@ -287,8 +290,8 @@ mod tests {
         tokio::sync::watch::channel(SharedTopology::default()).1
     }
 
-    fn place_in(partitions: u32) -> EventId {
-        let mut place = EventId::default();
+    fn place_in(partitions: u32) -> Cursor {
+        let mut place = Cursor::default();
         (1..=partitions).for_each(|partition| {
             place.reach(partition, 1);
         });
@@ -375,7 +378,7 @@ mod tests {
     async fn what_is_kept_from_before_does_not_all_wait_for_a_partition_without_leader() {
         const MESSAGE_BYTES: usize = 256 << 10;
         let kept = futures::stream::repeat_with(|| Ok(message(1, &[5], MESSAGE_BYTES)));
-        let mut stream = EventStream::new(Box::pin(kept), EventId::default(), no_topology());
+        let mut stream = EventStream::new(Box::pin(kept), Cursor::default(), no_topology());
         stream.take_in_beginnings(2).await.unwrap();
         assert_eq!(stream.waiting.len(), BEGINNING_BYTES_MAX / MESSAGE_BYTES);
     }
@@ -387,7 +390,7 @@ mod tests {
         let sent = LargeMessage::default();
         let delivered = deliver(changes, sent.unsent(), PATIENCE);
         let delivered = Box::pin(delivered.map(|changes| changes.map_err(Status::from)));
-        let stream = EventStream::new(delivered, EventId::default(), no_topology());
+        let stream = EventStream::new(delivered, Cursor::default(), no_topology());
         let mut body = answer(stream, sent).into_body();
         for _ in 0..30 {
             let event = body.frame().await.unwrap().unwrap().into_data().unwrap();

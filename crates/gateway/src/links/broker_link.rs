@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
+use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{
     BrokerGetRequest, BrokerListRequest, Found, Page, Refused, WatchStatusRequest, broker_get_response,
@@ -164,6 +165,10 @@ impl BrokerLink {
     /// A handle for calls whose answers are read at once. Cheap.
     pub(crate) fn client(&self) -> BrokerClient<PrefixedChannel> {
         broker_client(self.channel.read().clone(), &self.prefix)
+    }
+
+    pub(crate) fn integrity_client(&self) -> IntegrityClient<PrefixedChannel> {
+        IntegrityClient::new(self.prefix.on(self.channel.read().clone()))
     }
 
     /// For how long no status has come.

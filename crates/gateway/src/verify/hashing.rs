@@ -64,7 +64,7 @@ pub(crate) async fn quarantine(
     partition: PartitionId,
     position: u64,
 ) -> Result<(), String> {
-    let mut broker = router.links.get(node).ok_or("it is not in cluster.brokers")?.client();
+    let mut broker = router.links.get(node).ok_or("it is not in cluster.brokers")?.integrity_client();
     let request = QuarantineRequest { partition_id: partition.0, position };
     match timeout(CALL_TIMEOUT, broker.quarantine(request)).await {
         Ok(answer) => answer.map(drop).map_err(|status| status.message().to_owned()),
@@ -78,7 +78,8 @@ async fn open(router: &Router, node: NodeId, request: HashRecordsRequest) -> Res
     let is_reachable = router.topology.borrow().broker(node).is_some_and(|broker| broker.reachable);
     let link = router.links.get(node).filter(|_| is_reachable).ok_or(NotVerified::Unreachable)?;
     within(CALL_TIMEOUT, async {
-        let mut responses = link.client().hash_records(request).await.map_err(not_verified)?.into_inner();
+        let mut responses =
+            link.integrity_client().hash_records(request).await.map_err(not_verified)?.into_inner();
         next(&mut responses).await?;
         Ok(responses)
     })

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::broker_server::{Broker, BrokerServer};
+use evenkeel_protocol::internal::v1::integrity_server::{Integrity, IntegrityServer};
 use evenkeel_protocol::internal::v1::{self as pb, outcome, refused, step_down_response, write_result};
 use evenkeel_protocol::v1::{self, batch_operation, precondition, watch_event};
 use futures::{Stream, StreamExt};
@@ -172,6 +173,7 @@ impl FakeCluster {
             tokio::spawn(
                 tonic::transport::Server::builder()
                     .add_service(broker)
+                    .add_service(IntegrityServer::new(FakeBroker { node, cluster: cluster.clone() }))
                     .serve_with_incoming(TcpIncoming::from(listener)),
             );
         }
@@ -675,7 +677,6 @@ impl Broker for FakeBroker {
     type WriteStream = ServerStream<pb::WriteResultFrame>;
     type GetsStream = ServerStream<pb::GetResponseFrame>;
     type WatchStream = ServerStream<pb::BrokerWatchResponse>;
-    type HashRecordsStream = ServerStream<pb::HashRecordsResponse>;
     type WatchStatusStream = ServerStream<pb::BrokerStatus>;
 
     async fn write(
@@ -867,39 +868,6 @@ impl Broker for FakeBroker {
         Ok(Response::new(breakable(stream, self.cluster.streams(self.node))))
     }
 
-    async fn hash_records(
-        &self,
-        request: Request<pb::HashRecordsRequest>,
-    ) -> Result<Response<Self::HashRecordsStream>, Status> {
-        let pb::HashRecordsRequest { partition_id, marker } = request.into_inner();
-        let cluster = self.cluster.clone();
-        let hash = cluster.state.lock().hashes[self.node as usize].ok_or(Status::unimplemented(""))?;
-        if cluster.quarantined().iter().any(|(node, id, _)| (*node, *id) == (self.node, partition_id)) {
-            return Err(Status::failed_precondition("quarantined"));
-        }
-        let hashed = async move {
-            let mut applied = cluster.applied.subscribe();
-            loop {
-                let at = cluster.state.lock().partitions[partition_id as usize].markers.get(&marker).copied();
-                if let Some(position) = at {
-                    return Ok(pb::HashRecordsResponse { position, hash: Some(hash), ..Default::default() });
-                }
-                applied.changed().await.unwrap();
-            }
-        };
-        let waiting = futures::stream::iter([Ok(pb::HashRecordsResponse::default())]);
-        Ok(Response::new(Box::pin(waiting.chain(futures::stream::once(hashed)))))
-    }
-
-    async fn quarantine(
-        &self,
-        request: Request<pb::QuarantineRequest>,
-    ) -> Result<Response<pb::QuarantineResponse>, Status> {
-        let pb::QuarantineRequest { partition_id, position } = request.into_inner();
-        self.cluster.state.lock().quarantined.push((self.node, partition_id, position));
-        Ok(Response::new(pb::QuarantineResponse {}))
-    }
-
     async fn set_drained(
         &self,
         request: Request<pb::SetDrainedRequest>,
@@ -979,5 +947,50 @@ impl Broker for FakeBroker {
             }),
             passed_over: dead.map(|node_id| pb::PassedOver { node_id, why: unreachable }).collect(),
         }))
+    }
+}
+
+#[tonic::async_trait]
+impl Integrity for FakeBroker {
+    type HashRecordsStream = ServerStream<pb::HashRecordsResponse>;
+
+    async fn checksums(
+        &self,
+        _: Request<pb::ChecksumsRequest>,
+    ) -> Result<Response<pb::ChecksumsResponse>, Status> {
+        Err(Status::unimplemented("only brokers ask for checksums"))
+    }
+
+    async fn hash_records(
+        &self,
+        request: Request<pb::HashRecordsRequest>,
+    ) -> Result<Response<Self::HashRecordsStream>, Status> {
+        let pb::HashRecordsRequest { partition_id, marker } = request.into_inner();
+        let cluster = self.cluster.clone();
+        let hash = cluster.state.lock().hashes[self.node as usize].ok_or(Status::unimplemented(""))?;
+        if cluster.quarantined().iter().any(|(node, id, _)| (*node, *id) == (self.node, partition_id)) {
+            return Err(Status::failed_precondition("quarantined"));
+        }
+        let hashed = async move {
+            let mut applied = cluster.applied.subscribe();
+            loop {
+                let at = cluster.state.lock().partitions[partition_id as usize].markers.get(&marker).copied();
+                if let Some(position) = at {
+                    return Ok(pb::HashRecordsResponse { position, hash: Some(hash), ..Default::default() });
+                }
+                applied.changed().await.unwrap();
+            }
+        };
+        let waiting = futures::stream::iter([Ok(pb::HashRecordsResponse::default())]);
+        Ok(Response::new(Box::pin(waiting.chain(futures::stream::once(hashed)))))
+    }
+
+    async fn quarantine(
+        &self,
+        request: Request<pb::QuarantineRequest>,
+    ) -> Result<Response<pb::QuarantineResponse>, Status> {
+        let pb::QuarantineRequest { partition_id, position } = request.into_inner();
+        self.cluster.state.lock().quarantined.push((self.node, partition_id, position));
+        Ok(Response::new(pb::QuarantineResponse {}))
     }
 }

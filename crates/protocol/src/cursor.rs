@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use evenkeel_protocol::ClusterUuid;
-use evenkeel_protocol::v1::ListResponse;
+use crate::ClusterUuid;
+use crate::v1::{ListResponse, PartitionPosition};
 
-/// See [`crate::Client::watch_from`]. Its text, `[UUID@]PARTITION:POSITION,…`, is that of an event id of the
-/// HTTP API, and may be stored.
+/// Its text, `[UUID@]PARTITION:POSITION,…`, is that of an event id of the HTTP API, and may be stored. Release
+/// 0.1.0 issues and reads only the form without a UUID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     /// Any other cluster refuses the positions. `None` skips that check.
@@ -31,6 +31,20 @@ impl Cursor {
             cluster: ClusterUuid::from_wire(&page.cluster_uuid),
             positions: page.positions.iter().map(|at| (at.partition_id, at.position)).collect(),
         })
+    }
+
+    /// The positions, as a `WatchRequest` takes them.
+    #[must_use]
+    pub fn after(&self) -> Vec<PartitionPosition> {
+        self.positions
+            .iter()
+            .map(|(&partition_id, &position)| PartitionPosition { partition_id, position })
+            .collect()
+    }
+
+    /// Notes that a partition has reached a position. Returns whether the cursor changed.
+    pub fn reach(&mut self, partition: u32, position: u64) -> bool {
+        self.positions.insert(partition, position) != Some(position)
     }
 }
 
@@ -56,9 +70,9 @@ impl FromStr for Cursor {
         };
         let position = |part: &str| {
             let (partition, position) = part.split_once(':')?;
-            Some((partition.parse().ok().filter(|partition| *partition > 0)?, position.parse().ok()?))
+            Some((partition.parse().ok()?, position.parse().ok()?))
         };
-        let positions: Option<_> = parts.split_terminator(',').map(position).collect();
+        let positions: Option<_> = parts.split(',').filter(|part| !part.is_empty()).map(position).collect();
         Ok(Self { cluster, positions: positions.ok_or(NotACursor)? })
     }
 }
@@ -72,7 +86,7 @@ mod tests {
         for text in ["", "1:5,2:7", "67e55044-10b1-426f-9247-bb680e5fe0c8@1:5,2:7"] {
             assert_eq!(text.parse::<Cursor>().unwrap().to_string(), text);
         }
-        for wrong in ["x", "1", "1:", "0:1", "1:2:3", "1=2", "@1:2", "x@1:2", "1:2,,2:3"] {
+        for wrong in ["x", "1", "1:", "1:2:3", "1=2", "@1:2", "x@1:2", "1:-2"] {
             assert_eq!(wrong.parse::<Cursor>(), Err(NotACursor), "{wrong}");
         }
     }
