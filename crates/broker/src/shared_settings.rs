@@ -16,6 +16,7 @@ pub fn of(options: &Options, validated: &Validated) -> Vec<SharedSetting> {
     // Only names: URLs may hold passwords, and folders may differ from machine to machine.
     let mut exporters: Vec<&str> = options.exporters.iter().map(|exporter| exporter.name.as_str()).collect();
     exporters.sort_unstable();
+    let duration = |duration| humantime::format_duration(duration).to_string();
     let settings = [
         ("cluster.id", options.cluster.id.clone()),
         ("cluster.brokers", format!("{} brokers", validated.brokers.len())),
@@ -24,6 +25,10 @@ pub fn of(options: &Options, validated: &Validated) -> Vec<SharedSetting> {
         ("partitioning (replicas)", checksum(&replicas)),
         ("partitioning (priorities)", checksum(&priorities)),
         ("raft.priority_election", options.raft.priority_election.to_string()),
+        ("raft.heartbeat_interval", duration(options.raft.heartbeat_interval)),
+        ("raft.lease", duration(options.raft.lease)),
+        ("raft.lease_reads", options.raft.lease_reads.to_string()),
+        ("raft.stagger", duration(options.raft.stagger)),
         ("exporters", format!("[{}]", exporters.join(", "))),
     ];
     settings.into_iter().map(|(key, value)| SharedSetting { key: key.into(), value }).collect()
@@ -60,7 +65,8 @@ mod tests {
         };
         let table = [
             (fixed("['1=1', '0=2']"), None),
-            ("[raft]\nlease = '2s'".to_owned(), None),
+            ("[raft]\nrest_after = '2s'".to_owned(), None),
+            ("[raft]\nlease = '2s'".to_owned(), Some("raft.lease is 500ms here and 2s there")),
             (fixed("['0=1', '1=2']"), Some("partitioning (priorities) is checksum")),
             ("id = 'other'".to_owned(), Some("cluster.id is evenkeel here and other there")),
             (

@@ -31,9 +31,13 @@ fn start(text: &str) -> Result<Cursor, String> {
         Some((partition, position)) => format!("{}:{}", partition.trim(), position.trim()).parse(),
         None => text.parse(),
     };
-    cursor.ok().filter(|cursor: &Cursor| !cursor.positions.is_empty()).ok_or_else(|| {
-        "give the cursor that a watch or list printed, or write partition=position, such as 3=1200".to_owned()
-    })
+    cursor
+        .ok()
+        .filter(|cursor: &Cursor| cursor.positions.keys().next().is_some_and(|first| *first > 0))
+        .ok_or_else(|| {
+            "give the cursor that a watch or list printed, or write partition=position, such as 3=1200"
+                .to_owned()
+        })
 }
 
 /// Joins all `--from`. The last position of a partition counts.
