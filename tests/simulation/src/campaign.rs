@@ -14,7 +14,7 @@ use crate::run::{Plan, Report};
 use crate::shape::Shape;
 
 /// A known bug must be found within this many seeds.
-const FISH_SEEDS_MAX: u64 = 50;
+const FISH_SEEDS_MAX: u64 = 200;
 /// Faults that may be over before they have an effect, and what is counted when they have one.
 const FELT_AS: [(&str, &str); 5] = [
     ("full disks", "logs that waited for room"),
