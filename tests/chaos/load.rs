@@ -12,11 +12,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use evenkeel_client::{Client, ClientError, Condition, WatchQuery};
-use evenkeel_history::{self as history, Answer, Change, Delivery, History, OperationId, Request, WatchLog};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, Consistency};
+use evenkeel_test_support::history::{
+    self as history, Answer, Change, Delivery, History, OperationId, Request, WatchLog,
+};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@
 use evenkeel_client::{Client, ClientError, ClientTls, Options};
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{Consistency, GetRequest, PutRequest};
-use evenkeel_security::{AuthOptions, Certificate, ClusterRole, Dialer, Security, Shown, TlsOptions, check};
+use evenkeel_transport::{AuthOptions, Certificate, ClusterRole, Dialer, Security, Shown, TlsOptions, check};
 use http::{Method, StatusCode};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};

@@ -3,7 +3,7 @@
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
 
-use evenkeel_security::role_uri;
+use evenkeel_transport::role_uri;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
 use rustix::process::geteuid;
 
@@ -198,5 +198,5 @@ fn what_root_has_rebuilt_belongs_to_the_brokers_user() {
 }
 
 fn stalled_seconds() -> u64 {
-    evenkeel_supervision::STALLED_AFTER.as_secs()
+    evenkeel_server::supervision::STALLED_AFTER.as_secs()
 }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
-use evenkeel_http_server::{HostNames, LONG_BODIES_BYTES_MAX};
-use evenkeel_security::{AuthOptions, ClusterRole, Need, Security, TlsOptions};
+use evenkeel_server::http::{HostNames, LONG_BODIES_BYTES_MAX};
+use evenkeel_transport::{AuthOptions, ClusterRole, Need, Security, TlsOptions};
 use http::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -57,9 +57,9 @@ impl Received {
             key_file: secured.path("gateway-0.key"),
             ca_file: secured.path("ca.crt"),
         };
-        let options = evenkeel_security::check(&tls, &AuthOptions::default()).unwrap();
+        let options = evenkeel_transport::check(&tls, &AuthOptions::default()).unwrap();
         let security = Security::load(options, ClusterRole::Gateway).unwrap();
-        let serving = evenkeel_http_server::serve(
+        let serving = evenkeel_server::http::serve(
             listener,
             HostNames::default(),
             security,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_collector::{Collector, Span};
+use evenkeel_test_support::collector::{Collector, Span};
 use http::Method;
 
 use crate::harness::{ADMIN, Cluster, PATIENT_LEASE, Secured, Spec, evenkeel_with, send, wait_until};

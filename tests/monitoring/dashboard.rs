@@ -33,7 +33,7 @@ const DEFINITIONS: [&str; 4] = [
     "crates/broker/src/metric_definitions.rs",
     "crates/gateway/src/metric_definitions.rs",
     "crates/raft-storage/src/metric_definitions.rs",
-    "crates/process-metrics/src/lib.rs",
+    "crates/server/src/process_metrics/mod.rs",
 ];
 
 /// One panel of the dashboard.

@@ -4,13 +4,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_http_server::{Connections, bind, listen};
-use evenkeel_process_metrics::ThreadTimes;
 use evenkeel_protocol::{Dialer, NodeId};
 use evenkeel_raft_storage::data_directory::Presence;
 use evenkeel_raft_storage::{DataDirectory, DataDirectoryError, Offload, SharedLog, StateStore};
-use evenkeel_security::Security;
-use evenkeel_supervision::Progress;
+use evenkeel_server::http::{Connections, bind, listen};
+use evenkeel_server::process_metrics::ThreadTimes;
+use evenkeel_server::supervision::Progress;
+use evenkeel_transport::Security;
 use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -125,13 +125,13 @@ pub async fn run(
         progress.clone(),
         options.transfer.lag_bytes_max,
     );
-    let service = evenkeel_traces::Service {
+    let service = evenkeel_server::traces::Service {
         name: "evenkeel-broker",
         version: env!("CARGO_PKG_VERSION"),
         instance: options.cluster.node_id.to_string(),
     };
     // A broker contributes to the traces that gateways begin, and begins none itself.
-    evenkeel_traces::start(&options.traces, 0.0, service)?;
+    evenkeel_server::traces::start(&options.traces, 0.0, service)?;
     let (log, store) = open_storage(&options, &validated, &data).await?;
     let incoming = Connections::new(grpc, CONNECTIONS_MAX).http2(security.peers());
     let secured = security.dialer();
@@ -139,7 +139,7 @@ pub async fn run(
     let surroundings = Surroundings { log, store, data, offload, dialer, incoming };
     let served = serve(options, surroundings, Some(monitoring), security, progress, |_| {}, shutdown).await;
     // This waits for another thread of this process, and fails only if that one panics.
-    let _ = tokio::task::spawn_blocking(evenkeel_traces::finish).await;
+    let _ = tokio::task::spawn_blocking(evenkeel_server::traces::finish).await;
     served
 }
 

@@ -6,7 +6,7 @@ use evenkeel_protocol::{ClusterUuid, NodeId};
 use evenkeel_raft_storage::{
     DataDirectoryError, OpenLogError, OpenPartitionError, OpenStoreError, RebuildError, TypeConfig,
 };
-use evenkeel_security::may_be_replaced;
+use evenkeel_transport::may_be_replaced;
 use openraft::errors::Fatal;
 
 use crate::options::OptionsError;
@@ -40,7 +40,7 @@ pub enum BrokerError {
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
     #[error(transparent)]
-    Traces(#[from] evenkeel_traces::StartError),
+    Traces(#[from] evenkeel_server::traces::StartError),
     #[error(
         "data.directory = {directory}: which replicas are being rebuilt cannot be read or written ({source})"
     )]
@@ -154,7 +154,7 @@ fn to_listen(error: &std::io::Error) -> &'static str {
 mod tests {
     use std::path::{Path, PathBuf};
 
-    use evenkeel_security::{AuthOptions, ClusterRole, Security, TlsOptions, check};
+    use evenkeel_transport::{AuthOptions, ClusterRole, Security, TlsOptions, check};
 
     use super::*;
 

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_http_server::in_pieces;
 use evenkeel_protocol::internal::v1::broker_server::BrokerServer;
 use evenkeel_protocol::internal::v1::handshake_server::HandshakeServer;
 use evenkeel_protocol::internal::v1::integrity_server::IntegrityServer;
 use evenkeel_protocol::internal::v1::raft_server::RaftServer;
 use evenkeel_protocol::{MESSAGE_BYTES_MAX, wire_version};
-use evenkeel_security::{GrpcGuard, Guard, Need};
-use evenkeel_traces::TraceLayer;
+use evenkeel_server::http::in_pieces;
+use evenkeel_server::traces::TraceLayer;
+use evenkeel_transport::{GrpcGuard, Guard, Need};
 use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::service::interceptor::InterceptedService;

@@ -10,7 +10,6 @@ pub mod bad_input;
 mod broker;
 mod broker_error;
 mod clock;
-pub mod distribution;
 pub mod exporting;
 mod grpc_port;
 mod handshake;

@@ -9,14 +9,14 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use evenkeel_http_server::{
+use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
+use evenkeel_raft_storage::DataDirectory;
+use evenkeel_server::http::{
     Health, HostNames, IntentPolicy, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors,
     with_intent_check,
 };
-use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
-use evenkeel_raft_storage::DataDirectory;
-use evenkeel_security::{Need, Role, Security};
-use evenkeel_supervision::Progress;
+use evenkeel_server::supervision::Progress;
+use evenkeel_transport::{Need, Role, Security};
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -103,7 +103,7 @@ impl MonitoringPort {
         let mut server = JoinSet::new();
         let stopped = stop.clone().cancelled_owned();
         server.spawn(async move {
-            evenkeel_http_server::serve(
+            evenkeel_server::http::serve(
                 listener,
                 names,
                 security,
@@ -179,7 +179,8 @@ impl Monitoring {
         // What cannot be learnt about the disk is shown as unknown.
         metric_definitions::set_disk_gauges(self.data.disk_space().ok());
         self.prometheus.run_upkeep();
-        self.prometheus.render() + &evenkeel_process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
+        self.prometheus.render()
+            + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
     }
 }
 

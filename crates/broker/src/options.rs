@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use evenkeel_http_server::HostNames;
 use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, Priority, parse_broker};
-use evenkeel_security::{AuthOptions, Checked, ClusterRole, Security, TlsOptions};
+use evenkeel_server::http::HostNames;
+use evenkeel_server::traces::TracesOptions;
 use evenkeel_settings::{Settings, THREADS_MAX};
-use evenkeel_traces::TracesOptions;
+use evenkeel_transport::{AuthOptions, Checked, ClusterRole, Security, TlsOptions};
 use serde::{Deserialize, Serialize};
 
-use crate::distribution::{Distribution, DistributionError, FixedPartition};
 use crate::exporting::exporters::{self, ExporterOptions};
+use evenkeel_cluster::placement::{Distribution, DistributionError, FixedPartition};
 
 /// Longest cluster id.
 pub const CLUSTER_ID_BYTES_MAX: usize = 64;
@@ -379,7 +379,7 @@ impl Settings for Options {
 pub enum OptionsError {
     /// One key.
     #[error(transparent)]
-    Setting(#[from] evenkeel_security::OptionsError),
+    Setting(#[from] evenkeel_transport::OptionsError),
     /// The replicas as a whole.
     #[error(transparent)]
     Distribution(#[from] DistributionError),
@@ -439,7 +439,7 @@ impl Options {
             return Err(refuse("cluster.node_id", node, problem, remedy));
         }
         self.check_network()?;
-        let mut security = evenkeel_security::check(&self.tls, &self.auth)?;
+        let mut security = evenkeel_transport::check(&self.tls, &self.auth)?;
         if brokers.len() > 1 {
             security = security.dialled_at(&brokers[&node].host);
         }
@@ -449,7 +449,7 @@ impl Options {
             return Err(refuse("data.directory", "\"\"", "is empty", "name the folder to store in"));
         }
         exporters::check(&self.exporters)?;
-        evenkeel_traces::check_endpoint(&self.traces)?;
+        evenkeel_server::traces::check_endpoint(&self.traces)?;
         self.check_numbers()?;
         self.check_durations()?;
         let distribution = self.distribution(&brokers)?;
@@ -633,7 +633,7 @@ pub(crate) fn refuse(
     remedy: impl Into<String>,
 ) -> OptionsError {
     let (value, problem, remedy) = (value.to_string(), problem.into(), remedy.into());
-    evenkeel_security::OptionsError { key, value, problem, remedy }.into()
+    evenkeel_transport::OptionsError { key, value, problem, remedy }.into()
 }
 
 /// Quotes and escapes, so that the message stays one line.

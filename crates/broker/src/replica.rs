@@ -24,7 +24,6 @@ use openraft::{Instant as _, ReadPolicy, ServerState};
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedRwLockWriteGuard, RwLock};
 
 use crate::clock;
-use crate::distribution::Replica as Member;
 use crate::leadership::resting::Rest;
 use crate::leadership::step_down::Setbacks;
 use crate::leadership::tenure::{Commits, Leadership, Tenure};
@@ -36,6 +35,7 @@ use crate::replication::peer::{Peer, Peers};
 use crate::requests::inflow::Inflow;
 use crate::requests::proposing::Arrived;
 use crate::storage::rebuilding::Rebuilding;
+use evenkeel_cluster::Member;
 
 /// openraft, filled in.
 pub type Raft = openraft::Raft<TypeConfig, PartitionStateMachine>;

@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
+use evenkeel_cluster::{RestartRisk, group_standings, restart_risk};
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::{BrokerStatus, WatchStatusRequest};
-use evenkeel_protocol::{NodeId, RestartRisk, group_standings, restart_risk};
 use futures::StreamExt;
 use tonic::Code;
 

@@ -12,7 +12,6 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{EntryPayload, Membership, RaftLogReader, SnapshotPolicy};
 
 use crate::broker_error::BrokerError;
-use crate::distribution::Replica as Member;
 use crate::leadership::elector::Elector;
 use crate::options::{BrokerAddress, Options, Validated};
 use crate::replica::{Raft, Replica, reliable_lease};
@@ -22,6 +21,7 @@ use crate::replication::snapshot_transfer::Turns;
 use crate::storage::layout::LayoutSeal;
 use crate::storage::opening::{check_states_reach_log, hosted};
 use crate::storage::rebuilding::{Marks, Rebuilding};
+use evenkeel_cluster::Member;
 
 /// Entries in one append; the log's reads bound their bytes.
 const APPEND_ENTRIES_MAX: u64 = 1_024;

@@ -146,7 +146,7 @@ fn duration(text: &str) -> Duration {
 
 #[test]
 fn replicas_stand_when_the_scripts_say() {
-    evenkeel_golden::run("election", || {
+    evenkeel_test_support::golden::run("election", || {
         let mut cluster = Cluster::new();
         move |line: &str| cluster.command(line)
     });

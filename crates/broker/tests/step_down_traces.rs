@@ -87,7 +87,7 @@ fn print(choice: Choice) -> String {
 
 #[test]
 fn leaders_hand_over_to_whom_the_scripts_say() {
-    evenkeel_golden::run("step_down", || {
+    evenkeel_test_support::golden::run("step_down", || {
         let policy = Policy { priority_election: true, lag_bytes_max: 8 << 20 };
         let mut partition = Partition { policy, replicas: BTreeMap::new() };
         move |line: &str| partition.command(line)

@@ -31,7 +31,7 @@ const LIMITS: Limits = Limits {
 
 #[test]
 fn transfers_follow_their_scripts() {
-    evenkeel_golden::run("transfer", || {
+    evenkeel_test_support::golden::run("transfer", || {
         let start = Instant::now();
         let mut transfer: Option<Transfer> = None;
         move |line| {

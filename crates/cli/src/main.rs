@@ -129,7 +129,7 @@ enum Command {
 
 /// See the workspace's Cargo.toml for why.
 #[global_allocator]
-static ALLOCATOR: evenkeel_allocator::Allocator = evenkeel_allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Shown after the long help.
 const HELP_END: &str = concat!(

@@ -12,7 +12,7 @@ use evenkeel_protocol::v1::{
     ListRequest, ListResponse, Precondition, PutRequest, PutResponse, Record, TopologyRequest,
     TopologyResponse,
 };
-use evenkeel_security::ClientTls;
+use evenkeel_transport::ClientTls;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;

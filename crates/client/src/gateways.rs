@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use evenkeel_security::{ClientTls, Dialer, is_loopback, tls_problem};
+use evenkeel_transport::{ClientTls, Dialer, is_loopback, tls_problem};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;

@@ -42,7 +42,7 @@ pub use credentials::{NotAToken, Token};
 pub use error::{ClientError, Refusal};
 pub use evenkeel_protocol::{ClusterUuid, NotARevision, Revision, v1};
 pub use evenkeel_protocol::{Cursor, NotACursor};
-pub use evenkeel_security::{ClientTls, ClientTlsError};
+pub use evenkeel_transport::{ClientTls, ClientTlsError};
 pub use expect::Expect;
 pub use pipeline::{Pipeline, Submitted};
 pub use watch::{Watch, WatchQuery};

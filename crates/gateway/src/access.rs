@@ -1,7 +1,7 @@
 //! Which role each request to a gateway requires. Pure. Anything not named here requires the highest.
 
 use axum::http::Method;
-use evenkeel_security::{Need, Role};
+use evenkeel_transport::{Need, Role};
 
 /// The call whose request is a stream.
 pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware::from_fn;
-use evenkeel_http_server::Connections;
 use evenkeel_protocol::gateway_protocol::gateway_server::GatewayServer;
 use evenkeel_protocol::v1::cluster_server::ClusterServer;
 use evenkeel_protocol::v1::records_server::RecordsServer;
 use evenkeel_protocol::{Dialer, FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX};
-use evenkeel_security::{GrpcGuard, Security, may_be_replaced};
-use evenkeel_supervision::Progress;
-use evenkeel_traces::TraceLayer;
+use evenkeel_server::http::Connections;
+use evenkeel_server::supervision::Progress;
+use evenkeel_server::traces::TraceLayer;
+use evenkeel_transport::{GrpcGuard, Security, may_be_replaced};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -90,7 +90,7 @@ pub enum GatewayError {
     Threads(std::io::Error),
     /// Traces cannot be sent.
     #[error(transparent)]
-    Traces(#[from] evenkeel_traces::StartError),
+    Traces(#[from] evenkeel_server::traces::StartError),
     /// gRPC reflection could not be built from the compiled descriptors.
     #[error("gRPC reflection: {0}; this build is broken, report it")]
     Reflection(#[from] tonic_reflection::server::Error),
@@ -154,15 +154,15 @@ pub async fn run(
     let mut gateway = Gateway::bind(options).await?;
     gateway.progress = progress;
     let traces = &gateway.options.traces;
-    let service = evenkeel_traces::Service {
+    let service = evenkeel_server::traces::Service {
         name: "evenkeel-gateway",
         version: env!("CARGO_PKG_VERSION"),
         instance: gateway.addresses.grpc.to_string(),
     };
-    evenkeel_traces::start(&traces.destination(), traces.sample_ratio, service)?;
+    evenkeel_server::traces::start(&traces.destination(), traces.sample_ratio, service)?;
     let served = gateway.serve(shutdown).await;
     // This waits for another thread of this process, and could fail only if that thread panicked.
-    let _ = tokio::task::spawn_blocking(evenkeel_traces::finish).await;
+    let _ = tokio::task::spawn_blocking(evenkeel_server::traces::finish).await;
     served
 }
 
@@ -291,7 +291,7 @@ impl Gateway {
             let until = until.clone().cancelled_owned();
             let (names, security) = (names.clone(), security.clone());
             let need = access::http_need;
-            evenkeel_http_server::serve(listener, names, security, need, memory.bodies, routes, until)
+            evenkeel_server::http::serve(listener, names, security, need, memory.bodies, routes, until)
         };
         let api_server = serve(api, api_routes(state.clone()), &stopping);
         let api_server = async {
@@ -344,7 +344,7 @@ impl Gateway {
 
 /// Divides up the memory that this process may use, and logs the result.
 fn budgets(options: &Options) -> Memory {
-    let limit = options.memory_bytes_max().or_else(evenkeel_process_metrics::memory_limit);
+    let limit = options.memory_bytes_max().or_else(evenkeel_server::process_metrics::memory_limit);
     let limit = limit.unwrap_or(u64::MAX);
     let (memory, needed) = (Memory::within(limit, options), Memory::needed(options));
     if limit < needed {
@@ -392,7 +392,8 @@ async fn listen(key: &'static str, host: &str, port: u16) -> Result<(TcpListener
         },
         source,
     };
-    let listener = evenkeel_http_server::listen(host.trim_matches(['[', ']']), port).await.map_err(failed)?;
+    let listener =
+        evenkeel_server::http::listen(host.trim_matches(['[', ']']), port).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok((listener, address))
 }

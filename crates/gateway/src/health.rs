@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware::Next;
-use evenkeel_security::{Connection, QUESTIONS_MAX};
+use evenkeel_transport::{Connection, QUESTIONS_MAX};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};

@@ -9,12 +9,12 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use croner::Cron;
 use croner::parser::{CronParser, Year};
-use evenkeel_http_server::HostNames;
 use evenkeel_protocol::{NodeId, parse_broker};
-pub use evenkeel_security::OptionsError;
-use evenkeel_security::{AuthOptions, Checked, ClusterRole, Security, TlsOptions};
+use evenkeel_server::http::HostNames;
+use evenkeel_server::traces::TracesOptions;
 use evenkeel_settings::{Settings, THREADS_MAX};
-use evenkeel_traces::TracesOptions;
+pub use evenkeel_transport::OptionsError;
+use evenkeel_transport::{AuthOptions, Checked, ClusterRole, Security, TlsOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::memory::Memory;
@@ -408,7 +408,7 @@ impl Options {
     /// # Errors
     /// The first setting that cannot work.
     pub fn security(&self) -> Result<Checked, OptionsError> {
-        let security = evenkeel_security::check(&self.tls, &self.auth)?;
+        let security = evenkeel_transport::check(&self.tls, &self.auth)?;
         security.check_exposure(&self.network.host, self.network.insecure)?;
         Ok(security)
     }
@@ -428,8 +428,8 @@ impl Options {
     pub fn validate(&self) -> Result<(), OptionsError> {
         self.contacts()?;
         self.rebalance.validate()?;
-        evenkeel_traces::check_endpoint(&self.traces.destination())?;
-        evenkeel_traces::check_ratio(self.traces.sample_ratio)?;
+        evenkeel_server::traces::check_endpoint(&self.traces.destination())?;
+        evenkeel_server::traces::check_ratio(self.traces.sample_ratio)?;
         let network = &self.network;
         if network.host.is_empty() {
             return Err(refuse("network.host", "\"\"", "is empty", "give an address, such as 127.0.0.1"));

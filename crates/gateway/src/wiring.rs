@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use evenkeel_protocol::Dialer;
 use evenkeel_protocol::v1::records_server::Records;
-use evenkeel_supervision::Progress;
+use evenkeel_server::supervision::Progress;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};

@@ -1,19 +1,14 @@
 //! Wire types generated from `proto/`, and the identifiers that all crates share.
 //!
-//! There is no clock here, and no I/O except through a [`Dialer`]. `ids` has the newtypes, `routing` maps
-//! keys to partitions, `lag` decides when a replica lags too far to lead, `freeze` bounds how long leader
-//! changes may hold back writes, and `restart_risk` judges what restarting a broker would cost.
+//! There is no clock here, and no I/O except through a [`Dialer`]. `ids` has the newtypes, and `routing`
+//! maps keys to partitions.
 
 mod agent_prefix;
 mod cluster_uuid;
 mod cluster_version;
 mod cursor;
 mod dialer;
-mod freeze;
-mod group_standing;
 mod ids;
-mod lag;
-mod restart_risk;
 mod revision;
 mod routing;
 pub mod wire_version;
@@ -23,11 +18,7 @@ pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
 pub use cursor::{Cursor, NotACursor};
 pub use dialer::{Dialer, NotServed, could_not_connect, is_refusal, nobody_is_there};
-pub use freeze::{FREEZE_MS_MAX, freeze_left};
-pub use group_standing::group_standings;
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
-pub use lag::{LagVerdict, judge_lag};
-pub use restart_risk::{GroupRisk, GroupStanding, RestartRisk, RiskReason, Standing, restart_risk};
 pub use revision::{NotARevision, Revision};
 pub use routing::partition_of;
 

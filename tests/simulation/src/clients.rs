@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_gateway::InProcess;
-use evenkeel_history::{Answer, Change, Condition, Delivery, Request, Stored};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
     DeleteRequest, GetRequest, PartitionPosition, Precondition, PutRequest, Record, RequestId, Revision,
     WatchRequest, precondition, watch_event::Kind,
 };
+use evenkeel_test_support::history::{Answer, Change, Condition, Delivery, Request, Stored};
 use futures::StreamExt;
 use tonic::Status;
 use tonic_types::StatusExt;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use evenkeel_history::{Answer, Request};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::broker_get_response::Result as Got;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::internal::v1::{BrokerGetRequest, StepDownRequest};
+use evenkeel_test_support::history::{Answer, Request};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_history::{Answer, Change, Delivery, History, OperationId, Request, WatchLog};
 use evenkeel_protocol::v1::Record;
+use evenkeel_test_support::history::{Answer, Change, Delivery, History, OperationId, Request, WatchLog};
 
 /// Keys with this prefix are written once and never deleted, so no later write hides their loss.
 pub const WRITTEN_ONCE: &str = "once-";

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use evenkeel_broker::distribution::{Distribution, Replica};
+use evenkeel_cluster::Member;
+use evenkeel_cluster::placement::Distribution;
 use evenkeel_protocol::NodeId;
 
 use crate::chance::Chance;
@@ -84,7 +85,7 @@ impl Shape {
         let nodes: Vec<NodeId> = (0..self.brokers as u64).map(NodeId).collect();
         let distribution = Distribution::round_robin(&nodes, self.partitions, self.replication_factor)
             .expect("a shape has partitions, and enough brokers for their replicas");
-        let members = |replicas: &[Replica]| replicas.iter().map(|replica| replica.node.0 as usize).collect();
+        let members = |replicas: &[Member]| replicas.iter().map(|replica| replica.node.0 as usize).collect();
         let partitions = distribution.partitions().map(|partition| members(distribution.replicas(partition)));
         std::iter::once(members(&Distribution::system_group(&nodes))).chain(partitions).collect()
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_broker::{Observed, Observer};
-use evenkeel_history::{Answer, OperationId};
 use evenkeel_protocol::Epoch;
+use evenkeel_test_support::history::{Answer, OperationId};
 use parking_lot::Mutex;
 
 use crate::group_safety::GroupSafety;

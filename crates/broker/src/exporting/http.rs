@@ -8,10 +8,10 @@ use axum::http::{Extensions, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use evenkeel_http_server::{problem, sender};
 use evenkeel_protocol::SYSTEM_GROUP;
 use evenkeel_protocol::v1::Role;
 use evenkeel_raft_storage::ExportingPhase;
+use evenkeel_server::http::{problem, sender};
 use serde_json::{Map, Value, json};
 
 use super::exporter::Exporting;
@@ -32,7 +32,7 @@ pub fn routes<S>(running: Exporters) -> Router<S> {
 }
 
 async fn pause(State(exporters): State<Exporters>, asked: Extensions, uri: Uri) -> Response {
-    match evenkeel_http_server::switch(&uri, "soft") {
+    match evenkeel_server::http::switch(&uri, "soft") {
         Ok(true) => set(&exporters, ExportingPhase::SoftPaused, &asked, &uri).await,
         Ok(false) => set(&exporters, ExportingPhase::Paused, &asked, &uri).await,
         Err(refusal) => *refusal,

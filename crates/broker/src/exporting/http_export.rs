@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use evenkeel_security::{ClientTls, ClientTlsError, Dialer, tls_problem};
+use evenkeel_transport::{ClientTls, ClientTlsError, Dialer, tls_problem};
 use http::{HeaderValue, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::client::legacy::Client;

@@ -105,7 +105,7 @@ impl Drained {
 mod tests {
     use std::sync::mpsc;
 
-    use evenkeel_security::Security;
+    use evenkeel_transport::Security;
     use tokio::task::{spawn_blocking, yield_now};
     use tokio::time::timeout;
 

@@ -270,7 +270,7 @@ impl Handover {
     fn views(&self, replica: &Replica) -> Vec<ReplicaView> {
         let metrics = replica.raft_metrics();
         let others = replica.members.iter().filter(|member| member.node != replica.me);
-        let view = |member: &crate::distribution::Replica| {
+        let view = |member: &evenkeel_cluster::Member| {
             let lag = replica.lag_of(&metrics, member.node);
             ReplicaView {
                 node: member.node,

@@ -8,8 +8,9 @@ use std::fmt::Write as _;
 use std::iter::repeat_n;
 use std::time::{Duration, Instant};
 
+use evenkeel_cluster::{LagVerdict, judge_lag};
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
-use evenkeel_protocol::{LagVerdict, NodeId, PartitionId, Priority, judge_lag};
+use evenkeel_protocol::{NodeId, PartitionId, Priority};
 
 /// What a leader knows about one replica of its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

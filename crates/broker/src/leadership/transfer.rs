@@ -33,8 +33,9 @@
 use std::ops::AddAssign;
 use std::time::{Duration, Instant};
 
-pub use evenkeel_protocol::FREEZE_MS_MAX;
-use evenkeel_protocol::{LagVerdict, NodeId, freeze_left, judge_lag};
+pub use evenkeel_cluster::FREEZE_MS_MAX;
+use evenkeel_cluster::{LagVerdict, freeze_left, judge_lag};
+use evenkeel_protocol::NodeId;
 
 /// A target that was told to stand and has not done so by then never will: the request was lost, or came too
 /// late.

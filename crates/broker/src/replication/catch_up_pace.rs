@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use evenkeel_process_metrics::ThreadTimes;
 use evenkeel_raft_storage::GroupLog;
 use evenkeel_raft_storage::types::raft::LogId;
+use evenkeel_server::process_metrics::ThreadTimes;
 use parking_lot::Mutex;
 
 use super::network::{Counted, Tally};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::raft_server;
-use evenkeel_security::Connection;
+use evenkeel_transport::Connection;
 use futures::stream::BoxStream;
 use openraft::raft::VoteResponse;
 use tonic::{Request, Response, Status, Streaming};

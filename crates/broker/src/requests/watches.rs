@@ -9,12 +9,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_http_server::{LargeMessage, Share, sharing};
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_watch_response::Result as R;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::{Position, v1};
 use evenkeel_raft_storage::{Changes, ChangesError, PartitionReader};
+use evenkeel_server::http::{LargeMessage, Share, sharing};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;

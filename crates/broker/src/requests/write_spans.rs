@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use evenkeel_raft_storage::{Command, TypeConfig};
-use evenkeel_traces::command::{trace_of, with_span};
-use evenkeel_traces::{Kind, Span, begin, is_on};
+use evenkeel_server::traces::command::{trace_of, with_span};
+use evenkeel_server::traces::{Kind, Span, begin, is_on};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;

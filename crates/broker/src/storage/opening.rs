@@ -13,12 +13,11 @@ use evenkeel_raft_storage::{
     Affected, Damage, DataDirectory, Forgotten, GroupLog, LogOptions, OpenLogError, OpenStoreError,
     PartitionReader, Rebuild, SharedLog, StateStore, StoreOptions,
 };
-use evenkeel_security::{ClusterRole, Security};
+use evenkeel_transport::{ClusterRole, Security};
 
 use super::layout::{ConfiguredLayout, LayoutSeal, nodes};
 use super::rebuilding::others_needed;
 use crate::broker_error::BrokerError;
-use crate::distribution::{Distribution, Replica as Member};
 use crate::identity::agent_prefix;
 use crate::leadership::elector::Yields;
 use crate::leadership::handover::{Handover, Purpose};
@@ -28,6 +27,8 @@ use crate::replication::network::APPEND_BYTES_MAX;
 use crate::restart_risk;
 use crate::starting::connect_peers;
 use crate::status::StatusHub;
+use evenkeel_cluster::Member;
+use evenkeel_cluster::placement::Distribution;
 
 /// How long the other brokers may take to say what they have.
 const ANSWER_MS_MAX: u64 = 10_000;

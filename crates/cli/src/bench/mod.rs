@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use evenkeel_client::Client;
-use evenkeel_process_metrics::MachineTimes;
+use evenkeel_server::process_metrics::MachineTimes;
 use serde_json::{Value, json};
 
 use crate::bench::catch_up::CatchUpBenchArgs;

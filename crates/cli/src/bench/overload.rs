@@ -362,7 +362,7 @@ async fn usages(http: &Http, monitored: &[String]) -> Result<Vec<Usage>, Failure
 }
 
 fn own_cpu_seconds() -> Result<f64, Failure> {
-    let usage = evenkeel_process_metrics::Usage::now();
+    let usage = evenkeel_server::process_metrics::Usage::now();
     Ok(usage.map_err(|error| anyhow!("/proc/self/stat: {error}"))?.cpu_seconds)
 }
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use evenkeel_client::{Client, ClientTls, Options, Token};
-use evenkeel_security::read_secret;
-use evenkeel_traces::TraceContext;
+use evenkeel_server::traces::TraceContext;
+use evenkeel_transport::read_secret;
 use tokio::runtime::Handle;
 
 use crate::cluster::cluster_api::ClusterApi;

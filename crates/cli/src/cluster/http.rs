@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_client::{ClientTls, Token};
-use evenkeel_security::{Dialer, is_loopback, tls_problem};
-use evenkeel_traces::TRACEPARENT;
+use evenkeel_server::traces::TRACEPARENT;
+use evenkeel_transport::{Dialer, is_loopback, tls_problem};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};

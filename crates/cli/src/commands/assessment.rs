@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use evenkeel_cluster::{LagVerdict, judge_lag};
 use evenkeel_gateway::planner::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
-use evenkeel_protocol::{LagVerdict, judge_lag};
 use serde_json::{Value, json};
 
 use crate::commands::status::{leaders_per_broker, misplaced};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand, ValueEnum};
-use evenkeel_security::{Certificate, Shown};
+use evenkeel_transport::{Certificate, Shown};
 use ring::digest;
 use serde_json::{Value, json};
 
@@ -242,7 +242,7 @@ async fn look(what: &str) -> Result<Shown, Failure> {
             let host = host.trim_start_matches("https://").trim_matches(['[', ']']);
             Shown::by_server(host, port).await.map_err(|error| {
                 let problem =
-                    evenkeel_security::tls_problem(&error).map_or(error.to_string(), |p| p.sentence);
+                    evenkeel_transport::tls_problem(&error).map_or(error.to_string(), |p| p.sentence);
                 Failure::unreachable(format!("{what}: {problem}; is that a port with TLS?"))
             })
         }

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use evenkeel_security::{Tokens, hashed};
+use evenkeel_transport::{Tokens, hashed};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 

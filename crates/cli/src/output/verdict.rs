@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use evenkeel_cluster::{LagVerdict, judge_lag};
 use evenkeel_gateway::planner::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::v1::{Broker, Health, Partition, Replica, Role, TopologyResponse};
-use evenkeel_protocol::{LagVerdict, judge_lag};
 
 use crate::commands::status::{Lead, lead, leaders_per_broker};
 use crate::output::findings;

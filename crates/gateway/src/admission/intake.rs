@@ -21,7 +21,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_http_server::in_pieces;
+use evenkeel_server::http::in_pieces;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, Map, MaybeDone, Ready, maybe_done, ready};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use evenkeel_http_server::Share;
-use evenkeel_security::Connection;
+use evenkeel_server::http::Share;
+use evenkeel_transport::Connection;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-pub(crate) use evenkeel_http_server::Share;
-use evenkeel_security::Connection;
+pub(crate) use evenkeel_server::http::Share;
+use evenkeel_transport::Connection;
 use http_body_util::BodyExt;
 use hyper::body::Frame;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -123,7 +123,7 @@ async fn carry_out(
     request: Request<Body>,
     next: Next,
 ) -> Response {
-    let (who, source) = evenkeel_http_server::sender(request.extensions());
+    let (who, source) = evenkeel_server::http::sender(request.extensions());
     let response = next.run(request).await;
     if action.is_unnamed && !response.status().is_success() {
         return response;

@@ -28,7 +28,7 @@ pub(crate) fn routes() -> Router<HttpState> {
 }
 
 async fn pause(State(state): State<HttpState>, uri: Uri) -> Response {
-    match evenkeel_http_server::switch(&uri, "soft") {
+    match evenkeel_server::http::switch(&uri, "soft") {
         Ok(soft) => tell_all(&state, SetExportingRequest { paused: true, soft }, &uri).await,
         Err(refusal) => *refusal,
     }

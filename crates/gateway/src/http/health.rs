@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
-use evenkeel_http_server::Health;
+use evenkeel_server::http::Health;
 use serde_json::json;
 
 use super::routes::HttpState;

@@ -12,8 +12,9 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use evenkeel_cluster::{RestartRisk, group_standings, restart_risk};
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::{BrokerStatus, WatchStatusRequest};
-use evenkeel_protocol::{NodeId, RestartRisk, group_standings, restart_risk};
 use futures::StreamExt;
 use serde_json::json;
 

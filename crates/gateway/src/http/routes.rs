@@ -9,11 +9,11 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use evenkeel_http_server::{
+use evenkeel_server::http::{
     IntentPolicy, RouteInput, Unsupported, actuator_links, with_errors, with_intent_check,
 };
-use evenkeel_supervision::Progress;
-use evenkeel_traces::TraceLayer;
+use evenkeel_server::supervision::Progress;
+use evenkeel_server::traces::TraceLayer;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -149,7 +149,7 @@ pub(crate) fn problem_with(
 ) -> Response {
     let more = more.as_object().cloned().unwrap_or_default();
     let told = Told(detail.clone());
-    let mut response = evenkeel_http_server::problem_with(status, uri, detail, more);
+    let mut response = evenkeel_server::http::problem_with(status, uri, detail, more);
     response.extensions_mut().insert(told);
     response
 }
@@ -168,6 +168,6 @@ async fn topology(State(state): State<HttpState>) -> Response {
 }
 
 async fn prometheus(State(state): State<HttpState>) -> Response {
-    let process = evenkeel_process_metrics::render("gateway", env!("CARGO_PKG_VERSION"));
+    let process = evenkeel_server::process_metrics::render("gateway", env!("CARGO_PKG_VERSION"));
     ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], state.prometheus.render() + &process).into_response()
 }

@@ -61,7 +61,7 @@ async fn verify(
         let reason = json!({"reason": "TOO_MANY_VERIFICATIONS"});
         return problem_with(StatusCode::TOO_MANY_REQUESTS, &uri, detail, reason);
     };
-    let (who, source) = evenkeel_http_server::sender(&extensions);
+    let (who, source) = evenkeel_server::http::sender(&extensions);
     let caller = Entry { who, source: source.map(|source| source.to_string()), ..Entry::default() };
     let verification = Verification { state, partition: view.id, replicas: view.replicas.clone(), caller };
     let (lines, mut unsent) = mpsc::channel(2);

@@ -235,7 +235,7 @@ impl BrokerLink {
     /// in a call of its own if that stream takes none or the current trace has to go along.
     pub(crate) async fn get(&self, ask: BrokerGetRequest, until: Instant) -> Result<Answer<Found>, Status> {
         use broker_get_response::Result as R;
-        let streamed = match evenkeel_traces::current() {
+        let streamed = match evenkeel_server::traces::current() {
             None => self.gets.read().as_ref().and_then(|stream| stream.send(ask.clone(), until)),
             Some(_) => None,
         };

@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use evenkeel_protocol::{LagVerdict, NodeId, Priority, judge_lag};
+use evenkeel_cluster::{LagVerdict, judge_lag};
+use evenkeel_protocol::{NodeId, Priority};
 
 use super::cluster_view::{BrokerState, ClusterView, PartitionState, ReplicaState};
 use super::decisions::Reason;

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use evenkeel_cluster::{FREEZE_MS_MAX, freeze_left};
 use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
-use evenkeel_protocol::{Epoch, FREEZE_MS_MAX, NodeId, PartitionId, could_not_connect, freeze_left};
+use evenkeel_protocol::{Epoch, NodeId, PartitionId, could_not_connect};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

@@ -25,8 +25,8 @@ const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 /// A request to a broker, as part of the current trace.
 pub(crate) fn traced<T>(ask: T) -> Request<T> {
     let mut request = Request::new(ask);
-    if let Some(trace) = evenkeel_traces::current().and_then(|trace| trace.to_string().parse().ok()) {
-        request.metadata_mut().insert(evenkeel_traces::TRACEPARENT, trace);
+    if let Some(trace) = evenkeel_server::traces::current().and_then(|trace| trace.to_string().parse().ok()) {
+        request.metadata_mut().insert(evenkeel_server::traces::TRACEPARENT, trace);
     }
     request
 }
@@ -91,7 +91,7 @@ impl Router {
                 return Err(gave_up(partition, setback));
             }
             metric_definitions::replays(setback.reason()).increment(1);
-            evenkeel_traces::event("replayed", setback.reason());
+            evenkeel_server::traces::event("replayed", setback.reason());
             if !candidates.is_empty() {
                 continue;
             }

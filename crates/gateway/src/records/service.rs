@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_http_server::{LargeMessage, sharing};
 use evenkeel_protocol::internal::v1::{BrokerGetRequest, outcome};
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
@@ -14,7 +13,8 @@ use evenkeel_protocol::v1::{
     PutResponse, StreamedWrites, WatchRequest, WatchResponse, batch_operation,
 };
 use evenkeel_protocol::{PartitionId, partition_of};
-use evenkeel_security::{Admission, Connection};
+use evenkeel_server::http::{LargeMessage, sharing};
+use evenkeel_transport::{Admission, Connection};
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::Semaphore;

@@ -21,8 +21,8 @@ use evenkeel_protocol::v1::{
     BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
 };
 use evenkeel_protocol::{NodeId, PartitionId};
-use evenkeel_security::Admission;
-use evenkeel_traces::{Kind, Span, begin};
+use evenkeel_server::traces::{Kind, Span, begin};
+use evenkeel_transport::Admission;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
@@ -288,7 +288,7 @@ where
         // A stream has no end, so each of its writes is a trace by itself.
         let mut span = begin(|| "evenkeel.v1.Records/WriteStream write".to_owned(), Kind::Server, None);
         span.set("evenkeel.partition", partition.0);
-        let trace = evenkeel_traces::command::field(span.context()).into();
+        let trace = evenkeel_server::traces::command::field(span.context()).into();
         let command = Command { request_id: Some(id), operations, trace, ..Command::default() };
         let command = self.router.encoded(partition, command, false).inspect_err(|_| {
             if request_id.is_none() {

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_http_server::Share;
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
 use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, is_refusal};
-use evenkeel_security::Connection;
+use evenkeel_server::http::Share;
+use evenkeel_transport::Connection;
 use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::watch as published;
 use tokio::time::{Instant, timeout};
@@ -394,8 +394,8 @@ mod tests {
     use crate::records::reads::tests::{contacts, led_by};
     use crate::records::watch_delivery::deliver;
     use crate::topology::{ReplicaView, Topology};
-    use evenkeel_http_server::{LargeMessage, sharing};
     use evenkeel_protocol::v1::{Health, PartitionPosition, Role, WatchEvent};
+    use evenkeel_server::http::{LargeMessage, sharing};
     use prost::Message;
     use tonic::{Response, Status};
 

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_http_server::Unsent;
+use evenkeel_server::http::Unsent;
 use futures::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -99,8 +99,8 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use evenkeel_http_server::{LargeMessage, Share, in_pieces, sharing};
     use evenkeel_protocol::v1::{Record, WatchEvent, WatchResponse};
+    use evenkeel_server::http::{LargeMessage, Share, in_pieces, sharing};
     use http_body_util::{BodyExt, StreamBody};
     use hyper::body::Frame;
     use prost::Message;

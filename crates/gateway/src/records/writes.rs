@@ -200,8 +200,8 @@ impl Router {
                 (lane.id(), Some(lane))
             }
         };
-        let trace = evenkeel_traces::command::field(evenkeel_traces::current()).into();
-        evenkeel_traces::note("evenkeel.partition", partition.0);
+        let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
+        evenkeel_server::traces::note("evenkeel.partition", partition.0);
         let command = Command { request_id: Some(id), operations, trace, ..Default::default() };
         let in_doubt = Refusal::OutcomeUnknown { partition, id, id_given: lane.is_none() };
         let result = match self.encoded(partition, command, true) {
@@ -274,7 +274,7 @@ impl Router {
                 return Err(if replay.outcome_unknown() { in_doubt } else { written_not });
             }
             metric_definitions::replays(setback.reason()).increment(1);
-            evenkeel_traces::event("replayed", setback.reason());
+            evenkeel_server::traces::event("replayed", setback.reason());
             let Next::Wait(pause) = next else { continue };
             if parked.is_none() {
                 let bytes =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::{AgentPrefix, ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, wire_version};
-use evenkeel_supervision::Progress;
+use evenkeel_server::supervision::Progress;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{GetRequest, ListRequest, PutRequest};
-use evenkeel_security::QUESTIONS_MAX;
+use evenkeel_transport::QUESTIONS_MAX;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use http::Request;

@@ -167,7 +167,7 @@ fn print(plan: &Plan, decisions: bool) -> String {
 
 #[test]
 fn plans_are_what_the_scripts_say() {
-    evenkeel_golden::run("planner", || {
+    evenkeel_test_support::golden::run("planner", || {
         let mut script = Script::default();
         move |line: &str| script.command(line)
     });

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use evenkeel_protocol::Position;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_raft_storage::{Changes, ChangesError, Command, ExportingPhase, Offload};
-use evenkeel_security::ClientTlsError;
+use evenkeel_transport::ClientTlsError;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;

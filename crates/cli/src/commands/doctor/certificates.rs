@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use evenkeel_security::{Certificate, Shown};
+use evenkeel_transport::{Certificate, Shown};
 
 use super::{Finding, Level};
 use crate::cluster::connection::Connection;

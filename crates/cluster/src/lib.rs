@@ -1,0 +1,20 @@
+//! Pure rules about a cluster, shared by brokers, gateways, the controller and the CLI. No I/O and no clock.
+//!
+//! [`placement`] assigns each partition its [`ReplicaSet`], and [`Quorum`] answers every question about a
+//! majority. [`judge_lag`] decides whether a replica lags too far to lead, [`freeze_left`] bounds how long
+//! leader transfers pause writes, and [`restart_risk()`] judges what restarting a broker would cost.
+
+mod freeze;
+mod group_standing;
+mod lag;
+pub mod placement;
+mod quorum;
+mod replica_set;
+mod restart_risk;
+
+pub use freeze::{FREEZE_MS_MAX, freeze_left};
+pub use group_standing::group_standings;
+pub use lag::{LagVerdict, judge_lag};
+pub use quorum::Quorum;
+pub use replica_set::{Member, ReplicaSet};
+pub use restart_risk::{GroupRisk, GroupStanding, RestartRisk, RiskReason, Standing, restart_risk};

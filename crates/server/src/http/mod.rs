@@ -1,0 +1,240 @@
+//! The listeners of brokers and gateways. [`Connections`] bounds, guards and encrypts connections. The HTTP/1
+//! server adds what a plain `axum::serve` lacks: time-outs for a request's headers and body, and a drain that
+//! lets requests under way finish. `pages` rejects what other sites make a browser send, `guarded` identifies
+//! callers, `intent` refuses dry runs and partial writes that a route would ignore, `problem` gives errors one
+//! format, and `in_pieces` sends the large messages of streams.
+
+mod bodies;
+mod connections;
+mod guarded;
+mod health;
+mod intent;
+mod pages;
+mod pieces;
+mod problem;
+mod query;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::middleware::from_fn_with_state;
+use evenkeel_transport::{Guard, Link, Need, Security};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::timeout;
+use tower::ServiceExt;
+
+pub use bodies::{BODY_BYTES_MAX, LONG_BODIES_BYTES_MAX};
+pub use connections::{Bound, Connections, PrefaceInTime, Socket, bind, listen};
+pub use guarded::sender;
+pub use health::{Health, actuator_links};
+pub use intent::{IntentPolicy, RouteInput, Unsupported, with_intent_check};
+pub use pages::HostNames;
+pub use pieces::{LargeMessage, Share, Sharing, Unsent, in_pieces, sharing};
+pub use problem::{Shape, problem, problem_with, with_errors};
+pub use query::switch;
+
+/// How long a new connection may take to send the headers of its first request.
+const FIRST_REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a connection may take to send the next request. Proxies reuse connections for up to a minute, and
+/// may lose a request if the server closes a connection first.
+const NEXT_REQUEST_WAIT_MAX: Duration = Duration::from_secs(75);
+const CONNECTIONS_MAX: usize = 1_024;
+/// Requests with longer headers are refused. A connection can hold this much before its caller is known. The
+/// longest headers of any use resume a watch of some thousand partitions.
+pub const HEADER_BYTES_MAX: usize = 128 << 10;
+
+/// Serves until `stopping`, and then until every connection has finished its request. `names` are the names
+/// by which callers may address this port. `need` returns what a request requires if callers are
+/// authenticated. Long bodies may take `bodies_bytes_max` together. Requests carry their
+/// [`evenkeel_transport::Connection`] among their extensions, and their [`evenkeel_transport::Caller`] if it is
+/// known.
+pub async fn serve(
+    listener: TcpListener,
+    names: HostNames,
+    security: Security,
+    need: fn(&Method, &str) -> Need,
+    bodies_bytes_max: usize,
+    routes: Router,
+    stopping: impl Future<Output = ()>,
+) {
+    let mut stopping = std::pin::pin!(stopping);
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let room = Arc::new(Semaphore::new(bodies_bytes_max));
+    let routes = behind_checks(routes, room, security.guard(), need, is_loopback, names);
+    let acceptor = security.http();
+    let graceful = GracefulShutdown::new();
+    let connections = Connections::new(listener, CONNECTIONS_MAX).shared();
+    loop {
+        let socket = tokio::select! {
+            biased;
+            () = &mut stopping => break,
+            socket = connections.accept() => socket,
+        };
+        let (watcher, acceptor, routes) = (graceful.watcher(), acceptor.clone(), routes.clone());
+        tokio::spawn(async move {
+            // Refusals have been logged by the acceptor.
+            if let Ok(link) = socket.admit(&acceptor).await {
+                serve_connection(link, routes, watcher).await;
+            }
+        });
+    }
+    drop(connections);
+    graceful.shutdown().await;
+}
+
+/// The checks that a request has to pass before it reaches its route. The body comes last: nothing is read
+/// for clients that may not send it.
+fn behind_checks(
+    routes: Router,
+    room: Arc<Semaphore>,
+    guard: Option<Arc<Guard>>,
+    need: fn(&Method, &str) -> Need,
+    is_loopback: bool,
+    names: HostNames,
+) -> Router {
+    let is_private = guard.is_none() && (is_loopback || names.are_given());
+    let called = (is_private, Arc::new(names));
+    let read = routes.layer(from_fn_with_state(room, bodies::read_in_time));
+    guarded::guarded(read, guard, need).layer(from_fn_with_state(called, pages::turn_away_foreign))
+}
+
+async fn serve_connection(link: Link, routes: Router, watcher: Watcher) {
+    let known = Arc::clone(link.connection());
+    let asked = Arc::new(Notify::new());
+    let first = Arc::clone(&asked);
+    let answer = service_fn(move |mut request: Request<Incoming>| {
+        asked.notify_one();
+        request.extensions_mut().insert(Arc::clone(&known));
+        routes.clone().oneshot(request)
+    });
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .max_buf_size(HEADER_BYTES_MAX)
+        .header_read_timeout(NEXT_REQUEST_WAIT_MAX)
+        .serve_connection(TokioIo::new(link), answer);
+    let mut served = std::pin::pin!(watcher.watch(served));
+    let ended = tokio::select! {
+        ended = &mut served => ended,
+        first = timeout(FIRST_REQUEST_WAIT_MAX, first.notified()) => match first {
+            Ok(()) => served.await,
+            Err(_) => return tracing::debug!("an HTTP connection without a request is dropped"),
+        },
+    };
+    if let Err(error) = ended {
+        tracing::debug!("HTTP connection: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use axum::body::{Body, Bytes};
+    use evenkeel_transport::Role;
+    use futures::FutureExt;
+    use http::StatusCode;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    fn port(guard: Option<Arc<Guard>>) -> Router {
+        port_called(HostNames::default(), guard)
+    }
+
+    fn port_called(names: HostNames, guard: Option<Arc<Guard>>) -> Router {
+        let routes = Router::new().fallback(async || StatusCode::OK);
+        let room = Arc::new(Semaphore::new(LONG_BODIES_BYTES_MAX));
+        behind_checks(routes, room, guard, |_, _| Need::Role(Role::Read), false, names)
+    }
+
+    #[tokio::test]
+    async fn a_port_that_others_reach_without_authentication_answers_to_its_names_once_they_are_given() {
+        let names = HostNames::new("0.0.0.0", &["gateway".to_owned()]).unwrap();
+        let port = port_called(names, None);
+        let table = [
+            ("evil.example.net:8080", StatusCode::FORBIDDEN),
+            ("gateway:9600", StatusCode::OK),
+            ("127.0.0.1:8080", StatusCode::OK),
+            ("10.1.2.3:9600", StatusCode::OK),
+        ];
+        for (host, status) in table {
+            let request = Request::get("/").header("host", host).body(Body::empty()).unwrap();
+            assert_eq!(port.clone().oneshot(request).await.unwrap().status(), status, "{host}");
+        }
+    }
+
+    #[test]
+    fn nobody_has_to_send_a_body_to_be_told_that_they_may_not() {
+        let never = futures::stream::pending::<Result<Bytes, Infallible>>();
+        let request = Request::post("/").body(Body::from_stream(never)).unwrap();
+        let answer = port(Some(Arc::default())).oneshot(request).now_or_never().unwrap().unwrap();
+        assert_eq!(answer.status(), StatusCode::UNAUTHORIZED);
+    }
+
+    #[tokio::test]
+    async fn long_bodies_that_do_not_come_leave_room_for_short_ones() {
+        let port = port(None);
+        let put = |body| Box::pin(port.clone().oneshot(Request::put("/").body(body).unwrap()));
+        let never = || Body::from_stream(futures::stream::pending::<Result<Bytes, Infallible>>());
+        let mut unread: Vec<_> = (0..LONG_BODIES_BYTES_MAX >> 21).map(|_| put(never())).collect();
+        assert!(unread.iter_mut().all(|request| request.now_or_never().is_none()));
+        let mut long = put(Body::from(vec![0; 1 << 20]));
+        assert!((&mut long).now_or_never().is_none(), "there is no room");
+        assert_eq!(put(Body::from("short")).await.unwrap().status(), StatusCode::OK);
+        drop(unread);
+        assert_eq!(long.await.unwrap().status(), StatusCode::OK);
+    }
+
+    #[tokio::test]
+    async fn a_header_that_does_not_end_is_refused_while_it_is_short() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let routes = Router::new().fallback(async || StatusCode::OK);
+        let need = |_: &_, _: &str| Need::Nothing;
+        let ever = std::future::pending();
+        tokio::spawn(serve(
+            listener,
+            HostNames::default(),
+            Security::off(),
+            need,
+            BODY_BYTES_MAX,
+            routes,
+            ever,
+        ));
+        for (bytes, end, status) in [(HEADER_BYTES_MAX / 2, "\r\n\r\n", "200"), (HEADER_BYTES_MAX, "", "431")]
+        {
+            let mut header = "GET / HTTP/1.1\r\nHost: localhost\r\nLong: ".to_owned();
+            header.extend(std::iter::repeat_n('x', bytes - header.len()));
+            header.push_str(end);
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(header.as_bytes()).await.unwrap();
+            let mut answer = [0; 12];
+            stream.read_exact(&mut answer).await.unwrap();
+            assert_eq!(answer, format!("HTTP/1.1 {status}").as_bytes());
+        }
+    }
+
+    #[tokio::test]
+    async fn who_only_looks_sends_little() {
+        const LITTLE: usize = 4 << 10;
+        let table = [
+            (Method::GET, LITTLE, StatusCode::OK),
+            (Method::GET, LITTLE + 1, StatusCode::PAYLOAD_TOO_LARGE),
+            (Method::PUT, LITTLE + 1, StatusCode::OK),
+            (Method::PUT, (2 << 20) + 1, StatusCode::PAYLOAD_TOO_LARGE),
+        ];
+        for (method, bytes, status) in table {
+            let request = Request::builder().method(&method).body(Body::from(vec![0; bytes])).unwrap();
+            assert_eq!(port(None).oneshot(request).await.unwrap().status(), status, "{method} {bytes}");
+        }
+    }
+}

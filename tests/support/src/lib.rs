@@ -1,0 +1,6 @@
+//! Code that several test suites share. Nothing here is linked into the product.
+
+#[cfg(feature = "collector")]
+pub mod collector;
+pub mod golden;
+pub mod history;
