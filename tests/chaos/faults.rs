@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{BROKERS, Cluster, GATEWAYS, broker_host, gateway_host};
-use crate::harness::{PATIENCE, evenkeel};
+use crate::harness::{WAIT_TIMEOUT, evenkeel};
 use crate::nemesis::{Event, Fault, SegmentChoice, Ways};
 use crate::network::End;
 
@@ -239,7 +239,7 @@ async fn flip_bit(cluster: &mut Cluster, broker: usize, choice: SegmentChoice, r
     std::fs::write(segment, &damaged).unwrap();
     let told_before = cluster.brokers[broker].log().len();
     cluster.restart_broker(broker);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while cluster.brokers[broker].is_running() {
         assert!(
             Instant::now() < deadline,

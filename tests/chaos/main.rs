@@ -51,13 +51,13 @@ fn length() -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, iproute2, nftables and xfsprogs"]
-async fn whatever_is_done_to_processes_network_and_disks_nothing_acknowledged_is_lost_or_done_twice() {
+async fn under_random_faults_nothing_acknowledged_is_lost() {
     rounds("chaos", Disks::Tmpfs, length(), round::run).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, iproute2, nftables and xfsprogs"]
-async fn however_often_all_brokers_lose_their_power_nothing_acknowledged_is_lost() {
+async fn after_power_losses_nothing_acknowledged_is_lost() {
     rounds("power losses", Disks::Ext4, length() / 2, power::run).await;
 }
 

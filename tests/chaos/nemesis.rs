@@ -140,7 +140,7 @@ impl Iterator for Schedule {
 }
 
 #[test]
-fn a_schedule_is_a_function_of_its_seed_and_deals_every_kind_before_any_comes_again() {
+fn a_schedule_is_deterministic_and_covers_every_fault() {
     let of = |seed| Schedule::new(seed, 3, 2).take(3 * KINDS as usize).collect::<Vec<_>>();
     assert_eq!(of(7), of(7));
     assert_ne!(of(7), of(8));

@@ -25,7 +25,7 @@ fn spec() -> Spec {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_skewed_cluster_is_evened_out_once_it_is_idle_and_not_while_it_is_busy() {
+async fn automatic_rebalancing_waits_until_idle() {
     let spec = spec().gateway("rebalance.automatic", "when-idle").gateway("rebalance.idle_bytes_per_s", 200);
     let mut cluster = Cluster::start(spec).await;
     cluster.wait_until_balanced().await;
@@ -58,14 +58,14 @@ async fn a_skewed_cluster_is_evened_out_once_it_is_idle_and_not_while_it_is_busy
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn by_schedule_it_is_evened_out_at_the_next_time_that_finds_it_idle() {
+async fn scheduled_rebalancing_runs_at_the_next_idle_slot() {
     // Six fields: every second.
     let spec =
         spec().gateway("rebalance.automatic", "scheduled").gateway("rebalance.schedule", "* * * * * *");
     let mut cluster = Cluster::start(spec).await;
     cluster.wait_until_balanced().await;
     cluster.kill(0);
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     cluster.restart(0);
     cluster.wait_until_balanced().await;
     until_round(&cluster, "started").await;

@@ -8,7 +8,7 @@ use evenkeel_protocol::v1::Consistency;
 use toml::{Table, Value};
 
 use crate::harness::{
-    Cluster, ClusterPorts, PATIENT_STAGGER, Process, Secured, Spec, evenkeel, fixed_partitions,
+    Cluster, ClusterPorts, Process, RELAXED_STAGGER, Secured, Spec, evenkeel, fixed_partitions,
     reserve_ports, set, wait_until,
 };
 
@@ -58,7 +58,7 @@ fn assert_tells(line: &str, parts: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_refuses_settings_that_cannot_work_and_names_key_value_and_remedy() {
+async fn bad_broker_settings_name_key_value_and_remedy() {
     type Case<'a> = (&'a [(&'a str, Value)], &'a [&'a str]);
     let fixed_scheme = || ("partitioning.scheme", Value::from("fixed"));
     let full: &[&str] = &["0=3", "1=2", "2=1"];
@@ -125,7 +125,7 @@ async fn a_broker_refuses_settings_that_cannot_work_and_names_key_value_and_reme
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_refuses_settings_that_cannot_work_and_names_key_value_and_remedy() {
+async fn bad_gateway_settings_name_key_value_and_remedy() {
     let cases: [(&str, Value, &[&str]); 6] = [
         ("limits.value_bytes_max", (-1).into(), &["-1", "set 1 to"]),
         ("limits.batch_bytes_max", 9.into(), &["9", "let a batch hold at least one value"]),
@@ -144,7 +144,7 @@ async fn a_gateway_refuses_settings_that_cannot_work_and_names_key_value_and_rem
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listener_that_others_reach_is_refused_unless_it_is_secured_or_that_is_wanted() {
+async fn an_unsecured_public_listener_needs_an_opt_in() {
     let folder = tempfile::tempdir().unwrap();
     let secured = Secured::new().await;
     let elsewhere = ["elsewhere", "--role", "broker", "--host", "elsewhere.example.net"];
@@ -213,7 +213,7 @@ async fn a_taken_port_is_named_with_its_setting() {
 
 /// Behind a port mapping this is right, so it cannot be refused.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_others_dial_at_another_port_than_its_own_says_so() {
+async fn a_mismatched_advertised_port_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let (file, config) = (folder.path().join("broker.toml"), broker_config(folder.path()));
     std::fs::write(&file, config.to_string()).unwrap();
@@ -232,7 +232,7 @@ async fn a_broker_that_others_dial_at_another_port_than_its_own_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_folder_in_use_or_of_another_node_or_cluster_is_refused() {
+async fn a_locked_or_foreign_data_directory_is_refused() {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
     let folder = cluster.data_directory(0).display().to_string();
     let on_other_ports = |node: u64| {
@@ -270,9 +270,9 @@ fn config_file(cluster: &Cluster, node: usize) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_layout_that_is_not_the_data_folders_is_refused_and_changed_priorities_are_taken() {
+async fn a_changed_layout_is_refused_but_priorities_may_change() {
     let layout: [&[&str]; 2] = [&["0=2", "1=1"], &["1=2", "2=1"]];
-    let spec = Spec::new(3, 2).fixed(&layout).broker("raft.stagger", PATIENT_STAGGER);
+    let spec = Spec::new(3, 2).fixed(&layout).broker("raft.stagger", RELAXED_STAGGER);
     let mut cluster = Cluster::start(spec).await;
     cluster.client().put("k", "v", None).await.unwrap();
     let folder = cluster.data_directory(0).display().to_string();

@@ -4,7 +4,7 @@ use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::internal::v1::{StepDownRequest, StepDownResponse};
 use evenkeel_protocol::v1::Partition;
 
-use crate::harness::{Cluster, ENDLESS_LEASE, Load, PARTITIONS, PATIENT_LEASE, Spec, wait_until};
+use crate::harness::{Cluster, ENDLESS_LEASE, Load, PARTITIONS, RELAXED_LEASE, Spec, wait_until};
 
 /// Five replicas of one partition, led by broker 0. Two of them may be bad, and the others are still a
 /// majority.
@@ -32,7 +32,7 @@ async fn led(cluster: &Cluster) -> (Option<u64>, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_paused_and_wrong_targets_close_no_gate_and_the_next_best_leads() {
+async fn bad_targets_freeze_no_writes() {
     let mut cluster = cluster_of_five().await;
     let before = led(&cluster).await;
     // A single writer: with slow syncs, several would leave no moment without a write under way in which to
@@ -75,7 +75,7 @@ async fn dead_paused_and_wrong_targets_close_no_gate_and_the_next_best_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_that_nobody_answers_hold_back_no_others() {
+async fn stalled_writes_block_no_others() {
     let mut cluster = cluster_of_five().await;
     let client = cluster.client();
     client.put("k", "before", None).await.unwrap();
@@ -111,9 +111,9 @@ async fn writes_that_nobody_answers_hold_back_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_step_downs_at_once_the_second_is_told_of_the_first() {
+async fn a_concurrent_step_down_is_reported() {
     // A paused target keeps the first one busy for long enough.
-    let spec = Spec::new(3, 1).broker("transfer.probe_timeout", "5s").broker("raft.lease", PATIENT_LEASE);
+    let spec = Spec::new(3, 1).broker("transfer.probe_timeout", "5s").broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
     let before = led(&cluster).await;
     wait_until("two step-downs at once", async || {

@@ -7,11 +7,11 @@ use http::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::graceful_shutdown::{open_terminal, with_errors_in};
 use crate::harness::{
-    Cluster, PATIENCE, PATIENT_LEASE, PATIENT_PROBE, Process, Spec, evenkeel, evenkeel_unread, evenkeel_with,
-    http, reserve_ports, slot, wait_until,
+    Cluster, Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, evenkeel_unread,
+    evenkeel_with, http, reserve_ports, slot, wait_until,
 };
-use crate::orderly_stop::{open_terminal, with_errors_in};
 
 /// How often a benchmark is run at most: a transfer may fail, or somebody else may be elected meanwhile.
 const BENCHES_MAX: u32 = 3;
@@ -50,8 +50,8 @@ async fn until_nothing_to_move(cluster: &Cluster, environment: &[(&str, String)]
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_changes_something_tells_it_as_data_too() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE)).await;
+async fn mutating_commands_print_json() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     let as_json = [("EVENKEEL_OUTPUT", "json".to_owned())];
     until_nothing_to_move(&cluster, &as_json, r#""rebalanceId":null"#).await;
     for (words, member, expected) in [
@@ -77,12 +77,12 @@ async fn what_changes_something_tells_it_as_data_too() {
 }
 
 #[tokio::test]
-async fn whoever_leaves_a_rebalance_before_it_is_answered_hears_that_it_may_go_on() {
+async fn an_interrupted_rebalance_warns_that_it_may_continue() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let api = format!("--api=http://{}", silent.local_addr().unwrap());
     let folder = tempfile::tempdir().unwrap();
     let mut rebalance = Process::start("rebalance", ["rebalance", &api], &folder.path().join("log"));
-    let _asked = tokio::time::timeout(PATIENCE, silent.accept()).await.unwrap().unwrap();
+    let _asked = tokio::time::timeout(WAIT_TIMEOUT, silent.accept()).await.unwrap().unwrap();
     rebalance.signal(Signal::INT);
     assert_eq!(rebalance.ended().await.code(), Some(1));
     let told = rebalance.log();
@@ -90,9 +90,10 @@ async fn whoever_leaves_a_rebalance_before_it_is_answered_hears_that_it_may_go_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_write_read_show_the_skew_and_rebalance_it() {
-    let spec =
-        Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE);
+async fn commands_write_read_and_rebalance() {
+    let spec = Spec::new(3, 3)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     printed(&run(&cluster, &["put", "order-1", "paid"]).await);
     assert_eq!(printed(&run(&cluster, &["get", "order-1"]).await).trim_end(), "paid");
@@ -159,9 +160,10 @@ async fn commands_write_read_show_the_skew_and_rebalance_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_broker_is_marked_and_leads_again_once_undrained_and_rebalanced() {
-    let spec =
-        Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE);
+async fn a_drained_broker_leads_again_after_undrain() {
+    let spec = Spec::new(3, 6)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let cluster = Cluster::start_balanced(spec).await;
     let drained = printed(&run(&cluster, &["drain", "1"]).await);
     assert!(drained.ends_with("kept free of leaderships until `evenkeel undrain 1`\n"), "{drained}");
@@ -182,8 +184,8 @@ async fn a_drained_broker_is_marked_and_leads_again_once_undrained_and_rebalance
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_rebalance_moves_exactly_what_is_misplaced_and_leaves_nothing_drained_or_written() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE)).await;
+async fn bench_rebalance_moves_misplaced_leaders_and_cleans_up() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
     let bench = async |more: &[&str]| -> Value {
         // Few writes: a busy machine answers many of them too late for a leader, which waits for them before
         // it hands over.
@@ -213,8 +215,8 @@ async fn bench_rebalance_moves_exactly_what_is_misplaced_and_leaves_nothing_drai
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_rebalance_leaves_nothing_drained_when_it_is_stopped_or_its_terminal_is_closed() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE)).await;
+async fn an_interrupted_bench_rebalance_undrains() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
     let folder = tempfile::tempdir().unwrap();
     let until_drained = async |expected: bool| {
         wait_until(&format!("a broker to be drained = {expected}"), async || {
@@ -254,7 +256,7 @@ async fn bench_rebalance_leaves_nothing_drained_when_it_is_stopped_or_its_termin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_overload_keeps_the_program_that_asks_off_the_clusters_processors() {
+async fn bench_overload_pins_its_load_to_other_cpus() {
     let _slot = slot().await;
     let words = "bench overload --seconds 1 --clients 4 --partitions 3 --rate 200 --output json";
     let report: Value = serde_json::from_str(&printed(&evenkeel(words.split(' ')).await)).unwrap();
@@ -279,7 +281,7 @@ async fn measured(words: &str) -> (Value, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_failover_brings_leaders_home_after_each_kill_and_kills_nobody_who_leads_nothing() {
+async fn bench_failover_kills_only_leaders_and_rebalances() {
     let words = "bench failover --kills 2 --clients 4 --partitions 1 --output json";
     let (report, told) = measured(words).await;
     assert_eq!(report["kills"], 2, "{report}");
@@ -288,7 +290,7 @@ async fn bench_failover_brings_leaders_home_after_each_kill_and_kills_nobody_who
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_catch_up_has_a_broker_miss_writes_and_tells_when_it_has_them() {
+async fn bench_catch_up_reports_the_recovery_time() {
     let (report, _) = measured(
         "bench catch-up --records 100 --away 2 --seconds 1 --clients 4 --partitions 3 --output json",
     )
@@ -301,7 +303,7 @@ async fn bench_catch_up_has_a_broker_miss_writes_and_tells_when_it_has_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_catch_up_tells_why_a_broker_does_not_start_again() {
+async fn bench_catch_up_reports_a_failed_restart() {
     let _slot = slot().await;
     let folder = tempfile::tempdir().unwrap();
     let temporary = [("TMPDIR", folder.path().display().to_string())];
@@ -317,7 +319,7 @@ async fn bench_catch_up_tells_why_a_broker_does_not_start_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_cluster_commands_exit_with_3_and_say_where_they_looked() {
+async fn an_unreachable_cluster_exits_with_3() {
     let nobody = format!("127.0.0.1:{}", reserve_ports::<1>()[0]);
     let output = evenkeel(["get", "k", "--gateway", &nobody]).await;
     let told = String::from_utf8(output.stderr).unwrap();

@@ -27,7 +27,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, PATIENCE, PATIENT_LEASE, PATIENT_PARKING, Spec, evenkeel, http, send, unpack, wait_until,
+    Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, http, send, unpack,
+    wait_until,
 };
 
 /// The folders in `tests/fixtures`.
@@ -102,8 +103,8 @@ impl Fixture {
         let mut spec = Spec::new(BROKERS as u64, self.partitions);
         spec.data_folders = Some(self.data_folders());
         spec.broker("cluster.id", self.cluster_id.as_str())
-            .broker("raft.lease", PATIENT_LEASE)
-            .gateway("routing.park_timeout", PATIENT_PARKING)
+            .broker("raft.lease", RELAXED_LEASE)
+            .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)
     }
 
     /// In key order.
@@ -182,7 +183,7 @@ async fn assert_changes(client: &Client, fixture: &Fixture) {
     let mut watch = client.watch(WatchQuery { after, ..Default::default() }).await.unwrap();
     let mut changes: Vec<Change> = Vec::new();
     while changes.len() < fixture.changes.len() {
-        let response = tokio::time::timeout(PATIENCE, watch.next()).await;
+        let response = tokio::time::timeout(WAIT_TIMEOUT, watch.next()).await;
         changes.extend(response.expect("the watch lacks changes").unwrap().events.into_iter().map(change_of));
     }
     changes.sort();
@@ -216,11 +217,11 @@ async fn assert_whole(cluster: &Cluster, fixture: &Fixture) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_data_folders_of_0_1_0_open_and_move_to_the_newest_version() {
+async fn data_of_0_1_0_opens_and_upgrades() {
     let fixture = Fixture::of("0.1.0");
     let mut cluster = Cluster::start(fixture.spec()).await;
     let uuid = cluster.wait_for_version("0.2").await;
-    cluster.wait_for_folder_format(2).await;
+    cluster.wait_for_data_format(2).await;
     assert_answers(&cluster, &fixture).await;
 
     // The converted folders must open, too.
@@ -236,18 +237,18 @@ async fn the_data_folders_of_0_1_0_open_and_move_to_the_newest_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_data_folders_of_0_1_0_keep_their_format_while_the_version_is_held_back() {
+async fn data_of_0_1_0_keeps_its_format_while_held_back() {
     let fixture = Fixture::of("0.1.0");
     let cluster = Cluster::start(fixture.spec().broker("cluster.version_max", "0.1")).await;
     // Without the hold, the version would rise together with the UUID's adoption.
     let uuid = cluster.wait_for_version("0.1").await;
     assert_whole(&cluster, &fixture).await;
     assert_eq!(cluster.wait_for_version("0.1").await, uuid);
-    cluster.wait_for_folder_format(1).await;
+    cluster.wait_for_data_format(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_data_folders_of_0_2_0_open_with_their_cluster_uuid() {
+async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
     let fixture = Fixture::of("0.2.0");
     let cluster = Cluster::start(fixture.spec()).await;
     assert_eq!(cluster.wait_for_version("0.2").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
@@ -256,7 +257,7 @@ async fn the_data_folders_of_0_2_0_open_with_their_cluster_uuid() {
 
 /// Guards the fixtures themselves: without a tail, no log would be replayed.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_data_folder_has_tables_large_values_and_a_log_tail() {
+async fn fixtures_have_tables_blobs_and_a_wal_tail() {
     for release in RELEASES {
         let fixture = Fixture::of(release);
         let folder = tempfile::tempdir().unwrap();
@@ -279,7 +280,7 @@ fn stored_records(reader: &PartitionReader) -> Vec<Record> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_snapshots_of_every_release_install_with_records_and_request_ids() {
+async fn snapshots_of_every_release_install() {
     for release in RELEASES {
         let fixture = Fixture::of(release);
         assert_eq!(fixture.snapshots.len(), fixture.partitions as usize);
@@ -344,7 +345,7 @@ async fn the_backup_of_every_release_restores() {
 async fn a_program_written_against_0_1_0_runs() {
     let cluster = Cluster::start(Spec::new(3, 3)).await;
     let address = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
-    let ran = tokio::time::timeout(PATIENCE, Box::pin(program_of_0_1_0::run(&address))).await;
+    let ran = tokio::time::timeout(WAIT_TIMEOUT, Box::pin(program_of_0_1_0::run(&address))).await;
     ran.expect("the program hangs").unwrap();
 }
 
@@ -358,7 +359,7 @@ fn every_fixture_is_tested() {
 }
 
 #[test]
-fn an_answer_may_gain_fields_and_nothing_else() {
+fn responses_may_only_gain_fields() {
     let expected = json!({"list": [{"a": 1, "b": null}]});
     for (found, wanted) in [
         (json!({"list": [{"a": 1, "b": null, "c": 3}], "more": 1}), None),

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::harness::{Cluster, PATIENCE, PATIENT_PARKING, Spec, raw_http2};
+use crate::harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, raw_http2};
 
 const IDLE: usize = 10_000;
 const ACTIVE: usize = 1_000;
@@ -35,9 +35,9 @@ fn raise_file_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_idle_and_a_thousand_active_connections_are_served_at_once() {
+async fn eleven_thousand_connections_are_served() {
     raise_file_limit();
-    let cluster = Cluster::start(Spec::new(3, 3).gateway("routing.park_timeout", PATIENT_PARKING)).await;
+    let cluster = Cluster::start(Spec::new(3, 3).gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)).await;
     let port = cluster.ports.gateways[0][0];
     let mut idle = JoinSet::new();
     for _ in 0..IDLE / OPENING_MAX + 1 {
@@ -56,7 +56,7 @@ async fn ten_thousand_idle_and_a_thousand_active_connections_are_served_at_once(
             for nth in 0..WRITES_OF_EACH {
                 let (key, value) = (format!("active-{number}").into(), nth.to_string().into());
                 let request = PutRequest { key, value, ..Default::default() };
-                let put = timeout(PATIENCE, records.put(request)).await;
+                let put = timeout(WAIT_TIMEOUT, records.put(request)).await;
                 let put = put.unwrap_or_else(|_| panic!("client {number}: no answer")).unwrap().into_inner();
                 assert_eq!(put.version, nth as u64 + 1);
             }
@@ -94,7 +94,7 @@ const WITHOUT_BODY: &[u8] = b"POST /cluster/v2/rebalance HTTP/1.1\r\nHost: local
 /// Waits for a successful answer. It is short, and its beginning comes with the first read.
 async fn answered(stream: &mut TcpStream) {
     let mut answer = [0; 4096];
-    let read = timeout(PATIENCE, stream.read(&mut answer)).await.unwrap().unwrap();
+    let read = timeout(WAIT_TIMEOUT, stream.read(&mut answer)).await.unwrap().unwrap();
     assert!(answer[..read].starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&answer[..read]));
 }
 
@@ -105,7 +105,7 @@ async fn saying(port: u16, words: &[u8]) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_say_nothing_stop_half_way_or_vanish_are_dropped_in_time() {
+async fn silent_and_stalled_connections_time_out() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let [gateway, api, monitoring] = cluster.ports.gateways[0];
     let (broker, broker_monitoring) = cluster.ports.brokers[0];

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::harness::{Cluster, PATIENCE, Spec, http};
+use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http};
 use crate::revisions::{cli, restored, start_at};
 
 /// Watches over HTTP, and returns the first event id.
@@ -37,7 +37,7 @@ async fn first_event_id(cluster: &Cluster, after: &str) -> Result<String, Status
         }
         Err(response.status())
     };
-    timeout(PATIENCE, read).await.unwrap()
+    timeout(WAIT_TIMEOUT, read).await.unwrap()
 }
 
 async fn fill(client: &Client) {
@@ -59,7 +59,7 @@ async fn next_change(watch: &mut Watch) -> Result<Record, ClientError> {
             }
         }
     };
-    timeout(PATIENCE, next).await.unwrap()
+    timeout(WAIT_TIMEOUT, next).await.unwrap()
 }
 
 fn assert_out_of_range(error: &ClientError) {
@@ -69,7 +69,7 @@ fn assert_out_of_range(error: &ClientError) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_from_several_pages_misses_and_revives_nothing() {
+async fn a_paginated_copy_misses_and_revives_nothing() {
     let (cluster, uuid) = start_at("0.2", Spec::new(3, 4)).await;
     let client = cluster.client();
     fill(&client).await;
@@ -99,7 +99,7 @@ async fn a_copy_from_several_pages_misses_and_revives_nothing() {
     let mut watch = client.watch_from(cursor, WatchQuery::default()).await.unwrap();
     let mut changed = Vec::new();
     while changed.len() < 6 {
-        for event in timeout(PATIENCE, watch.next()).await.unwrap().unwrap().events {
+        for event in timeout(WAIT_TIMEOUT, watch.next()).await.unwrap().unwrap().events {
             let (kind, record) = (event.kind(), event.record.unwrap());
             changed.push(record.key.clone());
             match kind {
@@ -120,7 +120,7 @@ async fn a_copy_from_several_pages_misses_and_revives_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn positions_have_one_form_over_http_and_on_the_command_line() {
+async fn positions_have_one_form_in_http_and_the_cli() {
     let (cluster, uuid) = start_at("0.2", Spec::new(1, 2)).await;
     let client = cluster.client();
     fill(&client).await;
@@ -169,7 +169,7 @@ async fn cursors_from_before_a_restore_are_out_of_range() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_open_watch_ends_when_another_cluster_takes_over_the_address() {
+async fn a_watch_ends_when_the_cluster_is_replaced() {
     let (mut cluster, old_uuid) = start_at("0.2", Spec::new(1, 1)).await;
     let client = cluster.client();
     // One stays at its gateway, and the client resumes the other.
@@ -187,13 +187,13 @@ async fn an_open_watch_ends_when_another_cluster_takes_over_the_address() {
 
     assert_out_of_range(&next_change(&mut resumed).await.unwrap_err());
     // It ends as UNAVAILABLE if the gap was long, and never delivers the new cluster's changes.
-    while let Ok(message) = timeout(PATIENCE, at_gateway.get_mut().message()).await.unwrap() {
+    while let Ok(message) = timeout(WAIT_TIMEOUT, at_gateway.get_mut().message()).await.unwrap() {
         assert_eq!(message.unwrap().events, []);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_held_back_issues_the_forms_of_0_1_0() {
+async fn a_held_back_cluster_issues_cursors_of_0_1_0() {
     let (cluster, _) = start_at("0.1", Spec::new(1, 2)).await;
     let client = cluster.client();
     fill(&client).await;

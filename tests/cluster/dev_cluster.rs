@@ -26,7 +26,7 @@ fn pid(member: &Value) -> Pid {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_runs_a_cluster_leaves_a_killed_broker_down_until_told_and_stops_what_it_started() {
+async fn dev_starts_and_stops_a_cluster_without_restarting_brokers() {
     let _slot = slot().await;
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");

@@ -6,7 +6,7 @@ use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use futures::StreamExt;
 use tonic_prost::prost::Message;
 
-use crate::harness::{Cluster, PATIENT_LEASE, Spec, all_led, begin_again, leaders, terms, wait_until};
+use crate::harness::{Cluster, RELAXED_LEASE, Spec, all_led, leaders, retry_scenario, terms, wait_until};
 use crate::identity::{command, copy_over, identified, until_printed};
 
 async fn write(cluster: &Cluster, value: &str, times: usize) {
@@ -79,7 +79,7 @@ async fn forked_by_an_old_copy(later_writes: usize) {
     );
     // It survives a restart.
     cluster.stop(0).await;
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     cluster.restart(0);
     until_quarantined(&cluster, 0).await;
     assert!(cluster.brokers[0].log().contains("quarantined: it was found to differ"));
@@ -94,18 +94,18 @@ async fn forked_by_an_old_copy(later_writes: usize) {
 }
 
 #[tokio::test]
-async fn a_replica_that_the_majority_has_overtaken_is_quarantined() {
+async fn an_overtaken_diverged_replica_is_quarantined() {
     forked_by_an_old_copy(40).await;
 }
 
 #[tokio::test]
-async fn a_replica_that_is_ahead_of_the_majority_is_quarantined() {
+async fn a_diverged_replica_that_is_ahead_is_quarantined() {
     forked_by_an_old_copy(1).await;
 }
 
 /// A cluster in which broker 0 leads and has written one value, with the partition's term and last index.
 async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Cluster, (u64, u64)) {
-    let cluster = Cluster::start_balanced(Spec::new(brokers, 1).broker("raft.lease", PATIENT_LEASE)).await;
+    let cluster = Cluster::start_balanced(Spec::new(brokers, 1).broker("raft.lease", RELAXED_LEASE)).await;
     identified(&cluster, "0.2").await;
     let position = cluster.client().put("k", value.to_owned(), None).await.unwrap().position;
     if restart_checksum {
@@ -122,7 +122,7 @@ async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Clust
 /// The last broker's replica gets another value under the same log id.
 async fn with_twin_history(brokers: u64, restart_checksum: bool) -> Cluster {
     let last = brokers as usize - 1;
-    begin_again(async || {
+    retry_scenario(async || {
         let (mut twin, forged) = with_value(brokers, "wrong", restart_checksum).await;
         twin.stop(last).await;
         let volume = tempfile::tempdir().unwrap();
@@ -143,7 +143,7 @@ async fn with_twin_history(brokers: u64, restart_checksum: bool) -> Cluster {
 }
 
 #[tokio::test]
-async fn other_entries_under_the_same_log_ids_are_found() {
+async fn different_entries_under_equal_log_ids_are_detected() {
     let mut cluster = with_twin_history(3, false).await;
     until_quarantined(&cluster, 2).await;
     rebuild_as_advised(&mut cluster, 2).await;
@@ -159,7 +159,7 @@ async fn two_replicas_that_differ_make_the_cluster_unhealthy() {
 }
 
 #[tokio::test]
-async fn verify_finds_what_differed_before_the_checksum_began() {
+async fn verify_finds_divergence_older_than_the_checksum() {
     let mut cluster = with_twin_history(3, true).await;
     cluster.wait_until_caught_up(2).await;
     let (code, text) = until_printed(&cluster, "verify --partition 1", "--partition 1`").await;
@@ -170,7 +170,7 @@ async fn verify_finds_what_differed_before_the_checksum_began() {
 }
 
 #[tokio::test]
-async fn a_quiesced_leader_that_is_quarantined_is_replaced() {
+async fn a_quarantined_quiesced_leader_is_replaced() {
     let cluster = Cluster::start_balanced(Spec::new(3, 1)).await;
     write(&cluster, "v", 1).await;
     wait_until("the partition to quiesce", async || {
@@ -187,8 +187,8 @@ async fn a_quiesced_leader_that_is_quarantined_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_log_that_went_backwards_is_reported_and_caught_up() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_log_reversion_is_reported_and_repaired() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", RELAXED_LEASE)).await;
     let copy = tempfile::tempdir().unwrap();
     cluster.stop(2).await;
     copy_over(&cluster.data_directory(2), copy.path());

@@ -4,11 +4,11 @@ use http::Method;
 use serde_json::Value;
 
 use crate::harness::{
-    Answer, Cluster, Load, PATIENT_LEASE, PATIENT_PARKING, PATIENT_PROBE, PATIENT_STAGGER, Spec, http,
-    leads_per_broker, wait_until,
+    Cluster, HttpResponse, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER,
+    Spec, http, leads_per_broker, wait_until,
 };
 
-async fn drain(cluster: &Cluster, method: Method, node: u64) -> Answer {
+async fn drain(cluster: &Cluster, method: Method, node: u64) -> HttpResponse {
     http(method, &cluster.api(&format!("/cluster/v2/brokers/{node}/drain"))).await.unwrap()
 }
 
@@ -41,14 +41,14 @@ async fn until_explained(cluster: &Cluster, run: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_broker_leads_nothing_through_failures_and_restarts_until_undrained() {
+async fn a_drain_survives_failures_and_restarts() {
     // The drained broker should lead only if nobody else can, not merely because another broker needs a
     // moment.
     let spec = Spec::new(3, 6)
-        .broker("raft.lease", PATIENT_LEASE)
-        .broker("raft.stagger", PATIENT_STAGGER)
-        .broker("transfer.probe_timeout", PATIENT_PROBE)
-        .gateway("routing.park_timeout", PATIENT_PARKING);
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("raft.stagger", RELAXED_STAGGER)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
+        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let load = Load::without_retries(cluster.records(), 4);
     load.progress(100).await;
@@ -66,14 +66,14 @@ async fn a_drained_broker_leads_nothing_through_failures_and_restarts_until_undr
 
     // It remembers this across a restart.
     cluster.kill(1);
-    cluster.wait_until_abandoned(1).await;
+    cluster.wait_until_failed_over(1).await;
     cluster.restart(1);
     cluster.wait_until_caught_up(1).await;
     until_drained(&cluster, 1).await;
 
     // Another broker fails: what it led goes to the third one, or to the drained one for a moment at most.
     cluster.kill(0);
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     until_drained(&cluster, 1).await;
     assert_eq!(leads_per_broker(&cluster.topology().await)[2], 6);
     cluster.restart(0);
@@ -84,7 +84,7 @@ async fn a_drained_broker_leads_nothing_through_failures_and_restarts_until_undr
     let came_to_lead = |cluster: &Cluster| cluster.brokers[1].log().matches(" loaded").count();
     let before = came_to_lead(&cluster);
     cluster.stop(2).await;
-    cluster.wait_until_abandoned(2).await;
+    cluster.wait_until_failed_over(2).await;
     assert_eq!(leads_per_broker(&cluster.topology().await)[0], 6);
     assert_eq!(came_to_lead(&cluster), before);
     cluster.restart(2);
@@ -99,7 +99,7 @@ async fn a_drained_broker_leads_nothing_through_failures_and_restarts_until_undr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_broker_leads_on_where_nobody_else_can() {
+async fn a_drained_broker_leads_if_nobody_else_can() {
     let mut spec = Spec::new(2, 2);
     spec.replication_factor = 1;
     let cluster = Cluster::start(spec).await;

@@ -6,21 +6,21 @@ use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::internal::v1::{LogId, RaftVote, VoteRequest};
 
 use crate::harness::{
-    Cluster, ENDLESS_LEASE, LONG_STAGGER, Load, PARTITIONS, PATIENT_LEASE, PATIENT_PARKING, Spec, leaders,
-    leads_per_broker, wait_until,
+    Cluster, ENDLESS_LEASE, LONG_STAGGER, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec,
+    leaders, leads_per_broker, wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killing_a_broker_spreads_its_leaderships_over_the_others_and_no_write_fails_or_is_lost() {
+async fn a_failover_spreads_leaders_and_loses_no_write() {
     let spec = Spec::new(3, 12)
-        .broker("raft.lease", PATIENT_LEASE)
+        .broker("raft.lease", RELAXED_LEASE)
         .broker("raft.stagger", LONG_STAGGER)
-        .gateway("routing.park_timeout", PATIENT_PARKING);
+        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let load = Load::without_retries(cluster.records(), 4);
     load.progress(200).await;
     cluster.kill(0);
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     load.progress(400).await;
     let ledger = load.stop().await;
     ledger.assert_no_failures();
@@ -33,18 +33,18 @@ async fn killing_a_broker_spreads_its_leaderships_over_the_others_and_no_write_f
     cluster.wait_until_caught_up(0).await;
     cluster.rebalance_until_balanced().await;
     cluster.kill(0);
-    let topology = cluster.wait_until_abandoned(0).await;
+    let topology = cluster.wait_until_failed_over(0).await;
     assert_eq!(leads_per_broker(&topology), [0, 6, 6], "{:?}", leaders(&topology));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_returning_broker_catches_up_and_takes_nothing_back_by_itself() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_returning_broker_catches_up_as_a_follower() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
     let client = cluster.client();
     let load = Load::with_retries(&client, 2);
     load.progress(20).await;
     cluster.kill(1);
-    cluster.wait_until_abandoned(1).await;
+    cluster.wait_until_failed_over(1).await;
     load.progress(50).await;
     let lag = wait_until("the killed broker's lag to show", async || match cluster.lag_of(1).await? {
         lag if lag >= 10.0 => Ok(lag),
@@ -73,7 +73,7 @@ async fn terms(cluster: &Cluster) -> BTreeMap<u32, (Option<u64>, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_lost_its_majority_is_shown_as_none_until_the_majority_is_back() {
+async fn a_leader_without_quorum_is_not_shown() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
     cluster.kill(1);
     cluster.kill(2);
@@ -87,7 +87,7 @@ async fn a_leader_that_lost_its_majority_is_shown_as_none_until_the_majority_is_
 
 /// The leader may rely, for the length of a lease, on what the broker answered just before it was killed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_back_within_the_lease_helps_nobody_else_to_lead() {
+async fn a_restart_within_the_lease_grants_no_vote() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", ENDLESS_LEASE)).await;
     cluster.client().put("k", "v", None).await.unwrap();
     // So that the other broker does not hear from the leader after its restart.

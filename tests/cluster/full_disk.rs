@@ -9,7 +9,9 @@ use http::Method;
 use tonic::Code;
 use tonic_types::StatusExt;
 
-use crate::harness::{Cluster, Load, PATIENT_PARKING, Process, Spec, evenkeel, http, leaders, wait_until};
+use crate::harness::{
+    Cluster, Load, Process, RELAXED_PARK_TIMEOUT, Spec, evenkeel, http, leaders, wait_until,
+};
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 192 * MIB;
@@ -29,8 +31,8 @@ async fn wait_until_full(cluster: &Cluster, node: usize, full: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
-async fn a_broker_with_a_full_disk_hands_its_leaderships_over_and_no_write_fails() {
-    let cluster = Cluster::start_balanced(spec().gateway("routing.park_timeout", PATIENT_PARKING)).await;
+async fn a_full_disk_moves_leaders_without_failed_writes() {
+    let cluster = Cluster::start_balanced(spec().gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)).await;
     let load = Load::without_retries(cluster.records(), 4);
     load.progress(100).await;
     // Not so full that the broker could not follow.
@@ -63,7 +65,7 @@ async fn a_broker_with_a_full_disk_hands_its_leaderships_over_and_no_write_fails
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
-async fn when_no_disk_has_room_writes_are_refused_with_the_remedy_and_reads_and_deletes_go_on() {
+async fn full_disks_refuse_writes_but_serve_reads_and_deletes() {
     let cluster = Cluster::start(spec()).await;
     let client = cluster.client();
     client.put("before", "1", None).await.unwrap();
@@ -145,7 +147,7 @@ async fn write_to_logs_alone(cluster: &Cluster, writes: u64, value_bytes: usize)
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
-async fn disks_that_are_full_of_log_have_room_again_by_themselves() {
+async fn a_disk_full_of_wal_frees_itself() {
     let cluster = Cluster::start(spec().broker("data.segment_bytes_max", MIB as i64)).await;
     for disk in &cluster.disks {
         disk.fill(2 * FREE_BYTES_MIN);
@@ -170,19 +172,19 @@ async fn the_log_gives_way(free_bytes_min: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
-async fn no_write_is_refused_for_the_sake_of_the_log() {
+async fn wal_growth_refuses_no_write() {
     the_log_gives_way(FREE_BYTES_MIN).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
-async fn the_log_does_not_fill_a_disk_where_nothing_is_refused_in_advance() {
+async fn the_wal_stays_bounded_without_a_free_space_minimum() {
     the_log_gives_way(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
-async fn a_log_that_meets_a_full_disk_waits_and_loses_nothing() {
+async fn the_wal_waits_out_a_full_disk() {
     // Nothing is refused in advance, so every log runs into the full disk.
     let cluster = Cluster::start(spec().broker("data.free_bytes_min", 0)).await;
     let client = cluster.client();

@@ -3,13 +3,13 @@
 use http::Method;
 use serde_json::json;
 
-use crate::harness::{Answer, Cluster, Spec, send};
+use crate::harness::{Cluster, HttpResponse, Spec, send};
 
 /// Above the 2 MiB that a request may have.
 const TOO_LARGE_BYTES: usize = (2 << 20) + 1;
 
 /// Checks for an RFC 9457 problem.
-fn assert_problem(answer: &Answer, status: u16, what: &str) {
+fn assert_problem(answer: &HttpResponse, status: u16, what: &str) {
     assert_eq!(answer.status, status, "{what}: {}", answer.text());
     assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{what}");
     let body = answer.json();
@@ -23,7 +23,7 @@ fn assert_problem(answer: &Answer, status: u16, what: &str) {
 }
 
 /// Checks for an error in ESC's format.
-fn assert_esc_error(answer: &Answer, status: u16, what: &str) {
+fn assert_esc_error(answer: &HttpResponse, status: u16, what: &str) {
     assert_eq!(answer.status, status, "{what}: {}", answer.text());
     let body = answer.json();
     assert_eq!(body.as_object().unwrap().len(), 1, "{what}: {body}");
@@ -35,7 +35,7 @@ fn assert_esc_error(answer: &Answer, status: u16, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_have_the_shape_of_their_port_whoever_finds_them() {
+async fn errors_have_the_shape_of_their_port() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let broker = format!("http://127.0.0.1:{}", cluster.ports.brokers[0].1);
     let api = |path: &str| cluster.api(path);
@@ -86,7 +86,7 @@ async fn errors_have_the_shape_of_their_port_whoever_finds_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_that_a_route_would_ignore_changes_nothing() {
+async fn an_unsupported_dry_run_changes_nothing() {
     let cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
     let ask = async |method: Method, url: String, body: &str| {
         send(method, &url, &[], body.to_owned()).await.unwrap()

@@ -94,7 +94,7 @@ async fn foreign_volume(spec: &Spec) -> (tempfile::TempDir, String) {
 }
 
 #[tokio::test]
-async fn a_volume_of_another_cluster_is_refused_until_it_is_emptied() {
+async fn a_foreign_volume_is_refused_until_emptied() {
     let spec = Spec::new(3, 3);
     let (volume, theirs) = foreign_volume(&spec).await;
     let mut cluster = Cluster::start(spec).await;
@@ -144,7 +144,7 @@ async fn a_foreign_volume_without_a_uuid_does_not_adopt_one() {
 }
 
 #[tokio::test]
-async fn a_gateway_does_not_route_to_a_stranger_that_leads_alone() {
+async fn a_gateway_does_not_route_to_a_foreign_broker() {
     let mut spec = Spec::new(2, 2).gateway("routing.park_timeout", "200ms");
     spec.replication_factor = 1;
     let (volume, theirs) = foreign_volume(&spec).await;

@@ -9,13 +9,13 @@ use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{Epoch, LeaderChanged};
 use tonic::Streaming;
 
-use crate::harness::{Cluster, PARTITIONS, PATIENCE, PATIENT_LEASE, Spec, wait_until};
+use crate::harness::{Cluster, PARTITIONS, RELAXED_LEASE, Spec, WAIT_TIMEOUT, wait_until};
 
 /// An open watch of partition 1 at this broker itself, not through a gateway.
 async fn watch_at(cluster: &Cluster, node: usize) -> Streaming<BrokerWatchResponse> {
     let request = BrokerWatchRequest { partition_id: 1, ..Default::default() };
     let mut changes = cluster.broker_service(node).watch(request).await.unwrap().into_inner();
-    let first = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap().unwrap().unwrap();
+    let first = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await.unwrap().unwrap().unwrap();
     assert!(matches!(first.result, Some(broker_watch_response::Result::Changes(_))), "{first:?}");
     changes
 }
@@ -23,12 +23,12 @@ async fn watch_at(cluster: &Cluster, node: usize) -> Streaming<BrokerWatchRespon
 /// The last message of a watch whose broker no longer leads. Nothing is written meanwhile.
 async fn end_of(mut changes: Streaming<BrokerWatchResponse>) -> NotLeader {
     loop {
-        let message = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap().unwrap();
+        let message = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await.unwrap().unwrap();
         match message.unwrap().result.unwrap() {
             // A watch with nothing to report sends its position now and then.
             broker_watch_response::Result::Changes(changes) => assert!(changes.events.is_empty()),
             broker_watch_response::Result::NotLeader(not_leader) => {
-                let after = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap().unwrap();
+                let after = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await.unwrap().unwrap();
                 assert_eq!(after, None, "it was the last word");
                 return not_leader;
             }
@@ -38,12 +38,12 @@ async fn end_of(mut changes: Streaming<BrokerWatchResponse>) -> NotLeader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planned_change_of_leader_unloads_the_old_owner_and_tells_watchers_the_new_epoch() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_transfer_ends_the_leader_scope_and_raises_the_epoch() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", RELAXED_LEASE)).await;
     let before = cluster.topology().await.partitions[0];
     assert_eq!(before.leader, Some(0));
     let mut topology = cluster.client().watch_topology().await.unwrap();
-    let first = tokio::time::timeout(PATIENCE, topology.next()).await.unwrap().unwrap();
+    let first = tokio::time::timeout(WAIT_TIMEOUT, topology.next()).await.unwrap().unwrap();
     assert!(matches!(&first, Event::Snapshot(view) if view.partitions == [before]), "{first:?}");
     let watch = watch_at(&cluster, 0).await;
 
@@ -63,7 +63,7 @@ async fn a_planned_change_of_leader_unloads_the_old_owner_and_tells_watchers_the
 
     end_of(watch).await;
     let changed = loop {
-        match tokio::time::timeout(PATIENCE, topology.next()).await.unwrap().unwrap() {
+        match tokio::time::timeout(WAIT_TIMEOUT, topology.next()).await.unwrap().unwrap() {
             Event::LeaderChanged(changed @ LeaderChanged { leader: Some(1), .. }) => break changed,
             // A target that stood for election and did not win has cost the old leader its term.
             Event::LeaderChanged(LeaderChanged { leader: None | Some(0), .. }) => {}
@@ -102,13 +102,13 @@ async fn a_planned_change_of_leader_unloads_the_old_owner_and_tells_watchers_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_replaced_while_it_slept_ends_its_watches_when_it_wakes() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_deposed_leader_ends_its_watches_on_resuming() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", RELAXED_LEASE)).await;
     let before = cluster.topology().await.partitions[0];
     assert_eq!(before.leader, Some(0));
     let watch = watch_at(&cluster, 0).await;
     cluster.pause(0);
-    let after = cluster.wait_until_abandoned(0).await.partitions[0];
+    let after = cluster.wait_until_failed_over(0).await.partitions[0];
     assert!(after.epoch.unwrap().term > before.term);
     cluster.resume(0);
     let told = end_of(watch).await;

@@ -3,14 +3,14 @@
 use std::net::Ipv4Addr;
 
 use evenkeel_protocol::internal::v1::BrokerGetRequest;
-use evenkeel_protocol::internal::v1::broker_get_response::Result as Answer;
+use evenkeel_protocol::internal::v1::broker_get_response::Result as HttpResponse;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::distance::reroute;
 use crate::harness::{Cluster, Spec, leaders, set};
+use crate::high_latency::reroute;
 
 /// A link to a broker. While it is closed nothing moves on it, although no connection ends.
 async fn way_to(cluster: &Cluster, node: usize, open: &watch::Receiver<bool>) -> String {
@@ -40,7 +40,7 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut open: watch:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_reads_by_no_longer_lease_than_its_followers_keep() {
+async fn lease_reads_use_the_followers_shorter_lease() {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
     let (open, is_open) = watch::channel(true);
     let mut ways = Vec::new();
@@ -68,5 +68,5 @@ async fn a_leader_reads_by_no_longer_lease_than_its_followers_keep() {
     client.put("k", "new", None).await.unwrap();
     let get = BrokerGetRequest { partition_id: 1, key: "k".into(), stale: false };
     let answer = cluster.broker_service(0).get(get).await.unwrap().into_inner().result;
-    assert!(matches!(answer, Some(Answer::NotLeader(_))), "{answer:?}");
+    assert!(matches!(answer, Some(HttpResponse::NotLeader(_))), "{answer:?}");
 }

@@ -18,7 +18,9 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use crate::harness::{Cluster, Load, PATIENCE, PATIENT_LEASE, PATIENT_PARKING, Process, Spec, wait_until};
+use crate::harness::{
+    Cluster, Load, Process, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, wait_until,
+};
 
 const MIB: f64 = 1048576.0;
 /// A write with this many large values is a change too large for a usual message.
@@ -38,8 +40,8 @@ fn most_mib(process: &Process) -> f64 {
 
 /// A cluster in which writes fail only for lack of room, however slow the disks are.
 fn patient(partitions: u32) -> Spec {
-    let spec = Spec::new(3, partitions).broker("raft.lease", PATIENT_LEASE);
-    spec.gateway("routing.park_timeout", PATIENT_PARKING)
+    let spec = Spec::new(3, partitions).broker("raft.lease", RELAXED_LEASE);
+    spec.gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)
 }
 
 /// Checks that every write is either acknowledged or refused as overload, with a time after which to retry.
@@ -71,7 +73,7 @@ fn reason_of(status: &Status) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_gateway_has_no_room_for_is_refused_and_who_comes_back_gets_through() {
+async fn an_overloaded_gateway_sheds_and_retries_succeed() {
     let cluster = Cluster::start(patient(3).gateway("routing.in_flight_max", 8)).await;
     let outcomes = crowd(&cluster, 500, 1000).await;
     assert!(outcomes["TOO_MANY_IN_FLIGHT"] > 0 && outcomes["acknowledged"] >= 8, "{outcomes:?}");
@@ -85,7 +87,7 @@ async fn what_a_gateway_has_no_room_for_is_refused_and_who_comes_back_gets_throu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_broker_has_no_room_for_is_refused_and_who_comes_back_gets_through() {
+async fn an_overloaded_broker_sheds_and_retries_succeed() {
     let cluster = Cluster::start(patient(1).broker("limits.in_flight_writes_max", 4)).await;
     let outcomes = crowd(&cluster, 500, 1000).await;
     assert!(outcomes["BROKER_OVERLOADED"] > 0 && outcomes["acknowledged"] >= 4, "{outcomes:?}");
@@ -99,7 +101,7 @@ async fn what_a_broker_has_no_room_for_is_refused_and_who_comes_back_gets_throug
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_without_majority_leaves_room_for_the_others_of_its_leader() {
+async fn a_partition_without_quorum_starves_no_others() {
     const WRITERS: usize = 16;
     let layout: [&[&str]; 2] = [&["0=3", "3=2", "4=1"], &["0=3", "1=2", "2=1"]];
     let spec = Spec::new(5, 2).fixed(&layout).broker("limits.in_flight_writes_max", 4);
@@ -134,7 +136,7 @@ async fn a_partition_without_majority_leaves_room_for_the_others_of_its_leader()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_writes_beyond_the_bytes_that_may_be_under_way_leave_memory_bounded() {
+async fn large_writes_keep_memory_bounded() {
     const MEMORY_BYTES_MAX: i64 = 512 << 20;
     let cluster = Cluster::start(Spec::new(3, 3).gateway("limits.memory_bytes_max", MEMORY_BYTES_MAX)).await;
     // Without leaders nothing is answered, so all writes would be held.
@@ -173,7 +175,7 @@ async fn large_writes_beyond_the_bytes_that_may_be_under_way_leave_memory_bounde
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_change_that_many_watch_leaves_memory_bounded() {
+async fn many_watchers_of_a_large_change_keep_memory_bounded() {
     // A gigabyte for all of them, where gateway and leader have room for 256 MiB. The change is larger than any
     // usual message: those have a room of their own, and the last watchers would get it as one.
     const WATCHES: usize = 250;
@@ -194,7 +196,7 @@ async fn a_large_change_that_many_watch_leaves_memory_bounded() {
             watch
         });
     }
-    let read = tokio::time::timeout(PATIENCE, readers.join_all());
+    let read = tokio::time::timeout(WAIT_TIMEOUT, readers.join_all());
     let _watches = read.await.expect("all watchers to have the change");
     for ((name, process), before) in processes.into_iter().zip(before) {
         let most = most_mib(process);
@@ -205,7 +207,7 @@ async fn a_large_change_that_many_watch_leaves_memory_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watchers_that_fall_behind_one_after_the_other_leave_memory_bounded_and_hold_nobody_back() {
+async fn slow_watchers_keep_memory_bounded() {
     const WATCHES: usize = 400;
     const WRITES: usize = 400;
     let cluster = Cluster::start(Spec::new(1, 1).gateway("limits.slow_watcher_timeout", "10m")).await;
@@ -216,7 +218,7 @@ async fn watchers_that_fall_behind_one_after_the_other_leave_memory_bounded_and_
     let processes = [("gateway", &cluster.gateways[0]), ("leader", &cluster.brokers[0])];
     let before = processes.map(|(_, process)| most_mib(process));
     let next = async |watch: &mut Streaming<WatchResponse>| {
-        tokio::time::timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap().events.len()
+        tokio::time::timeout(WAIT_TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap().events.len()
     };
     let watch = async || {
         let url = format!("http://127.0.0.1:{}", cluster.ports.gateways[0][0]);
@@ -259,7 +261,7 @@ fn puts(partition: u32, partitions: u32, value_bytes: usize) -> Vec<BatchOperati
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watchers_that_do_not_read_hold_nobody_back_at_another_gateway() {
+async fn stalled_watchers_do_not_block_another_gateway() {
     const PARTITIONS: u32 = 5;
     // These watchers do not read. Their gateway has room for about one large change for each of them.
     const HANGING: usize = 30;
@@ -278,7 +280,7 @@ async fn watchers_that_do_not_read_hold_nobody_back_at_another_gateway() {
     let mut write_and_read = async |partition: u32, value_bytes: usize| {
         client.batch(puts(partition, PARTITIONS, value_bytes)).await.unwrap();
         let read = async { while reading.message().await.unwrap().unwrap().events.is_empty() {} };
-        tokio::time::timeout(PATIENCE, read).await.expect("whoever reads to have the change");
+        tokio::time::timeout(WAIT_TIMEOUT, read).await.expect("whoever reads to have the change");
     };
     write_and_read(1, LARGE_VALUE_BYTES).await;
     // These fill up what may wait for a watcher that does not read: the leader's streams to such watchers
@@ -292,7 +294,7 @@ async fn watchers_that_do_not_read_hold_nobody_back_at_another_gateway() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_announces_large_changes_and_sends_them_to_gateways_with_room() {
+async fn large_changes_are_sent_to_gateways_with_budget() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let client = cluster.client();
     client.batch(puts(1, 1, LARGE_VALUE_BYTES)).await.unwrap();
@@ -303,7 +305,7 @@ async fn a_leader_announces_large_changes_and_sends_them_to_gateways_with_room()
     };
     // The number of changes in the next message, and how large those after it are; `None` at the end.
     let next = async |changes: &mut Streaming<BrokerWatchResponse>| {
-        let message = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap().unwrap()?;
+        let message = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await.unwrap().unwrap()?;
         match message.result.unwrap() {
             broker_watch_response::Result::Changes(changes) => {
                 Some((changes.events.len(), message.next_bytes))
@@ -321,7 +323,7 @@ async fn a_leader_announces_large_changes_and_sends_them_to_gateways_with_room()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_that_does_not_read_is_cut_with_an_error_and_may_resume_without_a_gap() {
+async fn a_stalled_watcher_is_cut_off_and_can_resume() {
     const WRITES: u64 = 400;
     const VALUE_BYTES: usize = 64 << 10;
     let cluster = Cluster::start(Spec::new(3, 1).gateway("limits.slow_watcher_timeout", "300ms")).await;
@@ -340,7 +342,7 @@ async fn a_watcher_that_does_not_read_is_cut_with_an_error_and_may_resume_withou
     let mut versions_seen = 0;
     let mut position = 0;
     let cut = loop {
-        match tokio::time::timeout(PATIENCE, slow.message()).await.unwrap() {
+        match tokio::time::timeout(WAIT_TIMEOUT, slow.message()).await.unwrap() {
             Ok(Some(changes)) => {
                 versions_seen += changes.events.len() as u64;
                 position = changes.position;
@@ -360,7 +362,7 @@ async fn a_watcher_that_does_not_read_is_cut_with_an_error_and_may_resume_withou
 
     let mut resumed = watch(position).await;
     while versions_seen < WRITES {
-        let changes = match tokio::time::timeout(PATIENCE, resumed.message()).await.unwrap() {
+        let changes = match tokio::time::timeout(WAIT_TIMEOUT, resumed.message()).await.unwrap() {
             Ok(changes) => changes.unwrap(),
             // This one reads, but on a busy machine not always in time.
             Err(status) => {

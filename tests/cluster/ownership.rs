@@ -7,15 +7,15 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Answer, Cluster, ENDLESS_LEASE, PATIENT_LEASE, PATIENT_PROBE, Spec, begin_again, http, leaders,
-    wait_until,
+    Cluster, ENDLESS_LEASE, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders,
+    retry_scenario, wait_until,
 };
 use crate::rare_outcomes::{give_system_group, have_stand, last_entry};
 
 const OWNERSHIP: &str = "/ESCManager/internal/ownership";
 const RECORDS: usize = 360;
 
-async fn put(cluster: &Cluster, what: &str) -> Answer {
+async fn put(cluster: &Cluster, what: &str) -> HttpResponse {
     http(Method::PUT, &cluster.api(&format!("{OWNERSHIP}/{what}"))).await.unwrap()
 }
 
@@ -61,7 +61,7 @@ async fn refused_for(cluster: &Cluster, code: u16, because: &str) {
     .await;
 }
 
-fn assert_refused(answer: &Answer, code: u16) {
+fn assert_refused(answer: &HttpResponse, code: u16) {
     let body = answer.json();
     assert_eq!((answer.status.as_u16(), &body["error"]["error_code"]), (code, &json!(code)), "{body}");
     assert!(body["error"]["error_message"].is_string(), "{body}");
@@ -107,9 +107,10 @@ async fn rebalance_until_nothing_is_left(cluster: &Cluster) -> Vec<Account> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_returned_broker_owns_nothing_until_ownership_is_rebalanced() {
-    let spec =
-        Spec::new(3, 12).broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE);
+async fn a_returned_broker_owns_nothing_until_a_rebalance() {
+    let spec = Spec::new(3, 12)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let client = cluster.client();
     let writes = (0..RECORDS).map(|i| client.put(format!("record-{i}"), "v", None));
@@ -118,7 +119,7 @@ async fn a_returned_broker_owns_nothing_until_ownership_is_rebalanced() {
     assert_eq!(uuids.len(), 3, "each broker has a UUID of its own");
 
     cluster.stop(2).await;
-    cluster.wait_until_abandoned(2).await;
+    cluster.wait_until_failed_over(2).await;
     let spread = all_counted(&cluster).await;
     let shown = ownership(&cluster).await.unwrap();
     let lost = shown["brokers"][2]["uuid"].as_str().unwrap();
@@ -178,7 +179,7 @@ async fn a_returned_broker_owns_nothing_until_ownership_is_rebalanced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_one_broker_has_nobody_to_share_with() {
+async fn a_single_broker_has_nothing_to_rebalance() {
     let cluster = Cluster::start(Spec::new(1, 3)).await;
     assert!(refusal(&cluster, 501).await.contains("standalone"));
     let shown = ownership(&cluster).await.unwrap();
@@ -204,10 +205,11 @@ async fn leave_the_third_without_any(cluster: &Cluster) {
 
 /// ESC's own example: two nodes have 300 configurations each, the third has none.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_third_broker_without_records_gets_a_hundred_of_each_that_has_three_hundred() {
+async fn an_empty_broker_gets_an_even_share() {
     const PER_PARTITION: u32 = 100;
-    let spec =
-        Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE);
+    let spec = Spec::new(3, 6)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let mut counts = [0; 6];
     let mut keys = Vec::new();
@@ -232,7 +234,7 @@ async fn a_third_broker_without_records_gets_a_hundred_of_each_that_has_three_hu
     let [one, two, three] = &uuids;
     let expected = json!({one: account(300, 100), two: account(300, 100), three: account(0, 0)});
 
-    begin_again(async || {
+    retry_scenario(async || {
         leave_the_third_without_any(&cluster).await;
         // A new leader that has not heard from its followers yet hands over to nobody, and says so.
         cluster.wait_until_caught_up(2).await;
@@ -263,7 +265,7 @@ async fn a_third_broker_without_records_gets_a_hundred_of_each_that_has_three_hu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn while_ownership_goes_from_a_failed_broker_to_others_a_rebalance_is_refused() {
+async fn a_rebalance_is_refused_during_a_failover() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", ENDLESS_LEASE)).await;
     give_system_group(&cluster, 1).await;
     let (term, last) = last_entry(&cluster, 0).await;
@@ -275,7 +277,7 @@ async fn while_ownership_goes_from_a_failed_broker_to_others_a_rebalance_is_refu
     refused_for(&cluster, 409, "failover").await;
     // No broker does so by itself before the lease has run out.
     have_stand(&cluster, 1, 0, term, last).await;
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     wait_until("the new owner to know what it owns", async || {
         let answer = put(&cluster, "rebalance").await;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
@@ -284,7 +286,7 @@ async fn while_ownership_goes_from_a_failed_broker_to_others_a_rebalance_is_refu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn brokers_that_cannot_be_told_apart_are_an_internal_error() {
+async fn indistinguishable_brokers_are_an_internal_error() {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
     // Somebody has copied a data folder's identity.
     let identity = |node: usize| cluster.data_directory(node).join("identity.json");

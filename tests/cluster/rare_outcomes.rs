@@ -19,8 +19,8 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::harness::{
-    Cluster, ENDLESS_LEASE, PARTITIONS, PATIENT_LEASE, PATIENT_PROBE, Spec, leaders, partition_of, pending,
-    run_of, terms, transferring, wait_until,
+    Cluster, ENDLESS_LEASE, PARTITIONS, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, leaders, partition_of,
+    pending, run_of, terms, transferring, wait_until,
 };
 
 /// The result of partition 1, and that of the run.
@@ -47,7 +47,7 @@ async fn until_movable(cluster: &Cluster) {
 /// One partition whose primary is broker 2, followed by brokers 1 and 0. Broker 0 leads the system group, and
 /// is never paused.
 fn spec() -> Spec {
-    Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", PATIENT_LEASE)
+    Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", RELAXED_LEASE)
 }
 
 /// One partition with a replica on each of four brokers, so that a majority is three. Broker 1 is its
@@ -56,8 +56,8 @@ async fn four_replicas_led_by_broker_0() -> Cluster {
     let layout: [&[&str]; 1] = [&["1=4", "0=3", "2=2", "3=1"]];
     let spec = Spec::new(4, 1)
         .fixed(&layout)
-        .broker("raft.lease", PATIENT_LEASE)
-        .broker("transfer.probe_timeout", PATIENT_PROBE);
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let cluster = Cluster::start_balanced(spec).await;
     cluster.give(1, 0).await;
     until_movable(&cluster).await;
@@ -65,7 +65,7 @@ async fn four_replicas_led_by_broker_0() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_that_nobody_answers_fail_the_pause_and_a_target_without_majority_does_not_win() {
+async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
     let mut cluster = four_replicas_led_by_broker_0().await;
     let api = cluster.rebalance_api(0);
     let client = cluster.client();
@@ -127,7 +127,7 @@ async fn writes_that_nobody_answers_fail_the_pause_and_a_target_without_majority
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_has_not_answered_a_new_leader_does_not_replicate_yet() {
+async fn a_target_unheard_by_a_new_leader_is_not_replicating() {
     let mut cluster = Cluster::start_balanced(spec()).await;
     let api = cluster.rebalance_api(0);
     wait_until("a run before the pause is noticed", async || {
@@ -159,7 +159,7 @@ async fn a_primary_that_has_not_answered_a_new_leader_does_not_replicate_yet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_needs_longer_to_catch_up_than_it_may_is_left_to_catch_up() {
+async fn a_slow_catch_up_times_out() {
     const VALUES: usize = 300;
     let mut cluster = Cluster::start_balanced(spec()).await;
     let api = cluster.rebalance_api(0);
@@ -222,7 +222,7 @@ pub async fn have_stand(cluster: &Cluster, to: u64, leader: u64, term: u64, last
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_deposed_while_it_hands_over_is_told_as_changed() {
+async fn a_leader_deposed_mid_transfer_is_reported_as_changed() {
     let mut cluster = Cluster::start_balanced(spec().broker("transfer.probe_timeout", "30s")).await;
     let api = cluster.rebalance_api(0);
     wait_until("a transfer to be held up for long enough", async || {
@@ -314,7 +314,7 @@ impl Raft for VotesOnly {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_has_committed_nothing_of_its_own_yet_is_initializing_until_a_majority_has_its_entry() {
+async fn a_new_leader_is_initializing_until_it_commits() {
     // Broker 1 is the primary of the only partition, which has four replicas: three are a majority.
     let layout: [&[&str]; 1] = [&["1=4", "0=3", "2=2", "3=1"]];
     let spec = Spec::new(4, 1).fixed(&layout).broker("raft.lease", ENDLESS_LEASE);

@@ -7,21 +7,21 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Answer, Cluster, Load, PATIENT_LEASE, PATIENT_PARKING, Spec, http, leads_per_broker, partitions_where,
-    pending, terms, wait_until,
+    Cluster, HttpResponse, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, http, leads_per_broker,
+    partitions_where, pending, terms, wait_until,
 };
 
 /// More than the 8 MiB of lag that a rebalance allows by default.
 const LAGGING_VALUES: usize = 9;
 
 /// Checks what the contract promises whatever the outcome, and returns the `Rebalance-Status`.
-fn status_of(answer: &Answer) -> &str {
+fn status_of(answer: &HttpResponse) -> &str {
     assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0), "always 200 without a body");
     answer.header("rebalance-status").unwrap()
 }
 
 /// Follows a started run to its end.
-async fn run_of(cluster: &Cluster, answer: &Answer) -> Value {
+async fn run_of(cluster: &Cluster, answer: &HttpResponse) -> Value {
     let location = cluster.api(answer.header("location").unwrap());
     wait_until("the run to end", async || {
         let run = http(Method::GET, &location).await?.json();
@@ -48,9 +48,10 @@ fn best_live(topology: &TopologyResponse) -> BTreeMap<u32, u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rebalance_under_light_load_evens_the_leaders_without_a_failed_request() {
-    let spec =
-        Spec::new(3, 12).broker("raft.lease", PATIENT_LEASE).gateway("routing.park_timeout", PATIENT_PARKING);
+async fn a_rebalance_under_load_fails_no_request() {
+    let spec = Spec::new(3, 12)
+        .broker("raft.lease", RELAXED_LEASE)
+        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     cluster.stop_and_return(2).await;
     assert_eq!(leads_per_broker(&cluster.topology().await)[2], 0);
@@ -85,8 +86,8 @@ async fn a_rebalance_under_light_load_evens_the_leaders_without_a_failed_request
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rebalancing_a_balanced_cluster_is_a_noop_that_changes_no_leadership() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE)).await;
+async fn rebalancing_a_balanced_cluster_is_a_noop() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
     let before = terms(&cluster.topology().await);
     for _ in 0..3 {
         wait_until("nothing to be to do", async || {
@@ -105,11 +106,11 @@ async fn rebalancing_a_balanced_cluster_is_a_noop_that_changes_no_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_two_of_three_brokers_up_the_best_of_them_lead_after_a_rebalance() {
+async fn the_best_of_two_live_brokers_leads() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 6)).await;
     cluster.lose_and_return(0).await;
     cluster.kill(2);
-    cluster.wait_until_abandoned(2).await;
+    cluster.wait_until_failed_over(2).await;
     assert_eq!(status_of(&cluster.rebalance().await), "started");
     wait_until("the best live replica of each partition to lead", async || {
         let topology = cluster.topology().await;
@@ -128,13 +129,13 @@ async fn with_two_of_three_brokers_up_the_best_of_them_lead_after_a_rebalance() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_the_primary_is_away_the_next_best_replica_leads() {
+async fn the_next_best_leads_while_the_preferred_is_down() {
     let mut spec = Spec::new(5, 5);
     spec.replication_factor = 5;
     let mut cluster = Cluster::start_balanced(spec).await;
     // Partition 1 ranks brokers 0, 1, 2, 3, 4. One of the last three should lead it.
     cluster.kill(0);
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     cluster.kill(1);
     cluster
         .wait_for("partition 1 to be led by none of the two best", |topology| {
@@ -153,9 +154,9 @@ async fn when_the_primary_is_away_the_next_best_replica_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lagging_primary_is_left_alone_until_it_has_caught_up() {
+async fn a_lagging_target_is_skipped_until_caught_up() {
     // Broker 0 leads the system group, and is never paused.
-    let spec = Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", PATIENT_LEASE);
+    let spec = Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
     let (client, api) = (cluster.client(), cluster.rebalance_api(0));
     wait_until("a run before the pause is noticed", async || {
@@ -189,8 +190,8 @@ async fn a_lagging_primary_is_left_alone_until_it_has_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_priority_election_off_a_rebalance_is_refused_and_nothing_moves() {
-    let spec = Spec::new(3, 6).broker("raft.priority_election", false).broker("raft.lease", PATIENT_LEASE);
+async fn no_rebalance_without_priority_election() {
+    let spec = Spec::new(3, 6).broker("raft.priority_election", false).broker("raft.lease", RELAXED_LEASE);
     let cluster = Cluster::start(spec).await;
     let before = terms(&cluster.topology().await);
     let answer = cluster.rebalance().await;

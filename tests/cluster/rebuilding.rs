@@ -142,7 +142,7 @@ async fn write_some(client: &Client, name: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bit_flipped_in_any_segment_is_refused_with_the_place_and_the_partition_fetched_from_its_peers() {
+async fn a_corrupt_wal_segment_is_refused_and_rebuilt() {
     let mut cluster = Cluster::start(spec()).await;
     let client = cluster.client();
     let load = Load::with_retries(&client, 4);
@@ -219,7 +219,7 @@ async fn stop_with_large_file(cluster: &mut Cluster, node: usize, folder: &str, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bit_flipped_in_a_table_of_the_state_database_is_found_and_every_replica_fetched() {
+async fn a_corrupt_table_is_detected_and_rebuilt() {
     let mut cluster = Cluster::start(spec()).await;
     let client = cluster.client();
     write_large(&client).await;
@@ -265,7 +265,7 @@ async fn damage_large_values(cluster: &mut Cluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_replica_of_a_damaged_record_goes_on_with_all_others_and_tells_of_it() {
+async fn a_damaged_sole_replica_serves_its_other_records() {
     let mut cluster = Cluster::start(Spec::new(1, 1)).await;
     let client = cluster.client();
     write_large(&client).await;
@@ -282,7 +282,7 @@ async fn the_only_replica_of_a_damaged_record_goes_on_with_all_others_and_tells_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_one_of_two_replicas_is_damaged_the_other_leads_and_no_rebalance_changes_that() {
+async fn a_damaged_replica_of_two_does_not_lead() {
     let mut cluster = Cluster::start(Spec::new(2, 2)).await;
     write_large(&cluster.client()).await;
     damage_large_values(&mut cluster, 0).await;
@@ -301,7 +301,7 @@ async fn where_one_of_two_replicas_is_damaged_the_other_leads_and_no_rebalance_c
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_brokers_whose_disks_have_damaged_something_one_serves_until_the_other_is_mended() {
+async fn two_damaged_brokers_exit_one_at_a_time() {
     // A rebuilt broker gets snapshots.
     let spec = spec().broker("raft.snapshot_after_entries", 10).broker("raft.log_entries_kept", 5);
     let mut cluster = Cluster::start(spec).await;
@@ -355,7 +355,7 @@ async fn of_two_brokers_whose_disks_have_damaged_something_one_serves_until_the_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_forgot_helps_nobody_win_who_lacks_an_acknowledged_write() {
+async fn a_recovering_replica_elects_no_stale_leader() {
     // Only brokers 0 and 2 have the write, and broker 2 forgets it. Together with broker 1, which never had
     // it, it is a majority.
     let mut cluster = Cluster::start_balanced(Spec::new(3, 1)).await;
@@ -398,13 +398,13 @@ async fn a_replica_that_forgot_helps_nobody_win_who_lacks_an_acknowledged_write(
     // Now broker 2 counts: together with broker 1 it is a majority that has the write.
     cluster.wait_until_caught_up(1).await;
     cluster.kill(0);
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     client.put("after", "2", None).await.unwrap();
     assert!(client.get("acknowledged", Consistency::Linearizable).await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_disk_is_replaced_in_turn_by_an_empty_one_and_no_record_is_lost() {
+async fn replacing_every_disk_in_turn_loses_nothing() {
     let mut cluster = Cluster::start(spec()).await;
     let client = cluster.client();
     write_some(&client, "kept", 45).await;
@@ -441,7 +441,7 @@ async fn probe(cluster: &Cluster, node: usize, more: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_whose_disk_was_lost_is_fetched_whole_and_where_that_is_not_safe_it_is_refused() {
+async fn a_lost_disk_is_rebuilt_only_when_safe() {
     let mut cluster = Cluster::start(spec()).await;
     let client = cluster.client();
     write_some(&client, "kept", 400).await;
@@ -469,7 +469,7 @@ async fn a_broker_whose_disk_was_lost_is_fetched_whole_and_where_that_is_not_saf
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_disks_are_lost_and_the_third_brings_everything_back_when_it_is_relied_on() {
+async fn one_surviving_disk_of_three_restores_the_cluster() {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
     let client = cluster.client();
     write_some(&client, "kept", 20).await;
@@ -489,7 +489,7 @@ async fn two_of_three_disks_are_lost_and_the_third_brings_everything_back_when_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_replicas_one_lets_the_other_lead_again_from_which_it_fetches_what_its_disk_has_lost() {
+async fn one_of_two_replicas_recovers_from_the_other() {
     let mut pair = Cluster::start(Spec::new(2, 1)).await;
     let client = pair.client();
     write_some(&client, "kept", 20).await;

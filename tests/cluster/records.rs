@@ -11,7 +11,7 @@ use evenkeel_protocol::{COMMAND_BYTES_MAX, PartitionId, partition_of};
 use tonic::Code;
 use tonic_types::StatusExt;
 
-use crate::harness::{Cluster, PATIENT_PARKING, Spec};
+use crate::harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec};
 
 fn put(key: &str, value: &str, condition: Option<Condition>) -> BatchOperation {
     let put = BatchPut {
@@ -77,7 +77,7 @@ async fn records_are_written_read_listed_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_records_read_at_once_come_whole_each_to_its_reader() {
+async fn concurrent_large_reads_arrive_intact() {
     let cluster = Cluster::start(Spec::new(3, 1)).await;
     let client = cluster.client();
     let value = |number: usize| vec![b'a' + number as u8; 900_000];
@@ -100,7 +100,7 @@ async fn large_records_read_at_once_come_whole_each_to_its_reader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_whose_condition_does_not_hold_changes_nothing() {
+async fn a_failed_condition_changes_nothing() {
     let cluster = Cluster::start(Spec::new(1, 2)).await;
     let client = cluster.client();
     client.put("k", "1", Some(Condition::MustNotExist)).await.unwrap();
@@ -120,7 +120,7 @@ async fn a_write_whose_condition_does_not_hold_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_applies_as_a_whole_or_not_at_all_and_only_to_one_partition() {
+async fn a_batch_is_atomic_within_one_partition() {
     let cluster = Cluster::start(Spec::new(1, 2)).await;
     let client = cluster.client();
     let mut keys = keys_of(1, 2);
@@ -146,7 +146,7 @@ async fn a_batch_applies_as_a_whole_or_not_at_all_and_only_to_one_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_beyond_the_limits_get_typed_errors_and_leave_nothing_behind() {
+async fn requests_beyond_the_limits_get_typed_errors() {
     let spec = Spec::new(1, 1)
         .gateway("limits.key_bytes_max", 8)
         .gateway("limits.value_bytes_max", 16)
@@ -192,8 +192,8 @@ async fn requests_beyond_the_limits_get_typed_errors_and_leave_nothing_behind() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retried_request_id_applies_once_even_under_another_leader() {
-    let spec = Spec::new(3, 1).gateway("routing.park_timeout", PATIENT_PARKING);
+async fn a_retried_request_id_applies_once_across_leaders() {
+    let spec = Spec::new(3, 1).gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let mut records = cluster.records();
     let request = |sequence, value: &'static str| PutRequest {
@@ -218,7 +218,7 @@ async fn a_retried_request_id_applies_once_even_under_another_leader() {
 
 /// Gateways let through far less than this, so only a broker's own service can be asked for it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_brokers_could_not_replicate_is_refused_by_name_and_the_stream_goes_on() {
+async fn an_oversized_write_does_not_end_its_stream() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let write = |tag, bytes| Write { tag, partition_id: 1, command: vec![0; bytes].into() };
     let frames =

@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt};
 use crate::harness::{Cluster, Spec, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_was_away_past_the_logs_start_catches_up_from_a_snapshot() {
+async fn a_broker_behind_the_purged_log_gets_a_snapshot() {
     let spec = Spec::new(3, 1).broker("raft.snapshot_after_entries", 50).broker("raft.log_entries_kept", 5);
     let mut cluster = Cluster::start_balanced(spec).await;
     let client = cluster.client();
@@ -24,7 +24,7 @@ async fn a_broker_that_was_away_past_the_logs_start_catches_up_from_a_snapshot()
         let snapshots = sent.sum("atomix_raft_messages_send_total", &[("type", "InstallRequest")]);
         assert_eq!(snapshots, 0.0, "each is a look at the whole partition, and nobody is there to get it");
     }
-    cluster.wait_until_past_the_logs(2).await;
+    cluster.wait_until_snapshot_needed(2).await;
     cluster.restart(2);
     cluster.wait_until_caught_up(2).await;
     let installed = cluster.scrape_broker(2).await.unwrap().sum("atomix_snapshot_replication_count", &[]);
@@ -55,7 +55,7 @@ async fn a_broker_that_was_away_past_the_logs_start_catches_up_from_a_snapshot()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_purges_at_its_start_what_no_snapshot_came_for() {
+async fn a_broker_purges_its_log_at_startup() {
     let spec = Spec::new(3, 1).broker("data.segment_bytes_max", 16 << 10).broker("raft.log_entries_kept", 5);
     let mut cluster = Cluster::start_balanced(spec).await;
     let client = cluster.client();
@@ -80,7 +80,7 @@ async fn a_broker_purges_at_its_start_what_no_snapshot_came_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshots_of_more_partitions_than_are_sent_at_once_arrive_one_after_another() {
+async fn snapshots_beyond_the_concurrency_limit_queue() {
     const PARTITIONS: u32 = 8;
     let spec =
         Spec::new(3, PARTITIONS).broker("raft.snapshot_after_entries", 50).broker("raft.log_entries_kept", 5);
@@ -95,7 +95,7 @@ async fn snapshots_of_more_partitions_than_are_sent_at_once_arrive_one_after_ano
         .try_collect::<Vec<_>>()
         .await
         .unwrap();
-    cluster.wait_until_past_the_logs(2).await;
+    cluster.wait_until_snapshot_needed(2).await;
     cluster.restart(2);
     wait_until("a snapshot of every partition", async || {
         match cluster.scrape_broker(2).await?.sum("atomix_snapshot_replication_count", &[]) {

@@ -7,7 +7,7 @@ use evenkeel_protocol::v1::{
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use crate::harness::{Cluster, PATIENT_PARKING, Spec, all_led};
+use crate::harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, all_led};
 
 const ID: Option<RequestId> = Some(RequestId { client_id: 7, sequence: 1 });
 
@@ -29,7 +29,7 @@ async fn stored(cluster: &Cluster, key: &'static str) -> Option<(bytes::Bytes, u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_different_write_under_a_used_id_is_refused_and_changes_nothing() {
+async fn a_different_write_under_a_used_id_is_refused() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let mut records = cluster.records();
     let first = records.put(put("order-1", "a")).await.unwrap().into_inner();
@@ -48,7 +48,7 @@ async fn a_different_write_under_a_used_id_is_refused_and_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reuse_is_refused_after_a_leader_change_and_a_restart() {
-    let spec = Spec::new(3, 1).gateway("routing.park_timeout", PATIENT_PARKING);
+    let spec = Spec::new(3, 1).gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let mut records = cluster.records();
     let first = records.put(put("order-1", "a")).await.unwrap().into_inner();

@@ -5,7 +5,7 @@ use std::path::Path;
 use http::Method;
 use serde_json::Value;
 
-use crate::harness::{Cluster, PATIENT_LEASE, Process, Spec, http, reserve_ports, wait_until};
+use crate::harness::{Cluster, Process, RELAXED_LEASE, Spec, http, reserve_ports, wait_until};
 
 fn of_broker(cluster: &Cluster, node: usize) -> String {
     format!("http://127.0.0.1:{}/actuator/restart-risk", cluster.ports.brokers[node].1)
@@ -25,8 +25,8 @@ async fn until(url: &str, member: &str, expected: bool) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn while_one_broker_is_away_no_other_may_be_restarted() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE)).await;
+async fn no_restart_is_safe_while_a_broker_is_down() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     for node in 0..3 {
         let by_broker = until(&of_broker(&cluster, node), "safe", true).await;
         let by_gateway = until(&of_gateway(&cluster, node as u64), "safe", true).await;
@@ -74,8 +74,8 @@ fn pre_stop(folder: &Path, name: &str, addresses: [(&str, String); 2]) -> Proces
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_about_to_stop_waits_for_the_one_that_was_restarted_before_with_a_gateway_or_without() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_pre_stop_waits_for_the_previous_restart() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     cluster.stop(2).await;
     until(&of_broker(&cluster, 1), "safe", false).await;
 
@@ -103,8 +103,8 @@ async fn who_is_about_to_stop_waits_for_the_one_that_was_restarted_before_with_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_brokers_that_are_about_to_stop_at_the_same_moment_one_may() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE)).await;
+async fn only_one_of_two_simultaneous_stops_proceeds() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     let [one, other] = [0, 1].map(|node| of_gateway(&cluster, node));
     wait_until("one of them to be given its turn", async || {
         let (one, other) = tokio::join!(http(Method::POST, &one), http(Method::POST, &other));
@@ -116,7 +116,7 @@ async fn of_two_brokers_that_are_about_to_stop_at_the_same_moment_one_may() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_known_is_a_problem() {
+async fn unknown_state_is_a_risk() {
     let cluster = Cluster::start_balanced(Spec::new(3, 1)).await;
     for node in ["7", "one"] {
         let url = cluster.api(&format!("/cluster/v2/brokers/{node}/restart-risk"));

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tonic::Code;
 use tonic_types::StatusExt;
 
-use crate::harness::{Answer, Cluster, Spec, evenkeel, send};
+use crate::harness::{Cluster, HttpResponse, Spec, evenkeel, send};
 
 /// Starts a cluster, and waits until it has its UUID and this cluster version.
 pub async fn start_at(version: &str, spec: Spec) -> (Cluster, ClusterUuid) {
@@ -43,7 +43,7 @@ pub async fn restored(cluster: Cluster) -> (Cluster, ClusterUuid) {
     (cluster, uuid)
 }
 
-async fn lock(cluster: &Cluster, method: Method, headers: &[(&str, &str)], body: &str) -> Answer {
+async fn lock(cluster: &Cluster, method: Method, headers: &[(&str, &str)], body: &str) -> HttpResponse {
     send(method, &cluster.api("/v2/records/lock"), headers, body.to_owned()).await.unwrap()
 }
 
@@ -123,7 +123,7 @@ async fn v2_uses_the_revision_as_its_etag() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_line_writes_on_a_revision() {
+async fn the_cli_writes_on_a_revision() {
     let (cluster, _) = start_at("0.2", Spec::new(1, 1)).await;
     let revision = async |words: &[&str]| {
         let output = cli(&cluster, &[words, &["--output", "json"]].concat()).await;
@@ -165,7 +165,7 @@ async fn a_revision_from_before_a_restore_matches_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_held_back_refuses_the_new_conditions() {
+async fn a_held_back_cluster_refuses_revisions() {
     let (cluster, _) = start_at("0.1", Spec::new(1, 1)).await;
     let client = cluster.client();
     let pipeline = client.pipeline(1);
@@ -184,7 +184,7 @@ async fn a_cluster_that_is_held_back_refuses_the_new_conditions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reused_request_id_has_its_own_reason_and_no_retry() {
+async fn a_reused_request_id_is_not_retried() {
     let (cluster, _) = start_at("0.2", Spec::new(1, 1)).await;
     let request_id = Some(RequestId { client_id: 7, sequence: 1 });
     let put = |key: &'static str| PutRequest { key: key.into(), request_id, ..PutRequest::default() };

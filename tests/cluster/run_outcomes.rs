@@ -8,8 +8,8 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, HELD, HeldRun, PATIENT_LEASE, PATIENT_PROBE, PATIENT_STAGGER, Spec, http, leaders, partition_of,
-    partitions_where, pending, terms, wait_until,
+    Cluster, HELD, HeldRun, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, http, leaders,
+    partition_of, partitions_where, pending, terms, wait_until,
 };
 
 /// The result and the reason of one partition, and the result of the run.
@@ -19,12 +19,12 @@ fn told(run: &Value, partition: u32) -> [&str; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_is_stopped_lags_by_the_bytes_that_the_request_allows_or_does_not_answer() {
+async fn a_paused_target_is_lagging_or_unreachable() {
     // Broker 0 leads the system group, and is never paused.
     let spec = Spec::new(3, 1)
         .fixed(&[&["2=3", "1=2", "0=1"]])
-        .broker("raft.lease", PATIENT_LEASE)
-        .broker("transfer.probe_timeout", PATIENT_PROBE);
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let (client, api) = (cluster.client(), cluster.rebalance_api(0));
     let (before, run) = wait_until("a run before the pause is noticed", async || {
@@ -76,19 +76,19 @@ async fn until_only_the_first_and_fifth_have_no_leader(cluster: &Cluster) -> Top
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_brokers_away_each_partition_goes_to_the_best_that_is_left_or_is_told_to_have_no_leader() {
+async fn brokers_down_yield_the_next_best_or_no_leader() {
     // Partition p is on brokers p - 1, p and p + 1.
     let spec = Spec::new(5, 5)
-        .broker("raft.stagger", PATIENT_STAGGER)
-        .broker("raft.lease", PATIENT_LEASE)
-        .broker("transfer.probe_timeout", PATIENT_PROBE);
+        .broker("raft.stagger", RELAXED_STAGGER)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let api = cluster.rebalance_api(0);
     let run = api.run_to_the_end(&json!({"targets": {"1": 4}})).await;
     assert_eq!(told(&run, 1), ["NOT_MEMBER", "NOT_MEMBER", "FAILED"], "{run}");
 
     cluster.stop(0).await;
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     let run = api.run_to_the_end(&json!({"targets": {"2": 2, "4": 0}})).await;
     assert_eq!(told(&run, 4), ["UNREACHABLE", "TARGET_UNREACHABLE", "FAILED"], "{run}");
     assert_eq!(told(&run, 2), ["TRANSFERRED", "OVERRIDE", "FAILED"], "what could be moved was: {run}");
@@ -134,11 +134,12 @@ async fn with_brokers_away_each_partition_goes_to_the_best_that_is_left_or_is_to
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_waits_for_partitions_without_leader_and_moves_them_once_they_have_one() {
+async fn a_run_waits_for_leaderless_partitions() {
     // Partition p is on brokers p - 1, p and p + 1, so the first and the fifth have two replicas on brokers 0
     // and 1.
-    let spec =
-        Spec::new(5, 5).broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE);
+    let spec = Spec::new(5, 5)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let api = cluster.rebalance_api(0);
     cluster.pause(0);
@@ -160,7 +161,7 @@ async fn a_run_waits_for_partitions_without_leader_and_moves_them_once_they_have
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_most_of_its_brokers_a_cluster_answers_that_it_cannot_tell_and_starts_nothing() {
+async fn no_run_starts_without_a_quorum() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
     cluster.kill(1);
     cluster.kill(2);
@@ -197,7 +198,7 @@ async fn without_most_of_its_brokers_a_cluster_answers_that_it_cannot_tell_and_s
 
 /// The leader of the partition under way dies, and with it the request that it was about to carry out.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_whose_leader_dies_while_it_is_asked_gets_where_it_belongs_all_the_same() {
+async fn a_run_survives_the_leader_dying_mid_transfer() {
     // A lease is longer than gateways otherwise wait for news. Here they wait as long as the request says: a
     // minute.
     let mut cluster = Cluster::start_balanced(HeldRun::spec(1)).await;
@@ -220,7 +221,7 @@ async fn a_partition_whose_leader_dies_while_it_is_asked_gets_where_it_belongs_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_that_somebody_else_transfers_for_longer_than_a_run_waits_is_told_as_such() {
+async fn a_competing_transfer_is_reported() {
     // A paused target holds up a transfer for as long as its connection stays open.
     let spec = Spec::new(3, 3).broker("transfer.probe_timeout", "30s");
     let mut cluster = Cluster::start_balanced(spec).await;

@@ -72,7 +72,7 @@ async fn until_replaced(cluster: &Cluster, gateway: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_gateway_carries_on_the_run_of_one_that_was_killed() {
+async fn another_gateway_takes_over_a_run() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let before = Before::of(&cluster).await;
@@ -92,7 +92,7 @@ async fn another_gateway_carries_on_the_run_of_one_that_was_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_that_is_cancelled_after_its_gateway_died_moves_nothing_but_what_was_under_way() {
+async fn a_cancelled_orphaned_run_starts_no_transfer() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let api = cluster.rebalance_api(1);
@@ -111,7 +111,7 @@ async fn a_run_that_is_cancelled_after_its_gateway_died_moves_nothing_but_what_w
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_gateway_carries_its_run_on_when_it_is_started_again() {
+async fn a_restarted_gateway_resumes_its_run() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(1)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let before = Before::of(&cluster).await;
@@ -125,7 +125,7 @@ async fn a_single_gateway_carries_its_run_on_when_it_is_started_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_is_asked_to_stop_ends_its_transfer_and_leaves_the_rest_to_another() {
+async fn a_stopping_gateway_hands_over_its_run() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let before = Before::of(&cluster).await;
@@ -149,7 +149,7 @@ async fn a_gateway_that_is_asked_to_stop_ends_its_transfer_and_leaves_the_rest_t
 
 /// The gateway does not know that it was replaced, and has a transfer half done.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_was_taken_for_dead_moves_nothing_when_it_wakes_up() {
+async fn a_superseded_gateway_moves_nothing() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let before = Before::of(&cluster).await;
@@ -166,7 +166,7 @@ async fn a_gateway_that_was_taken_for_dead_moves_nothing_when_it_wakes_up() {
 
 /// All partitions are led as they were when the gateway fell asleep, so leaders would still do as it says.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_wakes_up_after_its_run_was_cancelled_moves_nothing() {
+async fn a_resumed_gateway_honours_a_cancellation() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let api = cluster.rebalance_api(1);
@@ -192,7 +192,7 @@ async fn a_gateway_that_wakes_up_after_its_run_was_cancelled_moves_nothing() {
 /// Killed between two requests to leaders, during one, or after one whose answer nobody heard: wherever it
 /// happens to hit.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_whose_gateways_are_killed_wherever_they_are_moves_each_partition_once() {
+async fn repeated_takeovers_move_each_partition_once() {
     const PARTITIONS: u32 = 24;
     let mut spec = HeldRun::spec(2);
     spec.partitions = PARTITIONS;
@@ -223,7 +223,7 @@ async fn a_run_whose_gateways_are_killed_wherever_they_are_moves_each_partition_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_gateways_asked_at_once_one_starts_a_run_and_the_other_names_it() {
+async fn concurrent_requests_start_one_run() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     HeldRun::prepare(&mut cluster).await;
     let apis = [cluster.rebalance_api(0), cluster.rebalance_api(1)];
@@ -236,7 +236,7 @@ async fn of_two_gateways_asked_at_once_one_starts_a_run_and_the_other_names_it()
 
     let mut statuses: Vec<u16> = answers.iter().map(|answer| answer.status.as_u16()).collect();
     statuses.sort_unstable();
-    let told: Vec<String> = answers.iter().map(super::harness::Answer::text).collect();
+    let told: Vec<String> = answers.iter().map(super::harness::HttpResponse::text).collect();
     assert_eq!(statuses, [202, 409], "{told:?}");
     let ids: Vec<Option<u64>> = answers.iter().map(run_of).collect();
     assert_eq!(ids[0], ids[1], "both name the one run");

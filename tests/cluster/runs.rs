@@ -7,16 +7,16 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Answer, Cluster, HELD, HeldRun, PATIENT_LEASE, PATIENT_PROBE, RebalanceApi, Spec, http, leaders,
-    leads_per_broker, partition_of, partitions_where, pending, run_of, terms, wait_until,
+    Cluster, HELD, HeldRun, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RebalanceApi, Spec, http,
+    leaders, leads_per_broker, partition_of, partitions_where, pending, run_of, terms, wait_until,
 };
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 
 fn spec(partitions: u32) -> Spec {
     Spec::new(3, partitions)
-        .broker("raft.lease", PATIENT_LEASE)
-        .broker("transfer.probe_timeout", PATIENT_PROBE)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
 
 /// Waits until a dry run plans to move exactly these partitions, to brokers that lack nothing: a new leader
@@ -31,7 +31,7 @@ async fn until_planned(api: &RebalanceApi, body: &Value, partitions: &[u32]) -> 
 }
 
 /// Checks that the answer is a problem with this status, and returns its body.
-fn problem(answer: &Answer, status: u16) -> Value {
+fn problem(answer: &HttpResponse, status: u16) -> Value {
     assert_eq!(answer.status, status, "{}", answer.text());
     assert_eq!(answer.header("content-type"), Some("application/problem+json"));
     let body = answer.json();
@@ -63,7 +63,7 @@ async fn assert_tells_the_truth(cluster: &Cluster, run: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_is_accepted_with_or_without_body_carried_out_and_told_in_zeebes_shape() {
+async fn a_run_is_reported_in_zeebes_shape() {
     let cluster = Cluster::start_balanced(spec(6)).await;
     let api = cluster.rebalance_api(0);
     let balance = api.balance().await;
@@ -146,7 +146,7 @@ async fn as_zeebes_clients_do(api: &RebalanceApi) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_zeebes_finds_its_run_whether_there_is_much_to_do_or_nothing() {
+async fn a_zeebe_client_finds_its_run_even_if_empty() {
     let cluster = Cluster::start_balanced(spec(3)).await;
     let api = cluster.rebalance_api(0);
     let before = terms(&cluster.topology().await);
@@ -227,7 +227,7 @@ fn assert_is_time(text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_changes_nothing_equals_the_run_and_its_fingerprint_holds_until_the_topology_changes() {
+async fn a_dry_run_matches_the_run_until_the_topology_changes() {
     let cluster = Cluster::start_balanced(spec(9)).await;
     let api = cluster.rebalance_api(0);
     for (partition, to) in [(1, 1), (2, 2), (5, 0), (9, 1)] {
@@ -285,7 +285,7 @@ async fn a_dry_run_changes_nothing_equals_the_run_and_its_fingerprint_holds_unti
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_cannot_be_understood_is_told_what_is_wrong_and_starts_nothing() {
+async fn a_malformed_request_starts_nothing() {
     let cluster = Cluster::start_balanced(spec(3)).await;
     cluster.give(1, 1).await;
     let before = cluster.topology().await;
@@ -329,7 +329,7 @@ async fn a_request_that_cannot_be_understood_is_told_what_is_wrong_and_starts_no
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn while_a_run_is_active_others_are_refused_with_its_id_until_it_is_cancelled() {
+async fn a_second_run_is_refused_while_one_is_active() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let location = format!("/cluster/v2/rebalance/{}", held.id);
@@ -377,7 +377,7 @@ async fn while_a_run_is_active_others_are_refused_with_its_id_until_it_is_cancel
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pause_refuses_runs_through_every_gateway_until_resumed() {
+async fn a_pause_applies_to_every_gateway() {
     let cluster = Cluster::start_balanced(spec(3).gateways(2)).await;
     cluster.give(1, 1).await;
     let [one, other] = [0, 1].map(|gateway| cluster.rebalance_api(gateway));
@@ -408,7 +408,7 @@ async fn a_pause_refuses_runs_through_every_gateway_until_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idempotency_key_gives_the_same_run_whichever_gateway_is_asked_and_when() {
+async fn an_idempotency_key_returns_the_same_run() {
     const ROUNDS: usize = 12;
     let cluster = Cluster::start_balanced(spec(3).gateways(2)).await;
     let apis = [cluster.rebalance_api(0), cluster.rebalance_api(1)];
@@ -472,7 +472,7 @@ async fn a_run_stops_when_its_pause_budget_is_spent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_policy_evens_out_what_it_is_about_with_the_fewest_moves() {
+async fn every_policy_balances_with_the_fewest_moves() {
     let cluster = Cluster::start_balanced(spec(6)).await;
     // Partition 1 has as many records as all the others together.
     let client = cluster.client();
@@ -533,7 +533,7 @@ async fn every_policy_evens_out_what_it_is_about_with_the_fewest_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_hundred_runs_are_remembered_and_older_ones_leave_nothing_behind() {
+async fn only_the_last_hundred_runs_are_kept() {
     const KEPT: u64 = 100;
     const RUNS: u64 = KEPT + 3;
     let cluster = Cluster::start_balanced(spec(1)).await;

@@ -10,7 +10,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
-use crate::harness::{ADMIN, Cluster, PATIENT_LEASE, READER, Secured, Spec, WRITER, evenkeel, wait_until};
+use crate::harness::{ADMIN, Cluster, READER, RELAXED_LEASE, Secured, Spec, WRITER, evenkeel, wait_until};
 
 /// A channel to a port, with whatever TLS the dialer uses.
 fn channel(dialer: &Dialer, port: u16) -> Channel {
@@ -57,9 +57,9 @@ async fn shown(port: u16) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_encrypted_cluster_serves_those_who_may_and_nobody_else() {
+async fn a_secured_cluster_serves_only_authorized_callers() {
     let secured = Secured::new().await;
-    let spec = Spec::new(3, 2).secured(&secured).broker("raft.lease", PATIENT_LEASE);
+    let spec = Spec::new(3, 2).secured(&secured).broker("raft.lease", RELAXED_LEASE);
     let cluster = Cluster::start(spec).await;
     let client = cluster.client();
     client.put("k", "v", None).await.unwrap();
@@ -182,7 +182,7 @@ impl Health {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn brokers_let_in_only_brokers_and_gateways_of_their_authority() {
+async fn brokers_accept_only_peers_of_their_ca() {
     let (secured, others) = (Secured::new().await, Secured::new().await);
     let cluster = Cluster::start(Spec::new(1, 1).secured(&secured)).await;
     let [grpc, ..] = cluster.ports.gateways[0];
@@ -290,7 +290,7 @@ async fn replicate(tls: &ClientTls, port: u16) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_replaced_and_tokens_revoked_without_a_restart() {
+async fn certificates_and_tokens_reload_without_a_restart() {
     let secured = Secured::new().await;
     let spec = Spec::new(3, 1).secured(&secured).gateway("auth.client_certificates", true);
     let mut cluster = Cluster::start(spec).await;
@@ -408,7 +408,7 @@ async fn certificates_are_replaced_and_tokens_revoked_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hundreds_that_begin_no_handshake_keep_nobody_waiting() {
+async fn stalled_handshakes_block_nobody() {
     const SILENT: usize = 300;
     let secured = Secured::new().await;
     let cluster = Cluster::start(Spec::new(1, 1).secured(&secured)).await;
@@ -427,7 +427,7 @@ async fn hundreds_that_begin_no_handshake_keep_nobody_waiting() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_looked_at_in_files_and_on_servers() {
+async fn tls_inspect_reads_files_and_servers() {
     let secured = Secured::new().await;
     let cluster = Cluster::start(Spec::new(1, 1).secured(&secured)).await;
     let address = format!("localhost:{}", cluster.ports.gateways[0][1]);
@@ -457,7 +457,7 @@ async fn certificates_are_looked_at_in_files_and_on_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_operators_do_is_on_record_with_who_and_from_where() {
+async fn operator_actions_are_audited() {
     let secured = Secured::new().await;
     let spec = Spec::new(3, 2).gateways(2).secured(&secured);
     let cluster = Cluster::start(spec).await;

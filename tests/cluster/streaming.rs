@@ -75,14 +75,14 @@ impl Writing {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streamed_writes_apply_once_through_a_killed_leader_and_a_killed_gateway() {
+async fn streamed_writes_apply_once_across_failovers() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 6).gateways(2)).await;
     let client = cluster.client();
     let writing = Writing::start(&client);
     writing.progress(2_000).await;
     cluster.kill(0);
     writing.progress(2_000).await;
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     for gateway in [0, 1] {
         cluster.gateways[gateway].kill();
         writing.progress(2_000).await;
@@ -93,7 +93,7 @@ async fn streamed_writes_apply_once_through_a_killed_leader_and_a_killed_gateway
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_takes_the_role_to_write_and_ends_when_that_is_taken_away() {
+async fn a_stream_ends_when_its_write_role_is_revoked() {
     let secured = Secured::new().await;
     let cluster = Cluster::start(Spec::new(3, 2).secured(&secured)).await;
     let write = |sequence: u64| {

@@ -9,12 +9,13 @@ use rustix::process::Signal;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-use crate::harness::{Cluster, ENDLESS_LEASE, Load, PATIENT_PARKING, Spec, all_led};
+use crate::harness::{Cluster, ENDLESS_LEASE, Load, RELAXED_PARK_TIMEOUT, Spec, all_led};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_broker_is_restarted_under_load_and_no_request_fails() {
-    let spec =
-        Spec::new(3, 6).broker("raft.lease", ENDLESS_LEASE).gateway("routing.park_timeout", PATIENT_PARKING);
+async fn a_rolling_restart_fails_no_request() {
+    let spec = Spec::new(3, 6)
+        .broker("raft.lease", ENDLESS_LEASE)
+        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let load = Load::without_retries(cluster.records(), 2);
     load.progress(200).await;
@@ -33,10 +34,10 @@ async fn every_broker_is_restarted_under_load_and_no_request_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_a_newer_version_is_refused_with_both_versions_and_left_alone() {
+async fn data_of_a_newer_version_is_refused_untouched() {
     let mut cluster = Cluster::start(Spec::new(1, 1)).await;
     cluster.client().put("key", "value", None).await.unwrap();
-    cluster.wait_for_folder_format(2).await;
+    cluster.wait_for_data_format(2).await;
     cluster.kill(0);
     let folder = cluster.data_directory(0);
     let segment = folder.join("log").join("00000000000000000001.log");
@@ -70,7 +71,7 @@ async fn data_of_a_newer_version_is_refused_with_both_versions_and_left_alone() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_speaks_only_newer_versions_is_refused_with_both_ranges() {
+async fn a_peer_with_only_newer_versions_is_refused() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let url = format!("http://127.0.0.1:{}", cluster.ports.brokers[0].0);
     let newer = Endpoint::from_shared(url).unwrap().user_agent("evenkeel-wire/8-9").unwrap().connect_lazy();

@@ -14,18 +14,18 @@ async fn ends_the_broker_and_loses_nothing(accident: fn(&Path)) {
     assert_eq!(cluster.brokers[1].ended().await.code(), Some(2));
     let log = cluster.brokers[1].log();
     assert!(log.contains("was deleted, moved or unmounted while the broker ran"), "{log}");
-    cluster.wait_until_abandoned(1).await;
+    cluster.wait_until_failed_over(1).await;
     assert!(cluster.client().get("k", Consistency::Linearizable).await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn a_deleted_folder_ends_the_broker() {
+async fn a_deleted_data_directory_stops_the_broker() {
     // The broker may add a file meanwhile, and then the folder itself stays.
     ends_the_broker_and_loses_nothing(|data| drop(fs::remove_dir_all(data))).await;
 }
 
 #[tokio::test]
-async fn an_empty_mount_point_ends_the_broker() {
+async fn an_empty_mount_point_stops_the_broker() {
     ends_the_broker_and_loses_nothing(|data| {
         fs::rename(data, data.with_extension("unmounted")).unwrap();
         fs::create_dir(data).unwrap();
@@ -34,7 +34,7 @@ async fn an_empty_mount_point_ends_the_broker() {
 }
 
 #[tokio::test]
-async fn deleted_log_segments_end_the_broker() {
+async fn deleted_wal_segments_stop_the_broker() {
     ends_the_broker_and_loses_nothing(|data| {
         fs::read_dir(data.join("log"))
             .unwrap()

@@ -9,7 +9,7 @@ use serde_json::Value;
 use toml::Table;
 use tonic::{Code, Status};
 
-use crate::harness::{Cluster, PATIENCE, Spec, http, wait_until};
+use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http, wait_until};
 
 /// The broker that gets a snapshot.
 const REBUILT: usize = 2;
@@ -48,7 +48,7 @@ async fn lead_from_a_snapshot(cluster: &mut Cluster, empty_its_disk: bool) -> Ve
     cluster.stop(REBUILT).await;
     // openraft purges no fewer than 256 entries at once.
     let positions = write(cluster, 600).await;
-    cluster.wait_until_past_the_logs(REBUILT).await;
+    cluster.wait_until_snapshot_needed(REBUILT).await;
     if empty_its_disk {
         std::fs::remove_dir_all(cluster.data_directory(REBUILT)).unwrap();
     }
@@ -67,14 +67,14 @@ async fn watched(cluster: &Cluster, after: u64, last: u64) -> Result<Vec<u64>, S
         cluster.records().watch(WatchRequest { after, ..Default::default() }).await?.into_inner();
     let mut positions = Vec::new();
     while positions.last() < Some(&last) {
-        let response = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap()?.unwrap();
+        let response = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await.unwrap()?.unwrap();
         positions.extend(response.events.into_iter().map(|event| event.record.unwrap().position));
     }
     Ok(positions)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_resumes_at_a_leader_that_was_rebuilt_from_an_empty_disk() {
+async fn a_watch_resumes_at_a_rebuilt_leader() {
     let mut cluster = start_at_version_0_2(spec()).await;
     let mut positions = write(&cluster, 5).await;
     positions.extend(lead_from_a_snapshot(&mut cluster, true).await);
@@ -84,7 +84,7 @@ async fn a_watch_resumes_at_a_leader_that_was_rebuilt_from_an_empty_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_history_is_sent_while_the_cluster_version_is_held_back() {
+async fn a_held_back_cluster_sends_no_history() {
     let mut cluster = Cluster::start_balanced(spec().broker("cluster.version_max", "0.1")).await;
     write(&cluster, 5).await;
     let positions = lead_from_a_snapshot(&mut cluster, false).await;
@@ -129,7 +129,7 @@ async fn set_exporting(cluster: &Cluster, action: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exporter_keeps_its_place_at_a_leader_that_got_a_snapshot() {
+async fn an_exporter_keeps_its_position_after_a_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let directory = folder.path().display().to_string();
     let exporter = [("name", "files"), ("kind", "json-lines"), ("directory", &directory)];

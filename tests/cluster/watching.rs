@@ -7,10 +7,10 @@ use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
 use tonic::Code;
 
-use crate::harness::{Cluster, Load, PATIENCE, Spec, leaders, wait_until};
+use crate::harness::{Cluster, Load, Spec, WAIT_TIMEOUT, leaders, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_across_a_killed_leader_without_gap_or_duplicate() {
+async fn a_watch_survives_failover_without_gap_or_duplicate() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
     let client = cluster.client();
     // The bare stream, because the client's own would hide anything that a gateway delivers twice.
@@ -32,7 +32,7 @@ async fn a_watch_goes_on_across_a_killed_leader_without_gap_or_duplicate() {
     let mut seen: BTreeMap<String, u64> = BTreeMap::new();
     let mut positions: BTreeMap<u32, u64> = BTreeMap::new();
     while seen != final_versions {
-        let next = tokio::time::timeout(PATIENCE, changes.message()).await;
+        let next = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await;
         let response = next.unwrap_or_else(|_| panic!("{seen:?} of {final_versions:?}")).unwrap().unwrap();
         for event in response.events {
             assert_eq!(event.kind(), Kind::Put);
@@ -48,7 +48,7 @@ async fn a_watch_goes_on_across_a_killed_leader_without_gap_or_duplicate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_without_changes_goes_on_at_the_next_leader_of_a_busy_partition() {
+async fn an_idle_watch_survives_failover_of_a_busy_partition() {
     const KEPT: u32 = 1_000;
     let mut cluster =
         Cluster::start_balanced(Spec::new(3, 1).broker("data.changes_retained_max", KEPT)).await;
@@ -56,7 +56,7 @@ async fn a_watch_without_changes_goes_on_at_the_next_leader_of_a_busy_partition(
     let request = WatchRequest { prefix: "rare-".into(), ..Default::default() };
     let mut changes = cluster.records().watch(request).await.unwrap().into_inner();
     let mut next = async || {
-        let next = tokio::time::timeout(PATIENCE, changes.message()).await;
+        let next = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await;
         next.expect("word of the partition").unwrap().unwrap()
     };
     let begin = next().await.position;
@@ -76,7 +76,7 @@ async fn a_watch_without_changes_goes_on_at_the_next_leader_of_a_busy_partition(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_a_position_that_is_no_longer_kept_is_told_the_first_that_is() {
+async fn an_expired_position_reports_the_first_retained() {
     let cluster = Cluster::start(Spec::new(1, 1).broker("data.changes_retained_max", 10)).await;
     let client = cluster.client();
     let mut last = 0;
@@ -113,7 +113,7 @@ async fn a_watch_from_a_position_that_is_no_longer_kept_is_told_the_first_that_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_a_position_that_never_was_is_told_so() {
+async fn a_future_position_is_refused() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let client = cluster.client();
     let last = client.put("k", "v", None).await.unwrap().position;
@@ -129,7 +129,7 @@ async fn a_watch_from_a_position_that_never_was_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_now_on_tells_nothing_old_although_its_leader_has_just_restarted() {
+async fn a_new_watch_replays_nothing_after_a_restart() {
     let mut cluster = Cluster::start(Spec::new(1, 1)).await;
     let client = cluster.client();
     let writes = (0..500).map(|i| client.put(format!("old-{i}"), "v", None));

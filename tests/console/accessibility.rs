@@ -95,13 +95,13 @@ async fn assert_accessible(page: &Page, place: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn on_every_page_controls_have_names_text_stands_out_and_a_telephone_is_wide_enough() {
+async fn pages_have_labels_contrast_and_fit_a_phone() {
     let mut cluster = Cluster::start_balanced(patient(Spec::new(3, 6))).await;
     cluster.stop_and_return(1).await;
     let run = cluster.rebalance_api(0).start(&serde_json::json!({})).await;
     cluster.rebalance_api(0).finished(run).await;
     cluster.stop(2).await;
-    cluster.wait_until_abandoned(2).await;
+    cluster.wait_until_failed_over(2).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
     let pages = [
@@ -147,7 +147,7 @@ async fn tab_to(page: &Page, selector: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_rebalance_takes_no_mouse() {
+async fn a_rebalance_needs_no_mouse() {
     let cluster = Cluster::start_balanced(patient(Spec::new(3, 3))).await;
     cluster.give(1, 1).await;
     let page = Page::open().await;

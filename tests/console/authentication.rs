@@ -13,7 +13,7 @@ async fn sign_in(page: &Page, token: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_token_is_asked_for_kept_for_the_tab_and_sent_to_nobody_else() {
+async fn a_token_is_kept_per_tab_and_sent_only_to_the_gateway() {
     let secured = Secured::new().await;
     let cluster = Cluster::start(Spec::new(1, 3).secured(&secured)).await;
     let page = Page::open().await;

@@ -20,7 +20,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::sync::oneshot;
 
-use crate::harness::{PATIENCE, require, wait_until};
+use crate::harness::{WAIT_TIMEOUT, require, wait_until};
 
 const PROGRAM: &str = "chromium";
 const SCREENSHOTS: &str = "EVENKEEL_SCREENSHOTS";
@@ -120,10 +120,10 @@ impl Page {
         let mut bytes = message.to_string().into_bytes();
         bytes.push(0);
         self.commands.lock().await.write_all(&bytes).await.map_err(|error| error.to_string())?;
-        match tokio::time::timeout(PATIENCE, answered).await {
+        match tokio::time::timeout(WAIT_TIMEOUT, answered).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err("the browser has ended".to_owned()),
-            Err(_) => Err(format!("no answer in {PATIENCE:?}")),
+            Err(_) => Err(format!("no answer in {WAIT_TIMEOUT:?}")),
         }
     }
 

@@ -11,8 +11,8 @@ mod chromium;
 #[allow(dead_code, unused_imports, reason = "the stories in tests/cluster use all of it")]
 mod harness;
 mod rebalancing;
-mod silence;
-mod size;
+mod scale;
+mod stalls;
 
 use chromium::Page;
 

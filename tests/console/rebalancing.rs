@@ -5,7 +5,8 @@ use serde_json::json;
 
 use crate::chromium::{Page, pictures};
 use crate::harness::{
-    Cluster, HeldRun, PATIENT_LEASE, PATIENT_PROBE, PATIENT_STAGGER, Spec, http, require, shell, wait_until,
+    Cluster, HeldRun, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, http, require, shell,
+    wait_until,
 };
 use crate::{asked_again, assert_clean};
 
@@ -19,7 +20,7 @@ async fn put_records(cluster: &Cluster) {
 
 /// The browser needs the processors that the brokers use.
 pub fn patient(spec: Spec) -> Spec {
-    spec.broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE)
+    spec.broker("raft.lease", RELAXED_LEASE).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
 
 /// Waits until the plan in the dialogue, or otherwise in the overview, contains this text. A plan is made
@@ -73,13 +74,13 @@ async fn in_the_dark(page: &Page, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_failover_is_seen_as_it_happens_and_a_rebalance_through_the_dialogue_makes_it_balanced() {
+async fn a_failover_is_shown_and_the_dialog_rebalances() {
     let spec = Spec::new(3, 12);
     let spec = if pictures().is_some() {
         // The documents say how long a failover takes by default, and their pictures have to agree.
-        spec.broker("transfer.probe_timeout", PATIENT_PROBE)
+        spec.broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
     } else {
-        patient(spec).broker("raft.stagger", PATIENT_STAGGER)
+        patient(spec).broker("raft.stagger", RELAXED_STAGGER)
     };
     let mut cluster = Cluster::start_balanced(spec).await;
     put_records(&cluster).await;
@@ -92,7 +93,7 @@ async fn a_failover_is_seen_as_it_happens_and_a_rebalance_through_the_dialogue_m
 
     cluster.kill(1);
     page.until_contains("#verdict", "Broker 1 is away").await;
-    cluster.wait_until_abandoned(1).await;
+    cluster.wait_until_failed_over(1).await;
     page.until_contains("section[aria-labelledby=changes]", "broker 1").await;
     page.picture("console-failover").await;
     page.go(&cluster.api("/#/partitions")).await;
@@ -170,7 +171,7 @@ async fn a_run_is_followed_and_cancelled_on_its_page() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_plan_says_what_it_skips_and_why_and_a_broker_is_drained_and_undrained() {
+async fn plans_explain_skips_and_brokers_can_be_drained() {
     let mut cluster = Cluster::start_balanced(patient(Spec::new(3, 6))).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
@@ -216,7 +217,7 @@ async fn a_plan_says_what_it_skips_and_why_and_a_broker_is_drained_and_undrained
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium and curl"]
-async fn what_the_dialogue_shows_for_a_terminal_does_the_same() {
+async fn the_dialogs_shell_commands_do_the_same() {
     require("curl", "curl");
     let cluster = Cluster::start_balanced(patient(Spec::new(3, 3))).await;
     let page = Page::open().await;

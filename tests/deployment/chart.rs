@@ -46,7 +46,7 @@ fn settings(objects: &[Value]) -> &Value {
 
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn the_chart_is_valid_for_the_oldest_and_the_newest_kubernetes() {
+fn the_chart_is_valid_for_supported_kubernetes_versions() {
     for version in KUBERNETES_VERSIONS {
         let cases = rendered(version);
         assert_eq!(cases.len(), 5);
@@ -56,7 +56,7 @@ fn the_chart_is_valid_for_the_oldest_and_the_newest_kubernetes() {
 
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn the_processes_take_the_configuration_that_the_chart_writes() {
+fn processes_accept_the_charts_configuration() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     for (name, objects) in &cases {
         let files = settings(objects);
@@ -93,7 +93,7 @@ fn container(set: &Value) -> &Value {
 
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn brokers_start_together_are_spread_and_are_given_the_time_that_they_need_to_stop() {
+fn brokers_start_in_parallel_spread_and_stop_gracefully() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     for objects in cases.values() {
         let set = find(objects, "StatefulSet", "test-evenkeel-broker");
@@ -149,7 +149,7 @@ fn brokers_start_together_are_spread_and_are_given_the_time_that_they_need_to_st
 /// Otherwise `evenkeel doctor` would find fault with a healthy cluster.
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn commands_in_brokers_pods_reach_the_gateways_wherever_their_ports_are() {
+fn commands_in_broker_pods_reach_the_gateways() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     let installed = std::fs::read_to_string(at_root("deploy/README.md")).unwrap();
     for (name, objects) in &cases {
@@ -178,7 +178,7 @@ fn commands_in_brokers_pods_reach_the_gateways_wherever_their_ports_are() {
 /// The image has no certificates, so without this a broker would not start.
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn brokers_are_given_the_authority_of_an_exporters_receiver() {
+fn brokers_get_an_exporters_ca() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     let settings = settings(&cases["everything"])["broker.toml"].as_str().unwrap();
     let settings: toml::Value = toml::from_str(settings).unwrap();
@@ -195,7 +195,7 @@ fn brokers_are_given_the_authority_of_an_exporters_receiver() {
 /// Every broker leads every partition at some time, and keeps what it exported then.
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn the_exporter_that_is_shown_leaves_the_volume_to_the_data() {
+fn the_sample_exporter_leaves_disk_headroom() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     let objects = &cases["example"];
     let file = settings(objects)["broker.toml"].as_str().unwrap();
@@ -223,7 +223,7 @@ fn an_exporters_password_is_in_a_secret() {
 /// Anybody who fills its connections keeps probes out, and then healthy processes are restarted.
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn the_port_for_monitoring_is_reached_within_the_cluster_alone() {
+fn the_monitoring_port_is_cluster_internal() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     let monitors =
         |spec: &&Value| spec["ports"].as_array().unwrap().iter().any(|port| port["name"] == "monitoring");
@@ -239,7 +239,7 @@ fn the_port_for_monitoring_is_reached_within_the_cluster_alone() {
 
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn pods_keep_to_the_restricted_standard_with_a_read_only_root_and_ask_the_right_probes() {
+fn pods_are_restricted_read_only_and_probed() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     for objects in cases.values() {
         for (kind, name) in [("StatefulSet", "test-evenkeel-broker"), ("Deployment", "test-evenkeel-gateway")]
@@ -263,7 +263,7 @@ fn pods_keep_to_the_restricted_standard_with_a_read_only_root_and_ask_the_right_
 
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn rules_and_dashboard_are_those_of_the_repository() {
+fn rules_and_dashboard_match_the_repository() {
     let cases = rendered(KUBERNETES_VERSIONS[1]);
     let objects = &cases["everything"];
     for (name, wanted) in [("alerts", 10), ("recording", 3)] {

@@ -64,7 +64,7 @@ impl Drop for Image {
 
 #[test]
 #[ignore = "needs a Docker engine, readelf and the static binary"]
-fn the_image_is_small_and_runs_as_nobody_in_particular() {
+fn the_image_is_small_and_not_root() {
     let image = Image::build();
     let shown = inspect("image", &image.tag);
     let bytes = shown["Size"].as_u64().unwrap();
@@ -186,7 +186,7 @@ impl Drop for Project {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a Docker engine, Compose, readelf and the static binary"]
-async fn the_compose_files_cluster_survives_a_cut_network_and_a_killed_broker() {
+async fn the_compose_cluster_survives_a_network_cut_and_a_kill() {
     let compose = compose_program();
     let image = Image::build();
     let project = Project::up(compose, &image);

@@ -8,7 +8,7 @@ use crate::tools::{at_root, command, run, static_binary};
 
 #[test]
 #[ignore = "needs dpkg-deb, systemd-sysusers and the static binary"]
-fn the_package_installs_a_binary_that_runs_its_units_and_examples() {
+fn the_package_installs_a_working_binary_and_units() {
     require("dpkg-deb", "dpkg");
     require("systemd-sysusers", "systemd");
     let binary = static_binary();

@@ -2,9 +2,9 @@
 
 use http::Method;
 
-use crate::harness::{Answer, Cluster, Spec, http, wait_until};
+use crate::harness::{Cluster, HttpResponse, Spec, http, wait_until};
 
-async fn ask(port: u16, group: &str) -> Result<Answer, String> {
+async fn ask(port: u16, group: &str) -> Result<HttpResponse, String> {
     http(Method::GET, &format!("http://127.0.0.1:{port}/actuator/health{group}")).await
 }
 

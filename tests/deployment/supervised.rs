@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{PATIENCE, reserve_ports};
+use crate::harness::{WAIT_TIMEOUT, reserve_ports};
 
 /// Systemd's side of one process.
 struct Supervised {
@@ -21,7 +21,7 @@ impl Supervised {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let child = Command::new(env!("CARGO_BIN_EXE_evenkeel"))
             .args(args)
             .current_dir(folder.path())
@@ -70,7 +70,7 @@ impl Drop for Supervised {
 }
 
 #[test]
-fn a_gateway_without_any_broker_is_ready_and_makes_progress() {
+fn a_gateway_without_brokers_notifies_systemd() {
     let [port, api, monitoring] = reserve_ports::<3>().map(|port| port.to_string());
     let gateway = Supervised::start(&[
         "gateway",
@@ -87,7 +87,7 @@ fn a_gateway_without_any_broker_is_ready_and_makes_progress() {
 }
 
 #[test]
-fn a_broker_without_quorum_is_ready_and_makes_progress() {
+fn a_broker_without_quorum_notifies_systemd() {
     let [port, monitoring] = reserve_ports::<2>();
     let brokers = format!("0=127.0.0.1:{port},1=127.0.0.1:1,2=127.0.0.1:2");
     let broker = Supervised::start(&[

@@ -37,7 +37,7 @@ fn drop_in(page: &str) -> String {
 
 #[test]
 #[ignore = "needs systemd-analyze"]
-fn units_leave_little_to_gain_from_breaking_in() {
+fn units_are_hardened() {
     require("systemd-analyze", "systemd");
     for name in UNITS {
         let mut analysis = command("systemd-analyze", ["security", "--no-pager", "--offline=true"]);
@@ -50,7 +50,7 @@ fn units_leave_little_to_gain_from_breaking_in() {
 
 #[test]
 #[ignore = "needs systemd-analyze"]
-fn systemd_understands_every_line_of_the_units() {
+fn systemd_accepts_the_units() {
     require("systemd-analyze", "systemd");
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: String| {
@@ -73,7 +73,7 @@ fn systemd_understands_every_line_of_the_units() {
 }
 
 #[test]
-fn the_units_supervise_what_the_processes_tell() {
+fn units_use_readiness_and_the_watchdog() {
     for name in UNITS {
         assert_eq!(value(name, "Type"), "notify");
         assert!(value(name, "WatchdogSec").parse::<u64>().unwrap() > 2 * stalled_seconds());
@@ -87,7 +87,7 @@ fn the_units_supervise_what_the_processes_tell() {
 
 /// The drop-in in `deploy/README.md` gives the broker the time that it asks for.
 #[test]
-fn the_drop_in_that_asks_for_the_restart_risk_leaves_time_to_stop() {
+fn the_pre_stop_drop_in_leaves_time_to_stop() {
     let drop_in = drop_in("deploy/README.md");
     let line = |key: &str| drop_in.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     let words: Vec<&str> = line("ExecStop=-/usr/bin/evenkeel ").split_whitespace().collect();
@@ -99,7 +99,7 @@ fn the_drop_in_that_asks_for_the_restart_risk_leaves_time_to_stop() {
 
 /// A broker that is missing a file ends, and systemd does not try again.
 #[test]
-fn recipes_install_what_the_broker_reads_before_they_start_it() {
+fn recipes_install_files_before_starting_the_broker() {
     let text = |name: &str| std::fs::read_to_string(at_root("deploy").join(name)).unwrap();
     let (page, settings) = (text("README.md"), text("broker.toml"));
     let files: Vec<&str> =
@@ -119,7 +119,7 @@ fn recipes_install_what_the_broker_reads_before_they_start_it() {
 
 /// Both may run on one machine, where the files of one would replace those of the other.
 #[test]
-fn the_sample_files_of_broker_and_gateway_name_no_common_certificate_or_key() {
+fn broker_and_gateway_samples_share_no_key() {
     let own = |name: &str| -> Vec<String> {
         let text = std::fs::read_to_string(at_root("deploy").join(name)).unwrap();
         let is_own = |line: &&str| line.starts_with("certificate_file = ") || line.starts_with("key_file = ");
@@ -132,7 +132,7 @@ fn the_sample_files_of_broker_and_gateway_name_no_common_certificate_or_key() {
 
 /// A folder that is only writable also exists, empty, without its disk.
 #[test]
-fn a_data_folder_elsewhere_is_named_as_writable_and_as_a_mount() {
+fn the_data_directory_drop_in_is_writable_and_mounted() {
     let drop_in = drop_in("docs/configuration.md");
     let line = |key: &str| drop_in.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     assert_eq!(line("ReadWritePaths="), line("RequiresMountsFor="));
@@ -142,7 +142,7 @@ fn a_data_folder_elsewhere_is_named_as_writable_and_as_a_mount() {
 
 /// Machines boot with clocks that are behind, and nobody visits each of them once the time is right.
 #[test]
-fn a_certificate_that_is_not_valid_yet_does_not_keep_the_processes_down() {
+fn a_not_yet_valid_certificate_is_retried() {
     let folder = tempfile::tempdir().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -181,7 +181,7 @@ fn a_certificate_that_is_not_valid_yet_does_not_keep_the_processes_down() {
 /// The units' user has no shell, so root runs the command.
 #[test]
 #[ignore = "needs root, to give a folder to another user"]
-fn what_root_has_rebuilt_belongs_to_the_brokers_user() {
+fn a_rebuild_by_root_keeps_the_brokers_ownership() {
     let scratch = tempfile::tempdir().unwrap();
     std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755)).unwrap();
     let folder = scratch.path().join("broker");

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use toml::Table;
 
-use crate::harness::{Cluster, PATIENT_LEASE, Secured, Spec, http, wait_until};
+use crate::harness::{Cluster, RELAXED_LEASE, Secured, Spec, http, wait_until};
 
 /// One in this many requests to the receiver is refused.
 const REFUSED_EVERY: u64 = 7;
@@ -181,11 +181,11 @@ async fn tell(cluster: &Cluster, what: &str, away: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_acknowledged_write_is_exported_in_order_although_its_leader_is_killed() {
+async fn writes_are_exported_in_order_across_a_failover() {
     let (received, url) = Received::listen().await;
     let folder = tempfile::tempdir().unwrap();
     let spec = Spec::new(3, 2)
-        .broker("raft.lease", PATIENT_LEASE)
+        .broker("raft.lease", RELAXED_LEASE)
         .broker("exporters", exporters(folder.path(), &url));
     let mut cluster = Cluster::start_balanced(spec).await;
 
@@ -226,7 +226,7 @@ async fn each_acknowledged_write_is_exported_in_order_although_its_leader_is_kil
     .await;
     let leader = usize::try_from(cluster.topology().await.partitions[0].leader.unwrap()).unwrap();
     cluster.kill(leader);
-    cluster.wait_until_abandoned(leader as u64).await;
+    cluster.wait_until_failed_over(leader as u64).await;
     progress(300).await;
     tell(&cluster, "resume", &[leader]).await;
 
@@ -254,7 +254,7 @@ async fn each_acknowledged_write_is_exported_in_order_although_its_leader_is_kil
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pause_holds_over_a_restart_and_nothing_is_missing_after_it() {
+async fn a_pause_survives_a_restart_and_loses_nothing() {
     let (received, url) = Received::listen().await;
     let folder = tempfile::tempdir().unwrap();
     let spec = Spec::new(1, 1).broker("exporters", exporters(folder.path(), &url));
@@ -307,7 +307,7 @@ async fn told_beyond(cluster: &Cluster, position: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_exported_before_a_restart_does_not_come_again() {
+async fn a_restart_does_not_export_again() {
     let (received, url) = Received::listen().await;
     let mut cluster = Cluster::start(Spec::new(1, 1).broker("exporters", hook(&url, None))).await;
     let client = cluster.client();
@@ -330,7 +330,7 @@ async fn what_was_exported_before_a_restart_does_not_come_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_not_kept_long_enough_is_told_as_a_gap() {
+async fn expired_history_is_exported_as_a_gap() {
     for restarts in [false, true] {
         gap_is_told(restarts).await;
     }
@@ -390,7 +390,7 @@ fn hook(url: &str, ca_file: Option<String>) -> toml::Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_receiver_behind_tls_is_trusted_by_its_authority_alone() {
+async fn a_tls_receiver_is_verified_against_its_ca() {
     let (secured, other) = (Secured::new().await, Secured::new().await);
     let (received, url) = Received::listen_encrypted(&secured).await;
     let start = async |ca_file: String| {
@@ -418,7 +418,7 @@ async fn a_receiver_behind_tls_is_trusted_by_its_authority_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_soft_pause_exports_on_and_what_it_exported_comes_again_after_a_restart() {
+async fn a_soft_pause_exports_without_saving_its_position() {
     let (received, url) = Received::listen().await;
     let spec = Spec::new(1, 1).broker("exporters", hook(&url, None));
     let mut cluster = Cluster::start(spec).await;

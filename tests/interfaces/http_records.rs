@@ -6,17 +6,17 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
 
-use crate::harness::{Answer, Cluster, PATIENCE, Spec, http, send, wait_until};
+use crate::harness::{Cluster, HttpResponse, Spec, WAIT_TIMEOUT, http, send, wait_until};
 
-async fn get(cluster: &Cluster, path: &str) -> Answer {
+async fn get(cluster: &Cluster, path: &str) -> HttpResponse {
     http(Method::GET, &cluster.api(path)).await.unwrap()
 }
 
-async fn put(cluster: &Cluster, path: &str, headers: &[(&str, &str)], value: &str) -> Answer {
+async fn put(cluster: &Cluster, path: &str, headers: &[(&str, &str)], value: &str) -> HttpResponse {
     send(Method::PUT, &cluster.api(path), headers, value.to_owned()).await.unwrap()
 }
 
-fn is_problem(answer: &Answer, status: u16, reason: &str) {
+fn is_problem(answer: &HttpResponse, status: u16, reason: &str) {
     assert_eq!(answer.status.as_u16(), status, "{}", answer.text());
     assert_eq!(answer.header("content-type"), Some("application/problem+json"));
     let problem = answer.json();
@@ -25,7 +25,7 @@ fn is_problem(answer: &Answer, status: u16, reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_are_written_read_guarded_and_removed() {
+async fn records_support_crud_and_preconditions() {
     let cluster = Cluster::start(Spec::new(1, 3)).await;
     let answer = put(&cluster, "/v1/records/a/b%20c", &[], "first").await;
     assert_eq!((answer.status, answer.header("etag")), (StatusCode::CREATED, Some("\"1\"")));
@@ -72,7 +72,7 @@ async fn records_are_written_read_guarded_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_follow_each_other_and_bad_requests_change_nothing() {
+async fn lists_paginate_and_bad_requests_change_nothing() {
     let cluster = Cluster::start(Spec::new(1, 3)).await;
     let client = cluster.client();
     let keys: Vec<String> = (0..25).map(|i| format!("k/{i:02}")).collect();
@@ -140,7 +140,7 @@ impl Events {
             request = request.header("last-event-id", last);
         }
         let answered = client.request(request.body(Empty::new()).unwrap());
-        let response = tokio::time::timeout(PATIENCE, answered).await.unwrap().unwrap();
+        let response = tokio::time::timeout(WAIT_TIMEOUT, answered).await.unwrap().unwrap();
         if response.status() != StatusCode::OK {
             return Err(response.status());
         }
@@ -156,7 +156,7 @@ impl Events {
                 self.read = rest;
                 return block;
             }
-            let frame = tokio::time::timeout(PATIENCE, self.body.frame()).await.expect("an event");
+            let frame = tokio::time::timeout(WAIT_TIMEOUT, self.body.frame()).await.expect("an event");
             let data = frame.expect("the stream goes on").unwrap().into_data().unwrap();
             self.read.push_str(std::str::from_utf8(&data).unwrap());
         }
@@ -185,7 +185,7 @@ impl Events {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_over_http_resumes_where_it_was_and_outlives_its_leader() {
+async fn an_http_watch_resumes_and_survives_failover() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
     let client = cluster.client();
     let mut events = Events::open(&cluster, "/v1/records?prefix=w/", None).await.unwrap();
@@ -207,7 +207,7 @@ async fn a_watch_over_http_resumes_where_it_was_and_outlives_its_leader() {
     assert_eq!(missed, [("delete".to_owned(), json!("w/1")), ("put".to_owned(), json!("w/2"))]);
 
     cluster.kill(0);
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     for i in 0..20 {
         client.put(format!("w/after/{i}"), "c", None).await.unwrap();
     }
@@ -223,7 +223,7 @@ async fn a_watch_over_http_resumes_where_it_was_and_outlives_its_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_before_what_is_kept_is_gone() {
+async fn a_watch_before_retained_history_is_gone() {
     let cluster = Cluster::start(Spec::new(1, 1).broker("data.changes_retained_max", 10)).await;
     let client = cluster.client();
     for i in 0..60 {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use evenkeel_test_support::collector::{Collector, Span};
 use http::Method;
 
-use crate::harness::{ADMIN, Cluster, PATIENT_LEASE, Secured, Spec, evenkeel_with, send, wait_until};
+use crate::harness::{ADMIN, Cluster, RELAXED_LEASE, Secured, Spec, evenkeel_with, send, wait_until};
 
 const CALLER: &str = "b7ad6b7169203331";
 
@@ -22,7 +22,7 @@ async fn traced_cluster(sample_ratio: f64) -> (Collector, Cluster) {
     let (collector, at) = Collector::start().await.unwrap();
     let endpoint = format!("http://{at}");
     let spec = Spec::new(3, 2)
-        .broker("raft.lease", PATIENT_LEASE)
+        .broker("raft.lease", RELAXED_LEASE)
         .broker("traces.endpoint", endpoint.clone())
         .gateway("traces.endpoint", endpoint)
         .gateway("traces.sample_ratio", sample_ratio);
@@ -81,7 +81,7 @@ async fn until_right(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_write_is_one_trace_from_its_caller_to_every_follower() {
+async fn one_write_is_one_trace_to_every_follower() {
     let (collector, cluster) = traced_cluster(0.0).await;
     let gateway = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
 
@@ -125,7 +125,7 @@ async fn one_write_is_one_trace_from_its_caller_to_every_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_write_of_a_stream_is_a_trace_by_itself() {
+async fn each_streamed_write_has_its_own_trace() {
     let (collector, cluster) = traced_cluster(1.0).await;
     let pipeline = cluster.client().pipeline(8);
     pipeline.put("streamed", "1", None).await.unwrap();
@@ -138,7 +138,7 @@ async fn each_write_of_a_stream_is_a_trace_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_not_let_in_leaves_no_trace() {
+async fn unauthenticated_requests_are_not_traced() {
     let secured = Secured::new().await;
     let (collector, at) = Collector::start().await.unwrap();
     let spec = Spec::new(1, 1).secured(&secured).gateway("traces.endpoint", format!("http://{at}"));

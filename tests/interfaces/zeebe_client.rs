@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::harness::{Cluster, PATIENCE, PATIENT_LEASE, Spec, http, wait_until};
+use crate::harness::{Cluster, RELAXED_LEASE, Spec, WAIT_TIMEOUT, http, wait_until};
 use crate::python::{file, python};
 
 /// One pyzeebe client on one channel.
@@ -37,7 +37,8 @@ impl Pyzeebe {
 
     async fn ask(&mut self, question: &str) -> Result<Value, String> {
         self.questions.write_all(format!("{question}\n").as_bytes()).await.unwrap();
-        let line = tokio::time::timeout(PATIENCE, self.answers.next_line()).await.expect("pyzeebe answers");
+        let line =
+            tokio::time::timeout(WAIT_TIMEOUT, self.answers.next_line()).await.expect("pyzeebe answers");
         let answer: Value = serde_json::from_str(&line.unwrap().expect("pyzeebe goes on")).unwrap();
         match answer.get("error") {
             Some(error) => Err(error.to_string()),
@@ -81,9 +82,9 @@ async fn counted(pyzeebe: &mut Pyzeebe, cluster: &Cluster, what: &str, expected:
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python 3.10 with venv, and PyPI"]
-async fn zeebes_python_client_sees_leaders_go_and_come_home() {
+async fn zeebes_python_client_sees_leader_changes() {
     let python = python();
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", PATIENT_LEASE)).await;
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
     let mut pyzeebe = Pyzeebe::connect(&python, cluster.ports.gateways[0][0]);
 
     let balanced = [(0, 2), (1, 2), (2, 2)];
@@ -100,7 +101,7 @@ async fn zeebes_python_client_sees_leaders_go_and_come_home() {
     assert_eq!(pyzeebe.ask("healthcheck").await.unwrap()["serving"], true);
 
     cluster.kill(1);
-    let abandoned = cluster.wait_until_abandoned(1).await;
+    let abandoned = cluster.wait_until_failed_over(1).await;
     let led_by = |node| abandoned.partitions.iter().filter(|p| p.leader == Some(node)).count();
     // As in Zeebe, a broker that cannot be reached is not listed.
     let survivors = [(0, led_by(0)), (2, led_by(2))];
@@ -125,7 +126,7 @@ async fn zeebes_python_client_sees_leaders_go_and_come_home() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python 3.10 with venv, and PyPI"]
-async fn what_zeebe_has_and_evenkeel_has_not_is_unimplemented_by_name() {
+async fn unsupported_zeebe_methods_are_unimplemented() {
     let python = python();
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let script = "import asyncio, sys\n\
@@ -139,7 +140,7 @@ async fn what_zeebe_has_and_evenkeel_has_not_is_unimplemented_by_name() {
         asyncio.run(main())\n";
     let gateway = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
     let run = Command::new(python).args(["-c", script, &gateway]).kill_on_drop(true).output();
-    let output = tokio::time::timeout(PATIENCE, run).await.unwrap().unwrap();
+    let output = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(said.contains("UNIMPLEMENTED") || said.contains("Unimplemented"), "{said}{output:?}");
 }

@@ -45,7 +45,7 @@ fn place_of(name: &str, file: &str) -> String {
 }
 
 #[test]
-fn every_service_has_a_health_check_and_is_given_files_that_are_there() {
+fn services_have_health_checks_and_existing_files() {
     for name in ["prometheus", "grafana"] {
         assert!(service(name).contains("healthcheck:"), "{name}");
         assert!(!mounted(name).is_empty(), "{name} is given no file");
@@ -78,7 +78,7 @@ fn prometheus_scrapes_every_process_and_reads_the_rules() {
 
 #[test]
 #[ignore = "needs promtool"]
-fn promtool_accepts_the_configuration_of_the_compose_file() {
+fn promtool_accepts_the_compose_configuration() {
     let text = read(PROMETHEUS);
     let here = tempfile::tempdir().unwrap();
     let config = here.path().join("prometheus.yml");

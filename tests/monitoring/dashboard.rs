@@ -93,7 +93,7 @@ pub fn is_exported(metric: &str) -> bool {
 }
 
 #[test]
-fn rows_and_variables_are_where_operators_look_for_them() {
+fn rows_and_variables_are_in_order() {
     let dashboard = dashboard();
     assert_eq!(dashboard["uid"], "evenkeel", "links and provisioning rely on it");
     let panels = dashboard["panels"].as_array().unwrap();
@@ -140,7 +140,7 @@ fn every_panel_has_title_unit_description_and_a_query() {
 }
 
 #[test]
-fn units_fit_what_is_asked() {
+fn units_match_their_queries() {
     for panel in panels() {
         let unit = panel.text("/fieldConfig/defaults/unit").to_owned();
         let rates = ["Bps", "cps", "reqps"].contains(&unit.as_str());
@@ -165,7 +165,7 @@ fn units_fit_what_is_asked() {
 }
 
 #[test]
-fn panels_stand_beside_each_other_and_not_on_each_other() {
+fn panels_do_not_overlap() {
     let mut taken = BTreeSet::new();
     for panel in dashboard()["panels"].as_array().unwrap() {
         let at = |side: &str| panel["gridPos"][side].as_u64().unwrap();
@@ -179,7 +179,7 @@ fn panels_stand_beside_each_other_and_not_on_each_other() {
 }
 
 #[test]
-fn the_raft_row_asks_what_operators_know_from_zeebe() {
+fn the_raft_row_keeps_zeebes_queries() {
     for (title, query) in FIXED_BY_ZEEBE {
         let known = panels().into_iter().find(|panel| panel.row == "Raft" && panel.title == title);
         assert_eq!(known.unwrap_or_else(|| panic!("no panel {title}")).queries, [query]);
@@ -187,7 +187,7 @@ fn the_raft_row_asks_what_operators_know_from_zeebe() {
 }
 
 #[test]
-fn rates_are_taken_of_counters_and_over_an_interval_that_fits_the_scrapes() {
+fn rates_use_counters_and_the_rate_interval() {
     for panel in panels() {
         let is_stat = panel.json["type"] == "stat";
         for query in &panel.queries {
@@ -211,7 +211,7 @@ fn rates_are_taken_of_counters_and_over_an_interval_that_fits_the_scrapes() {
 }
 
 #[test]
-fn every_query_follows_the_choice_of_cluster_and_namespace() {
+fn queries_filter_by_cluster_and_namespace() {
     for panel in panels().iter().filter(|panel| !panel.is_fixed()) {
         for query in &panel.queries {
             for selector in selectors(query) {
@@ -230,7 +230,7 @@ fn every_query_follows_the_choice_of_cluster_and_namespace() {
 /// Brokers and partitions have the same numbers in every cluster, so a healthy cluster would hide another's
 /// outage.
 #[test]
-fn what_several_gateways_see_is_put_together_for_each_cluster_by_itself() {
+fn aggregations_keep_clusters_apart() {
     for (place, query) in queries().into_iter().chain(documented_queries()) {
         for labels in query.split("max by (").skip(1).map(|rest| rest.split(')').next().unwrap()) {
             let is_number = |label: &str| ["broker", "partition", "follower"].contains(&label);
@@ -241,7 +241,7 @@ fn what_several_gateways_see_is_put_together_for_each_cluster_by_itself() {
 }
 
 #[test]
-fn every_variable_in_a_query_or_legend_exists() {
+fn variables_in_queries_exist() {
     for panel in panels() {
         for query in &panel.queries {
             for after in query.split('$').skip(1) {
@@ -256,7 +256,7 @@ fn every_variable_in_a_query_or_legend_exists() {
 }
 
 #[test]
-fn every_metric_asked_for_is_exported_or_recorded() {
+fn queried_metrics_exist() {
     let recorded = read("dashboards/rules/recording.yml");
     for (title, query) in queries() {
         let asked = selectors(&query);

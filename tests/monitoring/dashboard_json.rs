@@ -248,7 +248,7 @@ fn series_options() -> Value {
 }
 
 #[test]
-fn the_committed_dashboard_is_what_the_source_makes() {
+fn the_dashboard_json_is_up_to_date() {
     let source: Source = toml::from_str(&read(SOURCE)).unwrap_or_else(|error| panic!("{SOURCE}: {error}"));
     let made = dashboard(&source);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {

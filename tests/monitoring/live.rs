@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::dashboard::{COUNTER_FUNCTIONS, queries};
 use crate::harness::{
-    Cluster, Load, PATIENT_LEASE, READER, Scrape, Secured, Spec, all_led, http, leads_per_broker,
+    Cluster, Load, READER, RELAXED_LEASE, Scrape, Secured, Spec, all_led, http, leads_per_broker,
     reserve_ports, wait_until,
 };
 use crate::prometheus::{Prometheus, promtool};
@@ -64,7 +64,7 @@ async fn live_through_everything(cluster: &mut Cluster, prometheus: &Prometheus)
     assert!(refused.is_err(), "a write without a key is refused: {refused:?}");
 
     cluster.kill(1);
-    cluster.wait_until_abandoned(1).await;
+    cluster.wait_until_failed_over(1).await;
     write_without_broker(cluster).await;
     verdict(prometheus, |verdict| verdict >= 5.0, "the loss of one replica of three").await;
     cluster.restart(1);
@@ -265,7 +265,7 @@ fn exporter_to(folder: &Path) -> toml::Value {
 /// Certificates, callers and exporters have metrics that other clusters do not have.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs promtool"]
-async fn what_is_scraped_of_a_secured_cluster_that_exports_is_as_prometheus_wants_it() {
+async fn metrics_of_tls_and_exporters_pass_promtool() {
     let secured = Secured::new().await;
     let folder = tempfile::tempdir().unwrap();
     let spec = Spec::new(1, 1).broker("exporters", vec![exporter_to(folder.path())]);
@@ -291,11 +291,11 @@ async fn what_is_scraped_of_a_secured_cluster_that_exports_is_as_prometheus_want
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Prometheus and promtool"]
-async fn every_query_of_the_dashboard_and_the_rules_answers_with_data() {
+async fn every_dashboard_and_rule_query_returns_data() {
     let folder = tempfile::tempdir().unwrap();
     // By this measure the cluster is always busy, so automatic rebalancing looks and leaves everything alone.
     let spec = Spec::new(3, 3)
-        .broker("raft.lease", PATIENT_LEASE)
+        .broker("raft.lease", RELAXED_LEASE)
         .broker("raft.snapshot_after_entries", 20)
         .broker("raft.log_entries_kept", 5)
         .broker("exporters", vec![exporter_to(folder.path())])
@@ -321,7 +321,7 @@ async fn every_query_of_the_dashboard_and_the_rules_answers_with_data() {
 
 #[test]
 #[ignore = "needs promtool"]
-fn complaints_of_promtool_are_seen_unless_they_are_zeebes() {
+fn only_zeebes_names_are_exempt_from_promtool() {
     let text = |name: &str, label: &str| {
         format!("# HELP {name} What it is.\n# TYPE {name} gauge\n{name}{{{label}=\"a\"}} 1\n")
     };

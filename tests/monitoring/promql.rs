@@ -98,7 +98,7 @@ fn closing(text: &str) -> usize {
 }
 
 #[test]
-fn selectors_are_found_with_their_matchers_ranges_and_functions() {
+fn selectors_are_parsed() {
     let query = r#"histogram_quantile(0.9, sum by (le, evenkeel) (rate(evenkeel_a_bucket{x=~"[}]$y", z="atomix_b"}[$__rate_interval])))
         / a:evenkeel_c:sum > bool max(zeebe_d) and process_e or last_over_time(zeebe_f[1d:10m])"#;
     let made = |metric: &str, matchers: &str, range: Option<&str>, function: Option<&str>| Selector {

@@ -63,7 +63,7 @@ fn promtool_accepts_rules_and_configuration() {
 
 /// Without these no target answers, and alerts reach nobody.
 #[test]
-fn the_configuration_names_who_calls_people_and_the_page_installs_what_it_reads() {
+fn the_readme_installs_what_prometheus_reads() {
     let (configuration, page) = (read("deploy/prometheus.yml"), read("dashboards/README.md"));
     assert!(configuration.contains("\n  alertmanagers:\n"));
     let files: BTreeSet<&str> = configuration
@@ -82,14 +82,14 @@ fn the_configuration_names_who_calls_people_and_the_page_installs_what_it_reads(
 
 #[test]
 #[ignore = "needs promtool"]
-fn alerts_fire_when_they_should_and_are_silent_when_not() {
+fn alert_and_recording_rule_tests_pass() {
     for tests in [ALERT_TESTS, LONG_ALERT_TESTS, RECORDING_TESTS] {
         succeeds(&["test", "rules", at_root(tests).to_str().unwrap()]);
     }
 }
 
 #[test]
-fn every_alert_says_what_is_wrong_and_where_to_read_on() {
+fn every_alert_has_a_summary_and_a_runbook() {
     let mut names = BTreeSet::new();
     for alert in alerts() {
         let name = &alert.name;
@@ -117,7 +117,7 @@ fn every_alert_is_tested_firing_and_silent() {
 }
 
 #[test]
-fn every_recording_rule_is_named_for_its_level_metric_and_operation_and_tested() {
+fn recording_rules_are_named_by_convention_and_tested() {
     let tests = read(RECORDING_TESTS);
     let text = read(RECORDING);
     let records: Vec<&str> =
@@ -133,7 +133,7 @@ fn every_recording_rule_is_named_for_its_level_metric_and_operation_and_tested()
 }
 
 #[test]
-fn every_metric_that_rules_ask_for_is_exported_or_recorded_and_rates_are_of_counters() {
+fn rules_use_existing_metrics_and_rates_of_counters() {
     let recording = read(RECORDING);
     let alerts = read(ALERTS);
     let queries = [&recording, &alerts].into_iter().flat_map(|rules| rules.split("expr:").skip(1));

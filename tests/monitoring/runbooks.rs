@@ -42,7 +42,7 @@ pub fn documented_queries() -> Vec<(String, String)> {
 }
 
 #[test]
-fn every_alert_has_a_page_and_every_page_an_alert() {
+fn alerts_and_runbooks_match_one_to_one() {
     let pages: BTreeSet<String> =
         pages().into_iter().map(|(name, _)| name).filter(|n| n != "README.md").collect();
     let wanted: BTreeSet<String> = alerts().iter().map(|alert| format!("{}.md", alert.name)).collect();
@@ -53,7 +53,7 @@ fn every_alert_has_a_page_and_every_page_an_alert() {
 const SERVED: [&str; 2] = ["docs", "deploy"];
 
 #[test]
-fn links_of_a_page_lead_to_others_that_are_served_with_it() {
+fn runbook_links_stay_within_docs_and_deploy() {
     let root = at_root(".");
     let mut followed = 0;
     for alert in alerts() {
@@ -72,7 +72,7 @@ fn links_of_a_page_lead_to_others_that_are_served_with_it() {
 }
 
 #[test]
-fn every_page_tells_what_it_means_what_it_costs_how_to_see_it_and_what_to_do() {
+fn every_runbook_has_all_sections() {
     let index = read("docs/runbooks/README.md");
     for (name, text) in pages().iter().filter(|(name, _)| name != "README.md") {
         let alert = name.strip_suffix(".md").unwrap();
@@ -91,7 +91,7 @@ fn every_page_tells_what_it_means_what_it_costs_how_to_see_it_and_what_to_do() {
 }
 
 #[test]
-fn what_pages_ask_prometheus_for_exists() {
+fn documented_queries_use_existing_metrics() {
     let pages: BTreeSet<String> = documented_queries().into_iter().map(|(name, _)| name).collect();
     assert!(pages.contains("operations.md") && pages.contains("EvenkeelFollowerLag.md"), "{pages:?}");
     for (name, query) in documented_queries() {
@@ -104,7 +104,7 @@ fn what_pages_ask_prometheus_for_exists() {
 }
 
 #[test]
-fn panels_that_pages_name_exist() {
+fn panels_named_in_runbooks_exist() {
     let titles: Vec<String> = panels().into_iter().map(|panel| panel.title).collect();
     let mut named = 0;
     for (name, text) in pages() {
@@ -118,7 +118,7 @@ fn panels_that_pages_name_exist() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_that_pages_name_exist() {
+async fn commands_named_in_runbooks_exist() {
     let mut commands = BTreeSet::new();
     for (name, text) in pages() {
         for line in code(&text, "sh") {

@@ -22,7 +22,7 @@ use evenkeel_protocol::v1::records_client::RecordsClient;
 use rustix::process::Signal;
 
 use crate::harness::{
-    Cluster, Load, PARTITIONS, PATIENT_LEASE, PATIENT_PARKING, Spec, all_led, evenkeel, set, wait_until,
+    Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set, wait_until,
 };
 
 const OLD_BINARY: &str = "EVENKEEL_OLD_BINARY";
@@ -90,8 +90,8 @@ impl Upgrade {
             .gateways(3)
             .broker("raft.snapshot_after_entries", 300)
             .broker("raft.log_entries_kept", 300)
-            .broker("raft.lease", PATIENT_LEASE)
-            .gateway("routing.park_timeout", PATIENT_PARKING);
+            .broker("raft.lease", RELAXED_LEASE)
+            .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
         spec.binary = old_binary();
         let cluster = Cluster::start(spec).await;
         let gateways = ROLLED_GATEWAYS.map(|at| format!("127.0.0.1:{}", cluster.ports.gateways[at][0]));
@@ -181,7 +181,7 @@ impl Upgrade {
     async fn roll_back_through_snapshots(&mut self, node: usize) {
         println!("broker {node} to Old, through snapshots");
         self.stop_broker(node).await;
-        self.cluster.wait_until_past_the_logs(node).await;
+        self.cluster.wait_until_snapshot_needed(node).await;
         self.start_broker(node, Release::Old).await;
         let metrics = self.cluster.scrape_broker(node).await.unwrap();
         assert!(metrics.sum("atomix_snapshot_replication_count", &PARTITIONS) > 0.0);
@@ -190,7 +190,7 @@ impl Upgrade {
     /// Waits for this cluster version, and for every data folder to have this format. Returns the UUID.
     async fn wait_for_version(&self, version: &str, folder_format: u64) -> String {
         let uuid = self.cluster.wait_for_version(version).await;
-        self.cluster.wait_for_folder_format(folder_format).await;
+        self.cluster.wait_for_data_format(folder_format).await;
         println!("cluster {uuid} is at version {version}");
         uuid
     }

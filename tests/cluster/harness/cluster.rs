@@ -17,14 +17,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::transport::{Channel, Endpoint};
 
 use super::config::{ClusterPorts, Spec};
-use super::http::{Answer, http};
+use super::http::{HttpResponse, http};
 use super::metrics::{PARTITIONS, Scrape};
 use super::ports::reserve_ports;
 use super::process::{BINARY, Process};
 use super::rebalance_api::{RebalanceApi, run_of};
 use super::secured::ADMIN;
 use super::small_disk::SmallDisk;
-use super::waiting::{PATIENCE, wait_until};
+use super::waiting::{WAIT_TIMEOUT, wait_until};
 
 /// Most stories wait for time to pass. On a machine with two cores, more clusters at once would wait for each
 /// other.
@@ -119,7 +119,7 @@ impl Cluster {
     }
 
     fn client_with(&self, mut options: Options) -> Client {
-        options.call_timeout = PATIENCE;
+        options.call_timeout = WAIT_TIMEOUT;
         if let Some(secured) = &self.spec.secured {
             options.tls = Some(secured.tls(None));
             options.token = Some(secured.token(ADMIN));
@@ -161,7 +161,7 @@ impl Cluster {
         RebalanceApi { base: format!("http://127.0.0.1:{}", self.ports.gateways[gateway][1]) }
     }
 
-    pub async fn rebalance(&self) -> Answer {
+    pub async fn rebalance(&self) -> HttpResponse {
         http(Method::POST, &self.monitoring("/actuator/rebalance")).await.unwrap()
     }
 
@@ -203,7 +203,7 @@ impl Cluster {
     }
 
     /// Waits until the `identity.json` of every broker states this format.
-    pub async fn wait_for_folder_format(&self, format: u64) {
+    pub async fn wait_for_data_format(&self, format: u64) {
         for node in 0..self.brokers.len() {
             wait_until(&format!("the data folder of broker {node} to have format {format}"), async || {
                 let identity = std::fs::read(self.data_directory(node).join("identity.json")).unwrap();
@@ -261,7 +261,7 @@ impl Cluster {
 
     /// Waits until all partitions are led, none of them by this broker, and the gateway knows that it is
     /// away.
-    pub async fn wait_until_abandoned(&self, node: u64) -> TopologyResponse {
+    pub async fn wait_until_failed_over(&self, node: u64) -> TopologyResponse {
         self.wait_for(&format!("leaders elsewhere than on broker {node}"), |topology| {
             let led_elsewhere = |leader: Option<u64>| leader.is_some_and(|leader| leader != node);
             let away = topology.brokers.iter().any(|b| b.node_id == node && !b.reachable);
@@ -284,7 +284,7 @@ impl Cluster {
 
     /// Waits until the logs no longer hold all that a broker lacks, which is away: it will get snapshots. A
     /// leader that has never heard from it cannot tell, and is not waited for.
-    pub async fn wait_until_past_the_logs(&self, follower: usize) {
+    pub async fn wait_until_snapshot_needed(&self, follower: usize) {
         wait_until(&format!("nobody to know how many bytes broker {follower} lacks"), async || {
             let labels = [PARTITIONS[0], ("follower", &*follower.to_string())];
             let mut lags: Vec<f64> = Vec::new();
@@ -348,7 +348,7 @@ impl Cluster {
     /// Kills a broker and brings it back. Others then lead everything that it led.
     pub async fn lose_and_return(&mut self, node: usize) {
         self.kill(node);
-        self.wait_until_abandoned(node as u64).await;
+        self.wait_until_failed_over(node as u64).await;
         self.restart(node);
         self.wait_until_caught_up(node).await;
     }
@@ -356,7 +356,7 @@ impl Cluster {
     /// The same with a broker that is asked to stop, so that nobody waits for its lease to run out.
     pub async fn stop_and_return(&mut self, node: usize) {
         self.stop(node).await;
-        self.wait_until_abandoned(node as u64).await;
+        self.wait_until_failed_over(node as u64).await;
         self.restart(node);
         self.wait_until_caught_up(node).await;
     }
@@ -515,7 +515,7 @@ async fn lost_a_port(
     false
 }
 
-async fn look(spec: &Spec, port: u16, path: &str) -> Result<Answer, String> {
+async fn look(spec: &Spec, port: u16, path: &str) -> Result<HttpResponse, String> {
     match &spec.secured {
         None => http(Method::GET, &format!("http://127.0.0.1:{port}{path}")).await,
         Some(secured) => {

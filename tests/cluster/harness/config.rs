@@ -9,7 +9,7 @@ use super::secured::Secured;
 
 /// `raft.stagger` for stories about who succeeds a dead leader: priorities only give a head start, which is
 /// lost on a machine that has more to do than it has cores for.
-pub const PATIENT_STAGGER: &str = "500ms";
+pub const RELAXED_STAGGER: &str = "500ms";
 
 /// The same for stories in which a single kill has to show it: as long as in a new group. Not for stories
 /// that need the system group at once, because gateways wait no more than five seconds for its next leader.
@@ -18,7 +18,7 @@ pub const LONG_STAGGER: &str = "2s";
 /// `raft.lease` for stories that count changes of leadership: on such a machine a leader may be silent for
 /// seconds. It is not much longer, because gateways wait no more than five seconds for a new leader of the
 /// system group.
-pub const PATIENT_LEASE: &str = "4s";
+pub const RELAXED_LEASE: &str = "4s";
 
 /// `raft.lease` for stories in which leadership changes only when it is handed over: longer than a gateway
 /// parks a request, and longer than any of these stories waits.
@@ -26,11 +26,11 @@ pub const ENDLESS_LEASE: &str = "5m";
 
 /// `routing.park_timeout` for stories in which no write may fail: on such a machine a majority of the brokers
 /// may wait for one sync for longer than the usual timeout.
-pub const PATIENT_PARKING: &str = "1m";
+pub const RELAXED_PARK_TIMEOUT: &str = "1m";
 
 /// `transfer.probe_timeout` for stories in which a single attempt has to succeed: on such a machine a healthy
 /// target may need longer to answer than is usually allowed.
-pub const PATIENT_PROBE: &str = "5s";
+pub const RELAXED_PROBE_TIMEOUT: &str = "5s";
 
 /// A cluster to start.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
-use super::config::{PATIENT_LEASE, PATIENT_PROBE, Spec};
+use super::config::{RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec};
 use super::rebalance_api::partitions_where;
 use super::waiting::wait_until;
 
@@ -31,8 +31,8 @@ impl HeldRun {
     pub fn spec(gateways: usize) -> Spec {
         Spec::new(3, 9)
             .gateways(gateways)
-            .broker("raft.lease", PATIENT_LEASE)
-            .broker("transfer.probe_timeout", PATIENT_PROBE)
+            .broker("raft.lease", RELAXED_LEASE)
+            .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
     }
 
     /// The request for a held run.

@@ -12,13 +12,13 @@ use hyper_util::rt::TokioExecutor;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -33,7 +33,7 @@ impl Answer {
 }
 
 /// Sends a request without a body. An error means that the connection failed or that no answer came.
-pub async fn http(method: Method, url: &str) -> Result<Answer, String> {
+pub async fn http(method: Method, url: &str) -> Result<HttpResponse, String> {
     send(method, url, &[], String::new()).await
 }
 
@@ -43,7 +43,7 @@ pub async fn send(
     url: &str,
     headers: &[(&str, &str)],
     body: String,
-) -> Result<Answer, String> {
+) -> Result<HttpResponse, String> {
     let mut request = Request::builder().method(method).uri(url);
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -54,7 +54,7 @@ pub async fn send(
         let response = client.request(request).await.map_err(|error| format!("{url}: {error:?}"))?;
         let (head, body) = response.into_parts();
         let body = body.collect().await.map_err(|error| format!("{url}: {error}"))?.to_bytes();
-        Ok(Answer { status: head.status, headers: head.headers, body })
+        Ok(HttpResponse { status: head.status, headers: head.headers, body })
     };
     tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| format!("{url}: no answer in {TIMEOUT:?}"))?
 }

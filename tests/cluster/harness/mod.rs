@@ -17,11 +17,11 @@ mod waiting;
 
 pub use cluster::{Cluster, all_led, leaders, leads_per_broker, slot, terms, unpack};
 pub use config::{
-    ClusterPorts, ENDLESS_LEASE, LONG_STAGGER, PATIENT_LEASE, PATIENT_PARKING, PATIENT_PROBE,
-    PATIENT_STAGGER, Spec, fixed_partitions, set,
+    ClusterPorts, ENDLESS_LEASE, LONG_STAGGER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT,
+    RELAXED_STAGGER, Spec, fixed_partitions, set,
 };
 pub use held_run::{HELD, HeldRun, pending, transferring};
-pub use http::{Answer, http, send};
+pub use http::{HttpResponse, http, send};
 pub use load::Load;
 pub use metrics::{PARTITIONS, Scrape};
 pub use ports::reserve_ports;
@@ -29,4 +29,7 @@ pub use prerequisites::require;
 pub use process::{Process, evenkeel, evenkeel_unread, evenkeel_with, preloaded, shell};
 pub use rebalance_api::{RebalanceApi, partition_of, partitions_where, run_of};
 pub use secured::{ADMIN, READER, Secured, WRITER};
-pub use waiting::{PATIENCE, begin_again, wait_until};
+pub use waiting::{WAIT_TIMEOUT, retry_scenario, wait_until};
+
+pub use config::{RELAXED_LEASE as PATIENT_LEASE, RELAXED_STAGGER as PATIENT_STAGGER}; // ALIAS
+pub use waiting::{WAIT_TIMEOUT as PATIENCE, retry_scenario as begin_again}; // ALIAS

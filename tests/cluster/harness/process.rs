@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::waiting::{PATIENCE, wait_until};
+use super::waiting::{WAIT_TIMEOUT, wait_until};
 
 /// How many lines of a log a failed test prints.
 const LOG_LINES_SHOWN: usize = 60;
@@ -44,8 +44,8 @@ pub async fn evenkeel_with<S: Into<OsString>>(
     let mut command = tokio::process::Command::from(command());
     command.envs(environment.iter().map(|(name, value)| (name, value)));
     let output = command.args(&args).stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(PATIENCE, output).await;
-    output.unwrap_or_else(|_| panic!("{args:?} still runs after {PATIENCE:?}")).unwrap()
+    let output = tokio::time::timeout(WAIT_TIMEOUT, output).await;
+    output.unwrap_or_else(|_| panic!("{args:?} still runs after {WAIT_TIMEOUT:?}")).unwrap()
 }
 
 /// Runs a command whose standard output nobody reads, and returns its exit code.
@@ -55,8 +55,8 @@ pub async fn evenkeel_unread<S: Into<OsString>>(args: impl IntoIterator<Item = S
     drop(reader);
     let mut command = tokio::process::Command::from(command());
     let status = command.args(&args).stdin(Stdio::null()).stdout(writer).kill_on_drop(true).status();
-    let status = tokio::time::timeout(PATIENCE, status).await;
-    status.unwrap_or_else(|_| panic!("{args:?} still runs after {PATIENCE:?}")).unwrap().code()
+    let status = tokio::time::timeout(WAIT_TIMEOUT, status).await;
+    status.unwrap_or_else(|_| panic!("{args:?} still runs after {WAIT_TIMEOUT:?}")).unwrap().code()
 }
 
 /// A shell for a line that an operator would type. There `evenkeel` is the binary under test, without any
@@ -172,7 +172,7 @@ impl Process {
 
     /// For use after a SIGSTOP: a thread that runs on another processor continues for a moment.
     pub fn wait_until_stopped(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let id = self.child.as_ref().map_or(0, Child::id);
         let tasks = format!("/proc/{id}/task");
         let runs = |task: std::fs::DirEntry| {

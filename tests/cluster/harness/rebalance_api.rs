@@ -3,7 +3,7 @@
 use http::Method;
 use serde_json::{Value, json};
 
-use super::http::{Answer, http, send};
+use super::http::{HttpResponse, http, send};
 use super::waiting::wait_until;
 
 const PATH: &str = "/cluster/v2/rebalance";
@@ -17,12 +17,12 @@ pub struct RebalanceApi {
 
 impl RebalanceApi {
     /// `POST` with this body, whatever comes of it.
-    pub async fn post(&self, body: &Value) -> Answer {
+    pub async fn post(&self, body: &Value) -> HttpResponse {
         self.post_as("", &[("content-type", "application/json")], &body.to_string()).await
     }
 
     /// `POST` with a query (including its `?`), headers and a body of the caller's choice.
-    pub async fn post_as(&self, query: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    pub async fn post_as(&self, query: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
         send(Method::POST, &format!("{}{PATH}{query}", self.base), headers, body.to_owned()).await.unwrap()
     }
 
@@ -96,7 +96,7 @@ impl RebalanceApi {
 }
 
 /// The id of the run that an answer's `Location` names.
-pub fn run_of(answer: &Answer) -> Option<u64> {
+pub fn run_of(answer: &HttpResponse) -> Option<u64> {
     let location = answer.header("location")?;
     let id = location.strip_prefix(PATH)?.strip_prefix('/')?;
     Some(id.parse().unwrap_or_else(|error| panic!("{error}: Location {location}")))

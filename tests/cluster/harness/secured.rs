@@ -13,7 +13,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use tempfile::TempDir;
 
-use super::http::{Answer, TIMEOUT};
+use super::http::{HttpResponse, TIMEOUT};
 use super::process::evenkeel;
 
 /// May do everything.
@@ -91,7 +91,7 @@ impl Secured {
         method: Method,
         url: &str,
         authorization: Option<&str>,
-    ) -> Result<Answer, String> {
+    ) -> Result<HttpResponse, String> {
         let mut request = Request::builder().method(method).uri(url);
         if let Some(text) = authorization {
             request = request.header("authorization", text);
@@ -102,7 +102,7 @@ impl Secured {
             let response = client.request(request).await.map_err(|error| format!("{url}: {error:?}"))?;
             let (head, body) = response.into_parts();
             let body = body.collect().await.map_err(|error| format!("{url}: {error}"))?.to_bytes();
-            Ok(Answer { status: head.status, headers: head.headers, body })
+            Ok(HttpResponse { status: head.status, headers: head.headers, body })
         };
         tokio::time::timeout(TIMEOUT, exchange)
             .await
@@ -110,7 +110,7 @@ impl Secured {
     }
 
     /// The same, with the token of this name.
-    pub async fn http_as(&self, name: &str, method: Method, url: &str) -> Result<Answer, String> {
+    pub async fn http_as(&self, name: &str, method: Method, url: &str) -> Result<HttpResponse, String> {
         self.http(method, url, Some(&format!("Bearer {}", self.token_text(name)))).await
     }
 }

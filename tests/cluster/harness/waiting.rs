@@ -6,15 +6,15 @@ use tokio::time::Instant;
 
 /// Long enough for anything that works, even in a debug build on two busy cores with a disk that takes a
 /// third of a second to sync.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a story is started: on such a machine a leader may move by itself, and some stories cannot
 /// continue after that. Only a few times, so that what fails most of the time cannot pass by chance.
-const BEGINNINGS_MAX: u32 = 3;
+const SCENARIO_ATTEMPTS_MAX: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Polls until `probe` returns `Ok`. Panics with the last `Err` when `PATIENCE` runs out.
+/// Polls until `probe` returns `Ok`. Panics with the last `Err` when `WAIT_TIMEOUT` runs out.
 pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut last = String::from("no answer yet");
     while Instant::now() < deadline {
         match tokio::time::timeout_at(deadline, probe()).await {
@@ -24,18 +24,18 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T,
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    panic!("waited {PATIENCE:?} in vain for {what}; last seen: {last}");
+    panic!("waited {WAIT_TIMEOUT:?} in vain for {what}; last seen: {last}");
 }
 
-/// Runs a story, and runs it again if chance has spoilt it. Panics with every `Err` after `BEGINNINGS_MAX`
+/// Runs a story, and runs it again if chance has spoilt it. Panics with every `Err` after `SCENARIO_ATTEMPTS_MAX`
 /// attempts.
-pub async fn begin_again<T>(mut story: impl AsyncFnMut() -> Result<T, String>) -> T {
+pub async fn retry_scenario<T>(mut story: impl AsyncFnMut() -> Result<T, String>) -> T {
     let mut spoilt = Vec::new();
-    for _ in 0..BEGINNINGS_MAX {
+    for _ in 0..SCENARIO_ATTEMPTS_MAX {
         match story().await {
             Ok(value) => return value,
             Err(state) => spoilt.push(state),
         }
     }
-    panic!("begun {BEGINNINGS_MAX} times in vain:\n\n{}", spoilt.join("\n\n"));
+    panic!("begun {SCENARIO_ATTEMPTS_MAX} times in vain:\n\n{}", spoilt.join("\n\n"));
 }

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_revert_is_safe_only_if_a_majority_keeps_the_promises() {
+    fn a_revert_is_safe_only_if_a_majority_keeps_its_state() {
         let epoch = |term| Epoch { term, node: NodeId(0) };
         // The reverted replica has flushed entry 10 of term 2. The others are given as (term, index).
         let table: [(u64, &[_], bool); 9] = [

@@ -20,7 +20,7 @@ fn text(output: &Output) -> String {
 
 /// `EVENKEEL_SIMULATION_SEEDS=FROM..TO` and `EVENKEEL_SIMULATION_SECONDS` ask for more seeds and longer runs.
 #[test]
-fn clusters_keep_their_promises_whatever_the_seed() {
+fn invariants_hold_for_every_seed() {
     let seeds = std::env::var("EVENKEEL_SIMULATION_SEEDS").unwrap_or_else(|_| "0..8".into());
     let seconds = std::env::var("EVENKEEL_SIMULATION_SECONDS").unwrap_or_else(|_| "20".into());
     let ran = simulate(&["seeds", &seeds, "--seconds", &seconds]);
@@ -29,7 +29,7 @@ fn clusters_keep_their_promises_whatever_the_seed() {
 }
 
 #[test]
-fn a_seed_gives_the_same_run_every_time_logged_or_not() {
+fn a_seed_replays_identically() {
     let run = |mut command: Command| {
         let ran = command.output().unwrap();
         let told = text(&ran);
@@ -55,7 +55,7 @@ fn a_seed_gives_the_same_run_every_time_logged_or_not() {
 }
 
 #[test]
-fn what_is_not_understood_is_refused_with_the_usage() {
+fn bad_arguments_print_the_usage() {
     for arguments in [&["seeds", "7"][..], &["seed", "x"], &["seed", "1", "--bug", "none"], &[]] {
         let ran = simulate(arguments);
         assert_eq!(ran.status.code(), Some(2), "{arguments:?}: {}", text(&ran));

@@ -192,7 +192,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_search_agrees_with_trying_every_order(
+    fn the_checker_agrees_with_brute_force(
         shapes in prop::collection::vec((request(), 0u64..6, 0u64..4, 0u64..12, 0u8..8, 0u8..12), 1..6)
     ) {
         let history = history(&shapes);

@@ -38,7 +38,7 @@ fn refused(operations: &[(u64, u64, Request, Answer)]) -> bool {
 }
 
 #[test]
-fn operations_one_after_the_other_are_explained() {
+fn a_sequential_history_passes() {
     check(&[
         (0, 1, Request::Get, Answer::Read(None)),
         (2, 3, put("a"), is(1, 10)),
@@ -53,7 +53,7 @@ fn operations_one_after_the_other_are_explained() {
 }
 
 #[test]
-fn a_lost_write_is_refused() {
+fn a_lost_write_fails() {
     assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, Request::Get, Answer::Read(None))]));
     assert!(refused(&[
         (0, 1, put("a"), is(1, 10)),
@@ -64,7 +64,7 @@ fn a_lost_write_is_refused() {
 }
 
 #[test]
-fn a_stale_read_is_refused_only_when_the_newer_write_was_over() {
+fn a_stale_read_fails_only_after_the_write_returned() {
     let history = |read_began| {
         check(&[
             (0, 1, put("a"), is(1, 10)),
@@ -78,7 +78,7 @@ fn a_stale_read_is_refused_only_when_the_newer_write_was_over() {
 }
 
 #[test]
-fn reads_do_not_go_back() {
+fn reads_are_monotonic() {
     assert!(refused(&[
         (0, 1, put("a"), is(1, 10)),
         (2, 20, put("b"), is(2, 11)),
@@ -88,13 +88,13 @@ fn reads_do_not_go_back() {
 }
 
 #[test]
-fn a_write_applied_twice_is_refused() {
+fn a_write_applied_twice_fails() {
     assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, put("b"), is(3, 12))]));
     assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, Request::Get, read("a", 2, 11))]));
 }
 
 #[test]
-fn an_open_write_may_have_happened_at_any_time_or_never() {
+fn an_indeterminate_write_may_apply_at_any_time_or_never() {
     let open = (2, 0, put("b"), Answer::Unknown);
     let first = (0, 1, put("a"), is(1, 10));
     check(&[first.clone(), open.clone(), (4, 5, Request::Get, read("a", 1, 10))]).unwrap();
@@ -113,7 +113,7 @@ fn an_open_write_may_have_happened_at_any_time_or_never() {
 }
 
 #[test]
-fn an_open_write_does_not_come_back_after_it_was_overwritten() {
+fn an_indeterminate_write_does_not_reappear() {
     assert!(refused(&[
         (0, 1, put("a"), is(1, 10)),
         (2, 0, put("b"), Answer::Unknown),
@@ -124,13 +124,13 @@ fn an_open_write_does_not_come_back_after_it_was_overwritten() {
 }
 
 #[test]
-fn what_was_not_done_has_no_effect() {
+fn a_failed_write_has_no_effect() {
     check(&[(0, 1, put("a"), Answer::NotDone), (2, 3, put("b"), is(1, 10))]).unwrap();
     assert!(refused(&[(0, 1, put("a"), Answer::NotDone), (2, 3, Request::Get, read("a", 1, 10))]));
 }
 
 #[test]
-fn conditions_are_judged() {
+fn conditions_are_checked() {
     let first = (0, 1, put_if("a", Condition::MustNotExist), is(1, 10));
     let failed = |version| Answer::ConditionFailed { current_version: version };
     check(&[first.clone(), (2, 3, put_if("b", Condition::MustNotExist), failed(Some(1)))]).unwrap();
@@ -161,13 +161,13 @@ fn a_position_does_not_match_a_recreated_record() {
 }
 
 #[test]
-fn positions_grow_with_the_order_of_effects() {
+fn positions_increase_in_linearization_order() {
     assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, put("b"), is(2, 9))]));
     assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, Request::Get, read("a", 1, 11))]));
 }
 
 #[test]
-fn keys_are_judged_apart() {
+fn keys_are_checked_independently() {
     let mut history = History::new();
     for (at, key) in [(0, "a"), (2, "b")] {
         let id = history.call(at, 1, key, put(key));
@@ -181,7 +181,7 @@ fn keys_are_judged_apart() {
 }
 
 #[test]
-fn hundreds_of_open_writes_do_not_drown_the_search() {
+fn hundreds_of_indeterminate_writes_stay_tractable() {
     let mut operations = Vec::new();
     for i in 0..300 {
         operations.push((i, 0, put(&format!("open {i}")), Answer::Unknown));
@@ -197,7 +197,7 @@ fn hundreds_of_open_writes_do_not_drown_the_search() {
 }
 
 #[test]
-fn a_search_that_is_too_large_says_so_instead_of_passing() {
+fn an_exhausted_search_does_not_pass() {
     let mut history = History::new();
     for client in 0..12 {
         history.call(0, client, "k", put_if(&client.to_string(), Condition::VersionEquals(client % 5 + 1)));

@@ -25,7 +25,7 @@ fn check(deliveries: &[(&[u64], u64)]) -> Result<(), WatchViolation> {
 }
 
 #[test]
-fn each_change_once_and_in_order_is_right() {
+fn exactly_once_in_order_delivery_passes() {
     check(&[]).unwrap();
     check(&[(&[3], 4), (&[], 4), (&[5], 5), (&[6, 7], 9)]).unwrap();
     // Changes beyond the last delivery may still arrive.
@@ -33,7 +33,7 @@ fn each_change_once_and_in_order_is_right() {
 }
 
 #[test]
-fn a_watcher_is_up_to_date_once_it_has_the_last_acknowledged_change() {
+fn a_watcher_is_current_at_the_last_acknowledged_change() {
     let mut log = WatchLog::new();
     log.begun(1, 4, 0);
     assert!(log.is_up_to_date(1, 4));
@@ -44,7 +44,7 @@ fn a_watcher_is_up_to_date_once_it_has_the_last_acknowledged_change() {
 }
 
 #[test]
-fn a_change_told_again_or_late_is_refused() {
+fn duplicate_or_late_changes_fail() {
     for deliveries in
         [&[(&[3][..], 3), (&[3, 5], 5)][..], &[(&[5, 3], 5)], &[(&[3], 6), (&[5], 6)], &[(&[3, 5], 4)]]
     {
@@ -54,7 +54,7 @@ fn a_change_told_again_or_late_is_refused() {
 }
 
 #[test]
-fn an_acknowledged_change_that_was_passed_over_is_refused() {
+fn a_skipped_acknowledged_change_fails() {
     for deliveries in [&[(&[3][..], 4), (&[7], 7)][..], &[(&[], 3)]] {
         let violation = check(deliveries).unwrap_err();
         assert!(matches!(violation, WatchViolation::Missed { .. }), "{violation}");
@@ -62,7 +62,7 @@ fn an_acknowledged_change_that_was_passed_over_is_refused() {
 }
 
 #[test]
-fn a_change_that_one_watcher_was_told_is_due_to_others_though_it_was_not_acknowledged() {
+fn a_change_seen_by_one_watcher_is_due_to_all() {
     let mut log = WatchLog::new();
     log.delivered(1, 1, delivery(&[5], 5));
     log.begun(2, 1, 0);
@@ -73,7 +73,7 @@ fn a_change_that_one_watcher_was_told_is_due_to_others_though_it_was_not_acknowl
 }
 
 #[test]
-fn what_differs_from_what_was_acknowledged_or_told_to_others_is_refused() {
+fn conflicting_changes_fail() {
     let mut log = WatchLog::new();
     log.acknowledged(1, change(3));
     log.delivered(9, 1, Delivery { changes: vec![Change { value: None, ..change(3) }], position: 3 });
@@ -81,7 +81,7 @@ fn what_differs_from_what_was_acknowledged_or_told_to_others_is_refused() {
 }
 
 #[test]
-fn a_batch_changes_several_keys_at_one_position() {
+fn a_batch_shares_one_position() {
     let mut log = WatchLog::new();
     let changes =
         vec![Change { key: b"a".to_vec(), ..change(3) }, Change { key: b"b".to_vec(), ..change(3) }];

@@ -15,7 +15,7 @@ async fn verify(cluster: &Cluster, flags: &[&str]) -> (Option<i32>, Vec<Value>) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn healthy_replicas_agree_and_their_hash_follows_the_records() {
+async fn healthy_replicas_have_equal_hashes() {
     let cluster = Cluster::start(Spec::new(3, 1)).await;
     let client = cluster.client();
     for number in 0..20 {
@@ -44,7 +44,7 @@ async fn healthy_replicas_agree_and_their_hash_follows_the_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_agree_while_they_are_written_to() {
+async fn replicas_agree_under_writes() {
     let cluster = Cluster::start(Spec::new(3, 3)).await;
     let client = cluster.client();
     let load = Load::with_retries(&client, 8);
@@ -59,11 +59,11 @@ async fn replicas_agree_while_they_are_written_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_down_is_named_as_not_verified() {
+async fn a_down_broker_is_reported_as_unverified() {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
     cluster.client().put("k", "v", None).await.unwrap();
     cluster.kill(2);
-    cluster.wait_until_abandoned(2).await;
+    cluster.wait_until_failed_over(2).await;
     let (code, results) = verify(&cluster, &["--partition", "1"]).await;
     let result = &results[0];
     assert_eq!(

@@ -8,15 +8,15 @@ use evenkeel_protocol::v1::Consistency;
 use http::Method;
 
 use crate::harness::{
-    Cluster, PATIENT_LEASE, Process, Spec, all_led, begin_again, http, leaders, reserve_ports, set,
+    Cluster, Process, RELAXED_LEASE, Spec, all_led, http, leaders, reserve_ports, retry_scenario, set,
     wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_forms_with_every_leader_on_its_primary() {
+async fn a_new_cluster_starts_balanced() {
     let primaries: BTreeMap<u32, u64> = (0..12).map(|at| (at + 1, u64::from(at) % 3)).collect();
-    begin_again(async || {
-        let cluster = Cluster::start(Spec::new(3, 12).broker("raft.lease", PATIENT_LEASE)).await;
+    retry_scenario(async || {
+        let cluster = Cluster::start(Spec::new(3, 12).broker("raft.lease", RELAXED_LEASE)).await;
         let topology = cluster.topology().await;
         let sizes = (topology.cluster_size, topology.partitions_count, topology.replication_factor);
         assert_eq!(sizes, (3, 12, 3));
@@ -28,7 +28,7 @@ async fn a_new_cluster_forms_with_every_leader_on_its_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_founded_while_a_broker_is_away_and_that_one_fetches_what_it_missed() {
+async fn a_cluster_bootstraps_with_a_broker_down() {
     let mut cluster = Cluster::start(Spec::new(3, 2)).await;
     (0..3).for_each(|node| cluster.kill(node));
     for node in 0..3 {
@@ -43,7 +43,7 @@ async fn a_cluster_is_founded_while_a_broker_is_away_and_that_one_fetches_what_i
         if *awaited == serde_json::json!([2]) { Ok(()) } else { Err(told.to_string()) }
     })
     .await;
-    cluster.wait_until_abandoned(2).await;
+    cluster.wait_until_failed_over(2).await;
     let client = cluster.client();
     client.put("early", "bird", None).await.unwrap();
     cluster.restart(2);
@@ -55,7 +55,7 @@ async fn a_cluster_is_founded_while_a_broker_is_away_and_that_one_fetches_what_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn brokers_that_were_given_a_longer_list_are_refused_and_disturb_nobody() {
+async fn brokers_with_a_longer_member_list_are_refused() {
     // With five brokers, partition 4 is on brokers 3, 4 and 0.
     let cluster = Cluster::start(Spec::new(3, 5)).await;
     let client = cluster.client();
@@ -83,7 +83,7 @@ async fn brokers_that_were_given_a_longer_list_are_refused_and_disturb_nobody() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replaced_broker_that_comes_back_beside_its_successor_is_reported_by_the_others() {
+async fn a_duplicate_node_id_is_reported() {
     let cluster = Cluster::start(Spec::new(3, 1)).await;
     let folder = tempfile::tempdir().unwrap();
     let [config, data, log] = ["toml", "data", "log"].map(|name| folder.path().join(name));
@@ -106,7 +106,7 @@ async fn a_replaced_broker_that_comes_back_beside_its_successor_is_reported_by_t
 type Roles = BTreeMap<(u64, u32), (String, String)>;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_gateways_serve_the_same_records_and_every_topology_agrees() {
+async fn two_gateways_agree_on_records_and_topology() {
     let cluster = Cluster::start(Spec::new(3, 4).gateways(2)).await;
     let [first, second] = [0, 1].map(|gateway| cluster.client_of(gateway));
     first.put("written-at-one", "read at the other", None).await.unwrap();

@@ -39,7 +39,7 @@ async fn fill(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_taken_while_a_leader_dies_under_load_restores_every_acknowledged_write_elsewhere() {
+async fn a_backup_during_failover_has_every_acknowledged_write() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("backup.jsonl");
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
@@ -68,7 +68,7 @@ async fn a_backup_taken_while_a_leader_dies_under_load_restores_every_acknowledg
     })
     .await;
     cluster.kill(0);
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     load.progress(400).await;
     let ledger = load.stop().await;
     backup.signal(Signal::CONT);

@@ -52,7 +52,7 @@ pub const LARGE: &str = r#"(() => {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn of_a_thousand_partitions_on_five_brokers_only_what_changed_is_drawn_anew() {
+async fn a_thousand_partitions_redraw_only_what_changed() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     let origin = cluster.api("/");

@@ -7,7 +7,7 @@ use http::Method;
 use serde_json::Value;
 
 use crate::harness::{
-    Cluster, PATIENT_LEASE, Process, Spec, evenkeel, evenkeel_with, http, reserve_ports, wait_until,
+    Cluster, Process, RELAXED_LEASE, Spec, evenkeel, evenkeel_with, http, reserve_ports, wait_until,
 };
 
 struct Operator {
@@ -54,8 +54,8 @@ fn assert_lines_up(text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failure_is_told_by_exit_codes_and_the_way_back_by_the_next_command() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE)).await;
+async fn failures_have_exit_codes_and_remedies() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     let operator = Operator::of(&cluster);
     operator.ends(&["health", "--balanced", "--wait-healthy"], 0).await;
     let (text, _) =
@@ -66,7 +66,7 @@ async fn a_failure_is_told_by_exit_codes_and_the_way_back_by_the_next_command() 
     assert!(line.starts_with("EVENKEEL OK - balanced: 1/1/1"), "{line}");
 
     cluster.stop(0).await;
-    cluster.wait_until_abandoned(0).await;
+    cluster.wait_until_failed_over(0).await;
     let (_, told) = operator.ends(&["health"], 10).await;
     assert!(
         told.contains("degraded: broker 0 does not answer") && told.contains("next: `evenkeel"),
@@ -116,8 +116,8 @@ async fn a_failure_is_told_by_exit_codes_and_the_way_back_by_the_next_command() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn documents_say_the_same_in_every_shape_and_again_and_again() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE)).await;
+async fn output_formats_agree_and_are_stable() {
+    let cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     let operator = Operator::of(&cluster);
     for words in
         [&["status"][..], &["status", "--output", "wide"], &["partitions", "list"], &["top", "--once"]]
@@ -155,7 +155,7 @@ async fn documents_say_the_same_in_every_shape_and_again_and_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_finds_the_step_that_fails_and_packs_no_secret() {
+async fn doctor_finds_the_failure_and_bundles_no_secret() {
     let cluster = Cluster::start_balanced(Spec::new(3, 1)).await;
     let operator = Operator::of(&cluster);
     operator.ends(&["health", "--wait-healthy"], 0).await;
@@ -203,7 +203,7 @@ async fn at_home(home: &std::path::Path, words: &[&str]) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_context_stands_for_addresses() {
+async fn a_context_supplies_addresses() {
     let cluster = Cluster::start_balanced(Spec::new(1, 1)).await;
     let operator = Operator::of(&cluster);
     let home = tempfile::tempdir().unwrap();
@@ -241,7 +241,7 @@ async fn a_context_stands_for_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_installed_and_explained_comes_from_the_program() {
+async fn the_binary_prints_its_assets_and_explanations() {
     let home = tempfile::tempdir().unwrap();
     let pages = home.path().join("man");
     let bad = home.path().join("bad.toml");
@@ -281,7 +281,7 @@ async fn what_is_installed_and_explained_comes_from_the_program() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_priorities_do_not_decide_the_command_line_calls_balanced_what_the_api_does() {
+async fn cli_and_api_agree_on_balance_without_priorities() {
     let cluster = Cluster::start(Spec::new(3, 1).broker("raft.priority_election", false)).await;
     cluster.give(1, 1).await;
     let partition = http(Method::GET, &cluster.api("/cluster/v2/partitions/1")).await.unwrap().json();
@@ -294,7 +294,7 @@ async fn where_priorities_do_not_decide_the_command_line_calls_balanced_what_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_on_the_command_line_has_every_command_and_exit_code() {
+async fn the_cli_page_lists_every_command_and_exit_code() {
     let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/cli.md");
     let page = std::fs::read_to_string(page).unwrap();
     let help = String::from_utf8(evenkeel(["--help"]).await.stdout).unwrap();

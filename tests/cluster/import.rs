@@ -25,7 +25,7 @@ async fn count(client: &Client) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_that_was_killed_goes_on_without_writing_anything_twice() {
+async fn a_killed_import_resumes_without_duplicates() {
     let cluster = Cluster::start(Spec::new(1, 3)).await;
     let client = cluster.client();
     let folder = tempfile::tempdir().unwrap();

@@ -13,9 +13,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::harness::{Cluster, HeldRun, Spec, all_led, begin_again, set, wait_until};
-use crate::reaching::near_brokers;
-use crate::resting::{appends, wait_until_all_rest};
+use crate::connectivity::near_brokers;
+use crate::harness::{Cluster, HeldRun, Spec, all_led, retry_scenario, set, wait_until};
+use crate::quiescence::{appends, wait_until_all_rest};
 use crate::run_takeover::carried_on;
 
 /// Delay from one broker to another.
@@ -102,7 +102,7 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Duration, b
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partitions_of_brokers_far_apart_are_served_however_long_nothing_was_written() {
+async fn distant_brokers_serve_after_idling() {
     // A busy machine sends heartbeats so late that the last one has been answered, and partitions might rest.
     let mut cluster = Cluster::start(Spec::new(3, 3).broker("raft.rest_after", "0s")).await;
     move_apart(&mut cluster).await;
@@ -121,14 +121,14 @@ async fn partitions_of_brokers_far_apart_are_served_however_long_nothing_was_wri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partitions_of_brokers_far_apart_rest_if_heartbeats_are_answered_before_the_next() {
+async fn distant_brokers_quiesce() {
     let mut cluster = Cluster::start(Spec::new(3, 12).broker("raft.heartbeat_interval", "200ms")).await;
     move_apart(&mut cluster).await;
     wait_until_all_rest(&cluster, &[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_was_away_catches_up_over_a_narrow_way() {
+async fn a_broker_catches_up_over_a_slow_link() {
     const PARTITIONS: u32 = 40;
     let mut cluster = Cluster::start(Spec::new(3, PARTITIONS)).await;
     let mut brokers = near_brokers(&cluster);
@@ -150,7 +150,7 @@ async fn a_broker_that_was_away_catches_up_over_a_narrow_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_far_from_all_brokers_rebalances_them_and_cancels_and_carries_on_what_another_one_began() {
+async fn a_distant_gateway_runs_cancels_and_takes_over() {
     const FAR: usize = 1;
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let far = far_brokers(&cluster, WAY_FROM_GATEWAY).await;
@@ -160,7 +160,7 @@ async fn a_gateway_far_from_all_brokers_rebalances_them_and_cancels_and_carries_
     cluster.wait_for_gateway(FAR, "all brokers and all leaders", all_led).await;
     let api = cluster.rebalance_api(FAR);
 
-    begin_again(async || {
+    retry_scenario(async || {
         cluster.give(1, 1).await;
         // A new leader that has not heard from its followers yet hands over to nobody.
         cluster.wait_until_caught_up(0).await;

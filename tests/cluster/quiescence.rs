@@ -3,7 +3,7 @@
 use evenkeel_protocol::v1::Consistency;
 
 use crate::harness::{
-    Cluster, PARTITIONS, PATIENT_LEASE, Spec, leaders, leads_per_broker, terms, wait_until,
+    Cluster, PARTITIONS, RELAXED_LEASE, Spec, leaders, leads_per_broker, terms, wait_until,
 };
 
 fn spec() -> Spec {
@@ -42,8 +42,8 @@ pub async fn appends(cluster: &Cluster) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_write_or_read_of_a_resting_partition_is_served_at_once() {
-    let cluster = resting_cluster(spec().broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_quiesced_partition_serves_at_once() {
+    let cluster = resting_cluster(spec().broker("raft.lease", RELAXED_LEASE)).await;
     let (client, before) = (cluster.client(), terms(&cluster.topology().await));
     for key in 0..40 {
         client.put(format!("k{key}"), "v", None).await.unwrap();
@@ -56,10 +56,10 @@ async fn the_first_write_or_read_of_a_resting_partition_is_served_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_broker_wakes_the_partitions_that_rest_on_it() {
+async fn a_dead_broker_unquiesces_its_partitions() {
     let mut cluster = resting_cluster(spec()).await;
     cluster.kill(1);
-    let topology = cluster.wait_until_abandoned(1).await;
+    let topology = cluster.wait_until_failed_over(1).await;
     assert_eq!(leads_per_broker(&topology)[1], 0);
     assert_eq!(leaders(&topology).len(), 12);
     // No partition rests while one of its replicas is away: that replica would hear nothing when it returns.
@@ -71,10 +71,10 @@ async fn a_dead_broker_wakes_the_partitions_that_rest_on_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_sleeps_loses_the_partitions_that_rest_on_it_and_wakes_as_a_follower() {
-    let mut cluster = resting_cluster(spec().broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_paused_broker_loses_its_quiesced_partitions() {
+    let mut cluster = resting_cluster(spec().broker("raft.lease", RELAXED_LEASE)).await;
     cluster.pause(2);
-    let topology = cluster.wait_until_abandoned(2).await;
+    let topology = cluster.wait_until_failed_over(2).await;
     assert_eq!(leaders(&topology).len(), 12);
     cluster.client().put("k", "written meanwhile", None).await.unwrap();
     cluster.resume(2);
@@ -84,7 +84,7 @@ async fn a_broker_that_sleeps_loses_the_partitions_that_rest_on_it_and_wakes_as_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn resting_partitions_go_home_when_they_are_rebalanced() {
+async fn quiesced_partitions_are_rebalanced() {
     let mut cluster = resting_cluster(spec()).await;
     cluster.lose_and_return(0).await;
     wait_until_all_rest(&cluster, &[0, 1, 2]).await;

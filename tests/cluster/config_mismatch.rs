@@ -1,11 +1,11 @@
 //! Brokers whose shared settings differ are named.
 
-use crate::harness::{Cluster, PATIENT_LEASE, Spec, fixed_partitions, leaders, wait_until};
+use crate::harness::{Cluster, RELAXED_LEASE, Spec, fixed_partitions, leaders, wait_until};
 use crate::identity::{command, configure, until_printed};
 
 #[tokio::test]
-async fn rebalances_come_to_rest_while_priorities_differ() {
-    let spec = Spec::new(3, 1).fixed(&[&["0=3", "1=2", "2=1"]]).broker("raft.lease", PATIENT_LEASE);
+async fn rebalances_converge_while_priorities_differ() {
+    let spec = Spec::new(3, 1).fixed(&[&["0=3", "1=2", "2=1"]]).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start(spec).await;
     for (node, primary) in [(0, 0), (1, 2)] {
         configure(&cluster, node, "partitioning.fixed", fixed_partitions(&[&["2=3", "1=2", "0=1"]]));
@@ -22,7 +22,7 @@ async fn rebalances_come_to_rest_while_priorities_differ() {
 }
 
 #[tokio::test]
-async fn other_settings_are_named_until_they_agree() {
+async fn mismatched_settings_are_reported_until_they_agree() {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
     configure(&cluster, 2, "raft.priority_election", false);
     cluster.stop_and_return(2).await;

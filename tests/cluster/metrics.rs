@@ -3,7 +3,8 @@
 use evenkeel_protocol::v1::PutRequest;
 
 use crate::harness::{
-    Cluster, ENDLESS_LEASE, PARTITIONS, PATIENT_LEASE, PATIENT_PARKING, Scrape, Spec, leaders, wait_until,
+    Cluster, ENDLESS_LEASE, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Scrape, Spec, leaders,
+    wait_until,
 };
 
 const WRITES: u64 = 60;
@@ -34,7 +35,7 @@ const BROKER_METRICS: [(&str, &str); 18] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_metric_of_zeebes_dashboard_is_there() {
+async fn zeebes_dashboard_metrics_are_exported() {
     let spec = Spec::new(3, 1).broker("raft.snapshot_after_entries", 20).broker("raft.log_entries_kept", 5);
     let mut cluster = Cluster::start_balanced(spec).await;
     let client = cluster.client();
@@ -43,7 +44,7 @@ async fn every_metric_of_zeebes_dashboard_is_there() {
     cluster.kill(2);
     let writes = (0..LOG_ENTRIES_LOST).map(|i| client.put(format!("k{i}"), "v", None));
     futures::future::try_join_all(writes).await.unwrap();
-    cluster.wait_until_past_the_logs(2).await;
+    cluster.wait_until_snapshot_needed(2).await;
     cluster.restart(2);
     cluster.wait_until_caught_up(2).await;
     cluster.lose_and_return(0).await;
@@ -61,9 +62,10 @@ async fn every_metric_of_zeebes_dashboard_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counters_and_indexes_match_what_was_written() {
-    let spec =
-        Spec::new(3, 1).broker("raft.lease", PATIENT_LEASE).gateway("routing.park_timeout", PATIENT_PARKING);
+async fn counters_and_indexes_match_the_writes() {
+    let spec = Spec::new(3, 1)
+        .broker("raft.lease", RELAXED_LEASE)
+        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let cluster = Cluster::start_balanced(spec).await;
     // Not through the client, which repeats writes that take long: they take effect once, but add another
     // entry.
@@ -137,7 +139,7 @@ async fn counters_and_indexes_match_what_was_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_committed_is_counted_by_the_leader_alone() {
+async fn only_the_leader_counts_uncommitted_entries() {
     let mut spec = Spec::new(4, 1).broker("raft.lease", ENDLESS_LEASE);
     spec.replication_factor = 4;
     let mut cluster = Cluster::start_balanced(spec).await;
@@ -162,11 +164,11 @@ async fn what_is_not_committed_is_counted_by_the_leader_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_shows_which_broker_leads_which_partition() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", PATIENT_LEASE)).await;
+async fn a_gateway_exports_partition_roles() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     shows_leaders(&cluster).await;
     cluster.stop(1).await;
-    cluster.wait_until_abandoned(1).await;
+    cluster.wait_until_failed_over(1).await;
     shows_leaders(&cluster).await;
 }
 

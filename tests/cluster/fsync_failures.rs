@@ -82,7 +82,7 @@ async fn assert_stopped(broker: &mut Process) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_whose_sync_fails_stops_and_acknowledges_nothing_after_it() {
+async fn a_failed_fsync_stops_the_broker() {
     let folder = tempfile::tempdir().unwrap();
     // The write that fails gets no answer for as long as that.
     let spec = Spec::new(1, 1).gateway("routing.park_timeout", "1s");
@@ -104,7 +104,7 @@ async fn a_broker_whose_sync_fails_stops_and_acknowledges_nothing_after_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_the_syncs_of_all_brokers_fail_under_load_what_was_acknowledged_is_there_afterwards() {
+async fn failed_fsyncs_on_all_brokers_lose_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;
     let flag = with_failing_syncs(&mut cluster, folder.path()).await;
@@ -146,7 +146,7 @@ async fn led_by_one_whose_syncs_may_hang(partitions: u32, folder: &Path) -> (Clu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_whose_syncs_hang_leads_nothing_however_little_waits_for_them_until_they_go_on() {
+async fn a_broker_with_a_hung_fsync_leads_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, flag) = led_by_one_whose_syncs_may_hang(6, folder.path()).await;
     std::fs::write(&flag, "").unwrap();
@@ -166,7 +166,7 @@ async fn a_broker_whose_syncs_hang_leads_nothing_however_little_waits_for_them_u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_broker_led_is_led_by_others_while_its_syncs_hang_whether_it_rested_or_not() {
+async fn a_hung_fsync_moves_active_and_quiesced_leaders() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, flag) = led_by_one_whose_syncs_may_hang(6, folder.path()).await;
     std::fs::write(&flag, "").unwrap();

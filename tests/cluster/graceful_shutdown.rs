@@ -11,22 +11,23 @@ use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 
 use crate::harness::{
-    Cluster, ClusterPorts, ENDLESS_LEASE, Load, PATIENT_PARKING, PATIENT_PROBE, Process, Spec, http, leaders,
-    reserve_ports, wait_until,
+    Cluster, ClusterPorts, ENDLESS_LEASE, Load, Process, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, Spec,
+    http, leaders, reserve_ports, wait_until,
 };
 use crate::rare_outcomes::VotesOnly;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_asked_to_stop_hands_over_first_so_that_no_request_fails_or_waits_for_a_lease() {
-    let spec =
-        Spec::new(3, 6).broker("raft.lease", ENDLESS_LEASE).gateway("routing.park_timeout", PATIENT_PARKING);
+async fn a_stopping_broker_transfers_its_leaders_first() {
+    let spec = Spec::new(3, 6)
+        .broker("raft.lease", ENDLESS_LEASE)
+        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let load = Load::without_retries(cluster.records(), 2);
     load.progress(100).await;
     cluster.brokers[1].signal(Signal::TERM);
     let status = cluster.brokers[1].ended().await;
     assert_eq!(status.code(), Some(0));
-    let topology = cluster.wait_until_abandoned(1).await;
+    let topology = cluster.wait_until_failed_over(1).await;
     load.progress(200).await;
     let ledger = load.stop().await;
     ledger.assert_no_failures();
@@ -42,9 +43,9 @@ async fn a_broker_that_is_asked_to_stop_hands_over_first_so_that_no_request_fail
 /// A rebalance may give the primary time to catch up. A leader that is asked to stop meanwhile has no such
 /// time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_asked_to_stop_while_it_waits_for_a_slow_successor_takes_another() {
+async fn a_stopping_broker_abandons_a_slow_successor() {
     let spec = Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", ENDLESS_LEASE);
-    let spec = spec.broker("transfer.probe_timeout", PATIENT_PROBE);
+    let spec = spec.broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     cluster.give(1, 1).await;
     // A leader does not wait for a broker that has never answered it.
@@ -79,11 +80,11 @@ async fn a_broker_that_is_asked_to_stop_while_it_waits_for_a_slow_successor_take
 
     cluster.brokers[1].signal(Signal::TERM);
     assert_eq!(cluster.brokers[1].ended().await.code(), Some(0));
-    assert_eq!(leaders(&cluster.wait_until_abandoned(1).await)[&1], 0);
+    assert_eq!(leaders(&cluster.wait_until_failed_over(1).await)[&1], 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_is_asked_to_stop_says_that_it_is_not_ready_and_serves_on_for_a_while() {
+async fn a_stopping_gateway_turns_unready_and_keeps_serving() {
     let mut cluster = Cluster::start_balanced(Spec::new(1, 1).gateway("network.leave_delay", "5s")).await;
     cluster.gateways[0].signal(Signal::TERM);
     wait_until("the gateway not to be ready", async || {
@@ -98,7 +99,7 @@ async fn a_gateway_that_is_asked_to_stop_says_that_it_is_not_ready_and_serves_on
 
 /// As a hook does after certificates have been renewed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_told_to_read_its_files_again_serves_on() {
+async fn a_reload_signal_does_not_stop_a_server() {
     let mut cluster = Cluster::start(Spec::new(1, 1)).await;
     for server in cluster.brokers.iter_mut().chain(&mut cluster.gateways) {
         server.signal(Signal::HUP);
@@ -113,7 +114,7 @@ async fn a_server_that_is_told_to_read_its_files_again_serves_on() {
 
 /// As on a full disk, or with a pipe that nobody reads any more.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_whose_log_cannot_be_written_serves_and_stops_in_order() {
+async fn unwritable_log_output_does_not_stop_a_broker() {
     let folder = tempfile::tempdir().unwrap();
     let mut broker = broker_that_logs_to("/dev/full", folder.path()).await;
     broker.signal(Signal::TERM);
@@ -122,7 +123,7 @@ async fn a_broker_whose_log_cannot_be_written_serves_and_stops_in_order() {
 
 /// As with a broker that a script has started.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_only_logs_to_a_terminal_stops_in_order_when_that_is_closed() {
+async fn a_closed_terminal_stops_a_broker_gracefully() {
     let folder = tempfile::tempdir().unwrap();
     let (terminal, name) = open_terminal();
     let mut broker = broker_that_logs_to(&name, folder.path()).await;

@@ -6,8 +6,8 @@ use evenkeel_protocol::partition_of;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, PATIENT_LEASE, PATIENT_PROBE, RebalanceApi, Spec, begin_again, partition_of as told_of, pending,
-    wait_until,
+    Cluster, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RebalanceApi, Spec, partition_of as told_of, pending,
+    retry_scenario, wait_until,
 };
 
 /// Results that a busy machine alone may cause: a leader that is silent for a moment, or a transfer that
@@ -71,14 +71,15 @@ async fn write_to(cluster: &Cluster, partition: u32, values: usize) {
 
 /// The primaries of partitions 1 to 8 are brokers 0, 1, 2, 3, 0, 1, 2, 3. Broker 3 is away.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_with_a_broker_away_equals_the_run_with_all_that_it_skips() {
-    let spec =
-        Spec::new(4, 8).broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE);
+async fn a_dry_run_matches_the_run_with_a_broker_down() {
+    let spec = Spec::new(4, 8)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let api = cluster.rebalance_api(0);
     cluster.stop(3).await;
-    cluster.wait_until_abandoned(3).await;
-    let (planned, done, run) = begin_again(async || {
+    cluster.wait_until_failed_over(3).await;
+    let (planned, done, run) = retry_scenario(async || {
         // Partition 4 ranks brokers 3, 0, 1, and partition 8 ranks brokers 3, 1, 0. One is led by the best
         // broker that is left, the other by the worst.
         for (partition, to) in [(1, 1), (4, 0), (5, 0), (8, 0)] {
@@ -100,7 +101,7 @@ async fn a_dry_run_with_a_broker_away_equals_the_run_with_all_that_it_skips() {
     assert_eq!(told_of(&run, 8)["to"], "1", "the next best: {run}");
 
     // Once more: only what cannot be done is left.
-    let again = async |body: Value| begin_again(async || planned_and_run(&api, &body).await).await;
+    let again = async |body: Value| retry_scenario(async || planned_and_run(&api, &body).await).await;
     let (planned, done, run) = again(json!({})).await;
     assert_eq!(planned, done, "{run}");
     assert_eq!(results(&done), [(4, "UNREACHABLE"), (8, "UNREACHABLE")], "{run}");
@@ -116,9 +117,9 @@ async fn a_dry_run_with_a_broker_away_equals_the_run_with_all_that_it_skips() {
 
 /// The leader finds out that the primary hangs, unless the pause is noticed before the run is planned.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_whose_primary_hangs_tells_of_the_next_best_as_a_dry_run_would() {
+async fn a_run_reports_the_next_best_when_its_target_hangs() {
     // Broker 0 leads the system group, and is never paused.
-    let spec = Spec::new(3, 1).fixed(&[&["1=3", "2=2", "0=1"]]).broker("raft.lease", PATIENT_LEASE);
+    let spec = Spec::new(3, 1).fixed(&[&["1=3", "2=2", "0=1"]]).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
     let api = cluster.rebalance_api(0);
     cluster.give(1, 0).await;
@@ -139,10 +140,10 @@ async fn a_run_whose_primary_hangs_tells_of_the_next_best_as_a_dry_run_would() {
 /// A paused process keeps its connections for a second. Until then it may still lead, as far as anybody who
 /// is asked knows.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_finds_a_target_that_lags_or_hangs_just_as_the_run_does() {
+async fn a_dry_run_detects_lagging_and_hung_targets() {
     // Broker 0 leads the system group, and is never paused.
     let layout: [&[&str]; 2] = [&["2=3", "1=2", "0=1"], &["0=3", "1=2", "2=1"]];
-    let spec = Spec::new(3, 2).fixed(&layout).broker("raft.lease", PATIENT_LEASE);
+    let spec = Spec::new(3, 2).fixed(&layout).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
     let api = cluster.rebalance_api(0);
     wait_until("a dry run and a run before the pause is noticed", async || {

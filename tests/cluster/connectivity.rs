@@ -11,10 +11,10 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::distance::{WAY, far_brokers, reroute};
 use crate::harness::{
-    Cluster, Load, PATIENT_LEASE, PATIENT_PROBE, Spec, begin_again, http, leaders, wait_until,
+    Cluster, Load, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, retry_scenario, wait_until,
 };
+use crate::high_latency::{WAY, far_brokers, reroute};
 
 pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
     let ports = cluster.ports.brokers.iter().enumerate();
@@ -47,12 +47,13 @@ async fn way_to(cluster: &Cluster, node: usize) -> (String, AbortHandle) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leadership_that_was_given_to_a_broker_far_away_stays_there() {
-    let spec =
-        Spec::new(3, 1).broker("raft.lease", PATIENT_LEASE).broker("transfer.probe_timeout", PATIENT_PROBE);
+async fn a_distant_leader_keeps_its_leadership() {
+    let spec = Spec::new(3, 1)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start(spec).await;
     move_last_away(&mut cluster).await;
-    begin_again(async || {
+    retry_scenario(async || {
         cluster.give(1, 0).await;
         let answer = wait_until("broker 2 to have answered the leader", async || {
             let ask = StepDownRequest { partition_id: 1, candidates: vec![2], ..Default::default() };
@@ -71,11 +72,11 @@ async fn a_leadership_that_was_given_to_a_broker_far_away_stays_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_stops_under_load_gives_its_partition_to_one_nearby_if_the_best_is_too_far() {
-    let spec = Spec::new(3, 1).fixed(&[&["0=3", "2=2", "1=1"]]).broker("raft.lease", PATIENT_LEASE);
+async fn a_stopping_broker_prefers_a_nearby_successor() {
+    let spec = Spec::new(3, 1).fixed(&[&["0=3", "2=2", "1=1"]]).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start(spec).await;
     move_last_away(&mut cluster).await;
-    begin_again(async || {
+    retry_scenario(async || {
         cluster.give(1, 0).await;
         let load = Load::with_retries(&cluster.client(), 1);
         load.progress(50).await;
@@ -101,7 +102,7 @@ async fn a_broker_that_stops_under_load_gives_its_partition_to_one_nearby_if_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_reaches_no_majority_makes_way_for_its_follower_that_does() {
+async fn a_leader_without_quorum_steps_down_for_its_follower() {
     let mut spec = Spec::new(5, 1);
     spec.replication_factor = 5;
     let mut cluster = Cluster::start(spec).await;
@@ -128,7 +129,7 @@ async fn a_leader_that_reaches_no_majority_makes_way_for_its_follower_that_does(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_to_which_no_other_can_connect_leads_nothing_even_if_all_others_are_drained() {
+async fn a_broker_without_inbound_connections_leads_nothing() {
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;
     let (address, way) = way_to(&cluster, 0).await;
     let near = near_brokers(&cluster);

@@ -5,7 +5,7 @@ use rustix::process::Signal;
 
 use crate::chromium::Page;
 use crate::harness::{Cluster, Spec};
-use crate::size::LARGE;
+use crate::scale::LARGE;
 
 /// Makes the page wait for half a second where it would wait for thirty.
 const IMPATIENT: &str = "(() => {
@@ -67,7 +67,7 @@ const HEARD_SINCE: &str = "(async () => {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_gateway_that_hangs_is_not_called_live() {
+async fn a_hung_gateway_is_not_shown_as_live() {
     let mut cluster = Cluster::start_balanced(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(IMPATIENT).await;
@@ -83,7 +83,7 @@ async fn a_gateway_that_hangs_is_not_called_live() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_late_answer_takes_nobody_off_the_page_that_they_went_to() {
+async fn a_late_response_does_not_navigate() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(UNANSWERED).await;
@@ -127,7 +127,7 @@ async fn a_late_answer_takes_nobody_off_the_page_that_they_went_to() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_page_that_nobody_sees_holds_no_connection_and_goes_on_when_it_is_seen() {
+async fn a_hidden_page_closes_its_stream_until_shown() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(LARGE).await;
@@ -156,7 +156,7 @@ async fn a_page_that_nobody_sees_holds_no_connection_and_goes_on_when_it_is_seen
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_proxy_that_refuses_is_asked_again_and_who_may_not_look_for_a_token() {
+async fn proxy_errors_are_retried_and_denials_ask_for_a_token() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     page.prepare(REFUSED_ONCE).await;
