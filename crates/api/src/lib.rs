@@ -1,1 +1,27 @@
-//! The types of the HTTP API, declared once for the gateway, the controller and the CLI.
+//! The request and response types of the HTTP API, declared once for the gateway, the controller and the CLI.
+//!
+//! Each module holds one resource. The gateway generates the schemas of its OpenAPI document from these
+//! types, so their doc comments are written for users of the API.
+//!
+//! A client must be able to read the responses of older and newer gateways:
+//!
+//! - Responses may have unknown fields, and their enums are wrapped in [`Open`].
+//! - A field that release 0.1.0 does not send is an `Option` or has a default.
+//! - An `Option` is sent as `null`, unless its description says "Absent".
+//!
+//! Times are in RFC 3339, and durations in ISO 8601.
+
+pub mod actuator;
+pub mod audit;
+pub mod brokers;
+mod open;
+pub mod ownership;
+pub mod partitions;
+pub mod problem;
+pub mod rebalance;
+pub mod records;
+pub mod restart_risk;
+pub mod topology;
+pub mod verify;
+
+pub use open::Open;

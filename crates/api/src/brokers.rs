@@ -1,0 +1,115 @@
+//! Brokers and drains: `/cluster/v2/brokers`.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::partitions::Partition;
+
+/// All brokers, and what they agree on.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BrokerList {
+    pub brokers: Vec<Broker>,
+    /// Null until the cluster has one.
+    pub cluster_uuid: Option<String>,
+    /// Decides which formats and features are in use, such as `0.2`.
+    #[serde(default)]
+    pub cluster_version: String,
+    /// Settings that must be the same on all brokers, and are not.
+    #[serde(default)]
+    pub disagreements: Vec<Disagreement>,
+}
+
+/// A setting that differs between brokers.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Disagreement {
+    pub setting: String,
+    pub values: Vec<SettingValue>,
+}
+
+/// One value of a setting, and the brokers that have it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SettingValue {
+    pub value: String,
+    pub brokers: Vec<u64>,
+}
+
+/// A broker, as the gateway sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Broker {
+    pub node_id: u64,
+    pub host: String,
+    pub port: u32,
+    pub version: String,
+    pub uuid: String,
+    pub reachable: bool,
+    pub drained: bool,
+    /// Null if it is not drained. Absent except in the list of brokers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub drained_since: Option<Option<String>>,
+    /// It is transferring its leaderships before it stops.
+    pub stopping: bool,
+    /// The number of partitions that it leads.
+    pub leaders: usize,
+    /// The number of partitions whose preferred leader it is.
+    pub primaries: usize,
+    pub replicas: usize,
+    /// The number of records in the partitions that it leads.
+    pub records: u64,
+    pub replicated_bytes_total: u64,
+    pub disk_free_bytes: Option<u64>,
+    pub disk_size_bytes: Option<u64>,
+    /// It accepts no writes until space is freed.
+    pub disk_full: bool,
+    /// Its disk does not respond, so it can neither vote nor persist writes.
+    pub disk_hangs: bool,
+    /// Its state database is corrupt, so it leads only if no other broker can. Stays true after it has exited.
+    pub state_damaged: bool,
+    /// Null without TLS, and while unknown.
+    pub certificate_expires_at: Option<String>,
+    /// The highest cluster version that it accepts; null while unknown.
+    pub cluster_version_max: Option<String>,
+    /// Why the gateway ignores the process at its address, with the remedy.
+    pub refused: Option<String>,
+    /// Its replicas of these partitions differ from the majority, and are out of service until rebuilt.
+    #[serde(default)]
+    pub quarantined_partitions: Vec<u32>,
+    /// Its replicas of these partitions differ from others, and no majority agrees.
+    #[serde(default)]
+    pub disputed_partitions: Vec<u32>,
+}
+
+/// A broker with the partitions that it replicates.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BrokerDetail {
+    #[serde(flatten)]
+    pub broker: Broker,
+    pub partitions: Vec<Partition>,
+}
+
+/// The response to a drain.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Drained {
+    /// Always true.
+    pub drained: bool,
+    pub node_id: u64,
+    /// The rebalance that moves its leaderships away; null if there is none.
+    pub rebalance_id: Option<u64>,
+}
+
+/// The response to an undrain.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Undrained {
+    /// Always false.
+    #[serde(default)]
+    pub drained: bool,
+    pub node_id: u64,
+    pub was_drained: bool,
+}

@@ -1,0 +1,65 @@
+//! The whole cluster: Zeebe's `/v2/topology`, and the events of `/cluster/v2/topology/events`.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::Open;
+use crate::brokers::Broker;
+use crate::partitions::{Partition, ReplicaHealth, Role};
+
+/// The topology in Zeebe's format.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Topology {
+    /// Only the reachable brokers.
+    pub brokers: Vec<TopologyBroker>,
+    pub cluster_size: u32,
+    pub partitions_count: u32,
+    pub replication_factor: u32,
+    pub gateway_version: String,
+}
+
+/// A broker in Zeebe's format.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TopologyBroker {
+    pub node_id: u64,
+    pub host: String,
+    pub port: u32,
+    pub partitions: Vec<TopologyReplica>,
+    pub version: String,
+}
+
+/// A replica in Zeebe's format, which shows a candidate as a follower.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TopologyReplica {
+    pub partition_id: u32,
+    #[schema(value_type = Role)]
+    pub role: Open<Role>,
+    #[schema(value_type = ReplicaHealth)]
+    pub health: Open<ReplicaHealth>,
+}
+
+/// The data of a `snapshot` event: the whole cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterSnapshot {
+    pub cluster_size: u32,
+    pub partitions_count: u32,
+    pub replication_factor: u32,
+    pub priority_election: bool,
+    pub gateway_version: String,
+    /// The leader of the system group. Without one, no rebalance can start.
+    pub system_leader: Option<u64>,
+    pub brokers: Vec<Broker>,
+    pub partitions: Vec<Partition>,
+}
+
+/// The data of a `changed` event: the brokers and partitions that changed, each in full.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterChanges {
+    pub brokers: Vec<Broker>,
+    pub partitions: Vec<Partition>,
+}
