@@ -295,7 +295,7 @@ async fn cli_and_api_agree_on_balance_without_priorities() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cli_page_lists_every_command_and_exit_code() {
-    let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/cli.md");
+    let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli.md");
     let page = std::fs::read_to_string(page).unwrap();
     let help = String::from_utf8(evenkeel(["--help"]).await.stdout).unwrap();
     let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
@@ -308,7 +308,7 @@ async fn the_cli_page_lists_every_command_and_exit_code() {
     for name in names.iter().filter(|name| **name != "help") {
         assert!(
             page.contains(&format!("`evenkeel {name}")),
-            "docs/cli.md does not tell of `evenkeel {name}`"
+            "docs/reference/cli.md does not mention `evenkeel {name}`"
         );
     }
     let codes = help.lines().skip_while(|line| *line != "Exit codes:").skip(1);
@@ -320,7 +320,7 @@ async fn the_cli_page_lists_every_command_and_exit_code() {
     for (code, meaning) in codes {
         assert!(
             page.contains(&format!("| {code} | {meaning} |")),
-            "docs/cli.md has no row | {code} | {meaning} |"
+            "docs/reference/cli.md has no row | {code} | {meaning} |"
         );
     }
 }

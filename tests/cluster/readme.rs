@@ -1,4 +1,4 @@
-//! Everything that README, ARCHITECTURE and the pages in docs name exists.
+//! Checks that the commands, settings, links and files named in the documentation exist.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use evenkeel_settings::Settings;
 
 use crate::harness::evenkeel;
+
+/// Paths that pages name in a broker's data directory, not in the repository.
+const DATA_DIRECTORY_PATHS: [&str; 2] = ["log/", "state/"];
 
 /// A page, and its path from the root of the repository.
 struct Page {
@@ -28,18 +31,30 @@ fn page(path: impl Into<PathBuf>) -> Page {
     Page { path, text }
 }
 
-fn pages_in(folder: &str) -> Vec<Page> {
+/// The paths of the pages directly in `folder`, sorted.
+pub fn page_paths(folder: &str) -> Vec<String> {
     let entries = std::fs::read_dir(root().join(folder)).unwrap();
-    let paths = entries.map(|entry| Path::new(folder).join(entry.unwrap().file_name()));
-    paths.filter(|path| path.extension().is_some_and(|ending| ending == "md")).map(page).collect()
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let mut paths: Vec<String> =
+        names.filter(|name| name.ends_with(".md")).map(|name| format!("{folder}/{name}")).collect();
+    assert!(!paths.is_empty(), "{folder} has no pages");
+    paths.sort();
+    paths
 }
 
-/// The runbooks are not among these: tests/monitoring checks them.
+/// The paths of all pages under `docs`, except the runbooks, which `tests/monitoring` checks.
+pub fn manual_paths() -> Vec<String> {
+    ["docs", "docs/operations", "docs/reference", "docs/internals"].into_iter().flat_map(page_paths).collect()
+}
+
+/// The manual and the pages at the root of the repository.
 fn documents() -> Vec<Page> {
-    let mut documents = pages_in("docs");
-    assert!(documents.len() > 1, "docs has no pages");
-    documents.extend([page("README.md"), page("ARCHITECTURE.md")]);
-    documents
+    manual_paths().into_iter().chain(page_paths(".")).map(page).collect()
+}
+
+fn all_pages() -> impl Iterator<Item = Page> {
+    let others = ["docs/runbooks", "deploy", "dashboards"].into_iter().flat_map(page_paths);
+    documents().into_iter().chain(others.map(page))
 }
 
 /// A page's prose and its code blocks, in turn. A code block has its language in the first line.
@@ -77,7 +92,7 @@ fn in_code(prose: &str) -> impl Iterator<Item = &str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_command_and_flag_that_the_documents_show_is_in_the_help() {
+async fn documented_commands_and_flags_exist() {
     let readme = page("README.md");
     let names: BTreeSet<&str> = shown_commands(&readme.text).iter().map(|words| words[0]).collect();
     for expected in ["dev", "demo", "status", "rebalance", "put", "get"] {
@@ -88,15 +103,15 @@ async fn every_command_and_flag_that_the_documents_show_is_in_the_help() {
         for words in shown_commands(&text) {
             let command = format!("{}: evenkeel {}", path.display(), words.join(" "));
             assert!(lists(&top, words[0]), "{command}: not a command:\n{top}");
-            let mut told = help(&[words[0], "--help"]).await;
+            let mut usage = help(&[words[0], "--help"]).await;
             if let Some(part) = words.get(1)
-                && lists(&told, part)
+                && lists(&usage, part)
             {
-                told = help(&[words[0], part, "--help"]).await;
+                usage = help(&[words[0], part, "--help"]).await;
             }
             for flag in words.iter().filter(|word| word.starts_with("--")) {
                 let flag = flag.split('=').next().unwrap();
-                assert!(told.split_whitespace().any(|word| word == flag), "{command}: no {flag}:\n{told}");
+                assert!(usage.split_whitespace().any(|word| word == flag), "{command}: no {flag}:\n{usage}");
             }
         }
     }
@@ -117,8 +132,8 @@ fn lists(help: &str, command: &str) -> bool {
 }
 
 #[test]
-fn the_configuration_page_has_every_setting_with_its_default_and_its_help() {
-    let Page { text, .. } = page("docs/configuration.md");
+fn configuration_reference_matches_the_settings() {
+    let Page { text, .. } = page("docs/reference/configuration.md");
     let (broker, gateway) = text.split_once("\n## Gateway\n").unwrap();
     assert_eq!(described(broker), settings::<evenkeel_broker::Options>());
     assert_eq!(described(gateway), settings::<evenkeel_gateway::Options>());
@@ -126,7 +141,7 @@ fn the_configuration_page_has_every_setting_with_its_default_and_its_help() {
 
 /// The rows of the page's tables that describe keys.
 fn described(text: &str) -> BTreeSet<String> {
-    let tables = text.split("\n\n").filter(|part| part.trim_start().starts_with("| key |"));
+    let tables = text.split("\n\n").filter(|part| part.trim_start().starts_with("| Key |"));
     tables.flat_map(str::lines).filter(|line| line.starts_with("| `")).map(str::to_owned).collect()
 }
 
@@ -141,10 +156,9 @@ fn settings<T: Settings>() -> BTreeSet<String> {
 }
 
 #[test]
-fn every_link_of_the_documents_leads_somewhere() {
+fn links_resolve() {
     let mut followed = 0;
-    let folders = ["docs/runbooks", "deploy", "dashboards"];
-    for Page { path, text } in documents().into_iter().chain(folders.into_iter().flat_map(pages_in)) {
+    for Page { path, text } in all_pages() {
         let links = text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap());
         for link in links.filter(|link| !link.starts_with("http")) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
@@ -169,13 +183,21 @@ fn every_link_of_the_documents_leads_somewhere() {
 }
 
 #[test]
-fn every_table_of_the_documents_is_whole() {
-    let folders = ["docs/runbooks", "deploy", "dashboards"];
-    for Page { path, text } in documents().into_iter().chain(folders.into_iter().flat_map(pages_in)) {
+fn the_index_links_to_every_page() {
+    let index = page_text("docs/README.md");
+    for path in manual_paths().iter().filter(|path| *path != "docs/README.md") {
+        let link = format!("]({})", path.strip_prefix("docs/").unwrap());
+        assert!(index.contains(&link), "docs/README.md does not link to {path}");
+    }
+}
+
+#[test]
+fn tables_have_headers() {
+    for Page { path, text } in all_pages() {
         let prose = parts(&text).filter(|(is_code, _)| !is_code).map(|(_, prose)| prose);
         for table in prose.flat_map(|prose| prose.split("\n\n")).filter(|part| part.starts_with("| ")) {
             let ruled = table.lines().nth(1).is_some_and(|line| line.starts_with("| -"));
-            assert!(ruled, "{}: rows without a head, which are shown as text: {table}", path.display());
+            assert!(ruled, "{}: a table without a header renders as text: {table}", path.display());
         }
     }
 }
@@ -188,9 +210,11 @@ fn anchor_of(heading: &str) -> String {
 }
 
 #[test]
-fn every_file_and_folder_that_the_documents_name_exists() {
+fn documented_paths_exist() {
     let mut paths = Vec::new();
-    for folder in ["crates", "proto", "tests", "deploy", "dashboards", "docs", "fuzz", ".ci"] {
+    for folder in
+        ["crates", "proto", "tests", "deploy", "dashboards", "docs", "fuzz", "benches", "patches", ".ci"]
+    {
         collect(&root().join(folder), Path::new(folder), &mut paths);
     }
     let is_path = |text: &&str| {
@@ -205,7 +229,7 @@ fn every_file_and_folder_that_the_documents_name_exists() {
             .filter(is_path)
             .filter(|name| {
                 let parts: Vec<&str> = name.trim_end_matches('/').split('/').collect();
-                !["log/", "state/"].contains(name) && !paths.iter().any(|path| ends_like(path, &parts))
+                !DATA_DIRECTORY_PATHS.contains(name) && !paths.iter().any(|path| ends_like(path, &parts))
             })
             .collect();
         assert!(missing.is_empty(), "{}: {missing:?}", path.display());
@@ -224,9 +248,10 @@ fn collect(folder: &Path, name: &Path, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
         let path = name.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => collect(&entry.path(), &path, into),
-            false => into.push(path),
+        if entry.file_type().unwrap().is_dir() {
+            collect(&entry.path(), &path, into);
+        } else {
+            into.push(path);
         }
     }
 }

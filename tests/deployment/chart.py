@@ -270,9 +270,9 @@ def check_upgrades(folder, chart):
 
 
 def check_backup(folder, chart, version):
-    """The job that docs/operations.md shows reaches a cluster that was installed as deploy/README.md says, and is let in."""
+    """The job that docs/operations/backup.md shows reaches a cluster that was installed as deploy/README.md says, and is let in."""
     root = pathlib.Path(folder).resolve().parents[2]
-    shown = [text.split("```")[0] for text in (root / "docs/operations.md").read_text().split("```yaml\n")[1:]]
+    shown = [text.split("```")[0] for text in (root / "docs/operations/backup.md").read_text().split("```yaml\n")[1:]]
     [job] = [yaml.safe_load(text) for text in shown if "kind: CronJob" in text]
     kubernetes_validate.validate(job, version, strict=True)
     pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]

@@ -60,7 +60,7 @@ fn systemd_accepts_the_units() {
         copy
     };
     std::fs::create_dir(folder.path().join("evenkeel-broker.service.d")).unwrap();
-    for (name, page) in [("pre-stop", "deploy/README.md"), ("data", "docs/configuration.md")] {
+    for (name, page) in [("pre-stop", "deploy/README.md"), ("data", "docs/reference/configuration.md")] {
         write(&format!("evenkeel-broker.service.d/{name}.conf"), drop_in(page));
     }
     for name in UNITS {
@@ -133,7 +133,7 @@ fn broker_and_gateway_samples_share_no_key() {
 /// A folder that is only writable also exists, empty, without its disk.
 #[test]
 fn the_data_directory_drop_in_is_writable_and_mounted() {
-    let drop_in = drop_in("docs/configuration.md");
+    let drop_in = drop_in("docs/reference/configuration.md");
     let line = |key: &str| drop_in.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     assert_eq!(line("ReadWritePaths="), line("RequiresMountsFor="));
     let broker = std::fs::read_to_string(unit(UNITS[0])).unwrap();

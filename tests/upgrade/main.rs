@@ -1,5 +1,5 @@
 //! A rolling upgrade under load from release 0.1.0, with a rollback on the way. It follows the steps in
-//! docs/compatibility.md.
+//! docs/operations/upgrading.md.
 //!
 //! The test needs a binary of that release, so `cargo test --workspace` leaves it out.
 //! `.ci/campaign upgrade` builds one and runs:
