@@ -11,6 +11,7 @@ pub mod placement;
 mod quorum;
 mod replica_set;
 mod restart_risk;
+pub mod topology;
 
 pub use freeze::{FREEZE_MS_MAX, freeze_left};
 pub use group_standing::group_standings;

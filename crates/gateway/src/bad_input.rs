@@ -1,6 +1,6 @@
 //! Entry points for untrusted bytes, for property tests and the fuzz targets in `fuzz/`.
 
-use crate::rebalance::request::RebalanceRequest;
+use evenkeel_controller::runs::RebalanceRequest;
 
 /// Parses the bytes as the body of a rebalance request, and returns whether that worked.
 #[must_use]

@@ -29,7 +29,6 @@ use crate::access;
 use crate::admission::byte_budget::ByteBudget;
 use crate::admission::intake::Intake;
 use crate::admission::untaken::Share;
-use crate::ahead::Ahead;
 use crate::control_plane::ControlPlane;
 use crate::health::{self, HEALTH_NAMES, PublicHealth, report_health};
 use crate::http::routes::{api_routes, monitoring_routes};
@@ -260,12 +259,13 @@ impl Gateway {
         let boundless = Arc::new(ByteBudget::new(Semaphore::MAX_PERMITS));
         let health_service = InterceptedService::new(Intake::new(health_service, boundless), health::admit);
         let health_routes = Routes::new(health_service).into_axum_router();
-        let others = Routes::from(health_routes.route_layer(from_fn(health::count_errors)))
+        let routes = Routes::from(health_routes.route_layer(from_fn(health::count_errors)))
             .add_service(InterceptedService::new(
                 Intake::new(reflection_v1, Arc::clone(&intake)),
                 admit.clone(),
             ))
             .add_service(InterceptedService::new(Intake::new(reflection_v1alpha, Arc::clone(&intake)), admit))
+            .add_service(records)
             .add_service(Intake::new(ClusterServer::new(shown()), Arc::clone(&intake)))
             .add_service(Intake::new(GatewayServer::new(shown()), intake));
         let grpc_server = Server::builder()
@@ -278,7 +278,7 @@ impl Gateway {
             .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
             .layer(TraceLayer::new(trace_names::grpc))
             .serve_with_incoming_shutdown(
-                Ahead::new(records, others),
+                routes.prepare(),
                 Connections::new(grpc, bound(options.limits.connections_max)).http2(security.grpc()),
                 stopping.clone().cancelled_owned(),
             );
@@ -327,7 +327,7 @@ impl Gateway {
                 outcome = outcome.and(ended.unwrap_or(Ok(())));
             }
             runs.wait().await;
-            audit.settled().await;
+            audit.flush().await;
             drained_all.cancel();
             // It could fail only by a panic, which has been reported.
             let _ = monitoring_server.await;
@@ -337,7 +337,7 @@ impl Gateway {
             tracing::warn!("requests still under way after {} s are cut off", DRAIN_MAX.as_secs());
             Ok(())
         });
-        audit.leave();
+        audit.report_lost();
         early.and_then(Result::ok).unwrap_or(Ok(())).and(outcome)
     }
 }
@@ -346,7 +346,8 @@ impl Gateway {
 fn budgets(options: &Options) -> Memory {
     let limit = options.memory_bytes_max().or_else(evenkeel_server::process_metrics::memory_limit);
     let limit = limit.unwrap_or(u64::MAX);
-    let (memory, needed) = (Memory::within(limit, options), Memory::needed(options));
+    let message = options.message_bytes_max();
+    let (memory, needed) = (Memory::within(limit, message), Memory::needed(message));
     if limit < needed {
         tracing::warn!(
             "overload may take {} MiB of memory, but this process may use only {} MiB: allow it more, or lower limits.batch_bytes_max",

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware::Next;
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_transport::{Connection, QUESTIONS_MAX};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +16,6 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::admission::untaken::{Share, with_share};
-use crate::topology::SharedTopology;
 
 /// Most health watches open at once. A check needs none of this room, so probes go on even if it is full.
 const HEALTH_WATCHES_MAX: usize = 1_024;

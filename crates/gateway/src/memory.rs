@@ -3,8 +3,6 @@
 //! They are separate so that none starves another. With plenty of memory each gets all that it can use; with
 //! less, each gets what it cannot do without and its part of the rest.
 
-use crate::options::Options;
-
 const MIB: usize = 1 << 20;
 /// Reserved for the program and its connections. A part of the limit is reserved as well, for what the
 /// allocator keeps.
@@ -64,9 +62,10 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// Budgets for a process that may use `limit` bytes, or [`Self::needed`] if that is more.
-    pub(crate) fn within(limit: u64, options: &Options) -> Self {
-        let (least, most) = (Self::least(options), Self::default());
+    /// Budgets for a process that may use `limit` bytes, or [`Self::needed`] if that is more. `message` is the size
+    /// of the largest message that clients may send.
+    pub(crate) fn within(limit: u64, message: usize) -> Self {
+        let (least, most) = (Self::least(message), Self::default());
         let room = (limit - limit / ALLOCATOR_SHARE).saturating_sub(OTHERS_BYTES);
         let (needs, wants) = (least.bytes(), most.bytes());
         let rest = room.clamp(needs, wants) - needs;
@@ -90,13 +89,12 @@ impl Memory {
     }
 
     /// The smallest limit with which the largest allowed message gets through, whatever else is full.
-    pub(crate) fn needed(options: &Options) -> u64 {
-        let used = Self::least(options).bytes() + OTHERS_BYTES;
+    pub(crate) fn needed(message: usize) -> u64 {
+        let used = Self::least(message).bytes() + OTHERS_BYTES;
         (used * ALLOCATOR_SHARE).div_ceil(ALLOCATOR_SHARE - 1)
     }
 
-    fn least(options: &Options) -> Self {
-        let message = options.message_bytes_max();
+    fn least(message: usize) -> Self {
         Self {
             arriving: 2 * message,
             calls: message,
@@ -142,19 +140,20 @@ impl Memory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::options::Options;
 
     #[test]
     fn all_budgets_are_full_within_the_limit_and_as_large_as_ever_where_there_is_plenty() {
         let mut large_batches = Options::default();
         large_batches.limits.batch_bytes_max = 32 << 20;
-        for options in [Options::default(), large_batches] {
-            let needed = Memory::needed(&options);
+        for message in [Options::default(), large_batches].map(|options| options.message_bytes_max()) {
+            let needed = Memory::needed(message);
             assert!((256 << 20..1 << 30).contains(&needed), "{needed}");
-            assert_eq!(Memory::within(0, &options), Memory::within(needed, &options));
-            let mut before = Memory::least(&options);
+            assert_eq!(Memory::within(0, message), Memory::within(needed, message));
+            let mut before = Memory::least(message);
             let plenty = [4 << 30, 64 << 30, u64::MAX];
             for limit in [needed, needed + 1, 1 << 30, 3 << 29, 2 << 30, 3 << 30].into_iter().chain(plenty) {
-                let budgets = Memory::within(limit, &options);
+                let budgets = Memory::within(limit, message);
                 assert!(budgets.bytes() + OTHERS_BYTES <= limit - limit / 8, "{limit}: {budgets:?}");
                 let grew = std::iter::zip(before.parts(), budgets.parts());
                 assert!(
@@ -164,7 +163,7 @@ mod tests {
                 before = budgets;
             }
             for limit in plenty {
-                let budgets = Memory::within(limit, &options);
+                let budgets = Memory::within(limit, message);
                 let Memory { watched_partitions, .. } = budgets;
                 assert_eq!(budgets, Memory { watched_partitions, ..Memory::default() }, "{limit}");
                 assert_eq!(budgets.bytes(), Memory::default().bytes(), "{limit}");

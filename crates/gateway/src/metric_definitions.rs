@@ -10,11 +10,7 @@ use metrics::{
     histogram,
 };
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use strum::VariantNames;
 use tonic::Code;
-
-use crate::rebalance::automatic::Skipped;
-use crate::rebalance::decisions::PartitionResult;
 
 const PARTITION_ROLES: &str = "zeebe_gateway_topology_partition_roles";
 const REQUESTS: &str = "evenkeel_gateway_requests_total";
@@ -22,48 +18,18 @@ const REQUEST_SECONDS: &str = "evenkeel_gateway_request_seconds";
 const PARKED: &str = "evenkeel_gateway_parked_requests";
 const MEMORY_BUDGET: &str = "evenkeel_gateway_memory_budget_bytes";
 const REPLAYS: &str = "evenkeel_gateway_replays_total";
-const REBALANCE_RUNS: &str = "evenkeel_rebalance_runs_total";
-const REBALANCE_PARTITIONS: &str = "evenkeel_rebalance_partition_results_total";
-const REBALANCE_RUN_SECONDS: &str = "evenkeel_rebalance_run_seconds";
-const REBALANCE_GAP_SECONDS: &str = "evenkeel_rebalance_gap_seconds";
-const AUTOMATIC_ROUNDS: &str = "evenkeel_rebalance_automatic_rounds_total";
-const APPEND_RATE: &str = "evenkeel_replicated_bytes_per_second";
 const PARTITION_BALANCED: &str = "evenkeel_partition_balanced";
 const QUORUM_MARGIN: &str = "evenkeel_partition_quorum_margin";
 const BROKER_REACHABLE: &str = "evenkeel_broker_reachable";
 const BROKER_DRAINED: &str = "evenkeel_broker_drained";
-const OWNERSHIP_PAUSED: &str = "evenkeel_ownership_paused";
-const REBALANCE_ACTIVE: &str = "evenkeel_rebalance_active";
-const AUDIT_ENTRIES: &str = "evenkeel_audit_entries_total";
-const OWNERSHIP_REBALANCES: &str = "evenkeel_ownership_rebalances_total";
 
 /// From a write's fastest path, through three fsyncs, to the longest time that one may be parked.
 const REQUEST_SECONDS_BUCKETS: [f64; 18] = [
     0.0005, 0.001, 0.002, 0.003, 0.005, 0.0075, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
     30.0,
 ];
-/// From a target that has caught up to one that uses up its freeze several times.
-const GAP_SECONDS_BUCKETS: [f64; 12] =
-    [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0];
-/// From one partition to many that each wait for a lagging replica.
-const RUN_SECONDS_BUCKETS: [f64; 12] =
-    [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 10.0, 60.0, 300.0, 900.0];
 /// For any histogram without buckets of its own, for which the exporter would otherwise emit a summary.
 const DEFAULT_BUCKETS: [f64; 10] = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 60.0];
-
-/// The possible outcomes of an ownership rebalance.
-const OWNERSHIP_OUTCOMES: [&str; 10] = [
-    "completed",
-    "partial",
-    "nothing",
-    "failed",
-    "refused_standalone",
-    "refused_too_few_healthy",
-    "refused_paused",
-    "refused_failover",
-    "refused_rebalance",
-    "refused_system_group",
-];
 
 /// How often the recorder's upkeep must run. It drains what histograms have collected.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -83,19 +49,14 @@ pub fn install_recorder() -> Result<PrometheusHandle, RecorderError> {
 }
 
 fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError> {
-    let handle = PrometheusBuilder::new()
+    let mut builder = PrometheusBuilder::new()
         .set_buckets(&DEFAULT_BUCKETS)?
-        .set_buckets_for_metric(Matcher::Full(REQUEST_SECONDS.into()), &REQUEST_SECONDS_BUCKETS)?
-        .set_buckets_for_metric(Matcher::Full(REBALANCE_GAP_SECONDS.into()), &GAP_SECONDS_BUCKETS)?
-        .set_buckets_for_metric(Matcher::Full(REBALANCE_RUN_SECONDS.into()), &RUN_SECONDS_BUCKETS)?
-        .install_recorder()?;
-    describe_counter!(
-        AUDIT_ENTRIES,
-        "Audit entries by outcome: stored in the system group, or lost, and then only in the log"
-    );
-    for outcome in ["stored", "lost"] {
-        audit_entries(outcome).increment(0);
+        .set_buckets_for_metric(Matcher::Full(REQUEST_SECONDS.into()), &REQUEST_SECONDS_BUCKETS)?;
+    for (name, buckets) in evenkeel_controller::HISTOGRAM_BUCKETS {
+        builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), buckets)?;
     }
+    let handle = builder.install_recorder()?;
+    evenkeel_controller::register_metrics();
     describe_gauge!(
         PARTITION_ROLES,
         "Role of a broker's replica as the gateway sees it: 0 inactive, 1 follower, 2 candidate, 3 leader"
@@ -105,39 +66,10 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
     describe_gauge!(PARKED, "Requests that wait for a partition's leader");
     describe_gauge!(MEMORY_BUDGET, "Bytes that may wait in the gateway's memory, by their kind");
     describe_counter!(REPLAYS, "Attempts that ended in a setback and were made again, by reason");
-    describe_counter!(
-        REBALANCE_RUNS,
-        "Rebalance requests that were refused or had nothing to do, and finished runs, by result; those that \
-         found a run under way are not counted"
-    );
-    describe_counter!(
-        REBALANCE_PARTITIONS,
-        "What became of the partitions that rebalance runs were to move, by result"
-    );
-    describe_histogram!(
-        REBALANCE_RUN_SECONDS,
-        "Duration of rebalance runs, as far as this gateway carried them out"
-    );
-    describe_histogram!(
-        REBALANCE_GAP_SECONDS,
-        "How long old leaders held a partition's writes back while it was rebalanced"
-    );
-    describe_counter!(
-        AUTOMATIC_ROUNDS,
-        "Rounds of automatic rebalancing by outcome: started, or why nothing was"
-    );
-    describe_gauge!(
-        APPEND_RATE,
-        "What all leaders together replicate, as automatic rebalancing sees it; absent when it is off"
-    );
     describe_gauge!(
         PARTITION_BALANCED,
         "1 when the partition is led by its primary, or by anybody where priorities do not decide or \
          rebalance.policy is not primary; else 0"
-    );
-    describe_counter!(
-        OWNERSHIP_REBALANCES,
-        "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed"
     );
     describe_gauge!(
         QUORUM_MARGIN,
@@ -145,23 +77,8 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
     );
     describe_gauge!(BROKER_REACHABLE, "1 when the gateway hears the broker, 0 when not");
     describe_gauge!(BROKER_DRAINED, "1 when an operator wants the broker to lead nothing");
-    describe_gauge!(OWNERSHIP_PAUSED, "1 when rebalancing is paused in the whole cluster");
-    describe_gauge!(REBALANCE_ACTIVE, "1 while a rebalance run is under way in the cluster, whoever runs it");
     // Created at the start, so that a rate over it begins at 0.
     gauge!(PARKED).set(0.0);
-    for result in ["completed", "cancelled", "failed", "noop", "refused"] {
-        counter!(REBALANCE_RUNS, "result" => result).absolute(0);
-    }
-    for outcome in OWNERSHIP_OUTCOMES {
-        counter!(OWNERSHIP_REBALANCES, "outcome" => outcome).absolute(0);
-    }
-    drop((rebalance_gap_seconds(), rebalance_run_seconds()));
-    for outcome in ["started"].iter().chain(Skipped::VARIANTS) {
-        counter!(AUTOMATIC_ROUNDS, "outcome" => *outcome).absolute(0);
-    }
-    for result in PartitionResult::VARIANTS {
-        counter!(REBALANCE_PARTITIONS, "result" => *result).absolute(0);
-    }
     Ok(handle)
 }
 
@@ -191,30 +108,6 @@ pub(crate) fn replays(reason: &'static str) -> Counter {
     counter!(REPLAYS, "reason" => reason)
 }
 
-pub(crate) fn rebalance_runs(result: &'static str) -> Counter {
-    counter!(REBALANCE_RUNS, "result" => result)
-}
-
-pub(crate) fn rebalance_partition_results(result: &'static str) -> Counter {
-    counter!(REBALANCE_PARTITIONS, "result" => result)
-}
-
-pub(crate) fn rebalance_run_seconds() -> Histogram {
-    histogram!(REBALANCE_RUN_SECONDS)
-}
-
-pub(crate) fn rebalance_gap_seconds() -> Histogram {
-    histogram!(REBALANCE_GAP_SECONDS)
-}
-
-pub(crate) fn automatic_rounds(outcome: &'static str) -> Counter {
-    counter!(AUTOMATIC_ROUNDS, "outcome" => outcome)
-}
-
-pub(crate) fn append_rate() -> Gauge {
-    gauge!(APPEND_RATE)
-}
-
 pub(crate) fn partition_balanced(partition: PartitionId) -> Gauge {
     gauge!(PARTITION_BALANCED, "partition" => partition.to_string())
 }
@@ -229,18 +122,6 @@ pub(crate) fn broker_reachable(broker: NodeId) -> Gauge {
 
 pub(crate) fn broker_drained(broker: NodeId) -> Gauge {
     gauge!(BROKER_DRAINED, "broker" => broker.to_string())
-}
-
-pub(crate) fn ownership_paused(paused: bool) {
-    gauge!(OWNERSHIP_PAUSED).set(f64::from(u8::from(paused)));
-}
-
-pub(crate) fn rebalance_active(active: bool) {
-    gauge!(REBALANCE_ACTIVE).set(f64::from(u8::from(active)));
-}
-
-pub(crate) fn ownership_rebalances(outcome: &'static str) -> Counter {
-    counter!(OWNERSHIP_REBALANCES, "outcome" => outcome)
 }
 
 /// Highest gRPC status code.
@@ -289,8 +170,4 @@ fn code_name(code: Code) -> &'static str {
         Code::DataLoss => "DATA_LOSS",
         Code::Unauthenticated => "UNAUTHENTICATED",
     }
-}
-
-pub(crate) fn audit_entries(outcome: &'static str) -> Counter {
-    counter!(AUDIT_ENTRIES, "outcome" => outcome)
 }

@@ -9,6 +9,9 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use croner::Cron;
 use croner::parser::{CronParser, Year};
+pub use evenkeel_cluster::topology::Contact;
+use evenkeel_controller::planner::Policy;
+use evenkeel_controller::triggers::automatic::{self, Schedule};
 use evenkeel_protocol::{NodeId, parse_broker};
 use evenkeel_server::http::HostNames;
 use evenkeel_server::traces::TracesOptions;
@@ -18,7 +21,6 @@ use evenkeel_transport::{AuthOptions, Checked, ClusterRole, Security, TlsOptions
 use serde::{Deserialize, Serialize};
 
 use crate::memory::Memory;
-use crate::planner::Policy;
 
 /// Longest time between being asked to stop and starting to.
 const LEAVE_DELAY_MAX: Duration = Duration::from_secs(300);
@@ -260,6 +262,22 @@ impl RebalanceOptions {
         }
     }
 
+    /// The controller's settings for automatic rebalancing; `None` if it is off.
+    pub(crate) fn config(&self) -> Result<Option<automatic::Config>, OptionsError> {
+        let schedule = match self.automatic {
+            Automatic::Off => return Ok(None),
+            Automatic::WhenIdle => Schedule::Every(self.interval),
+            Automatic::Scheduled => Schedule::Cron(Box::new(self.cron()?)),
+        };
+        Ok(Some(automatic::Config {
+            schedule,
+            policy: self.policy,
+            idle_bytes_per_s: self.idle_bytes_per_s as f64,
+            idle_window: self.idle_window,
+            cool_down: self.cool_down,
+        }))
+    }
+
     fn validate(&self) -> Result<(), OptionsError> {
         if self.automatic == Automatic::Scheduled || !self.schedule.is_empty() {
             self.cron()?;
@@ -380,17 +398,6 @@ impl Settings for Options {
     ];
 }
 
-/// How to reach one broker.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Contact {
-    /// The broker.
-    pub node: NodeId,
-    /// Host name or address.
-    pub host: String,
-    /// gRPC port.
-    pub port: u16,
-}
-
 /// Checked limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -505,7 +512,7 @@ impl Options {
                 "let a batch hold at least one value",
             ));
         }
-        let needed = Memory::needed(self);
+        let needed = Memory::needed(self.message_bytes_max());
         if self.memory_bytes_max().is_some_and(|given| given < needed) {
             return Err(refuse(
                 "limits.memory_bytes_max",

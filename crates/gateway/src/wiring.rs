@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_controller::Controller;
+use evenkeel_controller::planner::Policy;
 use evenkeel_protocol::Dialer;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_server::supervision::Progress;
@@ -13,25 +16,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::admission::watchers::Watchers;
-use crate::gateway::GatewayError;
+use crate::controller_adapter::ControllerAdapter;
 use crate::http::routes::{HttpState, api_routes, monitoring_routes};
 use crate::http::topology_stream::TopologyStreams;
 use crate::links::broker_link::BrokerLinks;
 use crate::memory::Memory;
-use crate::options::{Options, bound};
-use crate::planner::Policy;
-use crate::rebalance::automatic_runner::AutomaticRebalancer;
-use crate::rebalance::drain_keeper::Drains;
-use crate::rebalance::esc_runner::EscOwnership;
-use crate::rebalance::runner::Rebalancer;
+use crate::options::{Options, OptionsError, bound};
 use crate::records::service::RecordsService;
 use crate::records::writes::Router;
-use crate::system::audit::Audit;
-use crate::system::pause_gauge;
-use crate::system::store::SystemStore;
 use crate::topology::feed;
 use crate::topology::leaderships::Leaderships;
-use crate::topology::{SharedTopology, Topology};
 
 /// How many statuses may wait to be merged.
 const TOPOLOGY_EVENTS_MAX: usize = 1_024;
@@ -56,7 +50,7 @@ impl Wired {
         stopping: CancellationToken,
         progress: Progress,
         control: &Handle,
-    ) -> Result<Self, GatewayError> {
+    ) -> Result<Self, OptionsError> {
         let runs = TaskTracker::new();
         let mut upkeep = JoinSet::new();
         let contacts = options.contacts()?;
@@ -69,28 +63,10 @@ impl Wired {
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
         // Everything spawned from here on belongs to the control plane.
         let _entered = control.enter();
-        let rebalancer = Rebalancer::new(Arc::clone(&router), runs.clone(), stopping.clone());
-        upkeep.spawn(rebalancer.clone().watch_over());
-        let (audit, audit_writer) = Audit::new(SystemStore::new(Arc::clone(&router)), runs.clone());
-        upkeep.spawn(audit_writer.run());
-        let drains = Drains::new(Arc::clone(&router), rebalancer.clone(), audit.clone(), stopping.clone());
-        upkeep.spawn(drains.clone().show(events));
-        upkeep.spawn(drains.clone().keep());
-        let automatic = AutomaticRebalancer::new(
-            options.rebalance.clone(),
-            rebalancer.clone(),
-            audit.clone(),
-            topology.clone(),
-            stopping.clone(),
-        );
-        upkeep.spawn(async move {
-            if let Err(error) = automatic.run().await {
-                tracing::error!("automatic rebalancing: {error}");
-            }
-        });
-        let store = SystemStore::new(Arc::clone(&router));
-        upkeep.spawn(pause_gauge::run(store, topology.clone(), stopping.clone()));
-        let ownership = EscOwnership::new(Arc::clone(&router), rebalancer.clone(), runs.clone());
+        let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
+        let automatic = options.rebalance.config()?;
+        let Controller { rebalancer, drains, ownership, audit, store } =
+            Controller::start(adapter, automatic, &runs, &stopping, &mut upkeep);
         let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
         let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
         let leaderships = Leaderships::default();
@@ -102,6 +78,7 @@ impl Wired {
             rebalancer,
             drains,
             ownership,
+            store,
             records: Arc::clone(&records),
             audit,
             router: Arc::clone(&router),
@@ -124,13 +101,14 @@ impl InProcess {
     ///
     /// # Errors
     /// If the options cannot work.
-    pub fn start(options: &Options, dialer: &Dialer) -> Result<Self, GatewayError> {
+    pub fn start(options: &Options, dialer: &Dialer) -> Result<Self, OptionsError> {
         options.validate()?;
         let prometheus = PrometheusBuilder::new().build_recorder().handle();
         let (stopping, progress) = (CancellationToken::new(), Progress::new());
         progress.start();
         // Not what this machine has, so that the same happens on all machines.
-        let memory = Memory::within(options.memory_bytes_max().unwrap_or(u64::MAX), options);
+        let memory =
+            Memory::within(options.memory_bytes_max().unwrap_or(u64::MAX), options.message_bytes_max());
         Wired::start(options, memory, dialer, prometheus, stopping, progress, &Handle::current()).map(Self)
     }
 

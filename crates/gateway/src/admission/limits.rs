@@ -186,8 +186,9 @@ fn check_precondition(precondition: Option<&Precondition>, at: &impl Display) ->
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evenkeel_protocol::v1::{BatchDelete, BatchPut};
+
+    use super::*;
 
     const LIMITS: Limits = Limits { key_bytes_max: 4, value_bytes_max: 8, batch_bytes_max: 16 };
 

@@ -6,9 +6,11 @@
 //! even if the others have taken everything; they come down to their shares as their writes are answered.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
-use crate::records::writes::ALWAYS_FREE_SHARE;
+/// One part in this many of the room for requests is never taken by requests that wait for a leader.
+pub(crate) const ALWAYS_FREE_SHARE: usize = 4;
 
 /// Most writes that one stream may have under way. What follows is not read until some are answered.
 pub(crate) const STREAM_WRITES_MAX: usize = 4_096;

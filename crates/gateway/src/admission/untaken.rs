@@ -17,8 +17,8 @@ use evenkeel_transport::Connection;
 use http_body_util::BodyExt;
 use hyper::body::Frame;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::Response;
 use tonic::body::Body;
+use tonic::{Request, Response};
 
 use crate::refusals::Refusal;
 
@@ -110,6 +110,11 @@ pub(crate) fn held_until_taken(mut answer: http::Response<Body>) -> http::Respon
     let Some(share) = answer.extensions_mut().remove::<Share>() else { return answer };
     let held = move |frame: Frame<Bytes>| frame.map_data(|data| holding(Some(Arc::clone(&share)), data));
     answer.map(|body| Body::new(body.map_frame(held)))
+}
+
+/// The connection over which a gRPC request came.
+pub(crate) fn connection_of<T>(request: &Request<T>) -> Option<Arc<Connection>> {
+    request.extensions().get().cloned()
 }
 
 #[cfg(test)]

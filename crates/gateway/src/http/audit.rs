@@ -10,6 +10,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use evenkeel_controller::audit::{ACTIONS_MAX, Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
 use serde_json::json;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -17,7 +18,6 @@ use super::rebalance::{REBALANCE_STATUS, actuator_refused, dry_run, store_failed
 use super::records::Parameters;
 use super::routes::{HttpState, Told, problem, unhandled};
 use crate::refusals::Refusal;
-use crate::system::audit::{ACTIONS_MAX, Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
 
 const AUDIT_PATH: &str = "/cluster/v2/audit";
 const LIMIT_DEFAULT: usize = 100;
@@ -98,7 +98,7 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
 pub(crate) async fn record(State(audit): State<Audit>, request: Request<Body>, next: Next) -> Response {
     let Some(action) = action(request.method(), request.uri()) else { return next.run(request).await };
     let (uri, actions) = (request.uri().clone(), audit.actions.clone());
-    let Ok(place) = Arc::clone(&audit.places).try_acquire_owned() else {
+    let Ok(place) = Arc::clone(&audit.permits).try_acquire_owned() else {
         let detail = format!(
             "{ACTIONS_MAX} actions of operators are under way and nothing was done about this one; ask again when some have ended"
         );
@@ -169,8 +169,7 @@ mod tests {
     use tonic::codegen::Service;
 
     use super::*;
-    use crate::InProcess;
-    use crate::Options;
+    use crate::{InProcess, Options};
 
     #[tokio::test]
     async fn actions_that_nobody_waits_for_any_more_are_bounded_and_the_actuator_says_so_with_200() {

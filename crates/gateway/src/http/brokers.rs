@@ -5,18 +5,16 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Json, Router};
+use evenkeel_cluster::topology::BrokerView;
+use evenkeel_controller::triggers::drain::{NotDrained, Undrainable};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::Disagreement;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::cluster_json;
 use super::rebalance::{locate, not_started, store_failed};
-use super::restart_risk;
 use super::routes::{HttpState, problem_with};
-use crate::rebalance::drain::Undrainable;
-use crate::rebalance::drain_keeper::NotDrained;
-use crate::topology::BrokerView;
+use super::{cluster_json, restart_risk};
 
 pub(crate) fn routes() -> Router<HttpState> {
     Router::new()
@@ -39,7 +37,7 @@ struct ListedBrokerJson {
 }
 
 async fn brokers(State(state): State<HttpState>, uri: Uri) -> Response {
-    match state.drains.wished().await {
+    match state.drains.drained_brokers().await {
         Ok(wished) => {
             let topology = state.topology.borrow().clone();
             let listed = |view: &BrokerView| {

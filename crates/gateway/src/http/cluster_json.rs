@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
+use evenkeel_cluster::topology::{BrokerView, Indices, PartitionView, ReplicaView, Topology};
+use evenkeel_controller::clock::timestamp;
 use evenkeel_protocol::v1::{Health, Role};
 use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId};
 use serde::Serialize;
 
-use crate::rebalance::record::{is_balanced, timestamp};
 use crate::topology::answers::GATEWAY_VERSION;
 use crate::topology::feed::quorum_margins;
-use crate::topology::{BrokerView, Indices, PartitionView, ReplicaView, Topology};
 
 /// The whole cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -152,9 +152,9 @@ pub(crate) fn broker(topology: &Topology, broker: &BrokerView) -> BrokerJson {
         uuid: broker.uuid.clone(),
         reachable: broker.reachable,
         drained: broker.drained,
-        stopping: broker.draining,
+        stopping: broker.stopping,
         leaders: led().count(),
-        primaries: topology.partitions.iter().filter(|p| p.primary == Some(broker.node)).count(),
+        primaries: topology.partitions.iter().filter(|p| p.preferred_leader == Some(broker.node)).count(),
         replicas: broker.replicas.len(),
         records: led().map(|partition| partition.records).sum(),
         replicated_bytes_total: broker.replicated_bytes_total,
@@ -212,10 +212,10 @@ fn partition_of(
     PartitionJson {
         partition_id: view.id,
         leader: view.leader,
-        primary: view.primary,
+        primary: view.preferred_leader,
         term: view.epoch.map(|epoch| epoch.term),
         records: view.records,
-        balanced: is_balanced(topology.priority_election && !topology.any_leader, view),
+        balanced: view.is_balanced(topology.priority_election && !topology.any_leader),
         quorum_margin,
         replicas,
     }

@@ -5,12 +5,11 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Json, Router};
+use evenkeel_controller::triggers::esc::{EscOwnership, Rebalanced, Refused};
 use serde_json::json;
 
 use super::rebalance::locate;
 use super::routes::Told;
-use crate::rebalance::esc::Refused;
-use crate::rebalance::esc_runner::{Answered, EscOwnership};
 
 /// Where ESC's routes are. Errors below this path have ESC's shape.
 pub(crate) const ROOT: &str = "/ESCManager/";
@@ -27,10 +26,19 @@ pub(crate) fn routes<S>(ownership: EscOwnership) -> Router<S> {
         .with_state(ownership)
 }
 
-impl IntoResponse for Refused {
+/// A refusal as a response.
+struct EscError(Refused);
+
+impl From<Refused> for EscError {
+    fn from(refused: Refused) -> Self {
+        Self(refused)
+    }
+}
+
+impl IntoResponse for EscError {
     fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        error(status, &self.to_string())
+        let status = StatusCode::from_u16(self.0.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        error(status, &self.0.to_string())
     }
 }
 
@@ -42,10 +50,10 @@ pub(crate) fn error(status: StatusCode, message: &str) -> Response {
     response
 }
 
-async fn rebalance(State(ownership): State<EscOwnership>) -> Result<Response, Refused> {
+async fn rebalance(State(ownership): State<EscOwnership>) -> Result<Response, EscError> {
     Ok(match ownership.rebalance().await? {
-        Answered::Nothing => Json(json!({"message": NOTHING_TO_MOVE})).into_response(),
-        Answered::Done { accounts, run } => {
+        Rebalanced::Nothing => Json(json!({"message": NOTHING_TO_MOVE})).into_response(),
+        Rebalanced::Done { accounts, run } => {
             let mut response = Json(accounts).into_response();
             if let Some(id) = run {
                 locate(&mut response, id);
@@ -59,15 +67,15 @@ async fn show(State(ownership): State<EscOwnership>) -> Response {
     Json(ownership.show().await).into_response()
 }
 
-async fn pause(State(ownership): State<EscOwnership>) -> Result<Response, Refused> {
+async fn pause(State(ownership): State<EscOwnership>) -> Result<Response, EscError> {
     set_paused(&ownership, true).await
 }
 
-async fn resume(State(ownership): State<EscOwnership>) -> Result<Response, Refused> {
+async fn resume(State(ownership): State<EscOwnership>) -> Result<Response, EscError> {
     set_paused(&ownership, false).await
 }
 
-async fn set_paused(ownership: &EscOwnership, paused: bool) -> Result<Response, Refused> {
+async fn set_paused(ownership: &EscOwnership, paused: bool) -> Result<Response, EscError> {
     let paused = ownership.set_paused(paused).await?;
     Ok(Json(json!({"paused": paused})).into_response())
 }

@@ -1,23 +1,25 @@
 //! The rebalance routes of the API port, wire-compatible with Zeebe 8.10's `/cluster/v2/rebalance`, and the
 //! actuator's.
 
+use std::time::Duration;
+
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use evenkeel_controller::cluster::Unavailable;
+use evenkeel_controller::runs::{
+    Accepted, BadRequest, NoEvents, NotStarted, RebalanceRequest, RefusedBecause, RunEvent, RunHead,
+};
+use evenkeel_controller::system_store::SystemStoreError;
+use futures::StreamExt;
 use serde_json::json;
 
 use super::records::Parameters;
 use super::routes::{HttpState, problem, problem_with};
-use crate::rebalance::decisions::RefusedBecause;
-use crate::rebalance::events::NoEvents;
-use crate::rebalance::record::RunHead;
-use crate::rebalance::request::{BadRequest, RebalanceRequest};
-use crate::rebalance::runner::{Accepted, NotStarted};
-use crate::refusals::Refusal;
-use crate::system::store::SystemStoreError;
 
 /// Where runs are found on the API port.
 const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
@@ -25,6 +27,8 @@ pub(crate) const REBALANCE_STATUS: &str = "rebalance-status";
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// A longer key is somebody's mistake.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
+/// Keeps proxies from closing the event stream of a run that is waiting.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// The routes of the API port.
 pub(crate) fn routes() -> Router<HttpState> {
@@ -157,8 +161,8 @@ pub(crate) fn not_started(uri: &Uri, error: &NotStarted) -> Response {
 /// What the client is told if the system group did not do its part.
 pub(crate) fn store_failed(uri: &Uri, error: &SystemStoreError) -> Response {
     let status = match error {
-        SystemStoreError::Unavailable(Refusal::BrokerMisbehaved { .. }) => StatusCode::BAD_GATEWAY,
-        SystemStoreError::Unavailable(Refusal::ReadTimedOut { .. } | Refusal::OutcomeUnknown { .. }) => {
+        SystemStoreError::Unavailable(Unavailable::BadResponse(_)) => StatusCode::BAD_GATEWAY,
+        SystemStoreError::Unavailable(Unavailable::TimedOut(_) | Unavailable::OutcomeUnknown) => {
             StatusCode::GATEWAY_TIMEOUT
         }
         SystemStoreError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
@@ -191,10 +195,20 @@ async fn run(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -
 async fn events(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -> Response {
     let Ok(number) = id.parse() else { return unknown(&uri, &id) };
     match state.rebalancer.events().follow(number).await {
-        Ok(stream) => stream,
+        Ok(events) => {
+            Sse::new(events.map(sse_event)).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
+        }
         Err(NoEvents::Unknown(_)) => unknown(&uri, &id),
         Err(NoEvents::Store(error)) => store_failed(&uri, &error),
         Err(error @ NoEvents::TooMany) => problem(StatusCode::SERVICE_UNAVAILABLE, &uri, error.to_string()),
+    }
+}
+
+fn sse_event(event: RunEvent) -> Result<Event, axum::Error> {
+    match event {
+        RunEvent::Snapshot(run) => Event::default().event("rebalance").json_data(run),
+        RunEvent::Partition(partition) => Event::default().event("partition").json_data(partition),
+        RunEvent::Finished(run) => Event::default().event("finished").json_data(run),
     }
 }
 

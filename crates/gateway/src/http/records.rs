@@ -21,10 +21,9 @@ use tonic::{Request, Status};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::entity_tags::{ReadAnswer, ReadConditions, TagKind};
-use super::grpc_problem;
 use super::records_json::{page_token, record_json, revision_json, token_text};
 use super::routes::problem_with;
-use super::watches;
+use super::{grpc_problem, watches};
 use crate::admission::untaken::holding;
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;

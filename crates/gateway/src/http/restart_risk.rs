@@ -5,7 +5,6 @@
 //! that its restart is safe, even if both are asked about at the same moment.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::Json;
@@ -13,6 +12,9 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use evenkeel_cluster::{RestartRisk, group_standings, restart_risk};
+use evenkeel_controller::clock::{is_within, timestamp};
+use evenkeel_controller::planner::REPLICATION_LAG_BYTES_MAX;
+use evenkeel_controller::system_store::{CHANGE_ATTEMPTS_MAX, Expect, Versioned};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::{BrokerStatus, WatchStatusRequest};
 use futures::StreamExt;
@@ -22,9 +24,6 @@ use super::brokers::unknown;
 use super::rebalance::store_failed;
 use super::routes::{HttpState, problem_with};
 use crate::links::broker_link::BrokerLink;
-use crate::planner::REPLICATION_LAG_BYTES_MAX;
-use crate::rebalance::record::{is_within, timestamp};
-use crate::system::store::{CHANGE_ATTEMPTS_MAX, Expect, SystemStore, Versioned};
 
 /// How long brokers may take to report their status. One that takes longer counts as away.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +50,7 @@ pub(crate) async fn take_turn(
     uri: Uri,
 ) -> Response {
     let Some(node) = known(&state, &node) else { return unknown(&uri, &node) };
-    let store = SystemStore::new(Arc::clone(&state.router));
+    let store = &state.store;
     let mut attempt = 1;
     loop {
         let stored: Option<Versioned<Turns>> = match store.get(TURNS_KEY).await {

@@ -9,6 +9,12 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_controller::audit::Audit;
+use evenkeel_controller::runs::Rebalancer;
+use evenkeel_controller::system_store::SystemStore;
+use evenkeel_controller::triggers::drain::Drains;
+use evenkeel_controller::triggers::esc::EscOwnership;
 use evenkeel_server::http::{
     IntentPolicy, RouteInput, Unsupported, actuator_links, with_errors, with_intent_check,
 };
@@ -18,26 +24,13 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::audit;
-use super::brokers;
-use super::console;
-use super::esc;
-use super::exporting;
-use super::health;
-use super::openapi;
-use super::partitions;
-use super::rebalance;
-use super::records;
 use super::topology_stream::{self, TopologyStreams};
-use super::trace_names;
-use super::verify;
-use crate::rebalance::drain_keeper::Drains;
-use crate::rebalance::esc_runner::EscOwnership;
-use crate::rebalance::runner::Rebalancer;
+use super::{
+    audit, brokers, console, esc, exporting, health, openapi, partitions, rebalance, records, trace_names,
+    verify,
+};
 use crate::records::service::RecordsService;
 use crate::records::writes::Router as RecordsRouter;
-use crate::system::audit::Audit;
-use crate::topology::SharedTopology;
 use crate::topology::answers;
 use crate::topology::leaderships::Leaderships;
 
@@ -53,6 +46,7 @@ pub(crate) struct HttpState {
     pub(crate) ownership: EscOwnership,
     pub(crate) records: Arc<RecordsService>,
     pub(crate) audit: Audit,
+    pub(crate) store: SystemStore,
     pub(crate) router: Arc<RecordsRouter>,
     pub(crate) leaderships: Leaderships,
     pub(crate) topology_streams: TopologyStreams,

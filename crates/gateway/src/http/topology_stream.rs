@@ -18,6 +18,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use evenkeel_cluster::topology::SharedTopology;
 use futures::Stream;
 use serde::Serialize;
 use serde_json::json;
@@ -27,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_json::{ClusterJson, cluster};
 use super::routes::{HttpState, problem_with};
-use crate::topology::SharedTopology;
 
 /// Most streams open at once.
 const STREAMS_MAX: usize = 64;
@@ -121,20 +121,20 @@ fn different<'a, T: PartialEq + Serialize>(before: &[T], now: &'a [T]) -> Vec<&'
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_cluster::topology::{PartitionView, Topology};
     use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
     use super::*;
-    use crate::topology::{PartitionView, Topology};
 
     fn led_by(leaders: &[u64]) -> ClusterJson {
         let partition = |(id, leader): (u32, &u64)| PartitionView {
             id: PartitionId(id),
             leader: Some(NodeId(*leader)),
             epoch: Some(Epoch { term: 1, node: NodeId(*leader) }),
-            primary: None,
+            preferred_leader: None,
             replicas: Vec::new(),
             records: 0,
-            counted: true,
+            leader_caught_up: true,
         };
         let partitions = (1..).zip(leaders).map(partition).collect();
         cluster(&Topology { partitions_count: leaders.len() as u32, partitions, ..Topology::default() })

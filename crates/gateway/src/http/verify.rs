@@ -12,17 +12,16 @@ use axum::http::{Extensions, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
+use evenkeel_controller::audit::{Entry, STORED_WAIT};
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::audit::StartedOnly;
-use super::grpc_problem;
-use super::partitions;
 use super::records::Parameters;
 use super::routes::{HttpState, problem_with};
+use super::{grpc_problem, partitions};
 use crate::refusals::Refusal;
-use crate::system::audit::{Entry, STORED_WAIT};
 use crate::verify::hashing::{Progress, hash_replicas, quarantine};
 use crate::verify::verdict::{Comparison, compare};
 

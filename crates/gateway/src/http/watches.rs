@@ -21,6 +21,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
 use evenkeel_protocol::{ClusterUuid, Cursor};
@@ -37,7 +38,6 @@ use super::records_json::{deleted_json, record_json};
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
-use crate::topology::SharedTopology;
 
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Keeps proxies from taking a stream without changes for dead.

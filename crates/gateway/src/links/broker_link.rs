@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::topology::{Contact, Event, ReportedStatus, STATUS_TIMEOUT};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{
-    BrokerGetRequest, BrokerListRequest, Found, Page, Refused, WatchStatusRequest, broker_get_response,
-    broker_list_response,
+    BrokerGetRequest, BrokerListRequest, Found, NotLeader, Page, Refused, WatchStatusRequest,
+    broker_get_response, broker_list_response,
 };
 use evenkeel_protocol::{
     AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal, wire_version,
@@ -26,15 +27,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::get_stream::{GetStream, Gets};
 use super::tagged_stream::{self, Ended, Exchange, TaggedStream, Wait};
 use super::write_stream::{Outstanding, Reply, WriteStream, Writes};
-use crate::options::{Contact, OptionsError};
-use crate::records::reads::{Answer, traced};
-use crate::topology::told_status::ToldStatus;
-use crate::topology::{Event, SILENCE_MAX};
+use crate::options::OptionsError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A stream that the broker has not accepted within this time is tried again.
@@ -65,6 +63,22 @@ pub(crate) type WatchConnection = Arc<BrokerClient<PrefixedChannel>>;
 /// take many, with 4 KiB each. A broker accepts twice as many, and any beyond that would wait without notice.
 const fn watches_max(earlier_connections: usize) -> u32 {
     if earlier_connections == 0 { 512 } else { 8_192 }
+}
+
+/// A request to a broker, as part of the current trace.
+pub(crate) fn traced<T>(ask: T) -> Request<T> {
+    let mut request = Request::new(ask);
+    if let Some(trace) = evenkeel_server::traces::current().and_then(|trace| trace.to_string().parse().ok()) {
+        request.metadata_mut().insert(evenkeel_server::traces::TRACEPARENT, trace);
+    }
+    request
+}
+
+/// A broker's answer to a read.
+pub(crate) enum Answer<T> {
+    Value(T),
+    NotLeader(NotLeader),
+    Refused(Refused),
 }
 
 /// The connections to one broker.
@@ -305,9 +319,9 @@ impl BrokerLink {
             }
             Err(_) => return format!("no answer in {}", humantime::format_duration(OPEN_TIMEOUT)),
         };
-        let mut told = ToldStatus::default();
+        let mut told = ReportedStatus::default();
         loop {
-            match timeout(SILENCE_MAX, statuses.message()).await {
+            match timeout(STATUS_TIMEOUT, statuses.message()).await {
                 Ok(Ok(Some(status))) => {
                     *self.heard_at.lock() = Instant::now();
                     if !reported.is_empty() {
@@ -321,7 +335,7 @@ impl BrokerLink {
                 }
                 Ok(Ok(None)) => return "it ended its status stream".into(),
                 Ok(Err(status)) => return status.message().to_owned(),
-                Err(_) => return format!("silent for {}", humantime::format_duration(SILENCE_MAX)),
+                Err(_) => return format!("silent for {}", humantime::format_duration(STATUS_TIMEOUT)),
             }
         }
     }

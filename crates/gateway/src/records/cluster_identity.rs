@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::v1::{self, Record};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Position, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::refusals::Refusal;
-use crate::topology::{SharedTopology, Topology};
 
 /// A new cluster gets its UUID and version some 100 ms after its first leaders. Requests that need them wait
 /// at most this long.
@@ -76,8 +76,9 @@ async fn wait_briefly(
 mod tests {
     use std::sync::Arc;
 
+    use evenkeel_cluster::topology::BrokerView;
+
     use super::*;
-    use crate::topology::BrokerView;
 
     fn view(cluster_uuid: Option<ClusterUuid>, release: &str) -> SharedTopology {
         let brokers = vec![BrokerView { version: release.into(), ..BrokerView::reachable(0) }];

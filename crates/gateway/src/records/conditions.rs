@@ -3,13 +3,13 @@
 //! Brokers compare only the position of a revision, and those of release 0.1.0 know neither revisions nor
 //! `must_exist`. So the gateway checks the cluster's UUID and version before every attempt.
 
+use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::v1::BatchOperation;
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Revision};
 
 use crate::admission::limits::precondition_of;
 use crate::refusals::Refusal;
-use crate::topology::Topology;
 
 /// Outlives the operations, which are dropped once they are encoded.
 #[derive(Clone, Debug, Default)]

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::pin::pin;
 
 use bytes::Bytes;
+use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
 use evenkeel_protocol::v1::{Consistency, ListRequest, ListResponse, PartitionPosition, Record};
 use evenkeel_protocol::{ClusterUuid, PartitionId};
@@ -31,7 +32,6 @@ use super::replay::Setback;
 use super::writes::Router;
 use crate::memory::PAGE_BYTES;
 use crate::refusals::Refusal;
-use crate::topology::Topology;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1_000;
@@ -259,12 +259,14 @@ fn response(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::records::reads::tests::{contacts, led_by};
-    use proptest::prelude::*;
     use std::collections::BTreeSet;
     use std::time::Duration;
+
+    use proptest::prelude::*;
     use tokio::sync::watch;
+
+    use super::*;
+    use crate::records::reads::tests::{contacts, led_by};
 
     fn record(key: &str, value_bytes: usize) -> Record {
         Record {

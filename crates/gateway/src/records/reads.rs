@@ -4,39 +4,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_protocol::internal::v1::{NotLeader, Refused};
 use evenkeel_protocol::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep_until};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use super::replay::{Next, Replay, Setback};
 use super::writes::{Router, sheds};
-use crate::links::broker_link::BrokerLink;
+use crate::links::broker_link::{Answer, BrokerLink};
 use crate::metric_definitions;
 use crate::refusals::Refusal;
-use crate::topology::Topology;
 
 /// Any replica can answer a stale read, so one that has not answered within this time is skipped for another.
 /// Only the leader can answer other reads, and asking it again would just give it more to do.
 const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
-
-/// A request to a broker, as part of the current trace.
-pub(crate) fn traced<T>(ask: T) -> Request<T> {
-    let mut request = Request::new(ask);
-    if let Some(trace) = evenkeel_server::traces::current().and_then(|trace| trace.to_string().parse().ok()) {
-        request.metadata_mut().insert(evenkeel_server::traces::TRACEPARENT, trace);
-    }
-    request
-}
-
-/// A broker's answer to a read.
-pub(crate) enum Answer<T> {
-    Value(T),
-    NotLeader(NotLeader),
-    Refused(Refused),
-}
 
 impl Router {
     /// Asks brokers until one answers with a value, or until `deadline`. Each is told until when its answer
@@ -170,7 +153,8 @@ fn reachable_replicas(topology: &Topology, partition: PartitionId) -> Vec<NodeId
 pub(crate) mod tests {
     use std::future::pending;
 
-    use evenkeel_protocol::internal::v1::{BrokerStatus, ReplicaPriority, ReplicaStatus};
+    use evenkeel_cluster::topology::{ClusterState, Contact, Event, SharedTopology};
+    use evenkeel_protocol::internal::v1::{BrokerStatus, NotLeader, ReplicaPriority, ReplicaStatus};
     use evenkeel_protocol::v1::Role;
     use parking_lot::Mutex;
     use tokio::sync::watch;
@@ -178,8 +162,6 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::clock;
-    use crate::options::Contact;
-    use crate::topology::{ClusterState, Event, SharedTopology};
 
     const PARTITION: PartitionId = PartitionId(1);
     const PATIENCE: Duration = Duration::from_secs(10);

@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
+use evenkeel_cluster::topology::PartitionView;
 use evenkeel_protocol::NodeId;
-
-use crate::topology::PartitionView;
 
 /// How many hints to follow without a wait in between.
 const REDIRECTS_MAX: u32 = 2;
@@ -117,18 +116,19 @@ impl Replay {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evenkeel_protocol::{Epoch, PartitionId};
+
+    use super::*;
 
     fn partition(leader: Option<u64>, term: u64) -> PartitionView {
         PartitionView {
             id: PartitionId(1),
             leader: leader.map(NodeId),
             epoch: leader.map(|node| Epoch { term, node: NodeId(node) }),
-            primary: None,
+            preferred_leader: None,
             replicas: Vec::new(),
             records: 0,
-            counted: true,
+            leader_caught_up: true,
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::internal::v1::{BrokerGetRequest, outcome};
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
@@ -24,20 +25,17 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::cluster_identity::{self, check_cluster, revision, set_revision};
-use super::list;
 use super::streamed_writes::StreamedAnswers;
-use super::watch;
-use super::watch_delivery;
 use super::writes::Router;
+use super::{list, watch, watch_delivery};
 use crate::admission::intake::Gatekeeper;
 use crate::admission::limits::{check_request_id, key_of};
-use crate::admission::untaken::{Untaken, with_share};
+use crate::admission::untaken::{Untaken, connection_of, with_share};
 use crate::admission::watchers::Watchers;
 use crate::admission::while_read::WhileRead;
 use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
-use crate::topology::{SharedTopology, Topology};
 
 /// Reserved from a caller's deadline for the way back, so that it gets our answer and not its own time-out.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
@@ -161,11 +159,6 @@ impl RecordsService {
         let result = sole_result(&applied)?;
         Ok((partition, applied.position, result))
     }
-}
-
-/// The connection over which a gRPC request came.
-pub(crate) fn connection_of<T>(request: &Request<T>) -> Option<Arc<Connection>> {
-    request.extensions().get().cloned()
 }
 
 fn sole_result(applied: &outcome::Applied) -> Result<BatchResult, Refusal> {

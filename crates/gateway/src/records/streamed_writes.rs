@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use evenkeel_cluster::topology::{SeenLeader, Topology};
 use evenkeel_protocol::internal::v1::{Command, outcome};
 use evenkeel_protocol::v1::{
     BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
@@ -35,17 +36,14 @@ use tonic::{Code, Status};
 use super::cluster_identity::revision;
 use super::replay::{Replay, Setback};
 use super::service::less_margin;
-use super::writes::{
-    ALWAYS_FREE_SHARE, ANSWER_GRACE, ANSWER_USUAL_MAX, Attempt, Attempted, EncodedCommand, Router, applied,
-};
+use super::writes::{ANSWER_GRACE, ANSWER_USUAL_MAX, Attempt, Attempted, EncodedCommand, Router, applied};
 use crate::admission::limits::check_request_id;
-use crate::admission::stream_shares::StreamShare;
+use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamShare};
 use crate::links::tagged_stream::Wait;
 use crate::links::write_stream::{Ended, Reply};
 use crate::metric_definitions::MethodMetrics;
 use crate::options::Limits;
 use crate::refusals::Refusal;
-use crate::topology::{SeenLeader, Topology};
 
 /// Most bytes of commands that one stream has under way at once. The last one may exceed it.
 const STREAM_BYTES_MAX: usize = 16 << 20;
@@ -476,6 +474,7 @@ where
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_cluster::topology::SharedTopology;
     use evenkeel_protocol::partition_of;
     use evenkeel_protocol::v1::{BatchDelete, BatchOperation, BatchPut, batch_operation};
     use futures::FutureExt;
@@ -485,7 +484,6 @@ mod tests {
     use crate::admission::stream_shares::StreamedWritesRoom;
     use crate::options::Options;
     use crate::records::reads::tests::led_by;
-    use crate::topology::SharedTopology;
 
     type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedWrites, Status>>;
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
 use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, is_refusal};
@@ -33,7 +34,6 @@ use super::writes::Router;
 use crate::admission::watch_allowance::WatchAllowance;
 use crate::links::broker_link::WatchConnection;
 use crate::refusals::Refusal;
-use crate::topology::{SeenLeader, SharedTopology};
 
 /// A watch ends if its partition could not be watched anywhere for this long. The client may resume it.
 const UNWATCHABLE_MAX: Duration = Duration::from_secs(60);
@@ -338,7 +338,7 @@ impl PartitionWatch {
     /// told any position here waits: if there is no leader at all, watches must not move on all the time.
     fn may_be_cut_off(&self) -> bool {
         let topology = self.topology.borrow();
-        self.told && topology.group(self.partition).is_some_and(|group| group.may_be_led_unseen())
+        self.told && topology.group(self.partition).is_some_and(|group| group.may_have_unseen_leader())
     }
 
     /// Why there are no changes from the requested position on.
@@ -390,14 +390,15 @@ async fn replaced(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::records::reads::tests::{contacts, led_by};
-    use crate::records::watch_delivery::deliver;
-    use crate::topology::{ReplicaView, Topology};
+    use evenkeel_cluster::topology::{ReplicaView, Topology};
     use evenkeel_protocol::v1::{Health, PartitionPosition, Role, WatchEvent};
     use evenkeel_server::http::{LargeMessage, sharing};
     use prost::Message;
     use tonic::{Response, Status};
+
+    use super::*;
+    use crate::records::reads::tests::{contacts, led_by};
+    use crate::records::watch_delivery::deliver;
 
     fn request(partition_ids: &[u32], after: &[(u32, u64)]) -> WatchRequest {
         WatchRequest {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::topology::{SeenLeader, SharedTopology, Topology};
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{Command, outcome, write_result};
 use evenkeel_protocol::v1::{BatchOperation, RequestId};
@@ -21,14 +22,13 @@ use super::replay::{Next, Replay, Setback};
 use super::request_ids::Lanes;
 use crate::admission::byte_budget::{ByteBudget, HeldBytes};
 use crate::admission::large_changes::LargeChanges;
-use crate::admission::stream_shares::StreamedWritesRoom;
+use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesRoom};
 use crate::links::broker_link::BrokerLinks;
 use crate::links::write_stream::Ended;
 use crate::memory::Memory;
 use crate::metric_definitions;
 use crate::options::{Options, bound};
 use crate::refusals::Refusal;
-use crate::topology::{SeenLeader, SharedTopology, Topology};
 
 /// If an answer takes longer than this, the gateway also watches for a change of leader, which a dead broker
 /// never reports.
@@ -38,9 +38,6 @@ pub(crate) const ANSWER_GRACE: Duration = Duration::from_millis(20);
 
 /// How long a write waits for a leader with room on its disk.
 const DISK_FULL_PATIENCE: Duration = Duration::from_secs(1);
-
-/// One part in this many of the room for requests is never taken by requests that wait for a leader.
-pub(crate) const ALWAYS_FREE_SHARE: usize = 4;
 
 /// Knows who leads what and how to reach them. Shared by every request.
 pub(crate) struct Router {
@@ -527,7 +524,7 @@ impl From<write_result::Result> for Attempt {
 impl Router {
     /// For tests: brokers that cannot be reached, and a topology to believe.
     pub(crate) fn out_of_reach(
-        contacts: &[crate::options::Contact],
+        contacts: &[evenkeel_cluster::topology::Contact],
         topology: watch::Receiver<SharedTopology>,
     ) -> Arc<Self> {
         let (events, _) = tokio::sync::mpsc::channel(1);

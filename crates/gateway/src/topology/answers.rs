@@ -3,11 +3,10 @@
 //!
 //! Zeebe's formats list only brokers that can be reached, as Zeebe does. Ours lists all of them.
 
+use evenkeel_cluster::topology::{BrokerView, ReplicaView, Topology};
 use evenkeel_protocol::v1::{Health, Role};
 use evenkeel_protocol::{ClusterUuid, Epoch, gateway_protocol as zeebe, v1};
 use serde::Serialize;
-
-use super::view::{BrokerView, ReplicaView, Topology};
 
 /// Version of this gateway.
 pub(crate) const GATEWAY_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -30,7 +29,7 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         version: broker.version.clone(),
         reachable: broker.reachable,
         replicas: broker.replicas.iter().map(replica).collect(),
-        draining: broker.draining,
+        draining: broker.stopping,
         drained: broker.drained,
         disk_full: broker.facts.disk_full,
         state_damaged: broker.facts.state_damaged,
@@ -48,7 +47,7 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
             .map(|partition| v1::Partition {
                 partition_id: partition.id.0,
                 leader: partition.leader.map(|node| node.0),
-                primary: partition.primary.map(|node| node.0),
+                primary: partition.preferred_leader.map(|node| node.0),
                 term: partition.epoch.map_or(0, |epoch| epoch.term),
                 epoch: partition.epoch.map(epoch_to_v1),
             })

@@ -1,9 +1,10 @@
 //! What a watcher of the topology is told when one view follows another. Pure.
 
-use evenkeel_protocol::v1::{self, topology_event::Event};
+use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
+use evenkeel_protocol::v1::topology_event::Event;
+use evenkeel_protocol::v1::{self};
 
 use super::answers::{epoch_to_v1, to_v1};
-use super::view::{BrokerView, PartitionView, Topology};
 
 /// The whole view.
 pub(crate) fn snapshot(topology: &Topology) -> v1::TopologyEvent {
@@ -36,7 +37,7 @@ fn same_shape(before: &Topology, after: &Topology) -> bool {
     };
     let brokers = |view: &Topology| view.brokers.iter().map(told).collect::<Vec<_>>();
     let placed = |(before, after): (&PartitionView, &PartitionView)| {
-        before.primary == after.primary && before.replicas == after.replicas
+        before.preferred_leader == after.preferred_leader && before.replicas == after.replicas
     };
     rules(before) == rules(after)
         && (before.cluster_uuid, before.cluster_version) == (after.cluster_uuid, after.cluster_version)
@@ -53,7 +54,7 @@ fn broker_changed(broker: &BrokerView) -> v1::BrokerChanged {
         port: broker.port,
         version: broker.version.clone(),
         reachable: broker.reachable,
-        draining: broker.draining,
+        draining: broker.stopping,
         drained: broker.drained,
     }
 }
@@ -78,10 +79,10 @@ mod tests {
             id: PartitionId(id),
             leader: leader.map(NodeId),
             epoch: (term > 0).then_some(Epoch { term, node: NodeId(node) }),
-            primary: Some(NodeId(0)),
+            preferred_leader: Some(NodeId(0)),
             replicas: vec![NodeId(0), NodeId(1)],
             records: 0,
-            counted: true,
+            leader_caught_up: true,
         }
     }
 
@@ -124,7 +125,7 @@ mod tests {
         let before = view(vec![partition(1, Some(0), 3, 0)]);
         let mut after = view(vec![partition(1, Some(1), 4, 1)]);
         after.brokers[0].reachable = false;
-        after.brokers[1].draining = true;
+        after.brokers[1].stopping = true;
         let changed = [broker_changed(&after.brokers[0]), broker_changed(&after.brokers[1])];
         assert!(!changed[0].reachable && changed[1].draining);
         let [gone, draining] = changed.map(Event::BrokerChanged);
@@ -142,7 +143,7 @@ mod tests {
         let mut switched = before.clone();
         switched.priority_election = false;
         let mut placed = before.clone();
-        placed.partitions[0].primary = Some(NodeId(1));
+        placed.partitions[0].preferred_leader = Some(NodeId(1));
         let mut damaged = before.clone();
         damaged.brokers[0].facts.state_damaged = true;
         let mut hanging = before.clone();

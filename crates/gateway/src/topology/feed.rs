@@ -5,17 +5,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_cluster::topology::{
+    BrokerView, ClusterState, Contact, Event, Group, PartitionView, SharedTopology, Topology, TopologyDelta,
+};
 use evenkeel_protocol::{AgentPrefix, ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, wire_version};
 use evenkeel_server::supervision::Progress;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
-use super::cluster_state::{ClusterState, Event};
-use super::view::{BrokerView, Group, News, PartitionView, SharedTopology, Topology};
-use crate::clock;
-use crate::metric_definitions;
-use crate::options::Contact;
-use crate::rebalance::record::is_balanced;
+use crate::{clock, metric_definitions};
 
 /// How often to check for silence.
 const TICK: Duration = Duration::from_millis(250);
@@ -70,12 +68,12 @@ pub(crate) async fn run(
             }
         }
         let began = clock::now();
-        let news = state.news(&publish.borrow(), now);
+        let news = state.delta(&publish.borrow(), now);
         if let Some(news) = news {
-            name_cluster(&prefix, publish.borrow().cluster_uuid, news.cluster.uuid);
+            name_cluster(&prefix, publish.borrow().cluster_uuid, news.cluster_uuid());
             show(&publish.borrow(), &news);
             // In place, unless somebody is still looking at the previous view.
-            publish.send_modify(|view| Arc::make_mut(view).take(news));
+            publish.send_modify(|view| Arc::make_mut(view).apply(news));
         }
         // News of thousands of replicas takes milliseconds. Whatever arrives in the meantime is merged into
         // the next view.
@@ -100,11 +98,11 @@ fn name_cluster(prefix: &AgentPrefix, before: Option<ClusterUuid>, now: Option<C
 
 /// Reports to the log and to metrics what differs from the view `before`. Only gauges that have changed are
 /// set: a large cluster has tens of thousands.
-fn show(before: &Topology, news: &News) {
+fn show(before: &Topology, news: &TopologyDelta) {
     let number = |yes| f64::from(u8::from(yes));
     // If any leader will do, an alert about leaders off their primaries would never end.
     let primaries_are_to_lead = news.priority_election() && !before.any_leader;
-    let balanced = |partition: &PartitionView| is_balanced(primaries_are_to_lead, partition);
+    let balanced = |partition: &PartitionView| partition.is_balanced(primaries_are_to_lead);
     if before.priority_election != news.priority_election() {
         // This decides whether a leader is the right one, even for partitions without news.
         for partition in &before.partitions {
@@ -149,12 +147,12 @@ pub(crate) fn quorum_margins(view: &Topology) -> BTreeMap<PartitionId, i64> {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_cluster::topology::ReplicaView;
     use evenkeel_protocol::internal::v1::{BrokerStatus, ReplicaPriority, ReplicaStatus};
     use evenkeel_protocol::v1::{Health, Role};
     use metrics_exporter_prometheus::PrometheusBuilder;
 
     use super::*;
-    use crate::topology::ReplicaView;
 
     /// One partition with a replica on each broker; `None` for a broker that is away.
     fn view(roles: &[Option<Role>]) -> Topology {
@@ -168,7 +166,7 @@ mod tests {
                 term: 1,
                 lag_entries: None,
                 lag_bytes: None,
-                indices: crate::topology::Indices::default(),
+                indices: evenkeel_cluster::topology::Indices::default(),
             }],
             ..BrokerView::reachable(node)
         };
@@ -176,10 +174,10 @@ mod tests {
             id: PartitionId(1),
             leader: None,
             epoch: None,
-            primary: None,
+            preferred_leader: None,
             replicas: (0..roles.len() as u64).map(NodeId).collect(),
             records: 0,
-            counted: false,
+            leader_caught_up: false,
         };
         let brokers = (0..).zip(roles).map(broker).collect();
         Topology { brokers, partitions: vec![partition], ..Topology::default() }
@@ -223,9 +221,9 @@ mod tests {
             let status =
                 BrokerStatus { partitions_count: 1, priority_election, replicas, ..Default::default() };
             state.apply(Event::Status(Box::new(status.into())), now).unwrap();
-            let news = state.news(&before, now).unwrap();
+            let news = state.delta(&before, now).unwrap();
             metrics::with_local_recorder(&recorder, || show(&before, &news));
-            before.take(news);
+            before.apply(news);
             let shown = recorder.handle().render();
             let wanted = format!("evenkeel_partition_balanced{{partition=\"1\"}} {balanced}\n");
             assert!(shown.contains(&wanted), "{wanted}{shown}");

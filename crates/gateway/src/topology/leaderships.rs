@@ -5,13 +5,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use evenkeel_cluster::topology::{SeenLeader, SharedTopology, Topology};
+use evenkeel_controller::clock::timestamp;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::watch;
-
-use super::view::{SeenLeader, SharedTopology, Topology};
-use crate::rebalance::record::timestamp;
 
 /// How many are kept for each partition. Older ones are forgotten.
 const LEADERSHIPS_KEPT_MAX: usize = 50;
@@ -78,18 +77,19 @@ impl Leaderships {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_cluster::topology::PartitionView;
+
     use super::*;
-    use crate::topology::PartitionView;
 
     fn led(leader: Option<u64>, term: u64) -> Topology {
         let partition = PartitionView {
             id: PartitionId(1),
             leader: leader.map(NodeId),
             epoch: Some(Epoch { term, node: NodeId(0) }),
-            primary: None,
+            preferred_leader: None,
             replicas: Vec::new(),
             records: 0,
-            counted: true,
+            leader_caught_up: true,
         };
         Topology { partitions_count: 1, partitions: vec![partition], ..Topology::default() }
     }

@@ -1,5 +1,6 @@
 //! The gRPC services that show the cluster: ours, and the part of Zeebe's gateway that existing clients read.
 
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::gateway_protocol::gateway_server::Gateway;
 use evenkeel_protocol::v1::cluster_server::Cluster;
 use evenkeel_protocol::{gateway_protocol as zeebe, v1};
@@ -11,12 +12,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use super::answers;
-use super::view::SharedTopology;
 use super::watcher::{self, QUEUE_EVENTS_MAX};
-use crate::admission::untaken::{Untaken, with_share};
+use crate::admission::untaken::{Untaken, connection_of, with_share};
 use crate::admission::watchers::Watchers;
 use crate::metric_definitions::MethodMetrics;
-use crate::records::service::connection_of;
 
 /// Answers from the published topology. Never waits.
 pub(crate) struct TopologyService {

@@ -3,12 +3,12 @@
 //! The queue is bounded. A watcher that does not read it holds nobody up, and misses nothing that still
 //! matters: once there is room again, a snapshot replaces everything that did not fit.
 
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::TopologyEvent;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::events::{events, snapshot};
-use super::view::SharedTopology;
 use crate::refusals::Refusal;
 
 /// Most events that wait for one watcher. If every partition of a large cluster changes its leader, a
@@ -66,11 +66,11 @@ async fn tell(topology: &mut watch::Receiver<SharedTopology>, out: &mpsc::Sender
 mod tests {
     use std::sync::Arc;
 
+    use evenkeel_cluster::topology::{PartitionView, Topology};
     use evenkeel_protocol::v1::topology_event::Event;
     use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
     use super::*;
-    use crate::topology::{PartitionView, Topology};
 
     fn led_in(term: u64) -> Topology {
         let node = NodeId(term % 3);
@@ -78,10 +78,10 @@ mod tests {
             id: PartitionId(1),
             leader: Some(node),
             epoch: Some(Epoch { term, node }),
-            primary: None,
+            preferred_leader: None,
             replicas: Vec::new(),
             records: 0,
-            counted: true,
+            leader_caught_up: true,
         };
         Topology { partitions_count: 1, partitions: vec![partition], ..Topology::default() }
     }

@@ -1,0 +1,184 @@
+//! Which cluster this gateway serves, by the UUIDs that brokers report. Pure.
+//!
+//! A gateway stores nothing, so it serves the cluster that most of its brokers belong to. Brokers that are
+//! down count with what they last reported: one wrong address or volume must not decide.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use evenkeel_protocol::internal::v1::BrokerStatus;
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+
+/// When a cluster gets its UUID, its brokers take it one after the other within this time.
+const ADOPTION_MAX: Duration = Duration::from_secs(10);
+
+/// What a status says about its broker's cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Claim {
+    /// Release 0.1.0 knows no UUID.
+    #[default]
+    Legacy,
+    NoUuidYet,
+    Member(ClusterUuid, ClusterVersion),
+}
+
+impl Claim {
+    fn of(status: &BrokerStatus) -> Self {
+        match ClusterUuid::from_wire(&status.cluster_uuid) {
+            Some(uuid) => Self::Member(uuid, ClusterVersion::from_wire(status.cluster_version)),
+            None if status.cluster_version_max == 0 => Self::Legacy,
+            None => Self::NoUuidYet,
+        }
+    }
+
+    /// What both together say about the cluster; `None` if they cannot be of the same one.
+    fn merge(self, other: Self) -> Option<Self> {
+        match (self, other) {
+            (Self::Member(one, first), Self::Member(other, second)) => {
+                (one == other).then_some(Self::Member(one, first.max(second)))
+            }
+            (member @ Self::Member(_, version), Self::Legacy)
+            | (Self::Legacy, member @ Self::Member(_, version)) => {
+                (version == ClusterVersion::V0_1).then_some(member)
+            }
+            (Self::Member(..), Self::NoUuidYet) | (Self::NoUuidYet, Self::Member(..)) => None,
+            (Self::NoUuidYet, _) | (_, Self::NoUuidYet) => Some(Self::NoUuidYet),
+            (Self::Legacy, Self::Legacy) => Some(Self::Legacy),
+        }
+    }
+
+    fn describe(self) -> String {
+        match self {
+            Self::Legacy => "a cluster of release 0.1.0".to_owned(),
+            Self::NoUuidYet => "a cluster without a UUID".to_owned(),
+            Self::Member(uuid, _) => format!("cluster {uuid}"),
+        }
+    }
+}
+
+/// A broker of another cluster answers at a broker's address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "broker {node} belongs to {theirs}, the others to {ours}; correct its address in cluster.brokers, or give it its own \
+     volume or an empty data.directory"
+)]
+pub struct ForeignBroker {
+    node: NodeId,
+    theirs: String,
+    ours: String,
+}
+
+/// What a status that is accepted means for everything heard before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Accepted {
+    SameCluster,
+    /// Most brokers now belong to another cluster, as after a restore.
+    OtherCluster,
+}
+
+#[derive(Clone, Debug)]
+struct Reported {
+    claim: Claim,
+    folder: String,
+    accepted: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Identity {
+    ours: Option<Claim>,
+    adopted_at: Option<Instant>,
+    reported: BTreeMap<NodeId, Reported>,
+}
+
+impl Identity {
+    pub(super) fn uuid(&self) -> Option<ClusterUuid> {
+        if let Some(Claim::Member(uuid, _)) = self.ours { Some(uuid) } else { None }
+    }
+
+    pub(super) fn version(&self) -> ClusterVersion {
+        if let Some(Claim::Member(_, version)) = self.ours { version } else { ClusterVersion::V0_1 }
+    }
+
+    pub(super) fn check(&mut self, status: &BrokerStatus, now: Instant) -> Result<Accepted, ForeignBroker> {
+        let (node, claim) = (NodeId(status.node_id), Claim::of(status));
+        let reported = |accepted| Reported { claim, folder: status.broker_uuid.clone(), accepted };
+        let before = self.reported.insert(node, reported(false));
+        let is_same_folder =
+            before.is_some_and(|before| before.accepted && before.folder == status.broker_uuid);
+        let ours = self.ours.unwrap_or(claim);
+        let is_adopting = self.adopted_at.is_some_and(|at| now.saturating_duration_since(at) < ADOPTION_MAX);
+        let support =
+            |claim: Claim| self.reported.values().filter(|r| r.claim.merge(claim).is_some()).count();
+        let (merged, accepted) = match (ours.merge(claim), ours, claim) {
+            (Some(merged), ..) => (merged, Accepted::SameCluster),
+            (None, Claim::NoUuidYet | Claim::Legacy, Claim::Member(..)) if is_same_folder => {
+                (claim, Accepted::SameCluster)
+            }
+            (None, Claim::Member(..), Claim::NoUuidYet) if is_same_folder && is_adopting => {
+                (ours, Accepted::SameCluster)
+            }
+            _ if support(claim) > support(ours) => (claim, Accepted::OtherCluster),
+            _ => return Err(ForeignBroker { node, theirs: claim.describe(), ours: ours.describe() }),
+        };
+        let uuid_before = self.uuid();
+        self.ours = Some(merged);
+        if self.uuid() != uuid_before {
+            self.adopted_at = Some(now);
+        }
+        if accepted == Accepted::OtherCluster {
+            self.reported.values_mut().for_each(|reported| reported.accepted = false);
+        }
+        self.reported.insert(node, reported(true));
+        Ok(accepted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step is a node id and letters: `x`, `y` its cluster, at version 0.2 unless `h`; `o` release 0.1.0;
+    /// `n` another data folder; `l` much later. Returns `.` for accepted, `!` for refused, `*` for a change of
+    /// cluster.
+    fn outcomes(steps: &str) -> String {
+        let (mut identity, mut now) = (Identity::default(), Instant::now());
+        let step = |step: &str| {
+            let uuid = ['x', 'y'].into_iter().position(|letter| step.contains(letter));
+            let status = BrokerStatus {
+                node_id: step[..1].parse().unwrap(),
+                broker_uuid: step.contains('n').to_string(),
+                cluster_uuid: uuid.map_or_else(String::new, |number| format!("{number:032}")),
+                cluster_version: if step.contains('h') { 1 } else { 2 },
+                cluster_version_max: if step.contains('o') { 0 } else { 2 },
+                ..Default::default()
+            };
+            now += if step.contains('l') { 2 * ADOPTION_MAX } else { Duration::ZERO };
+            match identity.check(&status, now) {
+                Ok(Accepted::SameCluster) => '.',
+                Ok(Accepted::OtherCluster) => '*',
+                Err(_) => '!',
+            }
+        };
+        steps.split(' ').map(step).collect()
+    }
+
+    #[test]
+    fn brokers_are_accepted_throughout_a_bootstrap_an_upgrade_and_a_rollback() {
+        assert_eq!(outcomes("0 1 2 0x 1 2 1x 2x"), "........");
+        assert_eq!(outcomes("0o 1o 2o 0 1 2o 2 1x 0 2x 0x"), "...........");
+        assert_eq!(outcomes("0xh 1xh 2o 1o 0o 0xh"), "......");
+    }
+
+    #[test]
+    fn a_minority_of_strangers_is_refused() {
+        assert_eq!(outcomes("0x 1x 2x 2yn 2n 2on 2xn"), "...!!!.");
+        assert_eq!(outcomes("0o 1o 2xn"), "..!");
+        assert_eq!(outcomes("0 1 2 0x 1x 2l"), ".....!");
+    }
+
+    #[test]
+    fn the_gateway_follows_the_majority() {
+        assert_eq!(outcomes("2y 0x 1x 0x 2y"), ".!*.!");
+        assert_eq!(outcomes("0x 1x 2x 0n 1n 0n 2n 0yn 1yn"), "...!*....");
+    }
+}

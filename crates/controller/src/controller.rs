@@ -1,0 +1,72 @@
+//! Connects the controller's parts and starts their background tasks.
+
+use std::sync::Arc;
+
+use strum::VariantNames;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::audit::Audit;
+use crate::cluster::Cluster;
+use crate::runs::Rebalancer;
+use crate::runs::plan::PartitionResult;
+use crate::system_store::SystemStore;
+use crate::triggers::automatic::decisions::Skipped;
+use crate::triggers::automatic::{self, AutomaticRebalancer};
+use crate::triggers::drain::Drains;
+use crate::triggers::esc::EscOwnership;
+use crate::{metric_definitions, pause_gauge};
+
+/// Handles to a running controller. Cheap to clone.
+#[derive(Clone)]
+pub struct Controller {
+    /// Starts, shows and cancels runs.
+    pub rebalancer: Rebalancer,
+    /// Drains and undrains brokers.
+    pub drains: Drains,
+    /// Serves Cisco ESC's ownership API.
+    pub ownership: EscOwnership,
+    /// Records what operators do.
+    pub audit: Audit,
+    /// Reads and writes the system group.
+    pub store: SystemStore,
+}
+
+impl Controller {
+    /// Starts the controller on the current runtime. `automatic` is `None` if automatic rebalancing is off.
+    ///
+    /// Runs and operator actions are spawned on `tasks`, which the process waits for after it has cancelled
+    /// `stopping`. Loops that may be aborted at any time are spawned on `background`.
+    pub fn start(
+        cluster: Arc<dyn Cluster>,
+        automatic: Option<automatic::Config>,
+        tasks: &TaskTracker,
+        stopping: &CancellationToken,
+        background: &mut JoinSet<()>,
+    ) -> Self {
+        let store = SystemStore::new(Arc::clone(&cluster));
+        let topology = cluster.topology().clone();
+        let rebalancer = Rebalancer::new(Arc::clone(&cluster), tasks.clone(), stopping.clone());
+        background.spawn(rebalancer.clone().watch_over());
+        let (audit, audit_writer) = Audit::new(store.clone(), tasks.clone());
+        background.spawn(audit_writer.run());
+        let drains = Drains::new(Arc::clone(&cluster), rebalancer.clone(), audit.clone(), stopping.clone());
+        background.spawn(drains.clone().show());
+        background.spawn(drains.clone().keep());
+        if let Some(config) = automatic {
+            let (rebalancer, audit) = (rebalancer.clone(), audit.clone());
+            background.spawn(
+                AutomaticRebalancer::new(config, rebalancer, audit, topology.clone(), stopping.clone()).run(),
+            );
+        }
+        background.spawn(pause_gauge::run(store.clone(), topology, stopping.clone()));
+        let ownership = EscOwnership::new(cluster, rebalancer.clone(), tasks.clone());
+        Self { rebalancer, drains, ownership, audit, store }
+    }
+}
+
+/// Describes the controller's metrics to the installed recorder.
+pub fn register_metrics() {
+    metric_definitions::register(Skipped::VARIANTS, PartitionResult::VARIANTS);
+}

@@ -1,0 +1,137 @@
+//! The controller's metrics, with their help texts.
+
+use metrics::{
+    Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
+    histogram,
+};
+
+const REBALANCE_RUNS: &str = "evenkeel_rebalance_runs_total";
+const REBALANCE_PARTITIONS: &str = "evenkeel_rebalance_partition_results_total";
+const REBALANCE_RUN_SECONDS: &str = "evenkeel_rebalance_run_seconds";
+const REBALANCE_GAP_SECONDS: &str = "evenkeel_rebalance_gap_seconds";
+const AUTOMATIC_ROUNDS: &str = "evenkeel_rebalance_automatic_rounds_total";
+const APPEND_RATE: &str = "evenkeel_replicated_bytes_per_second";
+const OWNERSHIP_PAUSED: &str = "evenkeel_ownership_paused";
+const REBALANCE_ACTIVE: &str = "evenkeel_rebalance_active";
+const AUDIT_ENTRIES: &str = "evenkeel_audit_entries_total";
+const OWNERSHIP_REBALANCES: &str = "evenkeel_ownership_rebalances_total";
+
+/// From a target that has caught up to one that uses up its freeze several times.
+const GAP_SECONDS_BUCKETS: [f64; 12] =
+    [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0];
+/// From one partition to many that each wait for a lagging replica.
+const RUN_SECONDS_BUCKETS: [f64; 12] =
+    [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 10.0, 60.0, 300.0, 900.0];
+
+/// The possible outcomes of an ownership rebalance.
+const OWNERSHIP_OUTCOMES: [&str; 10] = [
+    "completed",
+    "partial",
+    "nothing",
+    "failed",
+    "refused_standalone",
+    "refused_too_few_healthy",
+    "refused_paused",
+    "refused_failover",
+    "refused_rebalance",
+    "refused_system_group",
+];
+
+/// The buckets that the recorder must use for each of the controller's histograms.
+pub const HISTOGRAM_BUCKETS: [(&str, &[f64]); 2] =
+    [(REBALANCE_GAP_SECONDS, &GAP_SECONDS_BUCKETS), (REBALANCE_RUN_SECONDS, &RUN_SECONDS_BUCKETS)];
+
+/// Describes the metrics, and creates each counter at 0 so that a rate sees its first increment.
+pub fn register(skip_reasons: &[&'static str], partition_results: &[&'static str]) {
+    describe_counter!(
+        REBALANCE_RUNS,
+        "Rebalance requests that were refused or had nothing to do, and finished runs, by result; those that \
+         found a run under way are not counted"
+    );
+    describe_counter!(
+        REBALANCE_PARTITIONS,
+        "What became of the partitions that rebalance runs were to move, by result"
+    );
+    describe_histogram!(
+        REBALANCE_RUN_SECONDS,
+        "Duration of rebalance runs, as far as this gateway carried them out"
+    );
+    describe_histogram!(
+        REBALANCE_GAP_SECONDS,
+        "How long old leaders held a partition's writes back while it was rebalanced"
+    );
+    describe_counter!(
+        AUTOMATIC_ROUNDS,
+        "Rounds of automatic rebalancing by outcome: started, or why nothing was"
+    );
+    describe_gauge!(
+        APPEND_RATE,
+        "What all leaders together replicate, as automatic rebalancing sees it; absent when it is off"
+    );
+    describe_gauge!(OWNERSHIP_PAUSED, "1 when rebalancing is paused in the whole cluster");
+    describe_gauge!(REBALANCE_ACTIVE, "1 while a rebalance run is under way in the cluster, whoever runs it");
+    describe_counter!(
+        AUDIT_ENTRIES,
+        "Audit entries by outcome: stored in the system group, or lost, and then only in the log"
+    );
+    describe_counter!(
+        OWNERSHIP_REBALANCES,
+        "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed"
+    );
+    for outcome in ["stored", "lost"] {
+        audit_entries(outcome).increment(0);
+    }
+    for result in ["completed", "cancelled", "failed", "noop", "refused"] {
+        counter!(REBALANCE_RUNS, "result" => result).absolute(0);
+    }
+    for outcome in OWNERSHIP_OUTCOMES {
+        counter!(OWNERSHIP_REBALANCES, "outcome" => outcome).absolute(0);
+    }
+    drop((rebalance_gap_seconds(), rebalance_run_seconds()));
+    for outcome in ["started"].iter().chain(skip_reasons) {
+        counter!(AUTOMATIC_ROUNDS, "outcome" => *outcome).absolute(0);
+    }
+    for result in partition_results {
+        counter!(REBALANCE_PARTITIONS, "result" => *result).absolute(0);
+    }
+}
+
+pub fn rebalance_runs(result: &'static str) -> Counter {
+    counter!(REBALANCE_RUNS, "result" => result)
+}
+
+pub fn rebalance_partition_results(result: &'static str) -> Counter {
+    counter!(REBALANCE_PARTITIONS, "result" => result)
+}
+
+pub fn rebalance_run_seconds() -> Histogram {
+    histogram!(REBALANCE_RUN_SECONDS)
+}
+
+pub fn rebalance_gap_seconds() -> Histogram {
+    histogram!(REBALANCE_GAP_SECONDS)
+}
+
+pub fn automatic_rounds(outcome: &'static str) -> Counter {
+    counter!(AUTOMATIC_ROUNDS, "outcome" => outcome)
+}
+
+pub fn append_rate() -> Gauge {
+    gauge!(APPEND_RATE)
+}
+
+pub fn ownership_paused(paused: bool) {
+    gauge!(OWNERSHIP_PAUSED).set(f64::from(u8::from(paused)));
+}
+
+pub fn rebalance_active(active: bool) {
+    gauge!(REBALANCE_ACTIVE).set(f64::from(u8::from(active)));
+}
+
+pub fn audit_entries(outcome: &'static str) -> Counter {
+    counter!(AUDIT_ENTRIES, "outcome" => outcome)
+}
+
+pub fn ownership_rebalances(outcome: &'static str) -> Counter {
+    counter!(OWNERSHIP_REBALANCES, "outcome" => outcome)
+}

@@ -1,0 +1,270 @@
+//! Rebalances without a request, if the options say so: measures how busy the cluster is, and holds the
+//! rounds that [`decisions`] decides about.
+//!
+//! Every gateway with that option does this. Runs exclude each other, and what was moved cools down for all
+//! gateways, since that is read from the system group.
+
+pub(crate) mod decisions;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime};
+
+use chrono::{DateTime, Utc};
+use croner::Cron;
+use evenkeel_cluster::topology::SharedTopology;
+use tokio::time::{MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+
+use self::decisions::{Activity, AppendRate, IdleGate, Rate, Round, Skipped, decide};
+use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::metric_definitions;
+use crate::planner::Policy;
+use crate::runs::request::{RebalanceRequest, RunSettings};
+use crate::runs::{Accepted, NotStarted, Rebalancer};
+use crate::system_store::SystemStoreError;
+
+/// How often to look at the brokers' totals.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// A scheduled round that would be later than this counts as missed: the machine slept, or its clock was set.
+const LATE_MAX: Duration = Duration::from_secs(60);
+
+/// Settings of automatic rebalancing.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// When rounds take place.
+    pub schedule: Schedule,
+    /// Which brokers should lead.
+    pub policy: Policy,
+    /// The cluster is idle while all leaders together replicate less than this for `idle_window`.
+    pub idle_bytes_per_s: f64,
+    /// See `idle_bytes_per_s`.
+    pub idle_window: Duration,
+    /// How long a partition is left alone after a run moved it, or failed to.
+    pub cool_down: Duration,
+}
+
+/// When rounds take place.
+#[derive(Clone, Debug)]
+pub enum Schedule {
+    /// At this interval.
+    Every(Duration),
+    /// At these times, in UTC.
+    Cron(Box<Cron>),
+}
+
+/// Holds rounds.
+pub struct AutomaticRebalancer {
+    options: Config,
+    rebalancer: Rebalancer,
+    audit: Audit,
+    topology: tokio::sync::watch::Receiver<SharedTopology>,
+    stopping: CancellationToken,
+    /// The last round's outcome.
+    told: Option<&'static str>,
+}
+
+/// When the next round is due.
+enum Rounds {
+    Every(Duration, Instant),
+    At(Box<Cron>, Option<DateTime<Utc>>),
+}
+
+impl Rounds {
+    fn of(schedule: &Schedule) -> Self {
+        match schedule {
+            Schedule::Every(interval) => {
+                Self::Every(*interval, tokio::time::Instant::now().into_std() + *interval)
+            }
+            Schedule::Cron(cron) => Self::At(cron.clone(), next_after(cron, SystemTime::now().into())),
+        }
+    }
+
+    /// Whether a round is due, or was due and has been missed.
+    fn due(&mut self, now: Instant, time: DateTime<Utc>) -> Option<Result<(), Skipped>> {
+        match self {
+            Self::Every(interval, next) => {
+                let is_due = now >= *next;
+                if is_due {
+                    *next = now + *interval;
+                }
+                is_due.then_some(Ok(()))
+            }
+            Self::At(cron, next) => {
+                // Determined again at each look: the clock may have been set back.
+                let at = std::mem::replace(next, next_after(cron, time))?;
+                // Negative before its time.
+                let late = (time - at).to_std().ok()?;
+                Some(if late < LATE_MAX { Ok(()) } else { Err(Skipped::Missed { at }) })
+            }
+        }
+    }
+}
+
+fn next_after(cron: &Cron, time: DateTime<Utc>) -> Option<DateTime<Utc>> {
+    cron.find_next_occurrence(&time, false).ok()
+}
+
+impl AutomaticRebalancer {
+    pub fn new(
+        options: Config,
+        rebalancer: Rebalancer,
+        audit: Audit,
+        topology: tokio::sync::watch::Receiver<SharedTopology>,
+        stopping: CancellationToken,
+    ) -> Self {
+        Self { options, rebalancer, audit, topology, stopping, told: None }
+    }
+
+    /// Runs until the gateway stops.
+    pub async fn run(mut self) {
+        let mut rounds = Rounds::of(&self.options.schedule);
+        tracing::info!("automatic rebalancing is on");
+        let mut rate = AppendRate::default();
+        let mut gate = IdleGate::new(self.options.idle_bytes_per_s, self.options.idle_window);
+        let mut look = interval(LOOK_INTERVAL);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = self.stopping.cancelled() => return,
+                _ = look.tick() => {}
+            }
+            let now = tokio::time::Instant::now().into_std();
+            let topology = self.topology.borrow().clone();
+            let reachable = topology.brokers.iter().filter(|broker| broker.reachable);
+            let totals: BTreeMap<_, _> =
+                reachable.map(|broker| (broker.node, broker.replicated_bytes_total)).collect();
+            match rate.observe(totals, now) {
+                Rate::TooSoon => {}
+                Rate::Unknown => gate.forget(),
+                Rate::Unheard => {
+                    gate.forget();
+                    // Otherwise the last measurement would be shown for as long as no broker is heard.
+                    metric_definitions::append_rate().set(0.0);
+                }
+                Rate::BytesPerS(bytes_per_s) => {
+                    gate.observe(bytes_per_s, now);
+                    metric_definitions::append_rate().set(bytes_per_s);
+                }
+            }
+            if let Some(due) = rounds.due(now, SystemTime::now().into()) {
+                let outcome = match due {
+                    Ok(()) => self.round(gate.activity()).await,
+                    Err(missed) => Err(missed),
+                };
+                self.tell(outcome);
+            }
+        }
+    }
+
+    async fn round(&self, activity: Activity) -> Result<u64, Skipped> {
+        let settings = RunSettings { policy: self.options.policy, ..RunSettings::default() };
+        let plan = self.rebalancer.plan_now(&settings).await.map_err(skipped)?;
+        let cooling = self.rebalancer.moved_within(self.options.cool_down).await;
+        let cooling = cooling.map_err(|error| skipped(error.into()))?;
+        let ready = match decide(&plan, activity, &cooling) {
+            Round::Start(ready) => ready,
+            Round::Skip(because) => return Err(because),
+        };
+        let settings = RunSettings { partitions: Some(ready), ..settings };
+        let request = RebalanceRequest { settings, ..RebalanceRequest::default() };
+        match self.rebalancer.start(&request).await.map_err(skipped)? {
+            Accepted::Started { id } | Accepted::StartedBefore { id } => {
+                self.audit
+                    .record(Entry::automatic("automatic rebalancing", "rebalance", id), STORED_WAIT)
+                    .await;
+                Ok(id)
+            }
+            Accepted::Noop { .. } => Err(Skipped::Balanced),
+        }
+    }
+
+    fn tell(&mut self, outcome: Result<u64, Skipped>) {
+        let name = match &outcome {
+            Ok(_) => "started",
+            Err(because) => because.name(),
+        };
+        metric_definitions::automatic_rounds(name).increment(1);
+        let is_news =
+            is_news(matches!(self.options.schedule, Schedule::Cron(_)), self.told.replace(name), name);
+        match outcome {
+            Ok(run) => tracing::info!(run, "rebalancing without being asked"),
+            Err(because) if is_news => tracing::info!("not rebalancing now: {because}"),
+            Err(because) => tracing::debug!("not rebalancing now: {because}"),
+        }
+    }
+}
+
+/// Whether to log a round's outcome. Frequent rounds are logged when the outcome changes, scheduled ones
+/// every time, for whoever looks in the morning.
+fn is_news(is_scheduled: bool, before: Option<&str>, outcome: &str) -> bool {
+    is_scheduled || before != Some(outcome)
+}
+
+fn skipped(because: NotStarted) -> Skipped {
+    match because {
+        NotStarted::Active { .. } => Skipped::Active(because.to_string()),
+        NotStarted::Paused => Skipped::Paused,
+        NotStarted::Store(SystemStoreError::Unavailable(_)) => Skipped::SystemGroupAway(because.to_string()),
+        other => Skipped::Refused(other.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::Unavailable;
+
+    #[test]
+    fn a_round_that_could_not_start_a_run_has_the_name_of_what_is_to_be_done_about_it() {
+        let conflict = SystemStoreError::Conflict { key: "ownership".into(), current_version: 2 };
+        let table = [
+            (NotStarted::Active { id: 3 }, "active"),
+            (NotStarted::Paused, "paused"),
+            (SystemStoreError::Unavailable(Unavailable::OutcomeUnknown).into(), "system_group_away"),
+            (conflict.into(), "refused"),
+        ];
+        for (because, name) in table {
+            assert_eq!(skipped(because.clone()).name(), name, "{because}");
+        }
+    }
+
+    #[test]
+    fn a_schedule_is_due_once_at_each_of_its_times_and_makes_up_for_none() {
+        let time = |text: &str| -> DateTime<Utc> { humantime::parse_rfc3339(text).unwrap().into() };
+        let cron = "0 3 * * *".parse::<Cron>().unwrap();
+        let next = next_after(&cron, time("2026-01-01T12:00:00Z"));
+        let mut rounds = Rounds::At(Box::new(cron), next);
+        let due = Some(Ok(()));
+        let missed = |at: &str| Some(Err(Skipped::Missed { at: time(at) }));
+        let table = [
+            ("2026-01-01T12:00:01Z", None),
+            ("2026-01-02T02:59:59Z", None),
+            ("2026-01-02T03:00:00Z", due.clone()),
+            ("2026-01-02T03:00:01Z", None),
+            // The machine slept for two nights.
+            ("2026-01-05T08:00:00Z", missed("2026-01-03T03:00:00Z")),
+            ("2026-01-05T08:00:01Z", None),
+            ("2026-01-06T03:00:59Z", due.clone()),
+            ("2026-01-06T03:01:00Z", None),
+            // The clock is set back by two days.
+            ("2026-01-04T12:00:00Z", None),
+            ("2026-01-05T03:00:00Z", due),
+            ("2026-01-05T03:00:01Z", None),
+        ];
+        for (at, expected) in table {
+            assert_eq!(rounds.due(Instant::now(), time(at)), expected, "{at}");
+        }
+    }
+
+    #[test]
+    fn the_log_tells_each_scheduled_round_and_of_frequent_ones_what_changes() {
+        for (automatic, told) in [(true, [true; 3]), (false, [true, false, true])] {
+            let rounds = [(None, "lagging"), (Some("lagging"), "lagging"), (Some("lagging"), "balanced")];
+            assert_eq!(
+                rounds.map(|(before, outcome)| is_news(automatic, before, outcome)),
+                told,
+                "{automatic:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,326 @@
+//! The decisions of Cisco ESC's ownership rebalance: when it is refused, which partitions are earmarked, and
+//! the account given afterwards. Pure; `esc_runner` does the asking.
+//!
+//! What ESC calls a configuration is a record here, and records move with their partition. The answer uses
+//! ESC's own words: *previous* and *current* are the records that a broker owns before and after, *requested*
+//! those of the partitions earmarked to leave it, and *accepted* those of the partitions that really left.
+//! Records are counted once, before the rebalance, so accepted never exceeds requested, whatever is written
+//! in the meantime.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
+use evenkeel_protocol::{Epoch, NodeId, PartitionId};
+use serde::Serialize;
+
+use crate::leader_reports::{LeadersNow, cluster_view};
+use crate::planner::{ClusterView, PlanRequest, Policy, Transfer, plan};
+
+/// With fewer brokers than this there is nobody to share with.
+const HEALTHY_MIN: usize = 2;
+
+/// Why an ownership rebalance is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refused {
+    #[error("ESC is standalone: the cluster has one broker, there is nobody to share ownership with")]
+    Standalone,
+    #[error("less than two healthy ESC nodes ({healthy} of {brokers}); start the brokers that are away")]
+    TooFewHealthy { healthy: usize, brokers: usize },
+    #[error("ownership is paused; resume it with PUT /ESCManager/internal/ownership/resume")]
+    Paused,
+    #[error(
+        "transfer of ownership due to a failover is under way ({leaderless} not taken over yet); \
+         retry shortly"
+    )]
+    FailoverUnderWay { leaderless: Leaderless },
+    #[error("a rebalance is under way ({0}); retry when it has finished")]
+    RebalanceUnderWay(String),
+    #[error("{0}; retry when most brokers run")]
+    SystemGroupAway(String),
+    /// It may have been carried out.
+    #[error("{0}")]
+    OutcomeUnknown(String),
+    /// The message is ESC's own; the log says what happened.
+    #[error("Internal Error")]
+    Internal(String),
+}
+
+/// Something without a leader, or whose leader has yet to apply what earlier ones acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leaderless {
+    Partition(PartitionId),
+    SystemGroup,
+}
+
+impl std::fmt::Display for Leaderless {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Partition(partition) => write!(f, "partition {partition}"),
+            Self::SystemGroup => f.write_str("the system group"),
+        }
+    }
+}
+
+impl Refused {
+    /// HTTP status, and ESC's `error_code`.
+    pub fn code(&self) -> u16 {
+        match self {
+            Self::Standalone => 501,
+            Self::TooFewHealthy { .. } | Self::SystemGroupAway(_) => 503,
+            Self::Paused | Self::FailoverUnderWay { .. } | Self::RebalanceUnderWay(_) => 409,
+            Self::OutcomeUnknown(_) => 504,
+            Self::Internal(_) => 500,
+        }
+    }
+
+    /// The name that metrics use as a label.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Standalone => "refused_standalone",
+            Self::TooFewHealthy { .. } => "refused_too_few_healthy",
+            Self::Paused => "refused_paused",
+            Self::FailoverUnderWay { .. } => "refused_failover",
+            Self::RebalanceUnderWay(_) => "refused_rebalance",
+            Self::SystemGroupAway(_) | Self::OutcomeUnknown(_) => "refused_system_group",
+            Self::Internal(_) => "failed",
+        }
+    }
+}
+
+/// Refusals that depend on the brokers' states alone. They come before those that need the system group,
+/// which cannot answer when these apply.
+pub fn refused_by_brokers(topology: &Topology) -> Option<Refused> {
+    let brokers = match topology.cluster_size as usize {
+        // No broker has been heard yet.
+        0 => topology.brokers.len(),
+        size => size,
+    };
+    if brokers == 1 {
+        return Some(Refused::Standalone);
+    }
+    let healthy = topology.brokers.iter().filter(|broker| is_healthy(broker)).count();
+    (healthy < HEALTHY_MIN).then_some(Refused::TooFewHealthy { healthy, brokers })
+}
+
+/// It answers, and is not about to stop.
+fn is_healthy(broker: &BrokerView) -> bool {
+    broker.reachable && !broker.stopping
+}
+
+/// Whether ownership is being transferred because a broker failed. Then something has no leader.
+fn refused_by_failover(topology: &Topology) -> Option<Refused> {
+    let leaderless = topology.partitions.iter().find(|partition| partition.leader.is_none());
+    let refused = leaderless
+        .map(|partition| Refused::FailoverUnderWay { leaderless: Leaderless::Partition(partition.id) });
+    refused.or_else(|| refused_by_system_group(topology))
+}
+
+/// The same, going by the system group alone.
+pub fn refused_by_system_group(topology: &Topology) -> Option<Refused> {
+    let leaderless = topology.system.as_ref().filter(|group| group.leader.is_none());
+    leaderless.map(|_| Refused::FailoverUnderWay { leaderless: Leaderless::SystemGroup })
+}
+
+/// All refusals for which nobody has to look into the system group.
+pub fn refused_by_topology(topology: &Topology) -> Option<Refused> {
+    refused_by_brokers(topology).or_else(|| refused_by_failover(topology))
+}
+
+/// A partition to hand over.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Handover {
+    pub partition: PartitionId,
+    pub from: NodeId,
+    pub epoch: Epoch,
+    pub to: NodeId,
+    records: u64,
+}
+
+/// What to move, and how things were before.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Earmarked {
+    pub handovers: Vec<Handover>,
+    /// Whether nobody can take over any of it yet.
+    pub is_held_up: bool,
+    brokers: BTreeMap<NodeId, Before>,
+    /// Who led what.
+    owners: BTreeMap<PartitionId, NodeId>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Before {
+    uuid: String,
+    owned: u64,
+}
+
+/// Earmarks the partitions that bring overloaded brokers down to the optimal count, as far as partitions
+/// allow.
+///
+/// # Errors
+/// If a new owner does not know yet what it owns, or healthy brokers cannot be told apart by their UUIDs.
+pub fn earmark(topology: &Topology, now: &LeadersNow) -> Result<Earmarked, Refused> {
+    if let Some(partition) = topology.partitions.iter().find(|partition| !partition.leader_caught_up) {
+        return Err(Refused::FailoverUnderWay { leaderless: Leaderless::Partition(partition.id) });
+    }
+    let mut brokers = BTreeMap::new();
+    let mut uuids = BTreeSet::new();
+    for broker in topology.brokers.iter().filter(|broker| broker.reachable) {
+        if broker.uuid.is_empty() || !uuids.insert(&broker.uuid) {
+            let node = broker.node;
+            return Err(Refused::Internal(format!(
+                "broker {node}: UUID {:?} is empty or another broker's; give each its own data folder",
+                broker.uuid
+            )));
+        }
+        brokers
+            .insert(broker.node, Before { uuid: broker.uuid.clone(), owned: owned(topology, broker.node).0 });
+    }
+    let mut view = cluster_view(topology, now);
+    let partitions = Some(of_the_overloaded(&mut view));
+    let request = PlanRequest { policy: Policy::Records, partitions, ..PlanRequest::default() };
+    let planned = plan(&view, &request);
+    // What stays where it is only because of lag or silence is earmarked, and not accepted: a caller that is
+    // told that nothing was found believes ownership to be even.
+    let is_held_up = planned.is_empty();
+    let planned = if is_held_up { plan(&once_settled(view), &request) } else { planned };
+    let handover = |transfer: &Transfer| {
+        let Transfer { partition, from, to } = *transfer;
+        let now = topology.partition(partition)?;
+        Some(Handover { partition, from, to, epoch: now.epoch?, records: now.records })
+    };
+    let handovers = planned.transfers.iter().filter_map(handover).collect();
+    let led = topology.partitions.iter().filter_map(|partition| Some((partition.id, partition.leader?)));
+    Ok(Earmarked { handovers, is_held_up, brokers, owners: led.collect() })
+}
+
+/// The partitions of brokers that own more than the optimal count. No other broker is asked to unload, though
+/// an exchange might even out more. Nor is any of these brokers given anything: their other replicas are
+/// removed from the view.
+fn of_the_overloaded(view: &mut ClusterView) -> BTreeSet<PartitionId> {
+    let as_it_is = plan(view, &PlanRequest { partitions: Some(BTreeSet::new()), ..PlanRequest::default() });
+    let overloaded = as_it_is.brokers.iter().filter(|b| b.records_before > as_it_is.records_optimal);
+    let overloaded: BTreeSet<NodeId> = overloaded.map(|broker| broker.node).collect();
+    let mut owned = BTreeSet::new();
+    for partition in &mut view.partitions {
+        let leader = partition.leader;
+        if leader.is_some_and(|leader| overloaded.contains(&leader)) {
+            owned.insert(partition.id);
+        }
+        partition.replicas.retain(|r| Some(r.node) == leader || !overloaded.contains(&r.node));
+    }
+    owned
+}
+
+/// The cluster as it will be once all brokers that are up have heard each other and caught up.
+fn once_settled(mut view: ClusterView) -> ClusterView {
+    for replica in view.partitions.iter_mut().flat_map(|partition| &mut partition.replicas) {
+        (replica.reachable, replica.silent) = (true, false);
+        (replica.lag_entries, replica.lag_bytes) = (Some(0), Some(0));
+    }
+    view
+}
+
+/// Records and partitions that a broker owns.
+fn owned(topology: &Topology, node: NodeId) -> (u64, u64) {
+    let own = topology.partitions.iter().filter(|partition| partition.leader == Some(node));
+    own.fold((0, 0), |(records, partitions), partition| (records + partition.records, partitions + 1))
+}
+
+/// Whether the topology shows who leads the partition after `before`.
+pub fn is_settled(topology: &Topology, partition: PartitionId, before: Epoch) -> bool {
+    topology.partition(partition).is_some_and(|now| now.leader_after(before).is_some())
+}
+
+/// One broker's account, under ESC's names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Account {
+    pub previous_configs_count: u64,
+    pub requested_unload_count: u64,
+    pub accepted_unload_count: u64,
+    pub current_configs_count: u64,
+}
+
+impl Account {
+    /// Whether everything earmarked has left.
+    pub fn is_complete(&self) -> bool {
+        self.accepted_unload_count == self.requested_unload_count
+    }
+}
+
+/// The account of a finished rebalance, by broker UUID. `after` is the topology that followed. `transferred`
+/// names the new leaders that the old ones reported, or that took over without them. A partition counts for
+/// the leader that `after` shows. If `after` does not show the change yet, or shows no leader, it counts for
+/// the last one known.
+pub fn account(
+    earmarked: &Earmarked,
+    after: &Topology,
+    transferred: &BTreeMap<PartitionId, NodeId>,
+) -> BTreeMap<String, Account> {
+    let stale: BTreeMap<PartitionId, NodeId> = earmarked
+        .handovers
+        .iter()
+        .filter(|handover| {
+            after.partition(handover.partition).is_some_and(|p| p.epoch <= Some(handover.epoch))
+        })
+        .filter_map(|handover| Some((handover.partition, *transferred.get(&handover.partition)?)))
+        .collect();
+    let owner = |partition: &PartitionView| {
+        let known = |owners: &BTreeMap<PartitionId, NodeId>| owners.get(&partition.id).copied();
+        known(&stale).or(partition.leader).or(known(transferred)).or(known(&earmarked.owners))
+    };
+    let brokers = earmarked.brokers.iter();
+    let mut accounts: BTreeMap<NodeId, Account> = brokers
+        .map(|(node, broker)| (*node, Account { previous_configs_count: broker.owned, ..Account::default() }))
+        .collect();
+    for handover in &earmarked.handovers {
+        let account = accounts.entry(handover.from).or_default();
+        account.requested_unload_count += handover.records;
+        let now = after.partition(handover.partition).and_then(owner);
+        if now.is_some_and(|now| now != handover.from) {
+            account.accepted_unload_count += handover.records;
+        }
+    }
+    for partition in &after.partitions {
+        if let Some(owner) = owner(partition) {
+            accounts.entry(owner).or_default().current_configs_count += partition.records;
+        }
+    }
+    let uuid = |node: NodeId| {
+        let known = earmarked.brokers.get(&node).map(|broker| broker.uuid.clone());
+        // A broker that returned in the meantime and leads already.
+        known.or_else(|| after.broker(node).map(|broker| broker.uuid.clone()))
+    };
+    accounts.into_iter().filter_map(|(node, account)| Some((uuid(node)?, account))).collect()
+}
+
+/// Who owns what: `GET /ESCManager/internal/ownership`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct OwnershipJson {
+    /// `null` while the system group, which knows, cannot be asked.
+    paused: Option<bool>,
+    brokers: Vec<OwnerJson>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct OwnerJson {
+    /// `null` until the broker has been heard.
+    uuid: Option<String>,
+    node_id: u64,
+    records: u64,
+    partitions_led: u64,
+    healthy: bool,
+}
+
+/// Who owns what, in order of node id.
+pub fn ownership(topology: &Topology, paused: Option<bool>) -> OwnershipJson {
+    let owner = |broker: &BrokerView| {
+        let (records, partitions_led) = owned(topology, broker.node);
+        let uuid = Some(broker.uuid.clone()).filter(|uuid| !uuid.is_empty());
+        OwnerJson { uuid, node_id: broker.node.0, records, partitions_led, healthy: is_healthy(broker) }
+    };
+    OwnershipJson { paused, brokers: topology.brokers.iter().map(owner).collect() }
+}
+
+#[cfg(test)]
+#[path = "decisions_tests.rs"]
+mod tests;

@@ -1,0 +1,117 @@
+//! Gives the controller access to the cluster through this gateway's router and broker links.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_cluster::topology::{Event, SharedTopology};
+use evenkeel_controller::cluster::{Brokers, SystemGroup, Unavailable, Written};
+use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
+use evenkeel_protocol::internal::v1::{
+    BrokerGetRequest, BrokerListRequest, BrokerStatus, Page, SetDrainedRequest, StepDownRequest,
+    StepDownResponse, WatchStatusRequest,
+};
+use evenkeel_protocol::v1::{BatchOperation, Record};
+use evenkeel_protocol::{NodeId, PrefixedChannel, SYSTEM_GROUP};
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+use tonic::{Status, Streaming};
+
+use crate::records::writes::Router;
+use crate::refusals::Refusal;
+
+pub(crate) struct ControllerAdapter {
+    router: Arc<Router>,
+    topology_events: mpsc::Sender<Event>,
+}
+
+impl ControllerAdapter {
+    pub(crate) fn new(router: Arc<Router>, topology_events: mpsc::Sender<Event>) -> Self {
+        Self { router, topology_events }
+    }
+
+    fn client(&self, node: NodeId) -> Result<BrokerClient<PrefixedChannel>, Status> {
+        let unknown = || Status::not_found(format!("broker {node} is not in cluster.brokers; add it there"));
+        self.router.links.get(node).map(|link| link.client()).ok_or_else(unknown)
+    }
+}
+
+#[tonic::async_trait]
+impl Brokers for ControllerAdapter {
+    fn topology(&self) -> &watch::Receiver<SharedTopology> {
+        &self.router.topology
+    }
+
+    async fn publish_drained(&self, drained: BTreeSet<NodeId>) {
+        // This fails only while the gateway is stopping.
+        let _ = self.topology_events.send(Event::Drained(drained)).await;
+    }
+
+    fn status_age(&self, node: NodeId) -> Duration {
+        self.router.links.get(node).map_or(Duration::MAX, |link| link.silent_for())
+    }
+
+    async fn watch_status(
+        &self,
+        node: NodeId,
+        request: WatchStatusRequest,
+    ) -> Result<Streaming<BrokerStatus>, Status> {
+        Ok(self.client(node)?.watch_status(request).await?.into_inner())
+    }
+
+    async fn step_down(&self, node: NodeId, request: StepDownRequest) -> Result<StepDownResponse, Status> {
+        Ok(self.client(node)?.step_down(request).await?.into_inner())
+    }
+
+    async fn set_drained(&self, node: NodeId, drained: bool) -> Result<(), Status> {
+        self.client(node)?.set_drained(SetDrainedRequest { drained }).await.map(drop)
+    }
+}
+
+#[tonic::async_trait]
+impl SystemGroup for ControllerAdapter {
+    async fn get(&self, key: Bytes, deadline: Instant) -> Result<Option<Record>, Unavailable> {
+        let request = BrokerGetRequest { partition_id: SYSTEM_GROUP.0, key, stale: false };
+        let found = self.router.read(SYSTEM_GROUP, false, true, deadline, |broker, until| {
+            let request = request.clone();
+            async move { broker.get(request, until).await }
+        });
+        Ok(found.await.map_err(unavailable)?.record)
+    }
+
+    async fn list(&self, request: BrokerListRequest, deadline: Instant) -> Result<Page, Unavailable> {
+        let page = self.router.read(SYSTEM_GROUP, false, true, deadline, |broker, _| {
+            let request = request.clone();
+            async move { broker.list(request).await }
+        });
+        page.await.map_err(unavailable)
+    }
+
+    async fn write(
+        &self,
+        operations: Vec<BatchOperation>,
+        deadline: Instant,
+    ) -> Result<Written, Unavailable> {
+        match self.router.write(SYSTEM_GROUP, None, operations, deadline).await {
+            Ok(applied) => {
+                Ok(Written::Applied(applied.results.iter().map(|result| result.version).collect()))
+            }
+            Err(Refusal::PreconditionFailed { operation, current_version }) => {
+                Ok(Written::Conflict { operation: operation as usize, current_version })
+            }
+            Err(refusal) => Err(unavailable(refusal)),
+        }
+    }
+}
+
+fn unavailable(refusal: Refusal) -> Unavailable {
+    let detail = refusal.to_string();
+    match refusal {
+        Refusal::Unavailable { .. } => Unavailable::NoLeader(detail),
+        Refusal::ReadTimedOut { .. } => Unavailable::TimedOut(detail),
+        Refusal::OutcomeUnknown { .. } => Unavailable::OutcomeUnknown,
+        Refusal::BrokerMisbehaved { .. } => Unavailable::BadResponse(detail),
+        _ => Unavailable::Refused(detail),
+    }
+}
