@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn the_page_on_security_names_every_call_that_writes() {
-        let page = include_str!("../../../docs/security.md");
+        let page = include_str!("../../../docs/operations/security.md");
         let row = page.lines().find(|line| line.starts_with("| `write` |")).unwrap();
         for call in WRITES {
             assert!(row.contains(&format!("`{call}`")), "{call} is not in {row}");
