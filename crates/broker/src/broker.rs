@@ -40,14 +40,14 @@ use crate::observer::Observer;
 use crate::options::{Options, RaftOptions};
 use crate::replica::Replica;
 use crate::replicas::Replicas;
-use crate::replication::append_room::AppendRoom;
 use crate::replication::catch_up_pace::CatchUpPace;
 use crate::replication::peer::Peer;
-use crate::replication::raft_service::RaftService;
-use crate::replication::receiver::NewestExchanges;
 use crate::requests::broker_service::{BrokerService, Room};
 use crate::requests::proposal_turns::ProposalTurns;
 use crate::requests::watches::Watches;
+use crate::service::append_budget::AppendRoom;
+use crate::service::appends::NewestExchanges;
+use crate::service::raft::RaftService;
 use crate::shared_settings;
 use crate::starting::{connect_peers, start_replicas, voters};
 use crate::status::{Identity, StatusHub};
@@ -191,7 +191,7 @@ where
             CatchUpPace::new(options.raft.catch_up_bytes_per_s_min, || ThreadTimes::now().ok());
     }
     let elector = new_elector(&options);
-    let hosted = start_replicas(&options, &validated, &log, &store, &peers, &elector, &marks).await?;
+    let hosted = start_replicas(&options, &validated, &log, &store, &peers, &marks).await?;
     if let Err(refused) = check_voters(&layout, &data, &hosted).await {
         stop_replicas(&hosted).await;
         return Err(refused);
@@ -247,7 +247,9 @@ where
     let pasts = Pasts::new(validated.node, replicas.clone(), peers.iter().map(|peer| peer.node));
     let mut background = JoinSet::new();
     for peer in peers.iter() {
-        background.spawn(peer.clone().run(replicas.clone(), stop.clone()));
+        let (all, node) = (replicas.clone(), peer.node);
+        let on_response = move |response: &_| pulse::answered(&all, node, response);
+        background.spawn(peer.clone().run(options.raft.lease, on_response, stop.clone()));
         background.spawn(revive_replication(peer.clone(), replicas.clone(), stop.clone()));
     }
     background.spawn(pulse::run(

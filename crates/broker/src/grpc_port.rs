@@ -20,9 +20,9 @@ use tower::util::MapResponseLayer;
 
 use crate::handshake::Handshake;
 use crate::integrity::IntegrityService;
-use crate::replication::raft_service::RaftService;
 use crate::replication::snapshot_transfer::AT_ONCE_MAX;
 use crate::requests::broker_service::BrokerService;
+use crate::service::raft::RaftService;
 use crate::stop::Stop;
 use crate::storage::layout::LayoutSeal;
 

@@ -25,6 +25,7 @@ mod replicas;
 mod replication;
 mod requests;
 mod restart_risk;
+mod service;
 mod shared_settings;
 mod starting;
 mod status;

@@ -181,7 +181,7 @@ impl Default for RaftOptions {
             lease: Duration::from_millis(500),
             lease_reads: true,
             stagger: Duration::from_millis(50),
-            rest_after: Duration::from_millis(50),
+            rest_after: Duration::from_secs(1),
             snapshot_after_entries: 50_000,
             log_entries_kept: 20_000,
             catch_up_bytes_per_s_min: 4 << 20,

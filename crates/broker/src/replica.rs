@@ -173,6 +173,10 @@ impl Replica {
             && self.log.vote().is_none_or(|own| own.leader_id <= leader.leader_id)
     }
 
+    pub fn allow_campaigns(&self, allow: bool) {
+        self.traffic.campaign_barred.store(!allow, Ordering::Release);
+    }
+
     /// How many replicas have a higher priority.
     pub fn rank(&self) -> u32 {
         let rank = self.members.iter().position(|member| member.node == self.me).unwrap_or(0);
@@ -312,17 +316,14 @@ impl Replica {
     }
 
     /// openraft accepts proposals only from a leader that a majority has answered within the lease. That is
-    /// not so after the partition has rested, or when it has just been won. Followers that agreed to rest are
-    /// vouched for ([`crate::leadership::vouching`]); others are asked first, which costs a round trip in
+    /// not so after the partition has rested, or when it has just been won. Followers are
+    /// asked first, which costs a round trip in
     /// these cases and nothing otherwise. openraft itself is asked whether this replica leads, since its
     /// metrics lag behind: a replica that does not lead learns so at once. If this fails, the proposal will
     /// show it.
     async fn renew_lease(&self) {
         self.await_election().await;
-        let vouched = self.rest.is_resting().then(|| self.traffic.vouching.begin());
-        if vouched.is_none() {
-            self.rest.disturb();
-        }
+        self.rest.disturb();
         let _awaited = self.traffic.awaited.one();
         // Unlike a read, a proposal need not wait until everything before it is applied.
         let asked = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
@@ -350,17 +351,6 @@ impl Replica {
         reliable_lease(self.peers.iter().map(|peer| peer.lease()).fold(self.lease, Duration::min))
     }
 
-    /// Whether the last answer that openraft got came from the followers themselves, or was given in their
-    /// names so long ago that it makes no difference.
-    fn was_answered_by_followers(&self, metrics: &RaftMetrics) -> bool {
-        // Taken before the other age, which can only seem greater as a result.
-        let vouched = self.traffic.vouching.age(clock::now());
-        vouched.is_none_or(|vouched| {
-            vouched >= self.lease
-                || metrics.last_quorum_acked.as_ref().is_some_and(|acked| acked.elapsed() < vouched)
-        })
-    }
-
     /// Whether this replica may serve a read without asking openraft. Whatever earlier leaders acknowledged
     /// lies before the first entry of this leader's term, and it has applied whatever it acknowledged itself.
     fn may_read(&self) -> bool {
@@ -368,7 +358,6 @@ impl Replica {
         let metrics = metrics.borrow_watched();
         metrics.state == ServerState::Leader
             && self.has_applied_entry_of(&metrics, metrics.current_term)
-            && self.was_answered_by_followers(&metrics)
             // Checked last, so that the time that passed before it counts.
             && answered_ago(&metrics).is_some_and(|ago| ago < self.lease_for_reads())
     }
@@ -438,43 +427,25 @@ impl Replica {
         }
         self.await_election().await;
         if lease {
-            let settled = self.traffic.vouching.settled();
-            if self.was_answered_by_followers(&self.raft.metrics().borrow_watched()) {
-                // Like `ReadPolicy::LeaseRead`, which would rely on the whole lease.
-                let relied_on = self.lease_for_reads();
-                let by_lease = LinearizerOption::new(Some(relied_on), false);
-                match self.raft.ensure_linearizable(by_lease.with_wait_timeout(Duration::ZERO)).await {
-                    Ok(_)
-                        if settled.is_some()
-                            && settled == self.traffic.vouching.settled()
-                            && relied_on <= self.lease_for_reads() =>
-                    {
-                        return Ok(());
-                    }
-                    Ok(_) | Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {}
-                    Err(error) => return Err(self.read_refusal(error)),
-                }
+            // Like `ReadPolicy::LeaseRead`, which would rely on the whole lease.
+            let relied_on = self.lease_for_reads();
+            let by_lease = LinearizerOption::new(Some(relied_on), false);
+            match self.raft.ensure_linearizable(by_lease.with_wait_timeout(Duration::ZERO)).await {
+                Ok(_) if relied_on <= self.lease_for_reads() => return Ok(()),
+                Ok(_) | Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {}
+                Err(error) => return Err(self.read_refusal(error)),
             }
         }
         drop(open);
         self.rest.disturb();
         let _awaited = self.traffic.awaited.one();
-        loop {
-            let settled = self.traffic.vouching.settled();
-            // A follower answers only once everything it has received is on its disk, which may take longer
-            // than a lease.
-            let by_majority = LinearizerOption::from(ReadPolicy::ReadIndex);
-            let by_majority = by_majority.with_wait_timeout(self.lease * READ_LEASES);
-            if let Err(error) = self.raft.ensure_linearizable(by_majority).await {
-                return Err(self.read_refusal(error));
-            }
-            // Otherwise the followers themselves may not have been asked. None is vouched for again within
-            // the lease.
-            if settled.is_some() && settled == self.traffic.vouching.settled() {
-                self.metrics.read_confirmed();
-                return Ok(());
-            }
-        }
+        // A follower answers only once everything it has received is on its disk, which may take longer
+        // than a lease.
+        let by_majority = LinearizerOption::from(ReadPolicy::ReadIndex);
+        let by_majority = by_majority.with_wait_timeout(self.lease * READ_LEASES);
+        self.raft.ensure_linearizable(by_majority).await.map_err(|error| self.read_refusal(error))?;
+        self.metrics.read_confirmed();
+        Ok(())
     }
 
     fn read_refusal(&self, error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> ReadRefusal {

@@ -12,7 +12,6 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{EntryPayload, Membership, RaftLogReader, SnapshotPolicy};
 
 use crate::broker_error::BrokerError;
-use crate::leadership::elector::Elector;
 use crate::options::{BrokerAddress, Options, Validated};
 use crate::replica::{Raft, Replica, reliable_lease};
 use crate::replication::network::{Network, Traffic};
@@ -36,7 +35,7 @@ pub fn connect_peers(
 ) -> Result<Peers, BrokerError> {
     let peer = |(node, address): (NodeId, &BrokerAddress)| {
         let address = address.to_string();
-        Peer::new(node, address.clone(), layout, prefix, dialer)
+        Peer::new(node, address.clone(), &layout.to_string(), prefix, dialer)
             .map_err(|source| BrokerError::Address { address, source })
     };
     Ok(Peers::new(validated.peers().map(peer).collect::<Result<Vec<_>, _>>()?))
@@ -83,7 +82,6 @@ pub async fn start_replicas(
     log: &SharedLog,
     store: &StateStore,
     peers: &Peers,
-    elector: &Elector,
     marks: &Marks,
 ) -> Result<Vec<Arc<Replica>>, BrokerError> {
     let config = raft_config(options);
@@ -110,7 +108,6 @@ pub async fn start_replicas(
             peers: peers.clone(),
             traffic: traffic.clone(),
             log: log.clone(),
-            elector: elector.clone(),
             snapshot_turns: snapshot_turns.clone(),
         };
         let raft = Raft::new(me.0, config.clone(), network, log.clone(), state_machine).await;

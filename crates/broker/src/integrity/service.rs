@@ -10,7 +10,7 @@ use super::checksums::Checksums;
 use super::hashing::hash_records;
 use super::quarantine::Quarantine;
 use crate::replica::Replica;
-use crate::replication::raft_service::not_hosted;
+use crate::service::raft::not_hosted;
 
 pub struct IntegrityService {
     checksums: Checksums,

@@ -22,7 +22,6 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::elector::Elector;
 use crate::replica::Replica;
 use crate::replication::peer::Peers;
 use crate::replication::wire;
@@ -43,7 +42,7 @@ const VOTED_MS: u64 = 10;
 
 /// Stands for a partition that this broker led in `epoch`, unless somebody leads it soon. Does so even while
 /// the broker is stopping: it can hand over then.
-pub async fn lead_again(replica: Arc<Replica>, peers: Peers, elector: Elector, epoch: Epoch) {
+pub async fn lead_again(replica: Arc<Replica>, peers: Peers, epoch: Epoch) {
     let mut metrics = replica.raft.metrics();
     let mut successor = std::pin::pin!(async {
         // Also ends when the replica stops.
@@ -71,7 +70,7 @@ pub async fn lead_again(replica: Arc<Replica>, peers: Peers, elector: Elector, e
     }
     let partition = replica.partition;
     tracing::info!(%partition, %epoch, "nobody won the election that ended this leadership: standing again");
-    elector.stand_again(partition);
+    replica.allow_campaigns(true);
     replica.stand().await;
 }
 

@@ -60,8 +60,6 @@ struct State {
     yields: HashSet<Yields>,
     /// A stopping broker no longer stands.
     retired: bool,
-    /// Partitions for which it stands all the same: it led them, and nobody could be elected in its place.
-    stands_again: HashSet<PartitionId>,
     /// When another broker was last heard on a connection of its own.
     broker_heard_at: Option<Instant>,
 }
@@ -76,7 +74,6 @@ impl Elector {
             voted: HashMap::new(),
             yields: HashSet::new(),
             retired: false,
-            stands_again: HashSet::new(),
             broker_heard_at: None,
         };
         Self(Arc::new(Inner { state: Mutex::new(state), wake: Notify::new(), times }))
@@ -246,20 +243,6 @@ impl Elector {
 
     pub fn has_retired(&self) -> bool {
         self.0.state.lock().retired
-    }
-
-    /// This broker should lead the partition again, even if it is stopping.
-    pub fn stand_again(&self, partition: PartitionId) {
-        let mut state = self.0.state.lock();
-        if state.retired {
-            state.stands_again.insert(partition);
-        }
-    }
-
-    /// Whether the broker must not become a candidate for the partition.
-    pub fn has_retired_from(&self, partition: PartitionId) -> bool {
-        let state = self.0.state.lock();
-        state.retired && !state.stands_again.contains(&partition)
     }
 
     /// The groups that should stand now, each with how often it has stood in vain, and when to look again.

@@ -33,6 +33,7 @@ const DRAIN_PAUSE: Duration = Duration::from_millis(100);
 /// Hands every leadership to the best other replica, so that nobody has to wait for a lease to run out.
 pub async fn hand_over_all(replicas: &Replicas, handover: &Handover, elector: &Elector, status: &StatusHub) {
     elector.retire();
+    replicas.iter().for_each(|replica| replica.allow_campaigns(false));
     handover.leaving.cancel();
     status.set_draining();
     let every_leadership = async {

@@ -20,5 +20,3 @@ mod slow_disk_tests;
 pub mod step_down;
 pub(crate) mod tenure;
 pub mod transfer;
-pub(crate) mod voter_logs;
-pub(crate) mod vouching;

@@ -227,7 +227,7 @@ pub async fn follow(replica: Arc<Replica>, elector: Elector, status: StatusHub, 
             }
         }
         if let (Some(epoch), None) = (led, leads) {
-            tokio::spawn(deposed::lead_again(replica.clone(), peers.clone(), elector.clone(), epoch));
+            tokio::spawn(deposed::lead_again(replica.clone(), peers.clone(), epoch));
         }
         led = leads;
         match concerns_leader {

@@ -9,10 +9,10 @@ mod pipeline;
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::NodeId;
 use evenkeel_raft_storage::types::raft::{CommittedLeaderId, LogId, Vote};
 use evenkeel_raft_storage::{GroupId, GroupLog, Snapshot, TypeConfig, next_timeout_lasts};
 use futures::{Stream, StreamExt};
@@ -35,10 +35,8 @@ use self::pipeline::Pipeline;
 use super::catch_up_pace::{CatchUpPace, CatchingUp};
 use super::peer::{DEPARTURES_MS, Peer, Peers};
 use super::snapshot_transfer;
+use super::voter_logs::VoterLogs;
 use super::wire;
-use crate::leadership::elector::Elector;
-use crate::leadership::voter_logs::VoterLogs;
-use crate::leadership::vouching::Vouching;
 use crate::metric_definitions::{FollowerMetrics, log_went_backwards};
 
 type C = TypeConfig;
@@ -51,7 +49,7 @@ pub const APPEND_BYTES_MAX: u64 = 256 << 10;
 /// How long to wait for a vote, which is reported once it is on the voter's disk. openraft would wait for
 /// less than a lease, and if syncs take longer, nobody would ever win. A vote takes two of them at most, and
 /// a disk that takes four leases for one counts as hanging. No vote counts after this time:
-/// [`crate::storage::rebuilding`] relies on it.
+/// the recovery of a replica that lost its data relies on it.
 pub const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// There is no entry of this leader. openraft looks only at the index of a conflicting entry, unless that
 /// entry could be part of the request: then it takes a lease from it.
@@ -72,8 +70,8 @@ pub struct Traffic {
     pub unanswered: Tally,
     /// Transfers under way: their targets are sent what they lack at once.
     pub transfers: Tally,
-    /// Heartbeats that are answered here, in the follower's name.
-    pub vouching: Vouching,
+    /// Set while the broker is stopping: the replica must not become a candidate.
+    pub campaign_barred: Arc<AtomicBool>,
     /// What followers had when they voted for this leader.
     pub voter_logs: VoterLogs,
     /// The log has no room for entries up to this one. A follower that lacks some of them for long gets a
@@ -142,7 +140,6 @@ pub struct Network {
     pub traffic: Traffic,
     /// This broker's own log of the partition.
     pub log: GroupLog,
-    pub elector: Elector,
     pub snapshot_turns: snapshot_transfer::Turns,
 }
 
@@ -160,7 +157,6 @@ impl Network {
             heartbeat,
             traffic: self.traffic.clone(),
             log: self.log.clone(),
-            elector: self.elector.clone(),
             snapshot_turns: self.snapshot_turns.towards(NodeId(target)),
             snapshot_turn: None,
             matching: None,
@@ -199,7 +195,6 @@ pub struct Client {
     heartbeat: bool,
     traffic: Traffic,
     log: GroupLog,
-    elector: Elector,
     /// Shared by all partitions that have a snapshot for this replica's broker.
     snapshot_turns: Arc<Semaphore>,
     /// The turn that came while it was waited for.
@@ -234,7 +229,7 @@ impl Client {
     }
 
     /// Spares the follower openraft's search for where its log and the leader's agree, as far as its vote has
-    /// shown that ([`crate::leadership::voter_logs`]). Returns the answer to a request that need not be sent;
+    /// shown that ([`crate::replication::voter_logs`]). Returns the answer to a request that need not be sent;
     /// otherwise leaves in the request only what the follower may lack. Only the first request of a stream
     /// can be part of a search.
     ///
@@ -313,7 +308,7 @@ impl Client {
             Ok(Err(status)) => return Err(NetworkError::from_string(status.message()).into()),
             Err(_) => return Err(self.timeout(RPCTypes::Vote, option.hard_ttl()).into()),
         };
-        if pre_vote && self.elector.has_retired_from(PartitionId(self.group)) {
+        if pre_vote && self.traffic.campaign_barred.load(Ordering::Acquire) {
             // Asked before the broker began to stop. A stopping broker waits only for replicas that are
             // candidates already: this one is not yet, and must not become one.
             return Err(Unreachable::from_string("this broker is stopping").into());
@@ -441,10 +436,6 @@ impl NetStreamAppend<C> for Box<Client> {
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            if self.heartbeat && self.traffic.vouching.is_under_way() {
-                let answer = input.next().await.map(|request| Ok(Ok(request.prev_log_id)));
-                return Ok(futures::stream::iter(answer).boxed() as BoxStream<'s, _>);
-            }
             let peer = self.peer()?;
             let stream = match peer.open_stream(OUTSTANDING_MAX + 1) {
                 Ok(stream) => stream,
@@ -483,18 +474,15 @@ mod tests {
     use openraft::storage::RaftStateMachine;
 
     use super::*;
-    use crate::leadership::election::{ElectionTimes, Order};
 
     /// The network of a broker that reaches no other.
     pub fn network(folder: &Path) -> Network {
-        let lease = Duration::from_millis(500);
         Network {
             group: 1,
             me: NodeId(1),
             peers: Peers::default(),
             traffic: Traffic::default(),
             log: SharedLog::open_on_disk(LogOptions::new(folder)).unwrap().group(1),
-            elector: Elector::new(ElectionTimes { lease, stagger: lease, retry: lease }, Order::ByRank),
             snapshot_turns: snapshot_transfer::Turns::default(),
         }
     }

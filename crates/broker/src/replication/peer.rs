@@ -26,10 +26,7 @@ use super::catch_up_pace::CatchUpPace;
 use super::exchange::{AppendStream, Exchange, Frames};
 use super::namesakes::{Namesakes, Process};
 use super::network::Tally;
-use crate::leadership::pulse;
-use crate::replicas::Replicas;
 use crate::stop::Stop;
-use crate::storage::layout::LayoutSeal;
 
 /// How often commit indexes leave that no entries carry: for this long, a follower may not know that what it
 /// has is committed.
@@ -98,7 +95,7 @@ impl Peer {
     pub fn new(
         node: NodeId,
         address: String,
-        layout: &LayoutSeal,
+        layout: &str,
         prefix: &AgentPrefix,
         dialer: &Dialer,
     ) -> Result<Arc<Self>, tonic::transport::Error> {
@@ -274,12 +271,17 @@ impl Peer {
         stream.ok_or_else(|| NotConnected { node: self.node, address: self.address.clone() })
     }
 
-    /// Keeps the exchange up until `stop`.
-    pub async fn run(self: Arc<Self>, replicas: Replicas, mut stop: Stop) {
+    /// Keeps the exchange up until `stop`, and passes the peer's responses to node heartbeats on.
+    pub async fn run(
+        self: Arc<Self>,
+        lease: Duration,
+        on_response: impl Fn(&pb::PulseAnswer),
+        mut stop: Stop,
+    ) {
         let mut pause_ms = RECONNECT_MS_MIN;
         loop {
             tokio::select! {
-                lived = self.run_exchange(&replicas) => if lived { pause_ms = RECONNECT_MS_MIN },
+                lived = self.run_exchange(&on_response) => if lived { pause_ms = RECONNECT_MS_MIN },
                 () = stop.requested() => return,
             }
             let jitter = rand::random_range(0..=pause_ms / 2);
@@ -289,14 +291,14 @@ impl Peer {
                 () = stop.requested() => return,
             }
             pause_ms = (pause_ms * 2).min(RECONNECT_MS_MAX);
-            if self.answered_at.lock().is_none_or(|at| at.elapsed() > replicas.lease()) {
+            if self.answered_at.lock().is_none_or(|at| at.elapsed() > lease) {
                 self.lease_ms.store(OF_NO_MATTER, Ordering::Relaxed);
             }
         }
     }
 
     /// One life of the exchange. Returns whether it came up at all.
-    async fn run_exchange(&self, replicas: &Replicas) -> bool {
+    async fn run_exchange(&self, on_response: &impl Fn(&pb::PulseAnswer)) -> bool {
         let (exchange, entries, signs_of_life) = Exchange::new();
         let (mut signs_of_life, mut entries) = match self.begin(signs_of_life, entries).await {
             Ok(begun) => begun,
@@ -339,7 +341,7 @@ impl Peer {
                         self.full.store(answer.full, Ordering::Relaxed);
                         self.disk_hangs.store(answer.disk_hangs, Ordering::Relaxed);
                         self.lease_ms.store(answer.lease_ms, Ordering::Relaxed);
-                        pulse::answered(replicas, self.node, &answer);
+                        on_response(&answer);
                         *self.takers.lock() = answer.takers;
                     }
                     live.exchange.deliver(frame.results);
@@ -390,8 +392,8 @@ impl Peer {
     /// A peer that is away.
     #[cfg(test)]
     pub fn away(node: NodeId) -> Arc<Self> {
-        let seal = tests::layout();
-        Self::new(node, "127.0.0.1:1".to_owned(), &seal, &AgentPrefix::default(), &Dialer::network()).unwrap()
+        Self::new(node, "127.0.0.1:1".to_owned(), "layout", &AgentPrefix::default(), &Dialer::network())
+            .unwrap()
     }
 
     /// Makes the peer return, until what this returns is dropped.
@@ -460,9 +462,6 @@ mod tests {
     use tokio_stream::wrappers::TcpListenerStream;
 
     use super::*;
-    use crate::leadership::election::{ElectionTimes, Order};
-    use crate::leadership::elector::Elector;
-    use crate::options::Options;
 
     #[test]
     fn whatever_comes_between_two_departures_leaves_with_the_second() {
@@ -472,16 +471,8 @@ mod tests {
         assert_eq!(at, [1, 1, 1, 2, 6].map(|nth| Duration::from_millis(nth * DEPARTURES_MS)));
     }
 
-    pub fn layout() -> LayoutSeal {
-        let mut options = Options::default();
-        options.cluster.brokers = (0..3).map(|node| format!("{node}=b{node}:1")).collect();
-        LayoutSeal::new(&options, &options.validate().unwrap())
-    }
-
     #[tokio::test]
     async fn the_address_of_a_peer_that_refuses_is_looked_up_again() {
-        let times = ElectionTimes { lease: Duration::ZERO, stagger: Duration::ZERO, retry: Duration::ZERO };
-        let replicas = Replicas::new([], Elector::new(times, Order::ByRank));
         let connections = Arc::new(AtomicU64::new(0));
         let counted = connections.clone();
         let dialer = Dialer::new(move |endpoint| {
@@ -493,13 +484,13 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let other = tonic::transport::Server::builder().add_routes(tonic::service::Routes::default());
         let serving = tokio::spawn(other.serve_with_incoming(TcpListenerStream::new(listener)));
-        let peer = Peer::new(NodeId(1), address, &layout(), &AgentPrefix::default(), &dialer).unwrap();
-        assert!(!peer.run_exchange(&replicas).await);
+        let peer = Peer::new(NodeId(1), address, "layout", &AgentPrefix::default(), &dialer).unwrap();
+        assert!(!peer.run_exchange(&|_| {}).await);
         assert_eq!(connections.load(Ordering::Relaxed), 2);
         // A peer that is away is dialled again on the same channel.
         serving.abort();
         let _ = serving.await;
-        assert!(!peer.run_exchange(&replicas).await);
+        assert!(!peer.run_exchange(&|_| {}).await);
         assert_eq!(connections.load(Ordering::Relaxed), 2);
     }
 

@@ -357,9 +357,11 @@ mod tests {
         // The port is open, and nobody serves yet.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let peer = Peer::new(NodeId(1), address, &seal, &Default::default(), &Dialer::network()).unwrap();
+        let peer = Peer::new(NodeId(1), address, &seal.to_string(), &Default::default(), &Dialer::network())
+            .unwrap();
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-        let nobody = Peer::new(NodeId(1), free, &seal, &Default::default(), &Dialer::network()).unwrap();
+        let nobody =
+            Peer::new(NodeId(1), free, &seal.to_string(), &Default::default(), &Dialer::network()).unwrap();
         for (asked, expected) in
             [(&nobody, Heard::Away), (&peer, Heard::Starting), (&nobody, Heard::Starting)]
         {

@@ -425,8 +425,6 @@ mod tests {
 
     use super::super::{EXPORTS_MAX, is_exported};
     use super::*;
-    use crate::leadership::election::{ElectionTimes, Order};
-    use crate::leadership::elector::Elector;
     use crate::options::Options;
     use crate::replication::peer::Peers;
     use crate::requests::watches::Watches;
@@ -461,11 +459,9 @@ mod tests {
             let kept = StoreOptions { changes_retained_max, ..StoreOptions::default() };
             let state = SimulatedState::new();
             let store = StateStore::open_simulated(&state, kept).unwrap();
-            let lease = options.raft.lease;
-            let elector = Elector::new(ElectionTimes { lease, stagger: lease, retry: lease }, Order::ByRank);
             let marks = Marks::read(data.clone(), offload).unwrap();
             let peers = Peers::default();
-            let replicas = start_replicas(&options, &validated, &log, &store, &peers, &elector, &marks).await;
+            let replicas = start_replicas(&options, &validated, &log, &store, &peers, &marks).await;
             let replica = replicas.unwrap().into_iter().find(|replica| is_exported(replica)).unwrap();
             replica.stand().await;
             replica.raft.wait(None).state(ServerState::Leader, "it leads").await.unwrap();

@@ -24,7 +24,7 @@
 //! *The follower's memory.* A broker that was away lacks something of every partition, and holds what it is
 //! sent until its disk has taken it. So the answers that it owes all partitions together are counted. While
 //! it owes many, each partition has one request under way, and asks for the next one when that is answered:
-//! no partition ever waits for the answers of others. [`crate::replication::append_room`] bounds what is left
+//! no partition ever waits for the answers of others. [`crate::service::append_budget`] bounds what is left
 //! of requests whose answers were lost.
 //!
 //! *The others' clients.* What such a broker lacks is sent at a pace that leaves them processors, see

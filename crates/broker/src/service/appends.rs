@@ -1,4 +1,4 @@
-//! The receiving end of an exchange ([`super::exchange`]): hands openraft the entries and heartbeats that
+//! The receiving end of an exchange ([`crate::replication`]): hands openraft the entries and heartbeats that
 //! another broker sends, and sends back its answers.
 
 use std::collections::HashMap;
@@ -22,17 +22,17 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 
-use super::append_room::{Admitted, AppendRoom, Request as AppendRequest};
-use super::gather::gather;
-use super::namesakes::Process;
-use super::network::OUTSTANDING_MAX;
-use super::peer::Peers;
-use super::raft_service::{RaftService, not_hosted};
-use super::wire;
+use super::append_budget::{Admitted, AppendRoom, Request as AppendRequest};
+use super::raft::{RaftService, not_hosted};
 use crate::clock;
 use crate::leadership::pulse;
 use crate::replica::Replica;
 use crate::replicas::Replicas;
+use crate::replication::gather::gather;
+use crate::replication::namesakes::Process;
+use crate::replication::network::OUTSTANDING_MAX;
+use crate::replication::peer::Peers;
+use crate::replication::wire;
 use crate::requests::write_spans::FollowerSpans;
 use crate::storage::disk_room::{DiskRoom, Room};
 

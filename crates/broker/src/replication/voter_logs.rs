@@ -9,7 +9,7 @@
 //! ([`crate::replication::network`]).
 //!
 //! # Why that is safe
-//! - *It is on the voter's disk*: a voter reports it only if it is ([`crate::replication::raft_service`]).
+//! - *It is on the voter's disk*: a voter reports it only if it is ([`crate::service::raft`]).
 //! - *It stays there*: a replica that has voted in a term takes no more entries from leaders of earlier
 //!   terms, and if there is a later leader, the voter's next answer deposes this one.
 //! - *It commits nothing*: the entries that a voter held are of earlier terms; a commit takes a majority that

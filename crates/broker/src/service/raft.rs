@@ -1,4 +1,4 @@
-//! The receiving side of what brokers say to each other. Entries and heartbeats are left to [`receiver`].
+//! The receiving side of what brokers say to each other. Entries and heartbeats are left to [`appends`].
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use futures::stream::BoxStream;
 use openraft::raft::VoteResponse;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::append_room::AppendRoom;
-use super::peer::Peers;
-use super::receiver::{self, NewestExchanges};
-use super::snapshot_transfer;
-use super::wire;
+use super::append_budget::AppendRoom;
+use super::appends::{self, NewestExchanges};
+use super::snapshots;
 use crate::clock;
 use crate::leadership::deposed::SLOW_SUCCESSOR_MAX;
 use crate::replica::Replica;
 use crate::replicas::Replicas;
+use crate::replication::peer::Peers;
+use crate::replication::wire;
 use crate::storage::disk_room::{DiskRoom, Room};
 use crate::storage::founding::Pasts;
 use crate::storage::rebuilding;
@@ -101,7 +101,7 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let connection = request.extensions().get::<Arc<Connection>>();
         let address = connection.and_then(|connection| connection.source).map(|source| source.ip());
-        Ok(Response::new(receiver::receive(self, address, request.into_inner())))
+        Ok(Response::new(appends::receive(self, address, request.into_inner())))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
@@ -181,7 +181,7 @@ impl raft_server::Raft for RaftService {
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::SnapshotResult>, Status> {
         let chunks = request.into_inner();
-        let received = snapshot_transfer::receive(&self.replicas, &self.store, &self.disk_room, chunks).await;
+        let received = snapshots::receive(&self.replicas, &self.store, &self.disk_room, chunks).await;
         received.map(Response::new)
     }
 
