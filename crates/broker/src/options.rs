@@ -169,7 +169,9 @@ pub struct RaftOptions {
     pub snapshot_after_entries: u64,
     /// Entries kept after a snapshot for followers that lag a little.
     pub log_entries_kept: u64,
-    /// Least bytes a second that replicas which catch up are sent together, however busy this broker is.
+    /// The rate limit for followers that catch up; 0 for none.
+    pub catch_up_bytes_per_s_max: u64,
+    /// A lower rate limit is raised to this.
     pub catch_up_bytes_per_s_min: u64,
 }
 
@@ -184,6 +186,7 @@ impl Default for RaftOptions {
             rest_after: Duration::from_secs(1),
             snapshot_after_entries: 50_000,
             log_entries_kept: 20_000,
+            catch_up_bytes_per_s_max: 64 << 20,
             catch_up_bytes_per_s_min: 4 << 20,
         }
     }
@@ -335,9 +338,10 @@ impl Settings for Options {
             "Log entries kept after a snapshot, so that short absences need no snapshot",
         ),
         (
-            "raft.catch_up_bytes_per_s_min",
-            "Least bytes a second sent to brokers that catch up while processors are short; more makes replicas whole sooner, and clients slower",
+            "raft.catch_up_bytes_per_s_max",
+            "Most bytes a second that this broker sends to followers that catch up, on top of new writes; 0: no limit",
         ),
+        ("raft.catch_up_bytes_per_s_min", "A lower raft.catch_up_bytes_per_s_max is raised to this"),
         (
             "transfer.lag_bytes_max",
             "When this broker stops, it hands leadership to no replica that lacks more bytes than this",
@@ -551,6 +555,7 @@ impl Options {
             ("data.free_bytes_min", data.free_bytes_min, 0, SIZE_MAX),
             ("raft.snapshot_after_entries", raft.snapshot_after_entries, 1, LOG_ENTRIES_MAX),
             ("raft.log_entries_kept", raft.log_entries_kept, 1, LOG_ENTRIES_MAX),
+            ("raft.catch_up_bytes_per_s_max", raft.catch_up_bytes_per_s_max, 0, SIZE_MAX),
             ("raft.catch_up_bytes_per_s_min", raft.catch_up_bytes_per_s_min, 1, SIZE_MAX),
             ("transfer.lag_bytes_max", transfer.lag_bytes_max, 1, SIZE_MAX),
             ("limits.in_flight_writes_max", limits.in_flight_writes_max as u64, 1, 1 << 24),

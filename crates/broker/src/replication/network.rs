@@ -429,7 +429,7 @@ impl NetSnapshot<C> for Box<Client> {
 impl NetStreamAppend<C> for Box<Client> {
     fn stream_append<'s, S>(
         &'s mut self,
-        mut input: S,
+        input: S,
         _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<C>, RPCError<C>>>, RPCError<C>>>
     where
