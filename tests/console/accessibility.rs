@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::chromium::Page;
 use crate::harness::{Cluster, Spec};
-use crate::rebalancing::{patient, rebalance, until_planned};
-use crate::{asked_again, assert_clean};
+use crate::rebalancing::{rebalance, relaxed, until_planned};
+use crate::{assert_clean, is_retried};
 
 /// More tab stops than there are on a small cluster's pages.
 const TABS_MAX: usize = 80;
@@ -80,11 +80,11 @@ async fn assert_accessible(page: &Page, place: &str) {
         let faint = page.value(FAINT).await;
         assert_eq!(faint, serde_json::json!([]), "{place}, {scheme}: text that is hard to read");
     }
-    // On a page as wide as a telephone the tables scroll, not the page as a whole.
+    // On a page as wide as a phone the tables scroll, not the page as a whole.
     page.size(360, 740).await;
     let wider =
         page.value("document.documentElement.scrollWidth - document.documentElement.clientWidth").await;
-    assert_eq!(wider, 0, "{place}: wider than a telephone");
+    assert_eq!(wider, 0, "{place}: wider than a phone");
     assert_eq!(page.value(PARTED).await, serde_json::json!([]), "{place}: parted from their meanings");
     if ["overview", "partitions"].contains(&place) {
         page.picture(&format!("console-phone-{place}")).await;
@@ -96,7 +96,7 @@ async fn assert_accessible(page: &Page, place: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
 async fn pages_have_labels_contrast_and_fit_a_phone() {
-    let mut cluster = Cluster::start_balanced(patient(Spec::new(3, 6))).await;
+    let mut cluster = Cluster::start_balanced(relaxed(Spec::new(3, 6))).await;
     cluster.stop_and_return(1).await;
     let run = cluster.rebalance_api(0).start(&serde_json::json!({})).await;
     cluster.rebalance_api(0).finished(run).await;
@@ -105,9 +105,9 @@ async fn pages_have_labels_contrast_and_fit_a_phone() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     let pages = [
-        ("overview", "#/", "Broker 2 is away"),
+        ("overview", "#/", "Broker 2 is down"),
         ("partitions", "#/partitions", "leads"),
-        ("partition", "#/partitions/3", "Leaderships"),
+        ("partition", "#/partitions/3", "Leader history"),
         ("broker", "#/brokers/2", "Drain"),
         ("run", "#/runs/1", "Partitions of this run"),
         ("history", "#/history", "moved"),
@@ -121,8 +121,8 @@ async fn pages_have_labels_contrast_and_fit_a_phone() {
     }
     page.click("#rebalance").await;
     page.until_contains("#plan-sentence", "stay").await;
-    assert_accessible(&page, "dialogue").await;
-    assert_clean(&page, &origin, asked_again);
+    assert_accessible(&page, "dialog").await;
+    assert_clean(&page, &origin, is_retried);
 }
 
 /// The element that has the focus, in words.
@@ -148,12 +148,12 @@ async fn tab_to(page: &Page, selector: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
 async fn a_rebalance_needs_no_mouse() {
-    let cluster = Cluster::start_balanced(patient(Spec::new(3, 3))).await;
+    let cluster = Cluster::start_balanced(relaxed(Spec::new(3, 3))).await;
     cluster.give(1, 1).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.go(&origin).await;
-    page.until_contains("#verdict", "1 leader of 3").await;
+    page.until_contains("#verdict", "1 partition of 3").await;
     page.press("Tab").await;
     assert!(focused(&page).await.contains("Skip to content"), "{}", focused(&page).await);
     page.press("Enter").await;
@@ -167,12 +167,12 @@ async fn a_rebalance_needs_no_mouse() {
     page.go(&cluster.api("/#/partitions")).await;
     page.until_true("document.activeElement?.tagName === 'H1'").await;
     page.go(&origin).await;
-    page.until_contains("#verdict", "1 leader of 3").await;
+    page.until_contains("#verdict", "1 partition of 3").await;
     page.value("document.activeElement.blur()").await;
     tab_to(&page, "#rebalance").await;
     page.press("Enter").await;
     until_planned(&page, "1 partition would move").await;
-    // The focus stays in the dialogue.
+    // The focus stays in the dialog.
     for _ in 0..12 {
         page.press("Tab").await;
         let inside =
@@ -191,5 +191,5 @@ async fn a_rebalance_needs_no_mouse() {
     assert_eq!(said, "Completed: 1 moved.");
     page.until_contains("#announcer", "Completed").await;
     cluster.wait_until_balanced().await;
-    assert_clean(&page, &origin, asked_again);
+    assert_clean(&page, &origin, is_retried);
 }

@@ -18,7 +18,7 @@ use chromium::Page;
 
 /// Requests that are repeated if they fail, by the page itself or by its user: while the system group has no
 /// leader, and when a plan is out of date.
-fn asked_again(url: &str) -> bool {
+fn is_retried(url: &str) -> bool {
     let path = url.split('?').next().unwrap_or(url);
     let repeated = ["/cluster/v2/rebalance", "/ESCManager/internal/ownership", "/events"];
     repeated.iter().any(|end| path.ends_with(end))

@@ -8,7 +8,7 @@ use crate::harness::{
     Cluster, HeldRun, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, http, require, shell,
     wait_until,
 };
-use crate::{asked_again, assert_clean};
+use crate::{assert_clean, is_retried};
 
 const RECORDS: usize = 120;
 
@@ -19,11 +19,11 @@ async fn put_records(cluster: &Cluster) {
 }
 
 /// The browser needs the processors that the brokers use.
-pub fn patient(spec: Spec) -> Spec {
+pub fn relaxed(spec: Spec) -> Spec {
     spec.broker("raft.lease", RELAXED_LEASE).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
 
-/// Waits until the plan in the dialogue, or otherwise in the overview, contains this text. A plan is made
+/// Waits until the plan in the dialog, or otherwise in the overview, contains this text. A plan is made
 /// once, and counts a broker that is silent for a moment as hanging. It is therefore made again.
 pub async fn until_planned(page: &Page, part: &str) {
     let is_planned = format!(
@@ -41,7 +41,7 @@ pub async fn until_planned(page: &Page, part: &str) {
     page.until_true(&is_planned).await;
 }
 
-/// Starts the rebalance of the open dialogue, and another for as long as one leaves something where it is.
+/// Starts the rebalance of the open dialog, and another for as long as one leaves something where it is.
 /// Returns what the last one says in the end, and which one that was. `press` uses a button.
 pub async fn rebalance(cluster: &Cluster, page: &Page, press: impl AsyncFn(&str)) -> (String, u32) {
     let mut run = 1;
@@ -66,7 +66,7 @@ pub async fn rebalance(cluster: &Cluster, page: &Page, press: impl AsyncFn(&str)
 }
 
 /// Takes a picture of the same page in dark mode.
-async fn in_the_dark(page: &Page, name: &str) {
+async fn picture_in_dark_mode(page: &Page, name: &str) {
     page.scheme("dark").await;
     page.picture(name).await;
     page.scheme("light").await;
@@ -80,7 +80,7 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
         // The documents say how long a failover takes by default, and their pictures have to agree.
         spec.broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
     } else {
-        patient(spec).broker("raft.stagger", RELAXED_STAGGER)
+        relaxed(spec).broker("raft.stagger", RELAXED_STAGGER)
     };
     let mut cluster = Cluster::start_balanced(spec).await;
     put_records(&cluster).await;
@@ -92,40 +92,40 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
     page.picture("console-balanced").await;
 
     cluster.kill(1);
-    page.until_contains("#verdict", "Broker 1 is away").await;
+    page.until_contains("#verdict", "Broker 1 is down").await;
     cluster.wait_until_failed_over(1).await;
     page.until_contains("section[aria-labelledby=changes]", "broker 1").await;
     page.picture("console-failover").await;
     page.go(&cluster.api("/#/partitions")).await;
-    page.until_true("document.querySelectorAll('#matrix .away').length === 12").await;
+    page.until_true("document.querySelectorAll('#matrix .down').length === 12").await;
     page.until_true("document.querySelectorAll('#matrix .leader.off').length === 4").await;
     put_records(&cluster).await;
     page.picture("console-matrix-failover").await;
     page.go(&cluster.api("/#/partitions/2")).await;
-    page.until_contains("main", "its primary and should").await;
+    page.until_contains("main", "the preferred leader is broker").await;
     page.until_true("document.querySelectorAll('.timeline rect').length > 1").await;
     page.picture("console-partition").await;
 
     cluster.restart(1);
     cluster.wait_until_caught_up(1).await;
     page.go(&origin).await;
-    page.until("#verdict", "unbalanced", |text| text.starts_with("Healthy, but 4 leaders of 12")).await;
+    page.until("#verdict", "unbalanced", |text| text.starts_with("Healthy, but 4 partitions of 12")).await;
     page.click("#compare").await;
     until_planned(&page, "A rebalance now would move 4 partitions.").await;
     page.picture("console-overview").await;
-    in_the_dark(&page, "console-overview-dark").await;
+    picture_in_dark_mode(&page, "console-overview-dark").await;
     page.go(&cluster.api("/#/partitions")).await;
-    page.until_true("document.querySelectorAll('#matrix .away').length === 0").await;
+    page.until_true("document.querySelectorAll('#matrix .down').length === 0").await;
     page.picture("console-matrix").await;
-    in_the_dark(&page, "console-matrix-dark").await;
+    picture_in_dark_mode(&page, "console-matrix-dark").await;
 
     page.click("#rebalance").await;
     until_planned(&page, "4 partitions would move, 8 stay.").await;
-    let dialogue = page.until_contains("dialog", "evenkeel rebalance --plan ").await;
-    assert!(dialogue.contains(&format!("curl -X POST {origin}cluster/v2/rebalance -d")), "{dialogue}");
-    assert!(dialogue.contains("Broker 1 takes"), "{dialogue}");
+    let dialog = page.until_contains("dialog", "evenkeel rebalance --plan ").await;
+    assert!(dialog.contains(&format!("curl -X POST {origin}cluster/v2/rebalance -d")), "{dialog}");
+    assert!(dialog.contains("Broker 1 takes"), "{dialog}");
     page.picture("console-rebalance").await;
-    in_the_dark(&page, "console-rebalance-dark").await;
+    picture_in_dark_mode(&page, "console-rebalance-dark").await;
     let (said, run) = rebalance(&cluster, &page, async |button: &str| page.click(button).await).await;
     assert!(run > 1 || said == "Completed: 4 moved.", "{said}");
     page.picture("console-run").await;
@@ -139,7 +139,7 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
     page.click("#pages a[href='#/audit']").await;
     page.until_contains("main", "anonymous").await;
     page.picture("console-audit").await;
-    assert_clean(&page, &origin, asked_again);
+    assert_clean(&page, &origin, is_retried);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,7 +153,7 @@ async fn a_run_is_followed_and_cancelled_on_its_page() {
     let run = format!("Rebalance {}", held.id);
     page.until_contains("section[aria-labelledby=under-way]", &run).await;
     page.click("section[aria-labelledby=under-way] a").await;
-    page.until_contains("#run-state", "Under way: 0 of 3 done").await;
+    page.until_contains("#run-state", "Running: 0 of 3 done").await;
     page.until_contains("main", "moving").await;
     page.picture("console-run-under-way").await;
     page.click("#cancel").await;
@@ -166,13 +166,13 @@ async fn a_run_is_followed_and_cancelled_on_its_page() {
     page.seen(true).await;
     page.until("#run-state", "its end", |text| text.starts_with("Cancelled")).await;
     assert_eq!(run["result"], "CANCELLED", "{run}");
-    assert_clean(&page, &origin, asked_again);
+    assert_clean(&page, &origin, is_retried);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
 async fn plans_explain_skips_and_brokers_can_be_drained() {
-    let mut cluster = Cluster::start_balanced(patient(Spec::new(3, 6))).await;
+    let mut cluster = Cluster::start_balanced(relaxed(Spec::new(3, 6))).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.go(&cluster.api("/#/brokers/2")).await;
@@ -198,28 +198,28 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
 
     http(Method::PUT, &cluster.api("/ESCManager/internal/ownership/pause")).await.unwrap();
     page.go(&origin).await;
-    page.until_contains("#verdict", "ownership is paused").await;
+    page.until_contains("#verdict", "rebalancing is paused").await;
     page.click("#resume").await;
     page.until_contains("section[aria-labelledby=under-way]", "Nothing").await;
 
     // The broker should lead two partitions, and cannot be asked.
     cluster.kill(2);
     page.go(&cluster.api("/#/brokers/2")).await;
-    page.until_contains("main .tools", "away").await;
+    page.until_contains("main .tools", "down").await;
     page.click("#rebalance").await;
     until_planned(&page, "PRIMARY_UNREACHABLE").await;
     let told = page.until_contains("dialog", "would be skipped").await;
-    assert!(told.contains("Skipped, and why") && told.contains("broker 2"), "{told}");
+    assert!(told.contains("Skipped partitions") && told.contains("broker 2"), "{told}");
     page.picture("console-skips").await;
     page.until_true("document.querySelector('#start').disabled").await;
-    assert_clean(&page, &origin, asked_again);
+    assert_clean(&page, &origin, is_retried);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium and curl"]
 async fn the_dialogs_shell_commands_do_the_same() {
     require("curl", "curl");
-    let cluster = Cluster::start_balanced(patient(Spec::new(3, 3))).await;
+    let cluster = Cluster::start_balanced(relaxed(Spec::new(3, 3))).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
     for program in ["evenkeel ", "curl "] {
@@ -227,7 +227,7 @@ async fn the_dialogs_shell_commands_do_the_same() {
         wait_until("a command that does it", async || {
             cluster.give(1, 1).await;
             page.go(&origin).await;
-            page.until_contains("#verdict", "1 leader of 3").await;
+            page.until_contains("#verdict", "1 partition of 3").await;
             page.click("#rebalance").await;
             until_planned(&page, "1 partition would move").await;
             let shown = page.until_contains("dialog", program).await;
@@ -245,5 +245,5 @@ async fn the_dialogs_shell_commands_do_the_same() {
         page.press("Escape").await;
         page.until("#verdict", "balanced", |text| text == "Healthy and balanced.").await;
     }
-    assert_clean(&page, &origin, asked_again);
+    assert_clean(&page, &origin, is_retried);
 }

@@ -7,7 +7,8 @@ use crate::harness::{Cluster, Spec};
 /// Replaces the stream of the topology, in the same format; everything else comes from the gateway.
 /// `window.change(partition, leader)` reports a new leader. `window.fill(nodes)` says whose disks are full,
 /// `window.hang(nodes)` whose do not answer. `window.damage(nodes, reachable)` says whose disks have damaged
-/// something, and whether those brokers still run. `window.replica(partition, node, facts)` says what is
+/// something, and whether those brokers still run. `window.broker(node, facts)` overrides a broker's fields.
+/// `window.replica(partition, node, facts)` says what is
 /// different about a replica while the primary leads. `window.comment()` says nothing, as a gateway does when
 /// nothing changes. `window.streams` counts the open streams.
 pub const LARGE: &str = r#"(() => {
@@ -41,6 +42,7 @@ pub const LARGE: &str = r#"(() => {
                     send("changed", { brokers: [], partitions: [{ ...one, replicas }] });
                 };
                 const tell = (facts, nodes) => send("changed", { brokers: brokers.map((one) => (nodes.includes(one.nodeId) ? { ...one, ...facts } : one)), partitions: [] });
+                window.broker = (node, facts) => tell(facts, [node]);
                 window.fill = (nodes) => tell({ diskFull: true }, nodes);
                 window.hang = (nodes) => tell({ diskHangs: true }, nodes);
                 window.damage = (nodes, reachable) => tell({ stateDamaged: true, reachable }, nodes);
@@ -69,7 +71,7 @@ async fn a_thousand_partitions_redraw_only_what_changed() {
     assert_eq!(page.value(others).await, 0, "elements were made anew");
     page.value("replica(12, 2, { role: 'inactive', health: 'unhealthy' })").await;
     page.until_true("document.querySelectorAll('#matrix .inactive').length === 1").await;
-    assert_eq!(page.value("document.querySelectorAll('#matrix .away').length").await, 0, "its broker runs");
+    assert_eq!(page.value("document.querySelectorAll('#matrix .down').length").await, 0, "its broker runs");
     page.value("replica(12, 2, {})").await;
     page.value("(() => { const select = document.querySelector('#filter'); select.value = 'off'; select.onchange({target: select}); })()").await;
     page.until_contains("#shown", "1 of 1,000 partitions").await;
@@ -78,25 +80,51 @@ async fn a_thousand_partitions_redraw_only_what_changed() {
     page.value("change(500, 4)").await;
     page.until_contains("#shown", "1 of 1,000 partitions").await;
     page.go(&cluster.api("/#/")).await;
-    page.until_contains("#verdict", "1 leader of 1,000").await;
+    page.until_contains("#verdict", "1 partition of 1,000").await;
     page.value("replica(12, 2, { lagEntries: 900000, lagBytes: null })").await;
-    page.until_contains("#verdict", "broker 2 lacks too much to lead 1 partition.").await;
+    page.until_contains("#verdict", "broker 2 lags too much to lead 1 partition.").await;
     page.until_contains(".remedy", "Wait until it has caught up, then rebalance.").await;
     page.value("damage([3], true)").await;
     page.until_contains("#verdict", "state database of broker 3").await;
     page.value("damage([3], false)").await;
-    page.until_contains("#verdict", "is away").await;
+    page.until_contains("#verdict", "is down").await;
     let remedy = page.until_contains(".remedy", "See the log of broker 3").await;
     assert!(!remedy.contains("Start broker"), "{remedy}");
     page.value("hang([0])").await;
-    page.until_contains("#verdict", "The disk of broker 0 does not answer. Every partition is served").await;
+    page.until_contains("#verdict", "The disk of broker 0 is not responding. Every partition is served")
+        .await;
     page.value("hang([0, 1])").await;
     page.value("replica(1, 0, { health: 'unhealthy' })").await;
-    let refuses = "1 partition of 1,000 takes no writes (1). The disk";
-    page.until_contains("#verdict", &format!("{refuses}s of brokers 0 and 1 do not answer.")).await;
+    let refuses = "1 partition of 1,000 accepts no writes (1). The disk";
+    page.until_contains("#verdict", &format!("{refuses}s of brokers 0 and 1 are not responding.")).await;
     page.value("fill([0])").await;
     page.until_contains("#verdict", &format!("{refuses} of broker 0 is full.")).await;
     page.value("replica(1, 0, {})").await;
     page.until_contains("#verdict", "The disk of broker 0 is full. Every partition is served").await;
+    assert_clean(&page, &origin, |_| false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn diverged_and_refused_brokers_are_reported() {
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    let page = Page::open().await;
+    let origin = cluster.api("/");
+    page.prepare(LARGE).await;
+    page.go(&origin).await;
+    page.until_contains("#verdict", "Healthy and balanced.").await;
+
+    for (node, field) in [(2, "quarantinedPartitions"), (3, "disputedPartitions")] {
+        page.value(&format!("broker({node}, {{ {field}: [7] }})")).await;
+        page.until_contains(".verdict.bad", &format!("Replicas on broker {node} have diverged")).await;
+        page.until_contains(".remedy", "EvenkeelReplicaDiverged.md").await;
+    }
+    // A refused broker is also unreachable, but starting it would not help.
+    page.value("broker(4, { reachable: false, refused: 'it belongs to another cluster' })").await;
+    page.until_contains(".verdict.bad", "The gateway ignores broker 4.").await;
+    page.until(".remedy", "the reason", |text| text == "it belongs to another cluster").await;
+
+    page.value("broker(4, { quarantinedPartitions: [], disputedPartitions: [], refused: null })").await;
+    page.until_contains("#verdict", "Healthy and balanced.").await;
     assert_clean(&page, &origin, |_| false);
 }

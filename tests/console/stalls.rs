@@ -8,7 +8,7 @@ use crate::harness::{Cluster, Spec};
 use crate::scale::LARGE;
 
 /// Makes the page wait for half a second where it would wait for thirty.
-const IMPATIENT: &str = "(() => {
+const SHORT_TIMEOUT: &str = "(() => {
     const real = window.setTimeout;
     window.setTimeout = (run, ms) => real(run, ms === 30000 ? 500 : ms);
 })()";
@@ -51,7 +51,7 @@ const FORBID: &str = "(() => {
 })()";
 
 /// Records what is said about the connection from now on.
-const KEEP_TOLD: &str = "(() => {
+const RECORD_STATUS: &str = "(() => {
     const connection = document.querySelector('#connection');
     window.told = [];
     new MutationObserver(() => told.push(connection.textContent)).observe(connection, { childList: true });
@@ -70,12 +70,12 @@ const HEARD_SINCE: &str = "(async () => {
 async fn a_hung_gateway_is_not_shown_as_live() {
     let mut cluster = Cluster::start_balanced(Spec::new(1, 1)).await;
     let page = Page::open().await;
-    page.prepare(IMPATIENT).await;
+    page.prepare(SHORT_TIMEOUT).await;
     page.go(&cluster.api("/")).await;
     page.until_contains("#connection", "live").await;
     cluster.gateways[0].signal(Signal::STOP);
     page.until_contains("#connection", "reconnecting").await;
-    page.until_contains("#verdict", "No news since").await;
+    page.until_contains("#verdict", "No update since").await;
     cluster.gateways[0].signal(Signal::CONT);
     page.until_contains("#connection", "live").await;
     page.until("#verdict", "how it is", |text| text.starts_with("Healthy")).await;
@@ -109,7 +109,7 @@ async fn a_late_response_does_not_navigate() {
     page.until_contains("#announcer", "Broker 0 is drained").await;
     assert_eq!(page.value("location.hash").await, "#/partitions");
 
-    // What was to be started in the dialogue goes on, and the dialogue closes with its page.
+    // What was to be started in the dialog goes on, and the dialog closes with its page.
     page.value("window.answer = null").await;
     page.click("#rebalance").await;
     page.until_true("answer !== null").await;
@@ -134,10 +134,10 @@ async fn a_hidden_page_closes_its_stream_until_shown() {
     page.go(&cluster.api("/")).await;
     page.until_contains("#connection", "live").await;
     page.value("change(500, 1)").await;
-    page.until_contains("#verdict", "1 leader of 1,000").await;
+    page.until_contains("#verdict", "1 partition of 1,000").await;
     // Nothing changes any more, and yet the page is as recent as what it hears.
     page.until_true(HEARD_SINCE).await;
-    page.value(KEEP_TOLD).await;
+    page.value(RECORD_STATUS).await;
     page.seen(false).await;
     page.until_true("streams === 0").await;
     // The partition's leader is back by then, and nobody can tell since when.

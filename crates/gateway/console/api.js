@@ -37,7 +37,7 @@ async function send(method, path, { body, signal, headers = {} } = {}) {
     response = await fetch(path, { method, headers: all, signal, cache: "no-store", credentials: "same-origin", body: body === undefined ? undefined : JSON.stringify(body) });
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Problem(0, "No answer", error.name === "TimeoutError" ? "the gateway did not answer in time; look whether it is overloaded" : "the gateway cannot be reached; look whether it runs");
+    throw new Problem(0, "No response", error.name === "TimeoutError" ? "the gateway timed out; check whether it is overloaded" : "the gateway is unreachable; check that it is running");
   }
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));

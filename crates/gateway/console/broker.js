@@ -63,7 +63,7 @@ function confirmDrain(broker, act) {
       act("PUT");
     };
     body.append(
-      h("p", null, broker.leaders ? `What it leads, ${plural(broker.leaders, "partition")}, moves to other brokers; writes to each wait some milliseconds.` : "It leads nothing now.", " It keeps replicating, and leads nothing until it is undrained, even after restarts."),
+      h("p", null, broker.leaders ? `Leadership of ${plural(broker.leaders, "partition")} moves to other brokers. Writes to each pause for a few milliseconds.` : "It leads nothing now.", " It keeps replicating, and leads nothing until it is undrained, even after restarts."),
       h("div", { class: "actions" }, h("button", { type: "button", onclick: close }, "Close"), h("button", { type: "button", class: "primary", id: "confirm-drain", onclick: go }, "Drain")));
   });
 }
@@ -83,7 +83,7 @@ function shown(view, broker, risk, busy, act) {
     : h("button", { type: "button", id: "drain", onclick: () => confirmDrain(broker, act), disabled: busy }, "Drain…");
   return [
     h("div", { class: "tools" }, brokerState(broker), h("code", null, `${broker.host}:${broker.port}`), drain),
-    facts(["Leads", `${count(broker.leaders)} of ${plural(broker.replicas, "replica")}`], ["Primary of", count(broker.primaries)], ["Records led", count(broker.records)],
+    facts(["Leads", `${count(broker.leaders)} of ${plural(broker.replicas, "replica")}`], ["Preferred for", count(broker.primaries)], ["Records led", count(broker.records)],
       ["Replicated since start", bytes(broker.replicatedBytesTotal)],
       used !== null && ["Disk", [`${bytes(broker.diskFreeBytes)} free of ${bytes(broker.diskSizeBytes)}`, bar(used, broker.diskSizeBytes)], broker.diskFreeBytes * 10 < broker.diskSizeBytes ? "warn" : null],
       certificate(broker), ["Version", broker.version || "–"], ["Id", h("code", null, broker.uuid || "–")]),
@@ -101,7 +101,7 @@ function shown(view, broker, risk, busy, act) {
 function restart(risk) {
   const yes = (value, word) => (value ? h("span", { class: "state bad" }, word) : h("span", { class: "state same" }, "no"));
   const at = risk.partitions.filter((partition) => partition.losesAvailability || partition.losesDurability || partition.detail);
-  return h("section", { "aria-labelledby": "risk" }, h("h2", { id: "risk" }, "If it were restarted now"),
+  return h("section", { "aria-labelledby": "risk" }, h("h2", { id: "risk" }, "Restart risk"),
     h("p", null, h("span", { class: `state ${risk.safe ? "good" : "bad"}` }, risk.safe ? "safe" : "not safe"), " ", risk.verdict),
     at.length > 0 && table("Partitions at risk", [{ title: "Partitions", class: "ids" }, "Would be unavailable", "Could lose records", "Why"],
       together(at, (partition) => `${partition.losesAvailability} ${partition.losesDurability} ${partition.detail}`).map(({ ids, first }) => [

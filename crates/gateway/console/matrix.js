@@ -7,19 +7,19 @@ import { count, marginTone, plural, role } from "./words.js";
 
 const FILTERS = {
   all: ["all partitions", () => true],
-  off: ["not on their primary", (partition) => partition.leader !== null && !partition.balanced],
-  lag: ["with a follower that lags", (partition) => partition.replicas.some((replica) => replica.lagEntries > 0)],
-  weak: ["without spare replica", (partition) => partition.quorumMargin <= 0],
-  none: ["without leader", (partition) => partition.leader === null],
+  off: ["not on their preferred leader", (partition) => partition.leader !== null && !partition.balanced],
+  lag: ["with a lagging follower", (partition) => partition.replicas.some((replica) => replica.lagEntries > 0)],
+  weak: ["without a quorum margin", (partition) => partition.quorumMargin <= 0],
+  none: ["without a leader", (partition) => partition.leader === null],
 };
 
 // What a cell looks like, and what that means.
 const LEGEND = [
-  ["cell leader", "leads", "the primary leads"],
-  ["cell leader off", "leads ▲", "leads, but is not the primary"],
-  ["cell wanted", "0", "the primary, which should lead"],
-  ["cell", "+12", "a follower, and the entries it lacks; ? while they are not known"],
-  ["cell", "stands", "stands for election, as it hears from no leader"],
+  ["cell leader", "leads", "the preferred leader leads"],
+  ["cell leader off", "leads ▲", "leads, but is not the preferred leader"],
+  ["cell wanted", "0", "the preferred leader, now a follower"],
+  ["cell", "+12", "a follower and its lag in entries; ? if unknown"],
+  ["cell", "candidate", "campaigns, because it hears no leader"],
 ];
 
 export function show(content) {
@@ -36,7 +36,7 @@ export function show(content) {
     h("h1", { tabindex: "-1" }, "Partitions"),
     h("div", { class: "tools" }, h("label", { for: "filter" }, "Show"), select, shown),
     h("div", { class: "scroll", role: "region", "aria-label": "Partitions by broker", tabindex: "0" },
-      h("table", { class: "matrix", id: "matrix" }, h("caption", { class: "unseen" }, "Who leads each partition, and what each follower lacks"), head, body)),
+      h("table", { class: "matrix", id: "matrix" }, h("caption", { class: "unseen" }, "Leader and follower lag of each partition"), head, body)),
     h("p", { class: "legend" },
       LEGEND.map(([name, sample, meaning]) => h("span", null, h("span", { class: name }, sample), ` ${meaning}`)),
       h("span", null, "The small number is the priority.")));
@@ -87,13 +87,13 @@ function cell(partition, replica, brokers) {
   const wanted = primary && !partition.balanced;
   if (replica.role === "leader") {
     const off = !partition.balanced;
-    return h("td", { class: off ? "cell leader off" : "cell leader" }, "leads", off && h("span", { title: "not the primary" }, " ▲", h("span", { class: "unseen" }, " not the primary")), priority);
+    return h("td", { class: off ? "cell leader off" : "cell leader" }, "leads", off && h("span", { title: "not the preferred leader" }, " ▲", h("span", { class: "unseen" }, " not the preferred leader")), priority);
   }
   if (replica.role === "inactive") {
     const word = role(replica, brokers);
-    return h("td", { class: wanted ? `cell ${word} wanted` : `cell ${word}` }, primary && h("span", { class: "unseen" }, "primary, "), word, priority);
+    return h("td", { class: wanted ? `cell ${word} wanted` : `cell ${word}` }, primary && h("span", { class: "unseen" }, "preferred leader, "), word, priority);
   }
   const lag = replica.lagEntries === null ? "?" : replica.lagEntries === 0 ? "0" : `+${count(replica.lagEntries)}`;
   const classes = ["cell", wanted && "wanted", replica.lagEntries > 0 && "lags", replica.health !== "healthy" && "sick"].filter(Boolean).join(" ");
-  return h("td", { class: classes }, h("span", { class: "unseen" }, primary ? "primary, follows, lacks " : "follows, lacks "), replica.role === "candidate" ? "stands" : lag, priority);
+  return h("td", { class: classes }, h("span", { class: "unseen" }, primary ? "preferred leader, follower, lag " : "follower, lag "), replica.role === "candidate" ? "candidate" : lag, priority);
 }

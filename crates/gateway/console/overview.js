@@ -47,14 +47,14 @@ export function show(content) {
     fill(content,
       h("h1", { class: "unseen", tabindex: "-1" }, "Overview"),
       h("section", { class: `verdict ${live ? tone : "warn"}`, "aria-label": "Verdict" },
-        h("p", { class: "headline", id: "verdict" }, !live && `No news since ${clock(heardAt)}; this is how it was: `, headline), remedy && h("p", { class: "remedy" }, remedy)),
+        h("p", { class: "headline", id: "verdict" }, !live && `No update since ${clock(heardAt)}. Last known state: `, headline), remedy && h("p", { class: "remedy" }, remedy)),
       numbers(view),
-      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "Under way"), underWay(view, operations, resume), resumeError && trouble(resumeError)),
+      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, operations, resume), resumeError && trouble(resumeError)),
       h("section", { "aria-labelledby": "loads" },
         h("div", { class: "section-head" }, h("h2", { id: "loads" }, "Leaders and records per broker"),
-          h("button", { type: "button", onclick: compare, disabled: planning, id: "compare" }, planning ? "Asking the leaders…" : plan ? "Plan again" : "Compare with the plan")),
+          h("button", { type: "button", onclick: compare, disabled: planning, id: "compare" }, planning ? "Planning…" : plan ? "Plan again" : "Compare with the plan")),
         loads(view, plan), planError && trouble(planError), plan && h("p", { class: "hint" }, inWords(plan))),
-      h("section", { "aria-labelledby": "changes" }, h("h2", { id: "changes" }, "Last leadership changes since this page was opened"), changes()));
+      h("section", { "aria-labelledby": "changes" }, h("h2", { id: "changes" }, "Leader changes since this page was opened"), changes()));
   };
   render();
   return { title: "Overview", update: render };
@@ -71,8 +71,8 @@ function numbers(view) {
   return facts(
     ["Quorum margin", margin === Infinity ? "–" : margin < 0 ? "lost" : `${margin}`, marginTone(margin, view.replicationFactor)],
     ["Brokers", `${there} of ${view.brokers.length}`, there < view.brokers.length ? "warn" : null],
-    ["Partitions led", `${count(led)} of ${count(partitions)}`, led < partitions ? "bad" : null],
-    ["On their primary", `${count(home)} of ${count(partitions)}`, off ? "note" : null],
+    ["With a leader", `${count(led)} of ${count(partitions)}`, led < partitions ? "bad" : null],
+    ["On preferred leader", `${count(home)} of ${count(partitions)}`, off ? "note" : null],
     ["Largest lag", lag === null ? "–" : lag.entries === 0 ? "none" : `${count(lag.entries)} entries`],
     ["Records", count(view.partitions.reduce((sum, partition) => sum + partition.records, 0))],
   );
@@ -85,16 +85,16 @@ function underWay(view, { running, paused }, resume) {
     const done = partitions.filter((partition) => partition.progress === "COMPLETED").length;
     lines.push(h("li", null, h("a", { href: `#/runs/${running.rebalanceId}` }, `Rebalance ${running.rebalanceId}`), ` since ${clock(running.startedAt)}: ${count(done)} of ${plural(partitions.length, "partition")} done`, running.cancelRequested && ", cancelling"));
   }
-  if (paused) lines.push(h("li", null, "Ownership is paused: no rebalance can start. ", h("button", { type: "button", id: "resume", onclick: resume }, "Resume")));
+  if (paused) lines.push(h("li", null, "Rebalancing is paused. ", h("button", { type: "button", id: "resume", onclick: resume }, "Resume")));
   for (const broker of view.brokers) {
     if (broker.drained) lines.push(h("li", null, brokerLink(broker.nodeId), ` is drained${broker.leaders ? ` and still leads ${count(broker.leaders)}` : ""}`));
-    if (broker.stopping && broker.reachable) lines.push(h("li", null, brokerLink(broker.nodeId), " is stopping and hands its leaderships over"));
+    if (broker.stopping && broker.reachable) lines.push(h("li", null, brokerLink(broker.nodeId), " is stopping and transferring its leaders"));
   }
   return lines.length ? h("ul", { class: "plain" }, lines) : h("p", { class: "none" }, "Nothing.");
 }
 
 export function brokerState(broker) {
-  const [tone, word] = !broker.reachable ? ["bad", "away"] : broker.diskFull ? ["bad", "disk full"] : broker.diskHangs ? ["bad", "disk hangs"] : broker.stateDamaged ? ["bad", "damaged"] : broker.stopping ? ["warn", "stopping"] : broker.drained ? ["note", "drained"] : ["good", "up"];
+  const [tone, word] = !broker.reachable ? ["bad", "down"] : broker.diskFull ? ["bad", "disk full"] : broker.diskHangs ? ["bad", "disk hung"] : broker.stateDamaged ? ["bad", "damaged"] : broker.stopping ? ["warn", "stopping"] : broker.drained ? ["note", "drained"] : ["good", "up"];
   return h("span", { class: `state ${tone}` }, word);
 }
 
@@ -102,7 +102,7 @@ function loads(view, plan) {
   const after = plan && afterwards(view, plan);
   const mostLeaders = Math.max(1, ...view.brokers.map((broker) => Math.max(broker.leaders, broker.primaries)));
   const mostRecords = Math.max(1, ...view.brokers.map((broker) => broker.records));
-  const columns = ["Broker", "State", { title: "Leaders", n: true }, { title: "", class: "wide" }, { title: "Primary of", n: true }, after && { title: "Planned", n: true },
+  const columns = ["Broker", "State", { title: "Leaders", n: true }, { title: "", class: "wide" }, { title: "Preferred for", n: true }, after && { title: "Planned", n: true },
     { title: "Records", n: true }, { title: "", class: "wide" }, after && { title: "Planned", n: true }, { title: "Disk free", n: true }].filter(Boolean);
   const change = (before, planned) => h("span", { class: planned === before ? "same" : "differs" }, count(planned), planned !== before && h("span", { class: "delta" }, ` ${planned > before ? "+" : "−"}${count(Math.abs(planned - before))}`));
   return table("Leaders and records per broker", columns, view.brokers.map((broker) => {
@@ -114,13 +114,13 @@ function loads(view, plan) {
 
 function inWords(plan) {
   const { moves, skips } = split(plan);
-  const skipped = skips.length ? `; ${plural(skips.length, "partition")} would be left where ${skips.length === 1 ? "it is" : "they are"}, with a reason` : "";
+  const skipped = skips.length ? `; ${plural(skips.length, "partition")} would be skipped` : "";
   return moves.length === 0 && skips.length === 0 ? "Nothing has to move." : `A rebalance now would move ${plural(moves.length, "partition")}${skipped}. Press Rebalance to see which.`;
 }
 
 function changes() {
-  const by = (node) => (node === null ? "nobody" : brokerLink(node));
+  const by = (node) => (node === null ? "none" : brokerLink(node));
   const time = ({ since, at }) => (since ? `between ${clock(since)} and ${clock(at)}` : clock(at));
-  return table("Leadership changes", ["Time", "Partition", "From", "To", { title: "Term", n: true }],
+  return table("Leader changes", ["Time", "Partition", "From", "To", { title: "Term", n: true }],
     cluster.changes.slice(0, CHANGES_SHOWN).map((change) => [time(change), partitionLink(change.partitionId), by(change.from), by(change.to), count(change.term)]), "None.");
 }

@@ -79,7 +79,7 @@ export function bar(value, most, mark) {
 
 // What went wrong, in place of what was to be shown.
 export function trouble(error) {
-  const hint = error.status === 403 ? "Sign in with a token that has the role that this needs." : null;
+  const hint = error.status === 403 ? "Sign in with a token that has the required role." : null;
   return h("div", { class: "trouble", role: "alert" }, h("strong", null, error.title ?? "Error"), " ", error.message, hint && h("p", null, hint));
 }
 

@@ -33,7 +33,7 @@ export function show(content, id) {
     // The stream is ahead of what was asked for last.
     const partition = detail && { ...detail, ...now, replicas: detail.replicas };
     fill(content, h("p", { class: "crumb" }, h("a", { href: "#/partitions" }, "Partitions")), h("h1", { tabindex: "-1" }, `Partition ${id}`),
-      partition ? shown(partition, detail.leaderships) : error ? null : h("p", { class: "loading" }, "Asking…"), h("div", null, error && trouble(error)));
+      partition ? shown(partition, detail.leaderships) : error ? null : h("p", { class: "loading" }, "Loading…"), h("div", null, error && trouble(error)));
   };
   render();
   ask();
@@ -49,11 +49,11 @@ export function show(content, id) {
 }
 
 function sentence(partition) {
-  if (partition.leader === null) return ["bad", "Nobody leads it: reads and writes wait."];
-  if (partition.primary === null) return ["note", `Broker ${partition.leader} leads it. It has no single primary.`];
-  if (!partition.balanced) return ["note", `Broker ${partition.leader} leads it; broker ${partition.primary} is its primary and should.`];
-  if (partition.quorumMargin === 0 && partition.replicas.length > 2) return ["warn", `Broker ${partition.leader} leads it, as it should; one more failure stops it.`];
-  return ["good", `Broker ${partition.leader} leads it, as it should.`];
+  if (partition.leader === null) return ["bad", "No leader: reads and writes wait."];
+  if (partition.primary === null) return ["note", `Broker ${partition.leader} leads. There is no single preferred leader.`];
+  if (!partition.balanced) return ["note", `Broker ${partition.leader} leads, but the preferred leader is broker ${partition.primary}.`];
+  if (partition.quorumMargin === 0 && partition.replicas.length > 2) return ["warn", `Broker ${partition.leader} leads. The partition is balanced, but one more failure stops it.`];
+  return ["good", `Broker ${partition.leader} leads. The partition is balanced.`];
 }
 
 function shown(partition, leaderships) {
@@ -68,10 +68,10 @@ function shown(partition, leaderships) {
     h("h2", null, "Replicas"),
     table("Replicas", ["Broker", "Role", { title: "Priority", n: true }, "Health", { title: "Lag, entries", n: true }, { title: "Lag, bytes", n: true }, { title: "Last log index", n: true }, { title: "Committed", n: true }, { title: "Applied", n: true }],
       replicas.map((replica) => [[brokerLink(replica.nodeId), " ", state(replica.nodeId)], h("span", { class: `role ${replica.role}` }, role(replica, brokers)), priority(replica, partition), h("span", { class: `state ${replica.health === "healthy" ? "good" : "bad"}` }, replica.health), count(replica.lagEntries), bytes(replica.lagBytes), count(replica.lastLogIndex), count(replica.commitIndex), count(replica.appliedIndex)])),
-    h("h2", null, "Leaderships"),
-    h("p", { class: "hint" }, "As this gateway has seen them since it was started, 50 at most."),
+    h("h2", null, "Leader history"),
+    h("p", { class: "hint" }, "The last 50 leaders that this gateway has seen since it started."),
     timeline(leaderships),
-    table("Leaderships", ["Since", "For", "Leader", { title: "Term", n: true }], leaderships.map((leadership, i) => [clock(leadership.at), duration(new Date(i === 0 ? Date.now() : leaderships[i - 1].at) - new Date(leadership.at)), leadership.leader === null ? h("span", { class: "state bad" }, "nobody") : brokerLink(leadership.leader), count(leadership.term)]), "None yet."),
+    table("Leader history", ["Since", "Duration", "Leader", { title: "Term", n: true }], leaderships.map((leadership, i) => [clock(leadership.at), duration(new Date(i === 0 ? Date.now() : leaderships[i - 1].at) - new Date(leadership.at)), leadership.leader === null ? h("span", { class: "state bad" }, "none") : brokerLink(leadership.leader), count(leadership.term)]), "None yet."),
   ];
 }
 
@@ -94,5 +94,5 @@ function timeline(leaderships) {
     drawn.append(svg("rect", { x: from.toFixed(1), width: Math.max(1, to - from).toFixed(1), height: 26, class: leadership.leader === null ? "nobody" : `tone-${leadership.leader % TONES}` }));
   });
   const nodes = [...new Set(oldest.map((leadership) => leadership.leader))].sort();
-  return h("figure", { class: "leaderships" }, drawn, h("figcaption", null, `${clock(oldest[0].at)} to now: `, nodes.map((node) => h("span", { class: "key" }, h("span", { class: `swatch ${node === null ? "nobody" : `tone-${node % TONES}`}` }), node === null ? "nobody" : `broker ${node}`))));
+  return h("figure", { class: "leaderships" }, drawn, h("figcaption", null, `${clock(oldest[0].at)} to now: `, nodes.map((node) => h("span", { class: "key" }, h("span", { class: `swatch ${node === null ? "nobody" : `tone-${node % TONES}`}` }), node === null ? "no leader" : `broker ${node}`))));
 }

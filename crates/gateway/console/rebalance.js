@@ -10,9 +10,9 @@ const PATH = "/cluster/v2/rebalance";
 // Partitions that are named in a sentence.
 const NAMED_MAX = 12;
 const POLICIES = {
-  primary: "every partition on its primary",
-  "even-count": "as many leaders on each broker",
-  records: "as many records on each broker",
+  primary: "preferred leaders",
+  "even-count": "equal leaders per broker",
+  records: "equal records per broker",
 };
 
 // A dry run: the balance, whose `runningRebalance` is the plan.
@@ -73,11 +73,11 @@ export function openRebalance() {
       const label = moves > 0 ? `Move ${plural(moves, "partition")}` : planned ? "Nothing to move" : "Rebalance";
       fill(body,
         h("div", { class: "form" },
-          h("label", { for: "policy" }, "Goal"),
+          h("label", { for: "policy" }, "Policy"),
           h("select", { id: "policy", onchange: choose }, Object.entries(POLICIES).map(([value, title]) => h("option", { value }, title))),
-          h("label", { for: "budget" }, "Stop once writes have waited, in all, for"),
+          h("label", { for: "budget" }, "Pause budget"),
           h("span", null, h("input", { id: "budget", type: "number", min: "1", step: "1", inputmode: "numeric", placeholder: "no limit", onchange: limit }), " ms")),
-        h("div", { class: "plan", "aria-busy": busy ? "true" : "false" }, planned ? shown(planned, balance, request) : busy ? h("p", { class: "loading" }, "Asking the leaders how far their followers are…") : null),
+        h("div", { class: "plan", "aria-busy": busy ? "true" : "false" }, planned ? shown(planned, balance, request) : busy ? h("p", { class: "loading" }, "Checking replication lag…") : null),
         h("div", null, error && trouble(error)),
         h("div", { class: "actions" },
           h("button", { type: "button", onclick: close }, "Close"),
@@ -90,7 +90,7 @@ export function openRebalance() {
 
 function sentence(plan) {
   const { moves, stays, skips } = split(plan);
-  if (moves.length === 0 && skips.length === 0) return `Nothing has to move: all ${plural(stays.length, "partition")} are led as wanted.`;
+  if (moves.length === 0 && skips.length === 0) return `Nothing has to move: all ${plural(stays.length, "partition")} are balanced.`;
   const parts = [`${moves.length ? plural(moves.length, "partition") : "No partition"} would move`, `${count(stays.length)} stay`];
   if (skips.length) parts.push(`${count(skips.length)} would be skipped`);
   return `${parts.join(", ")}.`;
@@ -108,22 +108,22 @@ function shown(plan, balance, request) {
   const { running } = cluster.operations;
   const pause = expectedPause(moves.length, balance.lastCompletedRebalance);
   const wait = moves.length === 0 ? null : pause === null
-    ? "Writes to a partition wait while it moves, usually some milliseconds; nothing fails. No earlier run tells how long here."
-    : `Writes to a partition wait about ${millis(pause.median)} while it moves, ${millis(pause.all)} over all of them; nothing fails. The last run's ${plural(pause.of, "transfer")} took ${millis(pause.worst)} at most.`;
+    ? "Writes to a partition pause while it moves, usually for a few milliseconds. None fails. There is no earlier run to estimate from."
+    : `Writes to a partition pause for about ${millis(pause.median)} while it moves, ${millis(pause.all)} in total. None fails. The last run's ${plural(pause.of, "transfer")} took ${millis(pause.worst)} at most.`;
   const lag = Math.max(0, ...moves.map((move) => move.lagBytes ?? 0));
   const authorization = token.get() ? " -H \"Authorization: Bearer $EVENKEEL_TOKEN\"" : "";
   const body = JSON.stringify({ ...request, plan: plan.plan });
   const budget = request.pauseBudget ? ` --pause-budget ${Math.round(1000 * Number(request.pauseBudget.slice(2, -1)))}ms` : "";
   return [
     h("p", { class: "sentence", id: "plan-sentence" }, sentence(plan)),
-    balance.state === "BALANCING" && h("p", { class: "trouble" }, "A rebalance is under way: wait for it", running && [", or ", h("a", { href: `#/runs/${running.rebalanceId}` }, "look at it")], "."),
+    balance.state === "BALANCING" && h("p", { class: "trouble" }, "A rebalance is running: wait for it", running && [", or ", h("a", { href: `#/runs/${running.rebalanceId}` }, "view it")], "."),
     moves.length > 0 && inWords(moves),
-    wait && h("p", null, wait, lag > 0 && ` The new leaders lack up to ${bytes(lag)}, which they are sent first.`),
-    skips.length > 0 && h("h3", null, "Skipped, and why"),
-    skips.length > 0 && table("Skipped partitions", [{ title: "Partitions", class: "ids" }, "Reason", "What would help"],
+    wait && h("p", null, wait, lag > 0 && ` The new leaders lag by up to ${bytes(lag)} and catch up first.`),
+    skips.length > 0 && h("h3", null, "Skipped partitions"),
+    skips.length > 0 && table("Skipped partitions", [{ title: "Partitions", class: "ids" }, "Reason", "Remedy"],
       together(skips, (skip) => `${skip.reason ?? skip.result} ${why(skip)}`).map(({ ids, first }) => [some(ids, NAMED_MAX), h("code", null, first.reason ?? first.result), why(first)])),
-    moves.length > 0 && h("details", null, h("summary", null, "Each move"), table("Moves", [{ title: "Partition", n: true }, "From", "To", { title: "Lacks", n: true }, "Why"], moves.map((move) => [`${move.partitionId}`, `broker ${move.from}`, `broker ${move.to}`, bytes(move.lagBytes), why(move)]))),
-    moves.length > 0 && h("details", { open: true }, h("summary", null, "The same in a terminal"),
+    moves.length > 0 && h("details", null, h("summary", null, "Transfers"), table("Transfers", [{ title: "Partition", n: true }, "From", "To", { title: "Lag", n: true }, "Why"], moves.map((move) => [`${move.partitionId}`, `broker ${move.from}`, `broker ${move.to}`, bytes(move.lagBytes), why(move)]))),
+    moves.length > 0 && h("details", { open: true }, h("summary", null, "Equivalent commands"),
       command("command line", `evenkeel rebalance --plan ${plan.plan} --policy ${request.policy}${budget} --watch`),
       command("curl", `curl -X POST ${location.origin}${PATH}${authorization} -d '${body}'`)),
   ];

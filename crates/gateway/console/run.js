@@ -15,7 +15,7 @@ export function show(content, id) {
     render();
     try {
       const { value } = await ask("DELETE", `/cluster/v2/rebalance/${id}`);
-      announce(value.wasRunning ? "Cancelling: transfers under way finish, the others are left." : "The run had ended already.");
+      announce(value.wasRunning ? "Cancelling: transfers in flight finish, and no others start." : "The run had ended already.");
       look();
     } catch (failed) {
       [error, cancelling] = [failed, false];
@@ -89,12 +89,12 @@ function shown(run, cancelling, cancel) {
   const stopping = run.cancelRequested || cancelling;
   return [
     h("section", { class: `verdict ${ended ? TONES[run.result] : "note"}`, "aria-label": "Progress" },
-      h("p", { class: "headline", id: "run-state" }, ended ? `${outcome(run)}.` : `${stopping ? "Cancelling" : "Under way"}: ${progress(run)}.`),
+      h("p", { class: "headline", id: "run-state" }, ended ? `${outcome(run)}.` : `${stopping ? "Cancelling" : "Running"}: ${progress(run)}.`),
       h("progress", { max: Math.max(1, run.partitions.length), value: done(run), "aria-label": "Partitions done" }),
       !ended && h("div", { class: "actions" }, h("button", { type: "button", class: "danger", id: "cancel", onclick: cancel, disabled: stopping }, stopping ? "Cancelling…" : "Cancel"),
-        h("span", { class: "hint" }, "Transfers under way finish; the others are left as they are."))),
-    facts(["Started", clock(run.startedAt)], elapsed && ["Took", elapsed], ["Goal", run.policy], ["Plan", h("code", null, run.plan)],
-      ["Writes waited", gaps.length ? `${millis(gaps.reduce((a, b) => a + b, 0))} in all` : "–"],
+        h("span", { class: "hint" }, "Transfers in flight finish, and no others start."))),
+    facts(["Started", clock(run.startedAt)], elapsed && ["Duration", elapsed], ["Policy", run.policy], ["Plan", h("code", null, run.plan)],
+      ["Write pause", gaps.length ? `${millis(gaps.reduce((a, b) => a + b, 0))} in total` : "–"],
       gaps.length > 0 && ["Longest", millis(gaps.at(-1))]),
     partitions(run),
   ];
@@ -107,15 +107,15 @@ function partitions(run) {
   const by = (node) => (node === null ? "–" : brokerLink(node));
   const state = (partition) => {
     const [tone, word] = partition.result ? [{ TRANSFERRED: "good", ALREADY_LEADER: "same", CANCELLED: "warn" }[partition.result] ?? "bad", outcomeWord(partition.result)]
-      : partition.progress === "TRANSFERRING" ? ["note", "moving"] : ["same", "waits"];
+      : partition.progress === "TRANSFERRING" ? ["note", "moving"] : ["same", "pending"];
     return h("span", { class: `state ${tone}` }, word);
   };
   // What moved says so itself.
   const explained = run.partitions.some((partition) => partition.result !== "TRANSFERRED");
   return [
-    table("Partitions of this run", [{ title: "Partition", n: true }, "State", "From", "To", { title: "Writes waited", n: true }, ...(explained ? ["Why"] : [])],
+    table("Partitions of this run", [{ title: "Partition", n: true }, "State", "From", "To", { title: "Write pause", n: true }, ...(explained ? ["Why"] : [])],
       sorted.slice(0, ROWS_MAX).map((partition) => [partitionLink(partition.partitionId), state(partition), by(partition.from ?? partition.currentLeader), by(partition.to), millis(partition.gapMs),
-        ...(explained ? [partition.result === "TRANSFERRED" ? "" : why(partition)] : [])]), "No partition takes part."),
+        ...(explained ? [partition.result === "TRANSFERRED" ? "" : why(partition)] : [])]), "No partitions."),
     sorted.length > ROWS_MAX && h("p", { class: "hint" }, `and ${plural(sorted.length - ROWS_MAX, "more partition")} further down in the same order: GET /cluster/v2/rebalance/${run.rebalanceId} lists them all.`),
   ];
 }

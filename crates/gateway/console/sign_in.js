@@ -16,7 +16,7 @@ export function signIn(content, problem, done) {
     wrong,
     h("label", { for: "token" }, "Token"),
     field,
-    h("p", { id: "token-hint", class: "hint" }, "Role read to look, operate to rebalance and drain. It stays in this tab until you close it or sign out. ", h("code", null, "evenkeel token NAME --role operate --out FILE"), " makes one, and prints the line that the gateway's auth.tokens_file needs."),
+    h("p", { id: "token-hint", class: "hint" }, "Viewing needs the role read; rebalancing and draining need operate. The token stays in this tab until you close it or sign out. ", h("code", null, "evenkeel token NAME --role operate --out FILE"), " creates one, and prints the line that the gateway's auth.tokens_file needs."),
     h("button", { type: "submit", class: "primary" }, "Sign in")));
   document.title = "Sign in · Evenkeel";
   field.focus();
