@@ -1,9 +1,9 @@
-# Alerts. Each has a page in docs/runbooks, which leads on to others in docs and deploy; serve both folders beside each other
-# where whoever is called can read them, and replace evenkeel.example.net by that address.
+# Alerts. Each links to a runbook in docs/runbooks, which links to other pages in docs and deploy. Serve both directories
+# side by side where on-call staff can read them, and replace evenkeel.example.net with that address.
 groups:
   - name: evenkeel.alerts
     rules:
-      # Where nothing is left to look at, all others are silent. A day after the last process was seen nothing is recorded, either.
+      # Without gateway series, most other alerts cannot fire. A day after the last process was seen, the recorded series ends too.
       - alert: EvenkeelClusterDown
         expr: cluster:evenkeel_down:bool == 1 or absent(cluster:evenkeel_down:bool)
         for: 2m
@@ -12,8 +12,7 @@ groups:
         annotations:
           summary: "{{ with $labels.cluster }}Cluster {{ . }}{{ else }}Every cluster{{ end }} is down."
           description: >-
-            For two minutes no gateway has answered, or none has found a broker that it could learn the partitions from. Records can be
-            neither written nor read.
+            For two minutes no gateway has responded, or none has reached a broker. All reads and writes fail.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelClusterDown.md
 
       - alert: EvenkeelPartitionLeaderless
@@ -24,8 +23,8 @@ groups:
         annotations:
           summary: Partition {{ $labels.partition }} has no leader.
           description: >-
-            No broker has led partition {{ $labels.partition }} for a minute, where an election takes half a second. Its records
-            can be neither written nor read; requests wait until they time out.
+            No broker has led partition {{ $labels.partition }} for a minute; an election takes half a second. Its reads
+            and writes wait until they time out.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelPartitionLeaderless.md
 
       - alert: EvenkeelQuorumMarginZero
@@ -38,10 +37,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The next loss of a broker stops {{ $value }} partitions.
+          summary: One more broker failure stops {{ $value }} partitions.
           description: >-
-            {{ $value }} partitions have lost replicas and have just a majority left, or less. Nothing has failed yet for those
-            that have one. Do not restart or drain another broker.
+            {{ $value }} partitions have lost replicas and have a bare majority left, or less. Those with a majority
+            still serve. Do not restart or drain another broker.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelQuorumMarginZero.md
 
       - alert: EvenkeelLeadersUnbalanced
@@ -50,10 +49,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} partitions are not led by their primary."
+          summary: "{{ $value }} partitions are not on their preferred leader."
           description: >-
-            {{ $value }} partitions have been led by another broker than their primary for 15 minutes. Some brokers do more than
-            their share. Nothing moves back by itself unless rebalancing is automatic.
+            {{ $value }} partitions have not been on their preferred leader for 15 minutes, so some brokers carry more
+            load. Leaders move back only in a manual or automatic rebalance.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLeadersUnbalanced.md
 
       - alert: EvenkeelRebalanceStuck
@@ -65,10 +64,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A rebalance is under way and gets nowhere.
+          summary: A rebalance is making no progress.
           description: >-
-            A rebalance run has been under way for ten minutes and no partition came to an end. As long as it lasts no other
-            run can start.
+            A rebalance run has finished no partition in ten minutes. No other run can start until it ends.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRebalanceStuck.md
 
       - alert: EvenkeelRebalanceSkippedForLag
@@ -82,10 +80,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A rebalance left partitions where they were, because their primaries lag.
+          summary: A rebalance skipped partitions because their targets lag.
           description: >-
-            Within the last 15 minutes a rebalance passed partitions over, or all automatic ones waited: the replica that should lead
-            them lacks too much. They stay unbalanced until it has caught up and somebody asks again.
+            In the last 15 minutes a rebalance skipped partitions, or every automatic round waited, because the target
+            replica lags. They stay unbalanced until it catches up and another rebalance runs.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRebalanceSkippedForLag.md
 
       - alert: EvenkeelFollowerLag
@@ -94,10 +92,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Broker {{ $labels.follower }} lacks more than 8 MiB of a partition, or nobody knows how much.
+          summary: Broker {{ $labels.follower }} lags by more than 8 MiB in a partition, or by an unknown amount.
           description: >-
-            That has been so for ten minutes. Broker {{ $labels.follower }} is not given leadership while it lags, and does not help
-            the partition survive another loss.
+            The lag has lasted ten minutes. Broker {{ $labels.follower }} is not given leadership while it lags, and
+            does not help the partition survive another failure.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelFollowerLag.md
 
       - alert: EvenkeelSlowFsync
@@ -106,26 +104,27 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a sync.
+          summary: The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} per fsync.
           description: >-
-            One sync in a hundred of the log of {{ $labels.instance }} ({{ $labels.pod }}) takes more than 100 ms. Every write
-            waits for syncs on a majority of its replicas.
+            The p99 WAL fsync latency of {{ $labels.instance }} ({{ $labels.pod }}) exceeds 100 ms. Every write waits
+            for an fsync on a majority of its replicas.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelSlowFsync.md
 
-      # Its broker answers, so no partition counts as having lost a replica; and a sync that never returns is in no quantile.
+      # The broker still responds, so no replica counts as lost, and an fsync that never returns is in no histogram.
       - alert: EvenkeelDiskHangs
         expr: evenkeel_data_disk_hangs == 1
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: The disk of {{ $labels.instance }} does not answer.
+          summary: The disk of {{ $labels.instance }} is not responding.
           description: >-
-            For two minutes {{ $labels.instance }} ({{ $labels.pod }}) has been able neither to vote nor to save writes. If most disks
-            of a partition hang, it takes no writes. If one of three does, the next loss stops it.
+            For two minutes {{ $labels.instance }} ({{ $labels.pod }}) has been unable to vote or persist writes. If a
+            majority of a partition's disks hang, its writes are blocked. If one of three does, one more failure stops
+            it.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskHangs.md
 
-      # The log grows for hours and is cut again: less than that is no trend, and a restarted pod is a new series.
+      # The WAL grows for hours between truncations, so a shorter history is no trend, and a restarted pod is a new series.
       - alert: EvenkeelDiskFilling
         expr: >-
           instance:evenkeel_data_disk_free:ratio < 0.1
@@ -141,20 +140,21 @@ groups:
         annotations:
           summary: The data disk of {{ $labels.instance }} is filling up.
           description: >-
-            The disk with the data folder of {{ $labels.instance }} ({{ $labels.pod }}) is nine tenths full, or will be full
-            within four hours if it goes on like this, or it has no room for writes any more. Such a broker refuses them.
+            The data disk of {{ $labels.instance }} ({{ $labels.pod }}) is 90 % full, will be full within four hours at
+            this rate, or is already so full that the broker refuses writes.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskFilling.md
 
-      # The broker ends half a minute later, and what is over before somebody is told of it is told to nobody.
+      # The broker exits 30 s later. Without the look-back, the alert would resolve before anybody is notified.
       - alert: EvenkeelStateDamaged
         expr: max_over_time(evenkeel_state_damaged[15m]) == 1
         labels:
           severity: critical
         annotations:
-          summary: The disk of {{ $labels.instance }} has damaged something in its state database.
+          summary: The disk of {{ $labels.instance }} has corrupted its state database.
           description: >-
-            Do not restart {{ $labels.instance }} ({{ $labels.pod }}): it would not start again. Where all partitions have three replicas it
-            ends by itself once the others can do without it. Where it has the only replica of one, make a backup now.
+            Do not restart {{ $labels.instance }} ({{ $labels.pod }}): it would not start again. If all partitions have
+            three replicas, it exits once the cluster can spare it. If it has the only replica of a partition, take a
+            backup now.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelStateDamaged.md
 
       - alert: EvenkeelReplicaDiverged
@@ -162,10 +162,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The replica of partition {{ $labels.partition }} on {{ $labels.instance }} differs from the others.
+          summary: The replica of partition {{ $labels.partition }} on {{ $labels.instance }} has diverged.
           description: >-
-            `evenkeel health` names the side that has to be rebuilt. If it is this one, stop {{ $labels.instance }}
-            ({{ $labels.pod }}) and run `evenkeel broker rebuild --config FILE --partition {{ $labels.partition }}`.
+            `evenkeel health` names the side that has to be rebuilt. If it is this one, stop {{ $labels.instance }} ({{
+            $labels.pod }}) and run `evenkeel broker rebuild --config FILE --partition {{ $labels.partition }}`.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelReplicaDiverged.md
 
       - alert: EvenkeelCertificateExpiring
@@ -176,11 +176,11 @@ groups:
         annotations:
           summary: A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: >-
-            A certificate that {{ $labels.instance }} ({{ $labels.pod }}) uses expires within two weeks. After that no new
-            connection to it succeeds.
+            A certificate that {{ $labels.instance }} ({{ $labels.pod }}) uses expires within two weeks. New connections
+            to it will then fail.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCertificateExpiring.md
 
-      # Gateways know how many run. Whom Prometheus cannot read has no series that an alert could look at.
+      # An unscraped broker has no series to alert on, so compare with the number that gateways reach.
       - alert: EvenkeelBrokerNotScraped
         expr: >-
           sum by (cluster, namespace) (max by (cluster, namespace, broker) (evenkeel_broker_reachable))
@@ -191,13 +191,13 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Prometheus does not see {{ $value }} of the brokers that run.
+          summary: Prometheus does not scrape {{ $value }} of the running brokers.
           description: >-
-            For ten minutes gateways have heard more brokers than Prometheus gets metrics from. Alerts about the disks and
-            certificates of the others are silent.
+            For ten minutes gateways have reached more brokers than Prometheus scrapes. Disk and certificate alerts
+            cannot fire for the missing ones.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBrokerNotScraped.md
 
-      # A bad file is tried again every second; one of several that are being replaced fails for a moment.
+      # A bad file is retried every second. A reload also fails briefly while several files are being replaced.
       - alert: EvenkeelSecurityFileUnusable
         expr: >-
           sum by (cluster, namespace, pod, instance, what)
@@ -206,10 +206,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot use a file that was changed: {{ $labels.what }}."
+          summary: "{{ $labels.instance }} cannot reload a changed file: {{ $labels.what }}."
           description: >-
-            What {{ $labels.instance }} ({{ $labels.pod }}) read before stays in force, and only until it restarts: with the file as
-            it is it will not start.
+            What {{ $labels.instance }} ({{ $labels.pod }}) loaded before stays in use. Do not restart it: it cannot
+            start with this file.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelSecurityFileUnusable.md
 
       - alert: EvenkeelMaintenanceForgotten
@@ -222,10 +222,9 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ if $labels.broker }}Broker {{ $labels.broker }} has been drained{{ else }}Rebalancing has been
-            paused{{ end }} for four hours.
+            {{ if $labels.broker }}Broker {{ $labels.broker }} has been drained{{ else }}Rebalancing has been paused{{
+            end }} for four hours.
           description: >-
-            {{ if $labels.broker }}Broker {{ $labels.broker }} leads nothing, so the others carry its
-            share.{{ else }}No rebalance can start, neither by hand nor by itself.{{ end }} Was the end of the maintenance
-            forgotten?
+            {{ if $labels.broker }}Broker {{ $labels.broker }} leads nothing, so the others carry its share.{{ else }}No
+            manual or automatic rebalance can start.{{ end }} End the maintenance if it is over.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelMaintenanceForgotten.md

@@ -1,10 +1,10 @@
 # Recorded series, named level:metric:operation. Dashboards and alerts read them.
 #
-# Every rule keeps the labels `cluster` and `namespace`, which the scrape configuration gives. Several gateways see the same
-# cluster: `max` takes the one that knows most. Zeebe's processes export some of the same metrics, and no `evenkeel_build_info`.
+# Every rule keeps the labels `cluster` and `namespace` from the scrape configuration. Several gateways report on the same
+# cluster, so rules take the `max`. Zeebe's processes export some of the same metrics, but no `evenkeel_build_info`.
 #
-# A scrape that fails ends all series of its process until the next one. Where that would mislead, `last_over_time` looks back
-# for a minute, as rates do.
+# A failed scrape ends all series of its process until the next one. Where that would mislead, `last_over_time` looks back
+# one minute, as rates do.
 groups:
   - name: evenkeel.recording
     rules:
@@ -18,17 +18,17 @@ groups:
       - record: broker:evenkeel_partitions_led:sum
         expr: sum by (cluster, namespace, broker) (broker:zeebe_gateway_topology_partition_roles:max == bool 3)
 
-      # 3 where somebody leads the partition. Where gateways have heard of no replica since they started, it has no role, and counts as 0.
+      # 3 if the partition has a leader. 0 if no replica has reported to any gateway since it started.
       - record: partition:zeebe_gateway_topology_partition_roles:max
         expr: >-
           max by (cluster, namespace, partition)
           (broker:zeebe_gateway_topology_partition_roles:max or 0 * evenkeel_partition_quorum_margin)
 
-      # Partitions that nobody leads.
+      # Partitions without a leader.
       - record: cluster:evenkeel_partitions_leaderless:sum
         expr: sum by (cluster, namespace) (partition:zeebe_gateway_topology_partition_roles:max < bool 3)
 
-      # Partitions that their primary does not lead.
+      # Partitions that are not on their preferred leader.
       - record: cluster:evenkeel_partitions_unbalanced:sum
         expr: >-
           sum by (cluster, namespace)
@@ -40,32 +40,31 @@ groups:
           min by (cluster, namespace)
           (max by (cluster, namespace, partition) (evenkeel_partition_quorum_margin))
 
-      # Brokers that no gateway hears.
+      # Brokers that no gateway reaches.
       - record: cluster:evenkeel_brokers_away:sum
         expr: >-
           sum by (cluster, namespace)
           (max by (cluster, namespace, broker) (evenkeel_broker_reachable) == bool 0)
 
-      # Brokers that are to lead nothing, and one more when rebalancing is paused.
+      # Drained brokers, plus one if rebalancing is paused.
       - record: cluster:evenkeel_maintenance:sum
         expr: >-
           sum by (cluster, namespace) (max by (cluster, namespace, broker) (evenkeel_broker_drained))
           + max by (cluster, namespace) (evenkeel_ownership_paused)
 
-      # 1 where a process was seen within a day, and no gateway tells of partitions: none runs, or none has found a broker.
-      # The look back takes steps of ten minutes, which miss what has just started.
+      # 1 if a process was seen within a day but no gateway reports partitions: none is running, or none has reached a broker.
+      # The subquery has ten-minute steps, so it misses processes that have just started.
       - record: cluster:evenkeel_down:bool
         expr: >-
           (count by (cluster, namespace) (last_over_time(evenkeel_partition_quorum_margin[1m]))
           or 0 * count by (cluster, namespace) (evenkeel_build_info or last_over_time(evenkeel_build_info[1d:10m])))
           == bool 0
 
-      # Whether a rebalance is under way.
+      # Whether a rebalance is running.
       - record: cluster:evenkeel_rebalance_active:max
         expr: max by (cluster, namespace) (evenkeel_rebalance_active)
 
-      # Bytes that a follower lacks: with more than 8 MiB it may not lead, however many entries they are. A broker that no
-      # longer leads reports 0.
+      # Follower lag in bytes. Above 8 MiB a follower is not given leadership. A broker that no longer leads reports 0.
       - record: partition:evenkeel_non_replicated_bytes:max
         expr: >-
           max by (cluster, namespace, partition, follower)
@@ -78,27 +77,27 @@ groups:
           (rate(atomix_append_entries_data_rate_total{partitionGroupName="raft-partition"}[1m])
           and on (cluster, namespace, instance) last_over_time(evenkeel_build_info[1m]))
 
-      # Requests per second that gateways answer, by gRPC status.
+      # Gateway requests per second, by gRPC status.
       - record: cluster:evenkeel_gateway_requests:rate5m
         expr: sum by (cluster, namespace, status) (rate(evenkeel_gateway_requests_total[5m]))
 
-      # How long writes of a partition were held back while it was rebalanced, at worst but for one in a hundred.
+      # p99 of a partition's write pause during a transfer.
       - record: cluster:evenkeel_rebalance_gap_seconds:p99_rate1h
         expr: >-
           histogram_quantile(0.99, sum by (cluster, namespace, le) (rate(evenkeel_rebalance_gap_seconds_bucket[1h])))
 
-      # How long a broker's disk takes for one sync.
+      # Fsync latency of a broker's WAL.
       - record: instance:evenkeel_log_fsync_seconds:p99_rate5m
         expr: >-
           histogram_quantile(0.99,
           sum by (cluster, namespace, pod, instance, le) (rate(evenkeel_log_fsync_seconds_bucket[5m])))
 
-      # Free part of the disk with the data folder.
+      # Free fraction of the data disk.
       - record: instance:evenkeel_data_disk_free:ratio
         expr: evenkeel_data_disk_free_bytes / evenkeel_data_disk_size_bytes
 
-      # 1 when a rebalance would succeed and hardly be noticed: little load, nobody far behind or away, everybody led, no
-      # other run, no pause.
+      # 1 if a rebalance would succeed with little impact: low load, no large lag, no broker down, every partition has a
+      # leader, no run in progress and no pause.
       - record: cluster:evenkeel_rebalance_safe:bool
         expr: >-
           (cluster:atomix_append_entries_data_rate:rate1m < bool 65536)
@@ -108,9 +107,9 @@ groups:
           * (cluster:evenkeel_rebalance_active:max == bool 0)
           * (max by (cluster, namespace) (evenkeel_ownership_paused) == bool 0)
 
-      # The worst that is so. 8 the cluster is down, 7 partitions take no writes because disks are full or hang,
-      # 6 partitions without leader, 5 the next loss stops partitions, 4 a broker is away, or its disk is full, hangs or has
-      # damaged something, 3 a follower lags, 2 leaders are not on their primaries, 1 maintenance, 0 healthy and balanced.
+      # The worst current condition. 8 cluster down, 7 writes blocked by full or hung disks, 6 leaderless partitions,
+      # 5 one more failure stops partitions, 4 a broker is down or its disk is full, hung or corrupt, 3 a follower lags,
+      # 2 unbalanced, 1 maintenance, 0 healthy and balanced.
       - record: cluster:evenkeel_verdict:max
         expr: >-
           max by (cluster, namespace) (

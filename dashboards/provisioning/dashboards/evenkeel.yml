@@ -1,4 +1,4 @@
-# Goes to /etc/grafana/provisioning/dashboards/; the folder below holds evenkeel.json.
+# Install in /etc/grafana/provisioning/dashboards/. The directory below holds evenkeel.json.
 apiVersion: 1
 providers:
   - name: evenkeel

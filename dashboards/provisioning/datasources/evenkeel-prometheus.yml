@@ -1,5 +1,5 @@
-# Goes to /etc/grafana/provisioning/datasources/; put the address of your Prometheus.
-# There may be others: one of the same name would be changed, and Grafana does not start with two defaults.
+# Install in /etc/grafana/provisioning/datasources/, with the address of your Prometheus. The name is specific so that it
+# overwrites no other data source. It is not the default, because Grafana does not start with two.
 apiVersion: 1
 datasources:
   - name: Prometheus of Evenkeel

@@ -29,8 +29,7 @@ tests:
             exp_annotations: &down
               summary: Cluster c is down.
               description: &down-description >-
-                For two minutes no gateway has answered, or none has found a broker that it could learn the partitions from. Records can
-                be neither written nor read.
+                For two minutes no gateway has responded, or none has reached a broker. All reads and writes fail.
               runbook_url: &down-page https://evenkeel.example.net/docs/runbooks/EvenkeelClusterDown.md
       - eval_time: 20h
         alertname: EvenkeelClusterDown

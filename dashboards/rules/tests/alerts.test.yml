@@ -129,8 +129,7 @@ tests:
             exp_annotations:
               summary: Cluster c is down.
               description: >-
-                For two minutes no gateway has answered, or none has found a broker that it could learn the partitions from. Records can
-                be neither written nor read.
+                For two minutes no gateway has responded, or none has reached a broker. All reads and writes fail.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelClusterDown.md
 
   # ---- leaders
@@ -160,8 +159,8 @@ tests:
               &leaderless
               summary: Partition 1 has no leader.
               description: >-
-                No broker has led partition 1 for a minute, where an election takes half a second. Its records can be neither
-                written nor read; requests wait until they time out.
+                No broker has led partition 1 for a minute; an election takes half a second. Its reads and writes wait
+                until they time out.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelPartitionLeaderless.md
 
   - name: gateways that were started while every broker with a replica of a partition is away
@@ -200,10 +199,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
-              summary: 2 partitions are not led by their primary.
+              summary: 2 partitions are not on their preferred leader.
               description: >-
-                2 partitions have been led by another broker than their primary for 15 minutes. Some brokers do more than their
-                share. Nothing moves back by itself unless rebalancing is automatic.
+                2 partitions have not been on their preferred leader for 15 minutes, so some brokers carry more load.
+                Leaders move back only in a manual or automatic rebalance.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLeadersUnbalanced.md
 
   # ---- quorum
@@ -229,10 +228,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, namespace: "n" }
             exp_annotations:
-              summary: The next loss of a broker stops 1 partitions.
+              summary: One more broker failure stops 1 partitions.
               description: >-
-                1 partitions have lost replicas and have just a majority left, or less. Nothing has failed yet for those that have
-                one. Do not restart or drain another broker.
+                1 partitions have lost replicas and have a bare majority left, or less. Those with a majority still
+                serve. Do not restart or drain another broker.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelQuorumMarginZero.md
 
   - name: a partition with two replicas never has a margin, which is no alarm
@@ -271,10 +270,9 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
-              summary: A rebalance is under way and gets nowhere.
+              summary: A rebalance is making no progress.
               description: >-
-                A rebalance run has been under way for ten minutes and no partition came to an end. As long as it lasts no other
-                run can start.
+                A rebalance run has finished no partition in ten minutes. No other run can start until it ends.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRebalanceStuck.md
 
   - name: a long run that goes on
@@ -304,10 +302,10 @@ tests:
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
               &skipped
-              summary: A rebalance left partitions where they were, because their primaries lag.
+              summary: A rebalance skipped partitions because their targets lag.
               description: >-
-                Within the last 15 minutes a rebalance passed partitions over, or all automatic ones waited: the replica that should
-                lead them lacks too much. They stay unbalanced until it has caught up and somebody asks again.
+                In the last 15 minutes a rebalance skipped partitions, or every automatic round waited, because the
+                target replica lags. They stay unbalanced until it catches up and another rebalance runs.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRebalanceSkippedForLag.md
       - eval_time: 40m
         alertname: EvenkeelRebalanceSkippedForLag
@@ -361,10 +359,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n", follower: "1" }
             exp_annotations:
-              summary: Broker 1 lacks more than 8 MiB of a partition, or nobody knows how much.
+              summary: Broker 1 lags by more than 8 MiB in a partition, or by an unknown amount.
               description: >-
-                That has been so for ten minutes. Broker 1 is not given leadership while it lags, and does not help the partition
-                survive another loss.
+                The lag has lasted ten minutes. Broker 1 is not given leadership while it lags, and does not help the
+                partition survive another failure.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelFollowerLag.md
 
   # ---- disks
@@ -388,10 +386,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n", pod: p, instance: i }
             exp_annotations:
-              summary: The disk of i takes 470ms for a sync.
+              summary: The disk of i takes 470ms per fsync.
               description: >-
-                One sync in a hundred of the log of i (p) takes more than 100 ms. Every write waits for syncs on a majority of
-                its replicas.
+                The p99 WAL fsync latency of i (p) exceeds 100 ms. Every write waits for an fsync on a majority of its
+                replicas.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelSlowFsync.md
 
   - name: a replica that is quarantined
@@ -408,10 +406,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, namespace: "n", pod: p, instance: i, partition: "3" }
             exp_annotations:
-              summary: The replica of partition 3 on i differs from the others.
+              summary: The replica of partition 3 on i has diverged.
               description: >-
-                `evenkeel health` names the side that has to be rebuilt. If it is this one, stop i (p) and run
-                `evenkeel broker rebuild --config FILE --partition 3`.
+                `evenkeel health` names the side that has to be rebuilt. If it is this one, stop i (p) and run `evenkeel
+                broker rebuild --config FILE --partition 3`.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelReplicaDiverged.md
 
   - name: a sync that does not end
@@ -428,10 +426,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, namespace: "n", pod: p, instance: i }
             exp_annotations:
-              summary: The disk of i does not answer.
+              summary: The disk of i is not responding.
               description: >-
-                For two minutes i (p) has been able neither to vote nor to save writes. If most disks of a partition hang, it takes
-                no writes. If one of three does, the next loss stops it.
+                For two minutes i (p) has been unable to vote or persist writes. If a majority of a partition's disks
+                hang, its writes are blocked. If one of three does, one more failure stops it.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskHangs.md
 
   - name: a disk that is nearly full, one that fills fast, and one that fills slowly
@@ -464,22 +462,22 @@ tests:
             exp_annotations:
               summary: The data disk of full is filling up.
               description: >-
-                The disk with the data folder of full (p) is nine tenths full, or will be full within four hours if it goes on
-                like this, or it has no room for writes any more. Such a broker refuses them.
+                The data disk of full (p) is 90 % full, will be full within four hours at this rate, or is already so
+                full that the broker refuses writes.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskFilling.md
           - exp_labels: { severity: critical, cluster: c, namespace: "n", pod: p, instance: fast }
             exp_annotations:
               summary: The data disk of fast is filling up.
               description: >-
-                The disk with the data folder of fast (p) is nine tenths full, or will be full within four hours if it goes on
-                like this, or it has no room for writes any more. Such a broker refuses them.
+                The data disk of fast (p) is 90 % full, will be full within four hours at this rate, or is already so
+                full that the broker refuses writes.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskFilling.md
           - exp_labels: { severity: critical, cluster: c, namespace: "n", pod: p, instance: refusing }
             exp_annotations:
               summary: The data disk of refusing is filling up.
               description: >-
-                The disk with the data folder of refusing (p) is nine tenths full, or will be full within four hours if it goes on
-                like this, or it has no room for writes any more. Such a broker refuses them.
+                The data disk of refusing (p) is 90 % full, will be full within four hours at this rate, or is already
+                so full that the broker refuses writes.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskFilling.md
 
   - name: a log that grows for 143 minutes and is cut, again and again
@@ -511,10 +509,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, namespace: "n", pod: p, instance: i }
             exp_annotations:
-              summary: The disk of i has damaged something in its state database.
+              summary: The disk of i has corrupted its state database.
               description: >-
-                Do not restart i (p): it would not start again. Where all partitions have three replicas it ends by itself once the
-                others can do without it. Where it has the only replica of one, make a backup now.
+                Do not restart i (p): it would not start again. If all partitions have three replicas, it exits once the
+                cluster can spare it. If it has the only replica of a partition, take a backup now.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelStateDamaged.md
       - eval_time: 25m
         alertname: EvenkeelStateDamaged
@@ -537,7 +535,7 @@ tests:
             exp_annotations:
               summary: A certificate of i expires in 10d 0h 0m 0s.
               description: >-
-                A certificate that i (p) uses expires within two weeks. After that no new connection to it succeeds.
+                A certificate that i (p) uses expires within two weeks. New connections to it will then fail.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCertificateExpiring.md
 
   - name: one of two brokers turns Prometheus away, and later both do
@@ -560,17 +558,17 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
-              summary: Prometheus does not see 1 of the brokers that run.
+              summary: Prometheus does not scrape 1 of the running brokers.
               description: &unseen >-
-                For ten minutes gateways have heard more brokers than Prometheus gets metrics from. Alerts about the disks and
-                certificates of the others are silent.
+                For ten minutes gateways have reached more brokers than Prometheus scrapes. Disk and certificate alerts
+                cannot fire for the missing ones.
               runbook_url: &unseen-page https://evenkeel.example.net/docs/runbooks/EvenkeelBrokerNotScraped.md
       - eval_time: 45m
         alertname: EvenkeelBrokerNotScraped
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
-              summary: Prometheus does not see 2 of the brokers that run.
+              summary: Prometheus does not scrape 2 of the running brokers.
               description: *unseen
               runbook_url: *unseen-page
 
@@ -590,9 +588,9 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n", pod: p, instance: i, what: tokens }
             exp_annotations:
-              summary: "i cannot use a file that was changed: tokens."
+              summary: "i cannot reload a changed file: tokens."
               description: >-
-                What i (p) read before stays in force, and only until it restarts: with the file as it is it will not start.
+                What i (p) loaded before stays in use. Do not restart it: it cannot start with this file.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelSecurityFileUnusable.md
       # Mended.
       - eval_time: 50m
@@ -619,13 +617,13 @@ tests:
             exp_annotations:
               summary: Broker 1 has been drained for four hours.
               description: >-
-                Broker 1 leads nothing, so the others carry its share. Was the end of the maintenance forgotten?
+                Broker 1 leads nothing, so the others carry its share. End the maintenance if it is over.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelMaintenanceForgotten.md
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
               summary: Rebalancing has been paused for four hours.
               description: >-
-                No rebalance can start, neither by hand nor by itself. Was the end of the maintenance forgotten?
+                No manual or automatic rebalance can start. End the maintenance if it is over.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelMaintenanceForgotten.md
 
   - name: maintenance that ended in time
