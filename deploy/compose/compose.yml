@@ -13,7 +13,7 @@ x-process: &process
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   networks: [cluster]
-  # Handing leaderships over takes 10 s at most, closing the log 5 s.
+  # Transferring leaders takes at most 10 s, and closing the WAL 5 s.
   stop_grace_period: 30s
   healthcheck:
     # Readiness: it can serve or forward. Compose does not kill unhealthy containers; with anything that does,

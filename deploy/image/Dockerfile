@@ -5,7 +5,7 @@ ARG VERSION
 ARG REVISION
 ARG CREATED
 LABEL org.opencontainers.image.title="Evenkeel" \
-      org.opencontainers.image.description="Keyed records in partitions that stay evenly led: broker, gateway and command line" \
+      org.opencontainers.image.description="A replicated key-value store that keeps its leaders balanced: broker, gateway and command line" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="$VERSION" \
       org.opencontainers.image.revision="$REVISION" \

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::dashboard::{is_exported, panels};
+use crate::dashboard::panels;
 use crate::harness::evenkeel;
+use crate::metrics_reference::is_exported;
 use crate::promql::selectors;
-use crate::rules::{EXPORTED_WITH_TLS, alerts};
+use crate::rules::alerts;
 use crate::{at_root, read};
 
-const SECTIONS: [&str; 4] = ["## What it means", "## Impact", "## How to see it", "## What to do"];
+const SECTIONS: [&str; 4] = ["## Meaning", "## Impact", "## Diagnosis", "## Mitigation"];
 
 fn pages() -> Vec<(String, String)> {
     pages_in("docs/runbooks")
@@ -34,7 +35,8 @@ fn code<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
 
 /// Every query that a page of `docs` shows, with the page's name.
 pub fn documented_queries() -> Vec<(String, String)> {
-    let pages = pages().into_iter().chain(pages_in("docs"));
+    let folders = ["docs", "docs/operations", "docs/runbooks", "docs/reference", "docs/internals"];
+    let pages = folders.into_iter().flat_map(pages_in);
     let queries = |(name, text): (String, String)| {
         code(&text, "promql").into_iter().map(|line| (name.clone(), line.to_owned())).collect::<Vec<_>>()
     };
@@ -93,12 +95,12 @@ fn every_runbook_has_all_sections() {
 #[test]
 fn documented_queries_use_existing_metrics() {
     let pages: BTreeSet<String> = documented_queries().into_iter().map(|(name, _)| name).collect();
-    assert!(pages.contains("operations.md") && pages.contains("EvenkeelFollowerLag.md"), "{pages:?}");
+    assert!(pages.contains("rebalancing.md") && pages.contains("EvenkeelFollowerLag.md"), "{pages:?}");
     for (name, query) in documented_queries() {
         let asked = selectors(&query);
         assert!(!asked.is_empty(), "{name}: {query}");
         for metric in asked.iter().filter(|s| !s.is_recorded()).map(|s| s.metric.as_str()) {
-            assert!(is_exported(metric) || EXPORTED_WITH_TLS.contains(&metric), "{name}: {metric}");
+            assert!(is_exported(metric), "{name}: {metric}");
         }
     }
 }

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: evenkeel
-description: Keyed records in partitions that stay evenly led, brokers behind stateless gateways
+description: A replicated key-value store that keeps its leaders balanced
 type: application
 version: 0.2.0
 appVersion: "0.2.0"

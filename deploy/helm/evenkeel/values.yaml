@@ -36,13 +36,13 @@ broker:
   # These files share the volume with the data: over time, each broker has files_max files of 64 MiB for every
   # partition.
   settings: {}
-  # ConfigMap whose ca.crt is the authority for exporters' https receivers. In the exporter's settings, refer
+  # ConfigMap whose ca.crt is the CA for exporters' https receivers. In the exporter's settings, refer
   # to it with ca_file: /etc/evenkeel/exporters/ca.crt
   exportersCa: ""
-  # How long, at most, brokers that were restarted earlier may take to catch up before a broker is told to
-  # stop. Then it hands over what it leads, and stops.
+  # How long a stopping broker waits for previously restarted brokers to catch up. It then transfers its
+  # leaders and stops.
   drainSeconds: 120
-  # How long a start may take: the broker replays its log, and reads everything if something was damaged.
+  # How long a start may take: the broker replays its WAL, and checks all data if any was corrupt.
   startupSeconds: 3600
   # Whether brokers may share a zone if they could be spread more evenly.
   zoneSpread: ScheduleAnyway
@@ -61,7 +61,7 @@ gateway:
   replicas: 2
   resources:
     requests: { cpu: 500m, memory: 256Mi }
-    # What may wait in a gateway grows with this limit up to 4Gi. Beyond that, only the number of partitions
+    # The gateway's memory budgets grow with this limit up to 4Gi. Beyond that, only the number of partitions
     # that may be watched grows.
     limits: { memory: 2Gi }
   settings: {}
@@ -93,8 +93,8 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
-  # Where you serve the pages of docs/runbooks. Alerts link to them, and they link to other pages of docs, and
-  # to deploy next to it.
+  # The URL at which you serve docs/runbooks. Alerts link to it, and it links to the rest of docs and to
+  # deploy, which must be served beside docs.
   runbooks: https://evenkeel.example.net/docs/runbooks
 # A ConfigMap that Grafana's sidecar picks up.
 grafanaDashboard:

@@ -1,4 +1,4 @@
-{{/* Leaves room for "-broker" and a hash: the pods of a StatefulSet carry all of it in a label of at most 63
+{{/* Leaves space for "-broker" and a hash: the pods of a StatefulSet carry all of it in a label of at most 63
      characters. */}}
 {{- define "evenkeel.name" -}}
 {{- ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) (contains .Chart.Name .Release.Name) | trunc 45 | trimSuffix "-" }}
@@ -92,7 +92,7 @@ clusterId={{ .Values.clusterId }}
 {{- end }}
 {{- end }}
 
-{{/* How long a gateway continues to serve: endpoints are updated a moment after a pod was told to stop. */}}
+{{/* How long a gateway continues to serve: endpoints are updated a moment after a pod gets SIGTERM. */}}
 {{- define "evenkeel.leaveDelay" -}}
 {{- dig "network" "leave_delay" "5s" .Values.gateway.settings }}
 {{- end }}

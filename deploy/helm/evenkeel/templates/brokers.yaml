@@ -15,7 +15,7 @@
 {{- end }}
 {{- /* Brokers would be restarted one after the other, and could not talk to the rest. */}}
 {{- if ne (dig "metadata" "annotations" "evenkeel/insecure" $insecure $running) $insecure }}
-{{- fail (printf "security.insecure = %s: brokers with TLS and without do not speak to each other; stop all of them first, their volumes stay: kubectl -n %s delete statefulset %s --cascade=foreground" $insecure .Release.Namespace $name) }}
+{{- fail (printf "security.insecure = %s: brokers with and without TLS do not speak to each other; stop all of them first, which keeps their volumes: kubectl -n %s delete statefulset %s --cascade=foreground" $insecure .Release.Namespace $name) }}
 {{- end }}
 {{- end }}
 {{- /* An update begins with the highest ordinal, whatever the state of the lower ones: if one broker is away, it
@@ -24,7 +24,7 @@
 {{- if and $running (ne (int .Values.broker.upgradeWhileUnready) (int .Release.Revision)) }}
 {{- $brokers := int $running.spec.replicas }}
 {{- if lt $ready $brokers }}
-{{- fail (printf "%d of %d brokers are ready, and an update could stop one of them: wait until all are; if this upgrade is to mend the others, add --set broker.upgradeWhileUnready=%d" $ready $brokers .Release.Revision) }}
+{{- fail (printf "%d of %d brokers are ready, and an update could stop one of them: wait until all are; if this upgrade is meant to repair the others, add --set broker.upgradeWhileUnready=%d" $ready $brokers .Release.Revision) }}
 {{- end }}
 {{- end }}
 apiVersion: apps/v1
@@ -61,8 +61,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Before a broker is told to stop, its peers are given {{ .Values.broker.drainSeconds }} s to catch up.
-      # Then it hands over what it leads, 10 s, and closes its log, 5 s: it exits by itself within 20 s.
+      # Before SIGTERM, the broker's peers get {{ .Values.broker.drainSeconds }} s to catch up. It then transfers its
+      # leaders (10 s) and closes its WAL (5 s), and exits within 20 s.
       terminationGracePeriodSeconds: {{ add .Values.broker.drainSeconds 40 }}
       securityContext: {{- include "evenkeel.podSecurity" . | nindent 8 }}
       topologySpreadConstraints:
@@ -105,7 +105,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
             - name: EVENKEEL_CLUSTER_BROKERS
               value: {{ include "evenkeel.brokerList" . | quote }}
-            # For commands in this pod, including the preStop hook: the gateway that answers them, and the
+            # For commands in this pod, including the preStop hook: the gateway that serves them, and the
             # broker itself if no gateway does.
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -131,13 +131,13 @@ spec:
                 # previous broker has caught up. Never fails, and takes at most this time, whatever happens to
                 # the gateways.
                 command: [/evenkeel, pre-stop, --for-at-most, {{ .Values.broker.drainSeconds }}s]
-          # Succeeds once the log has been replayed.
+          # Succeeds once the WAL has been replayed.
           startupProbe:
             {{- include "evenkeel.probe" (list . "startup") | nindent 12 }}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: {{ div (add .Values.broker.startupSeconds 4) 5 }}
-          # Every replica has caught up, and can serve or say who can. Updates and disruptions wait for this;
+          # Every replica has caught up, and can serve or name the leader. Updates and disruptions wait for this;
           # traffic does not depend on it.
           readinessProbe:
             {{- include "evenkeel.probe" (list . "readiness") | nindent 12 }}
@@ -149,7 +149,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-            # A broker that hangs neither moves its leaderships away nor notices that it should stop.
+            # A hung broker neither transfers its leaders nor handles SIGTERM.
             terminationGracePeriodSeconds: 30
           resources: {{- toYaml .Values.broker.resources | nindent 12 }}
           securityContext: {{- include "evenkeel.containerSecurity" . | nindent 12 }}
