@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use crate::metrics_reference::is_exported;
 use crate::promql::{Selector, selectors};
 use crate::read;
-use crate::rules::EXPORTED_WITH_TLS;
 use crate::runbooks::documented_queries;
 
 const DASHBOARD: &str = "dashboards/evenkeel.json";
@@ -28,13 +28,6 @@ const FIXED_BY_ZEEBE: [(&str, &str); 2] = [
 const UNITS: [&str; 8] = ["none", "short", "percentunit", "bytes", "Bps", "s", "cps", "reqps"];
 /// Functions that only make sense for values that grow.
 pub const COUNTER_FUNCTIONS: [&str; 3] = ["rate", "irate", "increase"];
-/// The files in which metrics are defined.
-const DEFINITIONS: [&str; 4] = [
-    "crates/broker/src/metric_definitions.rs",
-    "crates/gateway/src/metric_definitions.rs",
-    "crates/raft-storage/src/metric_definitions.rs",
-    "crates/server/src/process_metrics/mod.rs",
-];
 
 /// One panel of the dashboard.
 pub struct Panel {
@@ -83,13 +76,6 @@ pub fn queries() -> Vec<(String, String)> {
         panel.queries.into_iter().map(move |query| (title.clone(), query))
     };
     panels().into_iter().flat_map(of_panel).collect()
-}
-
-/// Whether a metric is defined: its name is in quotation marks in one of the files of definitions.
-pub fn is_exported(metric: &str) -> bool {
-    let base = ["_bucket", "_sum", "_count"].iter().find_map(|suffix| metric.strip_suffix(suffix));
-    let defined = |name: &str| DEFINITIONS.iter().any(|file| read(file).contains(&format!("\"{name}\"")));
-    defined(metric) || base.is_some_and(defined)
 }
 
 #[test]
@@ -265,7 +251,7 @@ fn queried_metrics_exist() {
             let exists = if selector.is_recorded() {
                 recorded.contains(&format!("record: {}\n", selector.metric))
             } else {
-                is_exported(&selector.metric) || EXPORTED_WITH_TLS.contains(&selector.metric.as_str())
+                is_exported(&selector.metric)
             };
             assert!(exists, "{title}: {} is neither exported nor recorded", selector.metric);
         }

@@ -13,6 +13,7 @@ use crate::harness::{
     Cluster, Load, READER, RELAXED_LEASE, Scrape, Secured, Spec, all_led, http, leads_per_broker,
     reserve_ports, wait_until,
 };
+use crate::metrics_reference::assert_documented;
 use crate::prometheus::{Prometheus, promtool};
 use crate::promql::selectors;
 use crate::rules::EXPORTED_WITH_TLS;
@@ -286,6 +287,7 @@ async fn metrics_of_tls_and_exporters_pass_promtool() {
         })
         .await;
         assert_eq!(complaints(&text), Vec::<String>::new(), "{url}");
+        assert_documented(&Scrape::parse(&text));
     }
 }
 
@@ -316,6 +318,7 @@ async fn every_dashboard_and_rule_query_returns_data() {
         cluster.scrape_gateway(0).await.unwrap(),
     ];
     rates_are_of_counters(&scrapes);
+    scrapes.iter().for_each(assert_documented);
     scraped_text_is_as_prometheus_wants_it(&cluster).await;
 }
 

@@ -8,9 +8,10 @@ mod compose;
 mod dashboard;
 mod dashboard_json;
 #[path = "../cluster/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the stories in tests/cluster use all of it")]
+#[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]
 mod harness;
 mod live;
+mod metrics_reference;
 mod prometheus;
 mod promql;
 mod rules;

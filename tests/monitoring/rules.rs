@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::dashboard::{COUNTER_FUNCTIONS, is_exported};
+use crate::dashboard::COUNTER_FUNCTIONS;
+use crate::metrics_reference::is_exported;
 use crate::prometheus::{promtool, write_installed_configuration};
 use crate::promql::selectors;
 use crate::{at_root, read};
@@ -143,9 +144,7 @@ fn rules_use_existing_metrics_and_rates_of_counters() {
         let query = query.split("\n        for:").next().unwrap().split("\n        labels:").next().unwrap();
         let query = query.split("\n\n").next().unwrap();
         for selector in selectors(query).iter().filter(|s| !s.is_recorded()) {
-            let known =
-                is_exported(&selector.metric) || EXPORTED_WITH_TLS.contains(&selector.metric.as_str());
-            assert!(known, "{} in {query}", selector.metric);
+            assert!(is_exported(&selector.metric), "{} in {query}", selector.metric);
             let of_counter =
                 selector.function.as_deref().is_some_and(|name| COUNTER_FUNCTIONS.contains(&name));
             let grows = ["_total", "_bucket"].iter().any(|suffix| selector.metric.ends_with(suffix));

@@ -1,6 +1,6 @@
 //! Reads the Prometheus text format as a scraper would.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Leaves out the system group, which brokers host in addition to their partitions.
 pub const PARTITIONS: [(&str, &str); 1] = [("partitionGroupName", "raft-partition")];
@@ -10,6 +10,7 @@ pub const PARTITIONS: [(&str, &str); 1] = [("partitionGroupName", "raft-partitio
 pub struct Scrape {
     series: Vec<Series>,
     types: BTreeMap<String, String>,
+    help: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]
@@ -21,24 +22,37 @@ struct Series {
 
 impl Scrape {
     pub fn parse(text: &str) -> Self {
-        let mut types = BTreeMap::new();
+        let (mut types, mut help) = (BTreeMap::new(), BTreeMap::new());
         let mut series = Vec::new();
         for line in text.lines().filter(|line| !line.trim().is_empty()) {
             if let Some(comment) = line.strip_prefix('#') {
-                let mut words = comment.split_whitespace();
-                if words.next() == Some("TYPE") {
-                    types.insert(words.next().unwrap().to_owned(), words.next().unwrap().to_owned());
-                }
+                match comment.trim().splitn(3, ' ').collect::<Vec<_>>()[..] {
+                    ["TYPE", name, kind] => types.insert(name.to_owned(), kind.to_owned()),
+                    ["HELP", name, text] => help.insert(name.to_owned(), text.to_owned()),
+                    _ => None,
+                };
                 continue;
             }
             series.push(parse_line(line).unwrap_or_else(|| panic!("not a series: {line}")));
         }
-        Self { series, types }
+        Self { series, types, help }
     }
 
     /// `counter`, `gauge` or `histogram`.
     pub fn kind(&self, name: &str) -> Option<&str> {
         self.types.get(name).map(String::as_str)
+    }
+
+    /// The name, type and help text of each metric.
+    #[allow(dead_code, reason = "for tests/monitoring")]
+    pub fn families(&self) -> impl Iterator<Item = (&str, &str, Option<&String>)> {
+        self.types.iter().map(|(name, kind)| (name.as_str(), kind.as_str(), self.help.get(name)))
+    }
+
+    /// The distinct combinations of a series' name and the names of its labels.
+    #[allow(dead_code, reason = "for tests/monitoring")]
+    pub fn label_names(&self) -> BTreeSet<(&str, BTreeSet<&str>)> {
+        self.series.iter().map(|s| (s.name.as_str(), s.labels.keys().map(String::as_str).collect())).collect()
     }
 
     /// All values of a metric whose labels include these.
