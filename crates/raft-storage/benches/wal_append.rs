@@ -1,7 +1,7 @@
 //! What it costs to get a group of entries on disk, with one group appending and with many at once (one sync
 //! for all).
 //!
-//! The folder is a temporary one: if `TMPDIR` is in memory, syncing costs nothing.
+//! The directory is a temporary one: if `TMPDIR` is in memory, syncing costs nothing.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop")]
 
@@ -9,8 +9,8 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use evenkeel_raft_storage::types::raft::{CommittedLeaderId, Entry, LogId, Payload};
-use evenkeel_raft_storage::{Command, GroupLog, LogOptions, SharedLog, TypeConfig};
+use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId, Payload};
+use evenkeel_raft_storage::{Command, GroupLog, TypeConfig, Wal, WalOptions};
 use futures::future::join_all;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -43,8 +43,8 @@ fn wal_append(criterion: &mut Criterion) {
     let payload = Bytes::from(vec![b'x'; ENTRY_BYTES]);
     let mut benchmarks = criterion.benchmark_group("wal_append");
     for (groups, entries) in [(1u32, 1u64), (1, 64), (64, 1), (64, 16)] {
-        let folder = tempfile::tempdir().unwrap();
-        let log = SharedLog::open_on_disk(LogOptions::new(folder.path())).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let log = Wal::open_on_disk(WalOptions::new(dir.path())).unwrap();
         let mut writers: Vec<Writer> =
             (0..groups).map(|group| Writer { log: log.group(group), next: 0 }).collect();
         benchmarks.throughput(Throughput::Elements(u64::from(groups) * entries));

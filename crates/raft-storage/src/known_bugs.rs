@@ -1,7 +1,9 @@
-//! Bugs that a store of this kind can have, each dormant until it is woken by name.
+//! Planted bugs, each dormant until it is enabled by name.
 //!
 //! Compiled only with the feature `known-bugs`, which only the simulation enables, to prove that its checks
 //! would catch them.
+//!
+//! The product's code calls this module, so it cannot be part of `testing`, which depends on that code.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -11,13 +13,13 @@ use std::sync::atomic::{AtomicU8, Ordering};
 pub enum KnownBug {
     /// The committer acknowledges before it has synced.
     AcknowledgeBeforeSync = 1,
-    /// The state machine does not check whether it has already answered a request.
+    /// The state machine does not deduplicate requests.
     SkipRequestIds,
     /// A replica that believes it is the leader serves reads without checking that its lease still holds.
     ServeExpiredLease,
     /// A restarted broker does not know whom it voted for.
     ForgetVote,
-    /// A transfer tells a lagging target to stand for election all the same, and then counts as done.
+    /// A transfer sends TimeoutNow to a lagging target, and then counts as done.
     ClaimTransfer,
     /// A transfer never reopens the gate that holds writes back.
     KeepGateClosed,

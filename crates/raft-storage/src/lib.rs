@@ -1,40 +1,60 @@
-//! Durable state of a broker's Raft replicas: one shared write-ahead log, the state machine store, snapshots.
+//! Durable state of a broker's Raft replicas, behind openraft's storage traits. It knows no network.
 //!
-//! Depends on openraft's storage traits and on the disk, not on the network. See [`types`] for what the log
-//! carries.
+//! The layers, top down:
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `testing` | fakes and fuzz entry points, behind the feature of that name |
+//! | `rebuild` | wipes replicas of a stopped broker |
+//! | `state` | the state machines, their readers and snapshots |
+//! | `lsm` | the state database: one LSM tree for all partitions, and its compaction |
+//! | [`wal`] | one write-ahead log for all Raft groups |
+//! | [`data_dir`] | the data directory, its lock and its identity |
+//! | [`disk`] | the file system |
+//!
+//! `docs/internals/storage.md` describes the formats and the invariants.
 
-pub mod bad_input;
-pub mod data_directory;
+mod background_priority;
+pub mod data_dir;
 pub mod disk;
-pub mod faulty_disk;
-mod gradual_release;
+mod dispatcher;
 #[cfg(feature = "known-bugs")]
 pub mod known_bugs;
-pub mod log;
+mod lsm;
 pub mod metric_definitions;
 mod offload;
+mod quiet_watch;
 mod raft_runtime;
 mod rebuild;
 mod state;
-mod tables;
-mod teller;
-pub mod types;
+mod store_options;
+#[cfg(feature = "testing")]
+pub mod testing;
+pub mod type_config;
+pub mod wal;
 mod watch_channel;
 
-pub use data_directory::{DataDirectory, DataDirectoryError, DiskSpace, ExportingPhase, Uncounted};
-pub use log::{
-    Affected, CommitterDriver, GroupLog, LogFailure, LogOptions, LogRefusal, OpenLogError, SharedLog,
-    last_write,
-};
+pub use data_dir::{DataDirectory, DataDirectoryError, ExportingPhase, RecoveringReplicas};
+pub use disk::DiskSpace;
+pub use lsm::{Damage, DamagedFile};
 pub use metric_definitions::describe_metrics;
 pub use offload::Offload;
 pub use raft_runtime::next_timeout_lasts;
-pub use rebuild::{Forgotten, Rebuild, RebuildError};
+pub use rebuild::{Rebuild, RebuildError, Wiped};
 pub use state::{
-    CHUNK_BYTES_MAX, CLIENTS_MAX, Changes, ChangesError, ChangesPage, Checksum, EXPORTER_NAME_BYTES_MAX,
-    EXPORTERS_MAX, Follower, ListPage, MarkerWait, OpenPartitionError, OpenStoreError, PartitionReader,
-    PartitionStateMachine, RecordsHasher, Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver,
-    StateStore, StoreOptions, entry_checksum,
+    CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
+    EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, OpenPartitionError, OpenStoreError,
+    PartitionReader, PartitionStateMachine, RecordsHasher, Snapshot, SnapshotBuilder, SnapshotChunks,
+    SnapshotReceiver, StateStore, entry_checksum,
 };
-pub use tables::{Damage, SimulatedState};
-pub use types::{Command, GroupId, TypeConfig};
+pub use store_options::StoreOptions;
+pub use type_config::{Command, GroupId, TypeConfig};
+pub use wal::{
+    Affected, CommitterDriver, GroupLog, OpenWalError, Wal, WalFailure, WalOptions, WalUnavailable,
+    last_write,
+};
+
+#[rustfmt::skip] pub use {data_dir as data_directory, type_config as types, wal as log}; // ALIAS
+#[rustfmt::skip] pub use {OpenWalError as OpenLogError, Wal as SharedLog, WalOptions as LogOptions}; // ALIAS
+#[rustfmt::skip] pub use {ChangeTail as Follower, RecoveringReplicas as Uncounted, Wiped as Forgotten}; // ALIAS
+#[rustfmt::skip] #[cfg(feature = "testing")] pub use testing::{SimulatedState, faulty_disk, fuzz as bad_input}; // ALIAS

@@ -1,58 +1,59 @@
-//! Makes replicas of a stopped broker forget everything, so that they can be fetched from their peers.
+//! Wipes replicas of a stopped broker, so that they can be recovered from their peers.
 //!
-//! The log is rewritten without them, since a group cannot be removed from it in place and damaged segments
-//! cannot stay. If the state database still opens, their rows are removed from it; otherwise it is recreated,
-//! and every replica of the broker forgets. Whatever was replaced is kept next to the new files, under
-//! another name. If every replica is to forget, nothing is read, since the disk may not be able to.
+//! The WAL is copied without them, since a group cannot be removed in place and damaged segments cannot stay.
+//! If the state database still opens, their rows are removed from it. Otherwise it is recreated, and every
+//! replica of the broker is wiped. Replaced directories are kept under another name. If every replica is
+//! wiped, nothing is read, since the disk may not be readable.
 //!
-//! The new log is written first: it takes as much space as what it keeps of the old one, and until it is
-//! complete the folder is unchanged.
+//! The new WAL is written first: it takes as much space as what it keeps of the old one, and until it is
+//! complete the directory is unchanged.
 //!
-//! A replica that forgot must not vote, or be counted, as if it had not. So before anything is replaced,
-//! `rebuilding.json` records durably which replicas are to forget, and the broker that starts on the folder
-//! respects it. While the folder is only partly replaced, `rebuild-unfinished` keeps a broker from starting;
-//! giving the same command again completes the rebuild.
+//! A wiped replica must not vote until it has recovered. So before anything is replaced, `rebuilding.json`
+//! durably records which replicas are wiped. While the directory is only partly replaced,
+//! `rebuild-unfinished` keeps a broker from starting. Running the same command again completes the rebuild.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::data_directory::{DataDirectory, remove_folder, sync_folder};
+use crate::data_dir::DataDirectory;
 use crate::disk::RealDisk;
-use crate::log::{
-    Affected, ForgetError, LogOptions, OpenLogError, SharedLog, affected_groups, copy_without, is_whole,
+use crate::disk::files::{has_entries, remove_dir, sync_dir};
+use crate::state::{OpenStoreError, StateStore};
+use crate::store_options::StoreOptions;
+use crate::type_config::GroupId;
+use crate::wal::{
+    Affected, CopyError, OpenWalError, Wal, WalOptions, affected_groups, copy_without, is_intact,
 };
-use crate::state::state_store::{OpenStoreError, StateStore, StoreOptions};
-use crate::types::GroupId;
 
-/// Number of replaced folders that are kept; beyond that, the oldest must be deleted by hand.
+/// Number of replaced directories that are kept; beyond that, the oldest must be deleted by hand.
 const KEPT_MAX: u32 = 1_000;
 
-/// Why replicas could not be made to forget.
+/// Why replicas could not be wiped.
 #[derive(Debug, thiserror::Error)]
 pub enum RebuildError {
     #[error("partition {partition}: this broker holds no replica of it; name one of {hosted:?}")]
     NotHosted { partition: GroupId, hosted: BTreeSet<GroupId> },
-    #[error("more is damaged than was named: give the command with {needed} instead")]
+    #[error("more is damaged than was named: run the command with {needed} instead")]
     MoreDamaged { needed: Affected },
-    #[error("nothing is damaged; name the partitions to rebuild all the same with --partition")]
+    #[error("nothing is damaged; name the partitions to rebuild anyway with --partition")]
     NothingDamaged,
     #[error(transparent)]
-    Log(#[from] OpenLogError),
+    Log(#[from] OpenWalError),
     #[error(transparent)]
-    Copy(#[from] ForgetError),
+    Copy(#[from] CopyError),
     #[error(transparent)]
     Store(#[from] OpenStoreError),
-    #[error("data folder {path}: {source}; check the disk, its free space and the permissions", path = .path.display())]
+    #[error("data directory {path}: {source}; check the disk, its free space and the permissions", path = .path.display())]
     Io { path: PathBuf, source: io::Error },
 }
 
-/// What was forgotten.
+/// What was wiped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Forgotten {
+pub struct Wiped {
     pub groups: BTreeSet<GroupId>,
-    /// Where the replaced folders are now; nothing needs them any more.
+    /// Where the replaced directories are now; nothing needs them any more.
     pub kept: Vec<PathBuf>,
 }
 
@@ -62,12 +63,12 @@ pub struct Rebuild<'a> {
     pub data: &'a DataDirectory,
     /// Groups with a replica on this broker.
     pub hosted: BTreeSet<GroupId>,
-    pub log: LogOptions,
+    pub log: WalOptions,
     pub store: StoreOptions,
 }
 
 impl Rebuild<'_> {
-    /// Returns which replicas must forget if these are named; if none is named, the damaged ones. Fails if
+    /// Returns which replicas must be wiped if these are named; if none is named, the damaged ones. Fails if
     /// more is damaged than was named.
     pub fn plan(&self, named: &Affected) -> Result<Affected, RebuildError> {
         if let Affected::Groups(groups) = named
@@ -75,14 +76,14 @@ impl Rebuild<'_> {
         {
             return Err(RebuildError::NotHosted { partition: *partition, hosted: self.hosted.clone() });
         }
-        self.settle_cut_short().map_err(self.io())?;
+        self.finish_interrupted_swap().map_err(self.io())?;
         if *named == Affected::All {
             return Ok(Affected::All);
         }
         let damaged = self.damaged()?;
         if *named == Affected::none() {
             let unfinished = self.data.is_rebuild_unfinished().map_err(self.io())?;
-            if damaged == Affected::none() && !unfinished && is_whole(&RealDisk, &self.data.log_directory())?
+            if damaged == Affected::none() && !unfinished && is_intact(&RealDisk, &self.data.log_directory())?
             {
                 return Err(RebuildError::NothingDamaged);
             }
@@ -95,34 +96,36 @@ impl Rebuild<'_> {
         Ok(needed)
     }
 
-    /// Makes the replicas that [`Self::plan`] returned forget, durably. If `relies_on` names nodes, they are
-    /// fetched from these alone: all others have lost them.
-    pub async fn forget(&self, planned: &Affected, relies_on: &[u64]) -> Result<Forgotten, RebuildError> {
-        let mut uncounted = self.data.rebuilding().map_err(self.io())?;
+    /// Durably wipes the replicas that [`Self::plan`] returned. If `relies_on` names nodes, they are
+    /// recovered from these alone: all others have lost them.
+    pub async fn wipe(&self, planned: &Affected, relies_on: &[u64]) -> Result<Wiped, RebuildError> {
+        let mut recovering = self.data.rebuilding().map_err(self.io())?;
         for group in self.all_of(planned) {
-            uncounted.remove(group);
-            uncounted.groups.insert(group);
-            uncounted.relies_on.extend(relies_on.iter().map(|node| (group, *node)));
+            recovering.remove(group);
+            recovering.groups.insert(group);
+            recovering.relies_on.extend(relies_on.iter().map(|node| (group, *node)));
         }
-        let groups = &uncounted.groups;
+        let groups = &recovering.groups;
         // Makes space for what is written now. The broker reserves it again once it runs.
         self.data.keep_reserve(0).map_err(self.io())?;
-        self.write_log(groups).await?;
-        self.data.set_rebuilding(&uncounted).map_err(self.io())?;
+        self.write_wal(groups).await?;
+        self.data.set_rebuilding(&recovering).map_err(self.io())?;
         self.data.set_rebuild_unfinished(true).map_err(self.io())?;
         let mut kept = Vec::new();
-        self.replace_log(&mut kept).map_err(self.io())?;
+        self.replace_wal(&mut kept).map_err(self.io())?;
         self.replace_state(groups, &mut kept)?;
         self.data.set_rebuild_unfinished(false).map_err(self.io())?;
-        Ok(Forgotten { groups: uncounted.groups, kept })
+        Ok(Wiped { groups: recovering.groups, kept })
     }
+
+    #[rustfmt::skip]    pub async fn forget(&self, planned: &Affected, relies_on: &[u64]) -> Result<Wiped, RebuildError> { self.wipe(planned, relies_on).await } // ALIAS
 
     fn damaged(&self) -> Result<Affected, RebuildError> {
         if !self.store_opens()? {
             return Ok(Affected::All);
         }
         let log = self.data.log_directory();
-        if !is_filled(&log).map_err(self.io())? {
+        if !has_entries(&log).map_err(self.io())? {
             return Ok(Affected::All);
         }
         Ok(affected_groups(&RealDisk, &log)?)
@@ -135,8 +138,8 @@ impl Rebuild<'_> {
         }
     }
 
-    fn is_everything(&self, forget: &BTreeSet<GroupId>) -> bool {
-        forget.is_superset(&self.hosted)
+    fn is_everything(&self, wipe: &BTreeSet<GroupId>) -> bool {
+        wipe.is_superset(&self.hosted)
     }
 
     fn io(&self) -> impl Fn(io::Error) -> RebuildError + '_ {
@@ -144,7 +147,7 @@ impl Rebuild<'_> {
     }
 
     fn store_opens(&self) -> Result<bool, RebuildError> {
-        if !is_filled(&self.data.state_directory()).map_err(self.io())? {
+        if !has_entries(&self.data.state_directory()).map_err(self.io())? {
             return Ok(false);
         }
         match StateStore::open_checked(self.data.state_directory(), self.store.clone()) {
@@ -154,150 +157,141 @@ impl Rebuild<'_> {
         }
     }
 
-    /// A complete new log that has yet to be renamed into place.
-    fn new_log(&self) -> PathBuf {
+    /// A complete new WAL that has yet to be renamed into place.
+    fn new_wal(&self) -> PathBuf {
         self.data.path().join("log.new")
     }
 
-    /// Moves a rewritten log into place if the old one is gone, and deletes it otherwise.
-    fn settle_cut_short(&self) -> io::Result<()> {
-        let (log, new) = (self.data.log_directory(), self.new_log());
+    /// Moves a copied WAL into place if the old one is gone, and deletes it otherwise.
+    fn finish_interrupted_swap(&self) -> io::Result<()> {
+        let (log, new) = (self.data.log_directory(), self.new_wal());
         if !new.try_exists()? {
             return Ok(());
         }
-        if is_filled(&log)? {
-            return remove_folder(&new);
+        if has_entries(&log)? {
+            return remove_dir(&new);
         }
-        remove_folder(&log)?;
+        remove_dir(&log)?;
         std::fs::rename(&new, &log)?;
-        sync_folder(self.data.path())
+        sync_dir(self.data.path())
     }
 
-    /// Writes a new log without these groups, next to the existing one.
-    async fn write_log(&self, forget: &BTreeSet<GroupId>) -> Result<(), RebuildError> {
-        let (log, partial) = (self.data.log_directory(), self.data.partial_log_directory());
-        remove_folder(&partial).map_err(self.io())?;
+    /// Writes a new WAL without these groups, next to the existing one.
+    async fn write_wal(&self, wipe: &BTreeSet<GroupId>) -> Result<(), RebuildError> {
+        let (log, partial) = (self.data.log_directory(), self.data.partial_wal_directory());
+        remove_dir(&partial).map_err(self.io())?;
         std::fs::create_dir_all(&log).map_err(self.io())?;
-        let options = LogOptions { directory: partial.clone(), ..self.log.clone() };
-        let written = match self.is_everything(forget) {
-            true => begin_log(options).await,
-            false => copy_without(Arc::new(RealDisk), &log, options, forget).await,
+        let options = WalOptions { directory: partial.clone(), ..self.log.clone() };
+        let written = match self.is_everything(wipe) {
+            true => create_empty_wal(options).await,
+            false => copy_without(Arc::new(RealDisk), &log, options, wipe).await,
         };
         if written.is_err() {
-            remove_folder(&partial).map_err(self.io())?;
+            remove_dir(&partial).map_err(self.io())?;
         }
         Ok(written?)
     }
 
-    fn replace_log(&self, kept: &mut Vec<PathBuf>) -> io::Result<()> {
-        let (folder, log, new) = (self.data.path(), self.data.log_directory(), self.new_log());
-        std::fs::rename(self.data.partial_log_directory(), &new)?;
-        sync_folder(folder)?;
+    fn replace_wal(&self, kept: &mut Vec<PathBuf>) -> io::Result<()> {
+        let (dir, log, new) = (self.data.path(), self.data.log_directory(), self.new_wal());
+        std::fs::rename(self.data.partial_wal_directory(), &new)?;
+        sync_dir(dir)?;
         kept.extend(set_aside(&log)?);
         std::fs::rename(&new, &log)?;
-        sync_folder(folder)
+        sync_dir(dir)
     }
 
-    fn replace_state(&self, forget: &BTreeSet<GroupId>, kept: &mut Vec<PathBuf>) -> Result<(), RebuildError> {
+    fn replace_state(&self, wipe: &BTreeSet<GroupId>, kept: &mut Vec<PathBuf>) -> Result<(), RebuildError> {
         let state = self.data.state_directory();
-        if self.is_everything(forget) {
+        if self.is_everything(wipe) {
             kept.extend(set_aside(&state).map_err(self.io())?);
             std::fs::create_dir_all(&state).map_err(self.io())?;
-            return sync_folder(self.data.path()).map_err(self.io());
+            return sync_dir(self.data.path()).map_err(self.io());
         }
         let store = StateStore::open(&state, self.store.clone())?;
-        // On a full disk it must fail, not wait: nobody would know what for.
+        // On a full disk the command must fail, not hang.
         store.stop_waiting();
-        store.forget(forget.iter().copied()).map_err(self.io())
+        store.wipe(wipe.iter().copied()).map_err(self.io())
     }
 }
 
-/// Creates an empty log.
-async fn begin_log(options: LogOptions) -> Result<(), ForgetError> {
-    let log = SharedLog::open(Arc::new(RealDisk), options)?;
-    log.close().await.map_err(|refusal| ForgetError::Close(refusal.into()))
+async fn create_empty_wal(options: WalOptions) -> Result<(), CopyError> {
+    let log = Wal::open(Arc::new(RealDisk), options)?;
+    log.close().await.map_err(|refusal| CopyError::Close(refusal.into()))
 }
 
-fn is_filled(folder: &Path) -> io::Result<bool> {
-    match std::fs::read_dir(folder) {
-        Ok(mut entries) => Ok(entries.next().is_some()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-/// Renames a folder and returns its new path; an empty one is removed instead.
-fn set_aside(folder: &Path) -> io::Result<Option<PathBuf>> {
-    if !is_filled(folder)? {
-        remove_folder(folder)?;
+/// Renames a directory and returns its new path; an empty one is removed instead.
+fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
+    if !has_entries(dir)? {
+        remove_dir(dir)?;
         return Ok(None);
     }
     for number in 1..=KEPT_MAX {
-        let aside = folder.with_extension(format!("replaced-{number}"));
+        let aside = dir.with_extension(format!("replaced-{number}"));
         if !aside.try_exists()? {
-            std::fs::rename(folder, &aside)?;
+            std::fs::rename(dir, &aside)?;
             return Ok(Some(aside));
         }
     }
     Err(io::Error::other(format!(
         "{} has been replaced {KEPT_MAX} times; delete what was kept",
-        folder.display()
+        dir.display()
     )))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_directory::Uncounted;
-    use crate::tables::store_failure::tests::{flip_bit, with_table};
+    use crate::data_dir::RecoveringReplicas;
+    use crate::lsm::failure::tests::{flip_bit, with_table};
 
     #[tokio::test]
-    async fn a_log_that_cannot_be_written_anew_leaves_the_folder_as_it_was() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(folder.path(), "c", 0, 1).unwrap();
-        let log = LogOptions::new(data.log_directory());
+    async fn failed_wal_copy_leaves_the_directory_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(dir.path(), "c", 0, 1).unwrap();
+        let log = WalOptions::new(data.log_directory());
         let rebuild =
             Rebuild { data: &data, hosted: BTreeSet::from([1]), log, store: StoreOptions::default() };
-        // Blocks the path of the new log.
-        std::fs::write(data.partial_log_directory(), "").unwrap();
-        assert!(rebuild.forget(&Affected::All, &[]).await.is_err());
+        // Blocks the path of the new WAL.
+        std::fs::write(data.partial_wal_directory(), "").unwrap();
+        assert!(rebuild.wipe(&Affected::All, &[]).await.is_err());
         assert!(!data.is_rebuild_unfinished().unwrap());
-        assert_eq!(data.rebuilding().unwrap(), Uncounted::default());
-        std::fs::remove_file(data.partial_log_directory()).unwrap();
-        assert_eq!(rebuild.forget(&Affected::All, &[]).await.unwrap().groups, BTreeSet::from([1]));
+        assert_eq!(data.rebuilding().unwrap(), RecoveringReplicas::default());
+        std::fs::remove_file(data.partial_wal_directory()).unwrap();
+        assert_eq!(rebuild.wipe(&Affected::All, &[]).await.unwrap().groups, BTreeSet::from([1]));
     }
 
     #[tokio::test]
-    async fn the_state_of_replicas_that_do_not_forget_stays_and_is_read_through_only_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
-        let log = LogOptions::new(data.log_directory());
-        begin_log(log.clone()).await.unwrap();
+    async fn state_of_other_replicas_is_kept_and_checked_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(dir.path(), "c", 0, 2).unwrap();
+        let log = WalOptions::new(data.log_directory());
+        create_empty_wal(log.clone()).await.unwrap();
         let table = with_table(&data.state_directory(), &[0]);
         let rebuild =
             Rebuild { data: &data, hosted: BTreeSet::from([0, 1, 2]), log, store: StoreOptions::default() };
         let plan = rebuild.plan(&Affected::Groups(BTreeSet::from([1]))).unwrap();
         // Reading it fails from now on.
         flip_bit(&table);
-        assert_eq!(rebuild.forget(&plan, &[]).await.unwrap().kept.len(), 1, "the log");
+        assert_eq!(rebuild.wipe(&plan, &[]).await.unwrap().kept.len(), 1, "the log");
         assert!(table.exists());
     }
 
     #[tokio::test]
-    async fn all_replicas_forget_even_what_the_disk_cannot_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(folder.path(), "c", 0, 1).unwrap();
+    async fn wiping_all_replicas_reads_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(dir.path(), "c", 0, 1).unwrap();
         // Reading these fails.
         std::fs::create_dir(data.log_directory().join("00000000000000000001.log")).unwrap();
         std::fs::create_dir(data.state_directory().join("lock")).unwrap();
-        let log = LogOptions::new(data.log_directory());
+        let log = WalOptions::new(data.log_directory());
         let rebuild =
             Rebuild { data: &data, hosted: BTreeSet::from([0, 1]), log, store: StoreOptions::default() };
         assert!(rebuild.plan(&Affected::none()).is_err());
         let plan = rebuild.plan(&Affected::All).unwrap();
-        assert_eq!(rebuild.forget(&plan, &[2]).await.unwrap().kept.len(), 2);
+        assert_eq!(rebuild.wipe(&plan, &[2]).await.unwrap().kept.len(), 2);
         assert_eq!(data.rebuilding().unwrap().relies_on, BTreeSet::from([(0, 2), (1, 2)]));
         StateStore::open(data.state_directory(), StoreOptions::default()).unwrap();
-        SharedLog::open(Arc::new(RealDisk), LogOptions::new(data.log_directory())).unwrap();
+        Wal::open(Arc::new(RealDisk), WalOptions::new(data.log_directory())).unwrap();
     }
 }

@@ -12,7 +12,7 @@ use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, Record, RequestId, batch_operation::Operation,
 };
-use evenkeel_raft_storage::types::raft;
+use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{PartitionReader, PartitionStateMachine, StateStore, StoreOptions};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -30,7 +30,7 @@ fn options() -> StoreOptions {
     StoreOptions {
         cache_bytes: 1024 * 1024,
         memtable_bytes: 128 * 1024,
-        persist_patience: Duration::ZERO,
+        persist_delay_max: Duration::ZERO,
         changes_retained_max: 500,
         ..StoreOptions::default()
     }
@@ -62,15 +62,15 @@ async fn apply(machine: &mut PartitionStateMachine, partition: u32, indexes: std
 }
 
 fn records(reader: &PartitionReader) -> Vec<Record> {
-    let (records, _) = reader.list(b"", b"", b"", usize::MAX, usize::MAX).unwrap();
+    let records = reader.list_page(b"", b"", b"", usize::MAX, usize::MAX).unwrap().records;
     assert_eq!(records.len() as u64, reader.records_count());
     records
 }
 
-/// Runs only as the process to be killed: applies for ever, and reports what it applied and what it made
+/// Runs only as the process to be killed: applies forever, and reports what it applied and what it made
 /// durable.
-async fn child(folder: String) {
-    let store = StateStore::open(folder, options()).unwrap();
+async fn child(dir: String) {
+    let store = StateStore::open(dir, options()).unwrap();
     let mut partitions = PARTITIONS.map(|id| (id, store.partition(id).unwrap()));
     let mut out = std::io::stdout();
     for round in 1u64.. {
@@ -96,23 +96,23 @@ impl Drop for Killed {
     }
 }
 
-/// Starts the child on a folder and kills it after it has reported enough batches; returns, for each
+/// Starts the child on a directory and kills it after it has reported enough batches; returns, for each
 /// partition, the last index that it reported as durable. What it only applied may be in memory, and the log
 /// replays it.
-fn run_and_kill(folder: &Path) -> [u64; PARTITIONS.len()] {
+fn run_and_kill(dir: &Path) -> [u64; PARTITIONS.len()] {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
-            "after_a_kill_every_partition_is_where_its_last_applied_entry_says",
+            "state_matches_the_applied_index_after_a_kill",
             "--exact",
             "--nocapture",
             "--test-threads=1",
         ])
-        .env(CHILD_FOLDER, folder)
+        .env(CHILD_FOLDER, dir)
         .stdout(Stdio::piped())
         .spawn()
         .map(Killed)
         .unwrap();
-    let mut told = [0; PARTITIONS.len()];
+    let mut reported = [0; PARTITIONS.len()];
     let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let mut batches = 0;
     for line in lines.map_while(Result::ok) {
@@ -125,33 +125,36 @@ fn run_and_kill(folder: &Path) -> [u64; PARTITIONS.len()] {
             && let (Ok(partition), Ok(index)) = (partition.parse::<u32>(), index.parse::<u64>())
         {
             let slot = PARTITIONS.iter().position(|id| *id == partition).unwrap();
-            told[slot] = index;
+            reported[slot] = index;
         }
         if batches == BATCHES_BEFORE_KILL {
             break;
         }
     }
     assert_eq!(batches, BATCHES_BEFORE_KILL, "the process ended by itself");
-    assert!(told.iter().all(|index| *index > 0), "it made something of each partition durable: {told:?}");
-    told
+    assert!(
+        reported.iter().all(|index| *index > 0),
+        "it made something of each partition durable: {reported:?}"
+    );
+    reported
 }
 
 #[tokio::test]
-async fn after_a_kill_every_partition_is_where_its_last_applied_entry_says() {
-    if let Ok(folder) = std::env::var(CHILD_FOLDER) {
-        return child(folder).await;
+async fn state_matches_the_applied_index_after_a_kill() {
+    if let Ok(dir) = std::env::var(CHILD_FOLDER) {
+        return child(dir).await;
     }
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let reference_folder = tempfile::tempdir().unwrap();
     let reference = StateStore::open(reference_folder.path(), StoreOptions::default()).unwrap();
     let mut references = PARTITIONS.map(|id| reference.partition(id).unwrap());
     for _ in 0..KILLS {
-        let told = run_and_kill(folder.path());
-        let store = StateStore::open(folder.path(), options()).unwrap();
-        for ((id, told), (machine, expected)) in PARTITIONS.iter().zip(told).zip(&mut references) {
+        let reported = run_and_kill(dir.path());
+        let store = StateStore::open(dir.path(), options()).unwrap();
+        for ((id, reported), (machine, expected)) in PARTITIONS.iter().zip(reported).zip(&mut references) {
             let (_, reader) = store.partition(*id).unwrap();
             let applied = *reader.applied().borrow();
-            assert!(applied >= told, "partition {id}: {told} was durable, has {applied}");
+            assert!(applied >= reported, "partition {id}: {reported} was durable, has {applied}");
             let next = *expected.applied().borrow() + 1;
             apply(machine, *id, next..applied + 1).await;
             assert_eq!(records(&reader), records(expected), "partition {id} at {applied}");

@@ -1,4 +1,4 @@
-//! openraft's own storage suite, over the shared log and the state machine as a broker pairs them.
+//! openraft's own storage suite, over the WAL and the state machine as a broker pairs them.
 
 #![allow(clippy::unwrap_used, reason = "clippy knows only functions marked as tests for tests")]
 
@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use evenkeel_raft_storage::disk::{Disk, RealDisk};
-use evenkeel_raft_storage::faulty_disk::FaultyDisk;
+use evenkeel_raft_storage::testing::SimulatedState;
+use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
 use evenkeel_raft_storage::{
-    CommitterDriver, GroupLog, LogOptions, PartitionStateMachine, SharedLog, SimulatedState, StateStore,
-    StoreOptions, TypeConfig,
+    CommitterDriver, GroupLog, PartitionStateMachine, StateStore, StoreOptions, TypeConfig, Wal, WalOptions,
 };
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -20,7 +20,7 @@ use tempfile::TempDir;
 /// with the state machine of a broker of its own, since snapshots go from broker to broker.
 struct OneLogForAll {
     _log_directory: TempDir,
-    log: SharedLog,
+    log: Wal,
     next_group: AtomicU32,
     /// Whether the state is in a simulated database, too.
     simulated: bool,
@@ -31,11 +31,11 @@ const PARTITION: u32 = 1;
 impl OneLogForAll {
     fn new(disk: Arc<dyn Disk>, driver: CommitterDriver) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut options = LogOptions::new(directory.path().join("log"));
+        let mut options = WalOptions::new(directory.path().join("log"));
         options.driver = driver;
         options.segment_bytes_max = 8 << 10;
         options.cache_bytes_max = 4 << 10;
-        let log = SharedLog::open(disk, options).unwrap();
+        let log = Wal::open(disk, options).unwrap();
         Self { _log_directory: directory, log, next_group: AtomicU32::new(0), simulated: false }
     }
 }
@@ -43,7 +43,7 @@ impl OneLogForAll {
 impl StoreBuilder<TypeConfig, GroupLog, PartitionStateMachine, TempDir> for OneLogForAll {
     async fn build(&self) -> Result<(TempDir, GroupLog, PartitionStateMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().unwrap();
-        let options = StoreOptions { persist_patience: Duration::ZERO, ..StoreOptions::default() };
+        let options = StoreOptions { persist_delay_max: Duration::ZERO, ..StoreOptions::default() };
         let state = match self.simulated {
             false => StateStore::open(directory.path(), options),
             true => StateStore::open_simulated(&SimulatedState::new(), options),

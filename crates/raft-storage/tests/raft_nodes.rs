@@ -1,4 +1,5 @@
-//! Log and state machine under real openraft nodes: purging, restarts, and a snapshot for a node that was away.
+//! Log and state machine under real openraft nodes: purging, restarts, and a snapshot for a node that was
+//! away.
 
 #![allow(clippy::unwrap_used, reason = "clippy knows only functions marked as tests for tests")]
 
@@ -11,10 +12,10 @@ use std::time::Duration;
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::outcome::Outcome;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, RequestId, batch_operation::Operation};
-use evenkeel_raft_storage::types::raft;
+use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{
-    Command, GroupId, GroupLog, LogOptions, OpenStoreError, PartitionReader, PartitionStateMachine,
-    SharedLog, Snapshot, StateStore, StoreOptions, TypeConfig,
+    Command, GroupId, GroupLog, OpenStoreError, PartitionReader, PartitionStateMachine, Snapshot, StateStore,
+    StoreOptions, TypeConfig, Wal, WalOptions,
 };
 use futures::StreamExt;
 use openraft::async_runtime::WatchReceiver;
@@ -107,7 +108,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 /// One node's disk, and the node while it is up.
 struct Broker {
     id: u64,
-    folder: TempDir,
+    dir: TempDir,
     running: Option<Running>,
 }
 
@@ -119,7 +120,7 @@ struct Running {
 
 impl Broker {
     fn new(id: u64) -> Self {
-        Self { id, folder: tempfile::tempdir().unwrap(), running: None }
+        Self { id, dir: tempfile::tempdir().unwrap(), running: None }
     }
 
     async fn start(&mut self, nodes: &Nodes) {
@@ -136,8 +137,7 @@ impl Broker {
             enable_leader_restore: Some(false),
             ..Config::default()
         };
-        let log =
-            SharedLog::open_on_disk(LogOptions::new(self.folder.path().join("log"))).unwrap().group(GROUP);
+        let log = Wal::open_on_disk(WalOptions::new(self.dir.path().join("log"))).unwrap().group(GROUP);
         let options = StoreOptions { memtable_bytes: 256 * 1024, ..StoreOptions::default() };
         let store = self.open_store(options).await;
         let (machine, reader) = store.partition(GROUP).unwrap();
@@ -152,7 +152,7 @@ impl Broker {
     async fn open_store(&self, options: StoreOptions) -> StateStore {
         let opened = async {
             loop {
-                match StateStore::open(self.folder.path().join("state"), options.clone()) {
+                match StateStore::open(self.dir.path().join("state"), options.clone()) {
                     Err(OpenStoreError::Locked { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
                     opened => return opened.unwrap(),
                 }
@@ -246,11 +246,11 @@ async fn leader(brokers: &[&Broker]) -> Node {
 }
 
 fn records(broker: &Broker) -> Vec<evenkeel_protocol::v1::Record> {
-    broker.running().reader.list(b"", b"", b"", usize::MAX, usize::MAX).unwrap().0
+    broker.running().reader.list_page(b"", b"", b"", usize::MAX, usize::MAX).unwrap().records
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_past_the_logs_start_gets_a_snapshot_and_goes_on() {
+async fn node_behind_the_purged_log_catches_up_by_snapshot() {
     let nodes = Nodes::default();
     let [mut a, mut b, mut c] = [0, 1, 2].map(Broker::new);
     for broker in [&mut a, &mut b, &mut c] {

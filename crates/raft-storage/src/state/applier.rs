@@ -1,13 +1,13 @@
-//! Commits what partitions apply: small batches on the spot, the rest for all partitions together on a thread
-//! of its own.
+//! Commits what partitions apply: small batches inline, the rest for all partitions together on a thread of
+//! its own.
 //!
-//! Reads from the database may wait while a table is being added (three syncs under a lock), and commits for
-//! a flush that is behind ([`write_behind`](crate::state::write_behind)). On its own thread, an apply holds
-//! up only those who wait for it. While one commit runs, the applies of all partitions gather, and the next
-//! commit takes them all at once.
+//! A read from the database may wait while a table is being added (three syncs under a lock), and a commit
+//! may wait for a flush ([`write_behind`](crate::state::write_behind)). On its own thread, that blocks no
+//! runtime task. While one commit runs, the batches of all partitions accumulate, and the next commit takes
+//! them together.
 //!
-//! But waking that thread and being woken by it takes longer than a few writes to records that are in memory.
-//! So the caller commits these itself.
+//! But the round trip to that thread takes longer than a few writes to cached records. So the caller commits
+//! those itself.
 
 use std::io;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use std::thread::JoinHandle;
 
 use tokio::sync::mpsc;
 
+use crate::dispatcher::Dispatcher;
+use crate::lsm::database::{Rows, StateDatabase};
 use crate::metric_definitions::{APPLY_BATCH_PARTITIONS, APPLY_SECONDS};
 use crate::offload::Offload;
-use crate::tables::state_database::{Rows, StateDatabase};
-use crate::teller::Teller;
 
 /// Applies that may wait; each partition has at most one.
 const QUEUE_MAX: usize = 4_096;
@@ -30,7 +30,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// One partition's batch.
 pub(crate) trait Apply: Send {
     /// Whether it is small and finds everything in memory.
-    fn is_light(&mut self) -> bool;
+    fn can_apply_inline(&mut self) -> bool;
     /// Computes outcomes and adds the rows to write; returns their approximate size in bytes.
     fn stage(&mut self, rows: &mut Rows) -> io::Result<usize>;
     /// Called when the rows are committed, or never will be.
@@ -39,7 +39,7 @@ pub(crate) trait Apply: Send {
 
 /// The thread, or in a simulation the task, and the queue that leads to it.
 pub(crate) struct Applier {
-    on_the_spot: Committer,
+    inline: Committer,
     queue: Option<mpsc::Sender<Box<dyn Apply>>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -47,14 +47,14 @@ pub(crate) struct Applier {
 impl Applier {
     pub(crate) fn start(database: Arc<dyn StateDatabase>, offload: Offload) -> io::Result<Self> {
         let (queue, mut applies) = mpsc::channel(QUEUE_MAX);
-        let on_the_spot = Committer::new(database);
-        let committer = Committer { may_wait: true, ..on_the_spot.clone() };
+        let inline = Committer::new(database);
+        let committer = Committer { may_wait: true, ..inline.clone() };
         let thread = match offload {
             Offload::Threads => {
-                let teller = Teller::new(finish);
+                let dispatcher = Dispatcher::new(finish);
                 let run = move || {
                     while let Some(first) = applies.blocking_recv() {
-                        teller.tell(committer.commit(first, || applies.try_recv().ok()));
+                        dispatcher.dispatch(committer.commit(first, || applies.try_recv().ok()));
                     }
                 };
                 Some(std::thread::Builder::new().name("state-applier".into()).spawn(run)?)
@@ -68,13 +68,13 @@ impl Applier {
                 None
             }
         };
-        Ok(Self { on_the_spot, queue: Some(queue), thread })
+        Ok(Self { inline, queue: Some(queue), thread })
     }
 
     /// Commits a batch, now or later; returns `false` if the applier has stopped.
     pub(crate) async fn take(&self, mut apply: Box<dyn Apply>) -> bool {
-        if apply.is_light() {
-            finish(self.on_the_spot.commit(apply, || None));
+        if apply.can_apply_inline() {
+            finish(self.inline.commit(apply, || None));
             return true;
         }
         match &self.queue {
@@ -140,8 +140,11 @@ impl Committer {
                 next = more();
             }
         }
-        let committed =
-            if self.may_wait { self.database.commit(rows, false) } else { self.database.commit_little(rows) };
+        let committed = if self.may_wait {
+            self.database.commit(rows, false)
+        } else {
+            self.database.commit_without_waiting(rows)
+        };
         self.seconds.record(began.elapsed().as_secs_f64());
         self.partitions.record(staged.len() as f64);
         if let Err(error) = committed {

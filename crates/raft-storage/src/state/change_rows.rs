@@ -1,10 +1,9 @@
 //! How changes are stored in the state database: those that were applied together share rows, since a row
 //! costs the database more than its content. A row's key holds the position of its last change.
 //!
-//! Only a limited number is kept, and the oldest are removed. For that, memory holds how much is in the rows,
-//! and they are read only if an earlier process wrote them: reading takes the one thread that applies for all
-//! partitions to the disk, and takes space in the cache from others. A damaged row is removed like any other,
-//! so writes do not depend on it.
+//! Retention is limited, and the oldest changes are trimmed. Memory holds the sizes of the rows for that, so
+//! they are read only if an earlier process wrote them: a read blocks the one applier thread on the disk, and
+//! evicts cached blocks. A damaged row is trimmed like any other, so writes do not depend on it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,9 +12,9 @@ use bytes::{Buf, Bytes};
 use evenkeel_protocol::v1::WatchEvent;
 use prost::Message;
 
-use super::state_layout::{Kind, Numbers, PartitionRow, Scope, damaged, number_of_key};
-use super::state_store::StoreOptions;
-use crate::tables::state_database::{Rows, StateDatabase};
+use super::layout::{Cursor, Kind, PartitionRow, Scope, damaged, number_of_key};
+use crate::lsm::database::{Rows, StateDatabase};
+use crate::store_options::StoreOptions;
 
 /// Bytes of the event count with which a row begins.
 const HEAD_BYTES: usize = 4;
@@ -57,10 +56,10 @@ impl ChangeRows {
             bytes + prost::length_delimiter_len(bytes)
         };
         let added: usize = events.iter().map(delimited).sum();
-        let has_room = |row: &&mut ChangeRow| {
+        let fits = |row: &&mut ChangeRow| {
             limits.allow((row.events.len() + events.len()) as u64, (row.bytes + added) as u64)
         };
-        match self.0.back_mut().filter(has_room) {
+        match self.0.back_mut().filter(fits) {
             Some(row) => {
                 row.last = position;
                 row.events.extend(events);
@@ -98,7 +97,7 @@ impl ChangeRow {
 }
 
 /// The changes that a partition keeps.
-pub(crate) struct KeptChanges {
+pub(crate) struct RetainedChanges {
     count_max: u64,
     bytes_max: u64,
     /// Changes are trimmed once there are more than this.
@@ -132,7 +131,7 @@ impl Run {
     }
 }
 
-impl KeptChanges {
+impl RetainedChanges {
     /// The changes of the partition with this row.
     pub(crate) fn new(options: &StoreOptions, row: &PartitionRow) -> Self {
         let (count_max, bytes_max) = (options.changes_retained_max, options.changes_retained_bytes_max);
@@ -142,13 +141,13 @@ impl KeptChanges {
         Self { count_max, bytes_max, untrimmed_max: count_max, runs }
     }
 
-    /// Of a row, and of a run of rows.
+    /// The limits of a row, and of a run of rows.
     pub(crate) fn row_limits(&self) -> RowLimits {
         RowLimits { events_max: self.count_max / ROW_SHARE, bytes_max: self.bytes_max / ROW_SHARE }
     }
 
     /// Whether there will be more than may be kept once this many have been added.
-    pub(crate) fn are_too_many(&self, row: &PartitionRow, events: u64, bytes: u64) -> bool {
+    pub(crate) fn exceed_retention(&self, row: &PartitionRow, events: u64, bytes: u64) -> bool {
         row.changes_count + events > self.untrimmed_max || row.changes_bytes + bytes > self.bytes_max
     }
 
@@ -189,7 +188,7 @@ impl KeptChanges {
         write: &mut Rows,
     ) -> io::Result<()> {
         new.0.iter().for_each(|row| self.remember(row));
-        if !self.are_too_many(row, 0, 0) {
+        if !self.exceed_retention(row, 0, 0) {
             return Ok(());
         }
         let count_goal = self.count_max - self.count_max / TRIM_SHARE;
@@ -226,9 +225,8 @@ impl KeptChanges {
     fn remember(&mut self, row: &ChangeRow) {
         let limits = self.row_limits();
         let (last, events, bytes) = (row.last, row.events.len() as u64, row.bytes as u64);
-        let has_room =
-            |run: &&mut Run| !run.is_unread && limits.allow(run.events + events, run.bytes + bytes);
-        match self.runs.back_mut().filter(has_room) {
+        let fits = |run: &&mut Run| !run.is_unread && limits.allow(run.events + events, run.bytes + bytes);
+        match self.runs.back_mut().filter(fits) {
             Some(run) => {
                 *run = Run { last, events: run.events + events, bytes: run.bytes + bytes, is_unread: false }
             }
@@ -315,7 +313,7 @@ fn remove(
 
 /// Number of events in an encoded row.
 pub(crate) fn events_count(row: &[u8]) -> io::Result<u64> {
-    Numbers(row).u32_le().map(u64::from)
+    Cursor(row).u32_le().map(u64::from)
 }
 
 /// The events of an encoded row, in order.
@@ -332,8 +330,8 @@ mod tests {
     use evenkeel_protocol::v1::Record;
 
     use super::*;
-    use crate::tables::simulated_state::{SimulatedDatabase, SimulatedState};
-    use crate::tables::state_database::{KeyIter, RowIter, StateView, UserValue};
+    use crate::lsm::database::{KeyIter, RowIter, StateView, UserValue};
+    use crate::testing::simulated_state::{SimulatedDatabase, SimulatedState};
 
     fn events(position: u64, count: usize) -> Vec<WatchEvent> {
         let record = Record { position, value: "x".repeat(100).into(), ..Record::default() };
@@ -341,14 +339,14 @@ mod tests {
     }
 
     #[test]
-    fn positions_share_a_row_while_it_has_room_and_are_never_split() {
+    fn positions_share_rows_and_are_never_split() {
         let limits = RowLimits { events_max: 4, bytes_max: 1_000 };
         let mut rows = ChangeRows::default();
         let pushed = [(1, 1), (2, 3), (3, 1), (7, 9), (8, 1)];
         let bytes: usize = pushed.iter().map(|(at, count)| rows.push(*at, events(*at, *count), limits)).sum();
         let rows: Vec<ChangeRow> = rows.into_iter().collect();
-        let told: Vec<_> = rows.iter().map(|row| (row.last, row.events.len())).collect();
-        assert_eq!(told, [(2, 4), (3, 1), (7, 9), (8, 1)]);
+        let reported: Vec<_> = rows.iter().map(|row| (row.last, row.events.len())).collect();
+        assert_eq!(reported, [(2, 4), (3, 1), (7, 9), (8, 1)]);
         assert_eq!(rows.iter().map(|row| row.bytes).sum::<usize>(), bytes);
         for row in rows {
             let encoded = Bytes::from(row.encode());
@@ -365,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_is_cut_short_is_damaged() {
+    fn truncated_row_is_damage() {
         assert!(decode(Bytes::from_static(b"abc")).is_err());
         let mut cut = decode(Bytes::from_static(&[1, 0, 0, 0, 5, 1])).unwrap();
         assert!(cut.next().unwrap().is_err());
@@ -421,7 +419,7 @@ mod tests {
         row: &mut PartitionRow,
         positions: impl Iterator<Item = u64>,
     ) -> u64 {
-        let mut kept = KeptChanges::new(options, row);
+        let mut kept = RetainedChanges::new(options, row);
         let mut bytes = 0;
         for position in positions {
             let mut new = ChangeRows::default();
@@ -440,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_though_they_cannot_be_read() {
+    fn unreadable_changes_are_trimmed() {
         let options = StoreOptions { changes_retained_max: 4, ..StoreOptions::default() };
         for damaged_keys in [[0, 0], [6, 7]] {
             let disk = SimulatedState::new();
@@ -459,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_cannot_be_read_take_few_others_with_them() {
+    fn unreadable_keys_trim_few_extra_changes() {
         let disk = SimulatedState::new();
         let mut row = PartitionRow::empty(0);
         write(&disk.open(), &StoreOptions::default(), &mut row, 1..=1_000);
@@ -471,12 +469,12 @@ mod tests {
     }
 
     #[test]
-    fn many_rows_take_little_memory_and_are_seldom_trimmed() {
+    fn trimming_is_infrequent_and_uses_little_memory() {
         let options = StoreOptions::default();
         let disk = SimulatedState::new();
         let database = disk.open();
         let mut row = PartitionRow::empty(0);
-        let mut kept = KeptChanges::new(&options, &row);
+        let mut kept = RetainedChanges::new(&options, &row);
         let mut trimmed = 0;
         for position in 1..=2 * options.changes_retained_max {
             let mut new = ChangeRows::default();

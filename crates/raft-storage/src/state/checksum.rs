@@ -9,8 +9,8 @@
 use openraft::EntryPayload;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::state_layout::PartitionRow;
-use crate::types::{decode_log_id, raft};
+use super::layout::PartitionRow;
+use crate::type_config::{decode_log_id, raft};
 
 /// A replica's running checksum. Two checksums are comparable if their indexes and `since` are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

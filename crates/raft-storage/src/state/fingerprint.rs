@@ -1,4 +1,4 @@
-//! Tells a retry from a different write under the same request id.
+//! Distinguishes a retry from a different write under the same request id.
 
 use std::num::NonZeroU64;
 

@@ -4,8 +4,8 @@
 //! when the next one goes live. So any generation with a `g` row when the store opens was abandoned, and is
 //! dropped then.
 //!
-//! A broker that was sent snapshots drops all that it had before, which may be millions of keys. Nobody waits
-//! for that, so the thread rests after each batch.
+//! A broker that has installed snapshots drops all that it had before, which may be millions of keys. Nothing
+//! waits for that, so the thread pauses after each batch.
 
 use std::io;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::state_layout::{Kind, Scope};
+use super::layout::{Kind, Scope};
+use crate::background_priority::pause_after;
+use crate::lsm::database::{KeyIter, Rows, StateDatabase};
 use crate::offload::Offload;
-use crate::tables::background_priority::rest_after;
-use crate::tables::state_database::{KeyIter, Rows, StateDatabase};
 
 /// Generations that may wait to be dropped; any others wait for the next start.
 const QUEUE_MAX: usize = 4096;
@@ -81,13 +81,13 @@ fn run(database: &dyn StateDatabase, scopes: &Receiver<Scope>, stop: &AtomicBool
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        try_drop(database, scope, stop, rest_after);
+        try_drop(database, scope, stop, pause_after);
     }
 }
 
-/// `rest` is told how long each batch took.
-fn try_drop(database: &dyn StateDatabase, scope: Scope, stop: &AtomicBool, rest: fn(Duration)) {
-    if let Err(error) = drop_generation(database, scope, stop, rest) {
+/// `pause` is called with the duration of each batch.
+fn try_drop(database: &dyn StateDatabase, scope: Scope, stop: &AtomicBool, pause: fn(Duration)) {
+    if let Err(error) = drop_generation(database, scope, stop, pause) {
         tracing::warn!(?scope, %error, "could not drop a generation; tried again at the next start");
     }
 }
@@ -96,9 +96,9 @@ fn drop_generation(
     database: &dyn StateDatabase,
     scope: Scope,
     stop: &AtomicBool,
-    rest: fn(Duration),
+    pause: fn(Duration),
 ) -> io::Result<()> {
-    for kind in [Kind::Record, Kind::Answers, Kind::Change] {
+    for kind in [Kind::Record, Kind::Responses, Kind::Change] {
         let mut from = scope.prefix(kind).to_vec();
         let mut keys: KeyIter = Box::new(std::iter::empty());
         for batch in 0.. {
@@ -118,7 +118,7 @@ fn drop_generation(
             let Some((last, _)) = rows.0.last() else { break };
             from = [&**last, &[0]].concat();
             database.commit(rows, false)?;
-            rest(began.elapsed());
+            pause(began.elapsed());
         }
     }
     let mut rows = Rows::default();
@@ -130,13 +130,13 @@ fn drop_generation(
 mod tests {
     use super::*;
     use crate::StoreOptions;
-    use crate::tables::state_database::TreeDatabase;
-    use crate::tables::store_failure::tests::damage_large_values;
+    use crate::lsm::failure::tests::damage_blobs;
+    use crate::lsm::tree_database::TreeDatabase;
 
     #[test]
-    fn a_generation_is_dropped_without_a_look_at_its_large_values() {
-        let folder = tempfile::tempdir().unwrap();
-        let database = TreeDatabase::open(folder.path(), &StoreOptions::default()).unwrap();
+    fn dropping_a_generation_reads_no_blobs() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = TreeDatabase::open(dir.path(), &StoreOptions::default()).unwrap();
         let (scope, other) = (Scope { partition: 1, generation: 1 }, Scope { partition: 1, generation: 2 });
         let mut rows = Rows::default();
         for number in 0..2 * (VIEW_BATCHES_MAX * BATCH_KEYS_MAX) as u64 {
@@ -148,7 +148,7 @@ mod tests {
         }
         database.commit(rows, false).unwrap();
         database.persist().unwrap();
-        assert_eq!(damage_large_values(database.tree().path(), "damaged"), 2);
+        assert_eq!(damage_blobs(database.tree().path(), "damaged"), 2);
 
         drop_generation(&database, scope, &AtomicBool::new(false), |_| ()).unwrap();
         let keys = database.view().unwrap().keys(&[], &[0xff]).map(Result::unwrap);

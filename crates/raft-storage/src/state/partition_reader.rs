@@ -12,27 +12,26 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use evenkeel_protocol::Position;
 use evenkeel_protocol::internal::v1::ExportedPosition;
-use evenkeel_protocol::v1::{Record, WatchEvent};
+use evenkeel_protocol::v1::Record;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::change_rows;
+use super::change_tail::{ChangeTail, TailSlot};
+use super::changes_page::{Changes, ChangesPage};
 use super::checksum::Checksum;
-use super::follower::{Followed, Follower};
+use super::layout::{Kind, PartitionRow, RECORD_HEAD_BYTES, RecordHead, Scope, record_head};
 use super::markers::{MarkerWait, Markers};
-use super::state_layout::{Kind, PartitionRow, RECORD_HEAD_BYTES, RecordHead, Scope, record_head};
-use super::state_store::StoreInner;
-use crate::tables::state_database::StateView;
-use crate::types::GroupId;
+use super::store::StoreInner;
+use crate::lsm::database::StateView;
+use crate::type_config::GroupId;
 
 /// How many times a read starts over because a snapshot was installed meanwhile.
 const ATTEMPTS_MAX: usize = 16;
-/// Changes that one call examines, however few of them it returns.
-const CHANGES_SCANNED_MAX: usize = 10_000;
 
-/// What the state machine publishes to its readers. It is stored after the batch that it describes, except
-/// for `changes_first`, which is stored before: a reader that sees a change trimmed must also see that it is
-/// no longer available. Also what a reader tells the state machine.
+/// What the state machine shares with its readers. It is stored after the batch that it describes, except for
+/// `changes_first`, which is stored before: a reader that sees a change trimmed must also see that it is no
+/// longer available.
 pub(crate) struct PartitionShared {
     pub partition: GroupId,
     pub generation: AtomicU32,
@@ -42,7 +41,7 @@ pub(crate) struct PartitionShared {
     pub checksum: Mutex<Checksum>,
     pub markers: Weak<Markers>,
     pub applied: watch::Sender<u64>,
-    pub followed: Followed,
+    pub tail: TailSlot,
     /// See [`PartitionReader::want_snapshot`].
     pub snapshot_wanted: AtomicBool,
 }
@@ -66,85 +65,11 @@ pub struct ListPage {
     pub position: u64,
 }
 
-/// A page of a partition's changes.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Changes {
-    pub events: Vec<WatchEvent>,
-    /// Everything up to here has been examined: continue after it.
-    pub up_to: Position,
-}
-
-/// Gathers the next page of changes after a position, for keys that begin with `prefix`: about `limit` events
-/// or `bytes_max` bytes, but never only a part of a position.
-#[derive(Debug)]
-pub struct ChangesPage<'a> {
-    changes: Changes,
-    after: u64,
-    prefix: &'a [u8],
-    limit: usize,
-    bytes_max: usize,
-    /// Position of the last event examined.
-    position: u64,
-    scanned: usize,
-    bytes: usize,
-    /// Number of events before those of `position`.
-    before: usize,
-}
-
-impl<'a> ChangesPage<'a> {
-    /// The page ends with `up_to`, beyond which no change may be added, unless it is full earlier.
-    pub fn new(after: Position, up_to: Position, prefix: &'a [u8], limit: usize, bytes_max: usize) -> Self {
-        let changes = Changes { events: Vec::new(), up_to: up_to.max(after) };
-        let (after, position) = (after.0, after.0);
-        Self { changes, after, prefix, limit, bytes_max, position, scanned: 0, bytes: 0, before: 0 }
-    }
-
-    /// Examines the next change, in order. Returns `false` if the page is full without it.
-    pub fn add(&mut self, event: Cow<'_, WatchEvent>) -> bool {
-        let Some(record) = &event.record else { return true };
-        let position = record.position;
-        // A row may begin before the requested position.
-        if position <= self.after {
-            return true;
-        }
-        if position > self.position {
-            let events = self.changes.events.len();
-            if self.scanned >= CHANGES_SCANNED_MAX || events >= self.limit || self.bytes >= self.bytes_max {
-                return self.end_before(position);
-            }
-            (self.position, self.before) = (position, events);
-        }
-        self.scanned += 1;
-        if record.key.starts_with(self.prefix) {
-            self.bytes += record.key.len() + record.value.len();
-            self.changes.events.push(event.into_owned());
-            // The changes of a write stay together: those that do not fit beside others get a page of their
-            // own.
-            if self.bytes > self.bytes_max && self.before > 0 {
-                self.changes.events.truncate(self.before);
-                return self.end_before(position);
-            }
-        }
-        true
-    }
-
-    fn end_before(&mut self, position: u64) -> bool {
-        self.changes.up_to = Position(position - 1);
-        false
-    }
-
-    /// Returns the page.
-    pub fn end(self) -> Changes {
-        self.changes
-    }
-}
-
 /// Reads one partition. Cheap to clone.
 ///
-/// `get` takes microseconds, but tens of milliseconds in the rare moment when the state database adds a new
-/// table, unless the key is [at hand](Self::is_at_hand). `list` and `changes` first force memory to be
-/// written to the database, and read many keys. Anything that may take long should be called through
-/// [`Self::off_runtime`].
+/// `get` takes microseconds, but tens of milliseconds while the state database adds a table, unless the key
+/// is [cached](Self::is_cached). `list_page` and `changes` force a flush first, and read many keys. Call
+/// anything that may take long through [`Self::off_runtime`].
 #[derive(Clone)]
 pub struct PartitionReader {
     store: Arc<StoreInner>,
@@ -169,10 +94,10 @@ impl PartitionReader {
     }
 
     /// Whether the state of this key is in memory because it was written recently.
-    pub fn is_at_hand(&self, key: &[u8]) -> bool {
+    pub fn is_cached(&self, key: &[u8]) -> bool {
         let generation = self.shared.generation.load(Ordering::Acquire);
         let scope = Scope { partition: self.shared.partition, generation };
-        self.store.database.is_at_hand(&scope.key(Kind::Record, key))
+        self.store.database.is_cached(&scope.key(Kind::Record, key))
     }
 
     /// The record with this key, if it exists.
@@ -182,17 +107,9 @@ impl PartitionReader {
         stored.map(|stored| self.record(Bytes::copy_from_slice(key), stored.into())).transpose()
     }
 
-    /// The records of [`Self::list_page`], and whether there are more.
-    pub fn list(
-        &self,
-        prefix: &[u8],
-        after_key: &[u8],
-        before_key: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> io::Result<(Vec<Record>, bool)> {
-        self.list_page(prefix, after_key, before_key, limit, bytes_max).map(|page| (page.records, page.more))
-    }
+    #[rustfmt::skip]    pub fn is_at_hand(&self, key: &[u8]) -> bool { self.is_cached(key) } // ALIAS
+
+    #[rustfmt::skip]    pub fn follow(&self) -> ChangeTail { self.tail_changes() } // ALIAS
 
     /// Records in key order whose keys begin with `prefix` and lie between `after_key` and `before_key`.
     /// Either may be empty; otherwise `before_key` has to be the greater one. Stops at `limit` records or
@@ -269,7 +186,7 @@ impl PartitionReader {
         Ok(page.end())
     }
 
-    /// Makes the state machine take the next snapshot even while one is on its way to another replica. That
+    /// Makes the state machine take the next snapshot even while one is in flight to another replica. That
     /// replica will then need another, because the log is purged of what follows the first.
     pub fn want_snapshot(&self) {
         self.shared.snapshot_wanted.store(true, Ordering::Release);
@@ -277,8 +194,8 @@ impl PartitionReader {
 
     /// Starts keeping changes in memory for the caller as they are applied.
     #[must_use]
-    pub fn follow(&self) -> Follower {
-        Follower::new(&self.shared)
+    pub fn tail_changes(&self) -> ChangeTail {
+        ChangeTail::new(&self.shared.tail, &self.shared.applied)
     }
 
     /// Index of the last applied log entry, 0 if there is none; changes when there is something new to read.
@@ -292,7 +209,7 @@ impl PartitionReader {
     }
 
     /// Starts waiting for the entry whose command has this `verify_marker`. Propose that command afterwards:
-    /// an entry that is already on its way may be missed.
+    /// an entry that is already in flight may be missed.
     ///
     /// # Errors
     /// [`io::ErrorKind::InvalidInput`] for marker 0, [`io::ErrorKind::QuotaExceeded`] if too many callers

@@ -1,5 +1,5 @@
-//! What the entries of one partition's log add up to: its records, the changes kept for watchers, and what is
-//! remembered of requests. Snapshots are made from this state, and replace it.
+//! Applies entries to one partition's state: its records, change history and request ids. Snapshots are made
+//! from this state, and replace it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,33 +15,33 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
-use super::answer_rows::Answered;
 use super::applier::Apply;
-use super::change_rows::{ChangeRows, KeptChanges};
+use super::change_rows::{ChangeRows, RetainedChanges};
+use super::change_tail::TailSlot;
 use super::checksum::Checksum;
-use super::exported;
+use super::exporter_positions;
 use super::fingerprint::Fingerprint;
-use super::follower::Followed;
-use super::known_versions::KnownVersions;
+use super::layout::{
+    Kind, PartitionRow, RecordHead, Scope, encode_membership, encode_record, membership_key, record_head,
+    row_key,
+};
 use super::markers::Markers;
 use super::partition_reader::{PartitionReader, PartitionShared};
 use super::records::{Rejection, StagedRecord, StagedRecords, Written};
 use super::request_ids::{RequestIds, Seen};
+use super::response_rows::Response;
 use super::snapshot::{Snapshot, SnapshotView};
 use super::snapshot_receiver::ReceivedGeneration;
-use super::state_layout::{
-    Kind, PartitionRow, RecordHead, Scope, encode_membership, encode_record, membership_key, record_head,
-    row_key,
-};
-use super::state_store::StoreInner;
-use crate::disk::patiently;
-use crate::tables::state_database::{Rows, UserValue};
-use crate::types::{GroupId, TypeConfig, encode_log_id, raft};
-use crate::watch_channel;
+use super::store::StoreInner;
+use super::version_cache::VersionCache;
+use crate::disk::wait_for_fd;
+use crate::lsm::database::{Rows, UserValue};
+use crate::quiet_watch;
+use crate::type_config::{GroupId, TypeConfig, encode_log_id, raft};
 
-/// Bytes of commands that are applied on the spot. This admits full batches of small commands, for which
-/// waking another thread costs more than it gains. More would hold up the caller for too long.
-const LIGHT_BYTES_MAX: u64 = 128 * 1024;
+/// Bytes of commands that are applied inline. This admits full batches of small commands, for which waking
+/// another thread costs more than it gains. More would hold up the caller for too long.
+const INLINE_BYTES_MAX: u64 = 128 * 1024;
 /// Upper bound for the bytes of a change besides those in the command.
 const CHANGE_BYTES: u64 = 64;
 
@@ -62,17 +62,17 @@ pub(super) struct PartitionState {
     pub(super) partition: GroupId,
     shared: Arc<PartitionShared>,
     row: PartitionRow,
-    changes: KeptChanges,
+    changes: RetainedChanges,
     /// Includes the last applied entry.
     checksum: Checksum,
     pub(super) membership: raft::StoredMembership,
     requests: RequestIds,
-    versions: KnownVersions,
-    /// Rows of changes since `applied` was last published, if somebody follows them.
-    followed: Option<Vec<UserValue>>,
-    /// Shared by the snapshots on their way to other replicas.
-    pub(super) on_its_way: Arc<()>,
-    /// False while memory is ahead of the database; stays false if a commit failed or was cut short.
+    versions: VersionCache,
+    /// Rows of changes since `applied` was last published, if the partition has a tail.
+    tail: Option<Vec<UserValue>>,
+    /// Shared by the snapshots in flight to other replicas.
+    pub(super) in_flight: Arc<()>,
+    /// False while memory is ahead of the database; stays false if a commit failed or was interrupted.
     usable: bool,
     /// Marks this partition's state machine as in use.
     _in_use: Arc<()>,
@@ -98,15 +98,15 @@ impl PartitionState {
             checksum: Mutex::new(checksum),
             markers: Arc::downgrade(markers),
             applied: applied_sender,
-            followed: Followed::default(),
+            tail: TailSlot::default(),
             snapshot_wanted: AtomicBool::new(false),
         });
         let requests = load_requests(&store, Scope { partition, generation: row.generation })?;
         let membership = store.read_membership(partition)?;
-        let versions = KnownVersions::new(store.known_versions_room.clone(), row.records_count);
+        let versions = VersionCache::new(store.version_budget.clone(), row.records_count);
         let reader = PartitionReader::new(Arc::clone(&store), Arc::clone(&shared));
         let machine = Self {
-            changes: KeptChanges::new(&store.options, &row),
+            changes: RetainedChanges::new(&store.options, &row),
             store,
             partition,
             shared,
@@ -115,8 +115,8 @@ impl PartitionState {
             membership,
             requests,
             versions,
-            followed: None,
-            on_its_way: Arc::default(),
+            tail: None,
+            in_flight: Arc::default(),
             usable: true,
             _in_use: in_use,
         };
@@ -142,14 +142,14 @@ impl PartitionState {
     }
 
     /// Whether the versions of the records that a command writes are in memory.
-    fn has_at_hand(&self, command: &internal::Command) -> bool {
+    fn has_cached(&self, command: &internal::Command) -> bool {
         command.operations.iter().all(|operation| {
             let key = match &operation.operation {
                 Some(Operation::Put(put)) => &put.key,
                 Some(Operation::Delete(delete)) => &delete.key,
                 None => return true,
             };
-            self.versions.knows(key) || self.store.database.is_at_hand(&self.scope().key(Kind::Record, key))
+            self.versions.knows(key) || self.store.database.is_cached(&self.scope().key(Kind::Record, key))
         })
     }
 
@@ -160,6 +160,11 @@ impl PartitionState {
         entry: raft::Entry,
         decoded: Option<internal::Command>,
     ) -> io::Result<Outcome> {
+        let (partition, applied) = (self.partition, self.applied().map(|applied| applied.index));
+        assert!(
+            Some(entry.log_id.index) > applied,
+            "partition {partition}: applied index {applied:?} went back"
+        );
         let command = match &entry.payload {
             EntryPayload::Normal(command) => {
                 batch.bytes += command.0.len();
@@ -203,7 +208,7 @@ impl PartitionState {
             }
         }
         if !command.exported.is_empty()
-            && let Err(reason) = exported::reach(&mut self.row.exported, command.exported)
+            && let Err(reason) = exporter_positions::advance(&mut self.row.exported, command.exported)
         {
             return Ok(malformed(reason));
         }
@@ -214,7 +219,7 @@ impl PartitionState {
             }
             let key = scope.key(Kind::Record, key);
             // The batch cannot be retried: request ids and counts have changed by now.
-            let stored = patiently(|| database.get(&key))?;
+            let stored = wait_for_fd(|| database.get(&key))?;
             stored.map_or(Ok(RecordHead::default()), |stored| record_head(&stored))
         })?;
         let outcome = match executed {
@@ -228,9 +233,9 @@ impl PartitionState {
         };
         let outcome = Outcome { outcome: Some(outcome) };
         let Some((id, fingerprint)) = request else { return Ok(outcome) };
-        let answered = Answered { sequence: id.sequence, position, outcome, fingerprint: Some(fingerprint) };
-        self.requests.remember(id.client_id, &answered);
-        Ok(answered.outcome)
+        let response = Response { sequence: id.sequence, position, outcome, fingerprint: Some(fingerprint) };
+        self.requests.remember(id.client_id, &response);
+        Ok(response.outcome)
     }
 
     fn stage_changes(&mut self, batch: &mut Batch, position: u64, events: Vec<WatchEvent>) {
@@ -259,12 +264,12 @@ impl PartitionState {
         }
         // If some are trimmed before anybody has seen them, the rest must not be taken for all of them.
         let are_wanted =
-            self.shared.followed.is_wanted() && self.row.changes_first <= *self.shared.applied.borrow() + 1;
-        self.followed = are_wanted.then(Vec::new);
+            self.shared.tail.is_wanted() && self.row.changes_first <= *self.shared.applied.borrow() + 1;
+        self.tail = are_wanted.then(Vec::new);
         for changes in batch.changes {
             let row = UserValue::from(changes.encode());
-            if let Some(followed) = &mut self.followed {
-                followed.push(row.clone());
+            if let Some(tail) = &mut self.tail {
+                tail.push(row.clone());
             }
             write.insert(scope.number_key(Kind::Change, changes.last), row);
         }
@@ -273,6 +278,7 @@ impl PartitionState {
             write.insert(membership_key(self.partition), membership);
         }
         self.row.applied = self.applied().as_ref().map(encode_log_id);
+        debug_assert!(self.row.changes_first <= self.row.position() + 1, "trimmed beyond the applied index");
         (self.row.checksum_since, self.row.checksum) = (self.checksum.since, self.checksum.value);
         write.insert(row_key(self.partition), self.row.encode_to_vec());
         Ok(())
@@ -284,20 +290,20 @@ impl PartitionState {
         self.shared.exported.lock().clone_from(&self.row.exported);
         *self.shared.checksum.lock() = self.checksum;
         let applied = self.row.position();
-        let show = || watch_channel::set(&self.shared.applied, applied);
-        self.shared.followed.applied(self.followed.take(), applied, show);
+        let publish = || quiet_watch::set(&self.shared.applied, applied);
+        self.shared.tail.applied(self.tail.take(), applied, publish);
     }
 
-    /// Whether the next snapshot has to wait. Taking it would purge the log of what follows the one on its
-    /// way, and the replica that receives that one would need another at once. The wait has no time limit:
-    /// the log grows meanwhile, and the code that bounds it ends the wait.
+    /// Whether the next snapshot has to wait. Taking it would purge the entries after the one in flight,
+    /// whose receiver would then need another at once. The wait has no timeout: the log grows meanwhile, and
+    /// the code that bounds the log ends the wait.
     pub(super) fn defers_snapshot(&self) -> bool {
         let is_wanted = self.shared.snapshot_wanted.swap(false, Ordering::AcqRel);
-        Arc::strong_count(&self.on_its_way) > 1 && !is_wanted
+        Arc::strong_count(&self.in_flight) > 1 && !is_wanted
     }
 
     /// This partition's state as it is now; nothing is applied to it meanwhile.
-    pub(super) async fn raft_snapshot(&self, on_its_way: Option<Arc<()>>) -> io::Result<RaftSnapshot> {
+    pub(super) async fn raft_snapshot(&self, in_flight: Option<Arc<()>>) -> io::Result<RaftSnapshot> {
         let store = Arc::clone(&self.store);
         let view = self.store.blocking(move || store.database.view()).await?;
         let snapshot = Snapshot::from_view(SnapshotView {
@@ -305,7 +311,7 @@ impl PartitionState {
             view,
             partition: self.partition,
             row: self.row.clone(),
-            on_its_way,
+            in_flight,
         });
         Ok(RaftSnapshot { meta: self.meta(), snapshot })
     }
@@ -315,7 +321,7 @@ impl PartitionState {
     }
 
     /// Makes a received generation the live one, durably.
-    pub(super) async fn go_live(
+    pub(super) async fn install(
         &mut self,
         meta: &raft::SnapshotMeta,
         received: ReceivedGeneration,
@@ -330,10 +336,11 @@ impl PartitionState {
         }
         let membership = encode_membership(&meta.last_membership)?;
         let old = self.scope();
+        assert_ne!(scope, old, "the live generation would be dropped");
         let store = Arc::clone(&self.store);
         self.usable = false;
         let install = move || {
-            let requests = patiently(|| load_requests(&store, scope))?;
+            let requests = wait_for_fd(|| load_requests(&store, scope))?;
             let mut rows = Rows::default();
             rows.insert(row_key(scope.partition), row.encode_to_vec());
             rows.insert(membership_key(scope.partition), membership);
@@ -343,12 +350,12 @@ impl PartitionState {
             Ok((row, requests))
         };
         // The installation continues even if nobody waits for it any more, for instance because the broker
-        // stops; and what could not be synced may exist all the same. A generation that did not become live
-        // is dropped at the next start.
+        // stops; and what could not be synced may exist anyway. A generation that did not become live is
+        // dropped at the next start.
         received.keep();
         let (row, requests) = self.store.blocking(install).await?;
-        self.versions = KnownVersions::new(self.store.known_versions_room.clone(), row.records_count);
-        self.changes = KeptChanges::new(&self.store.options, &row);
+        self.versions = VersionCache::new(self.store.version_budget.clone(), row.records_count);
+        self.changes = RetainedChanges::new(&self.store.options, &row);
         self.row = row;
         self.requests = requests;
         self.checksum = checksum;
@@ -368,33 +375,33 @@ pub(super) struct ApplyBatch<A, F> {
     pub(super) entries: Vec<(raft::Entry, Option<A>)>,
     /// The commands of the first entries, as far as they were examined.
     pub(super) decoded: VecDeque<Option<internal::Command>>,
-    pub(super) answers: Vec<(A, Outcome)>,
-    pub(super) answer: F,
+    pub(super) responses: Vec<(A, Outcome)>,
+    pub(super) respond: F,
     pub(super) done: oneshot::Sender<(Box<PartitionState>, io::Result<()>)>,
 }
 
 impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
-    fn is_light(&mut self) -> bool {
+    fn can_apply_inline(&mut self) -> bool {
         let Self { state, entries, decoded, .. } = self;
         let (mut operations, mut bytes) = (0, 0);
-        let are_light = entries.iter().all(|(entry, _)| {
+        let are_small = entries.iter().all(|(entry, _)| {
             let EntryPayload::Normal(command) = &entry.payload else {
                 decoded.push_back(None);
                 return true;
             };
             bytes += command.0.len() as u64;
-            if bytes > LIGHT_BYTES_MAX {
+            if bytes > INLINE_BYTES_MAX {
                 return false;
             }
             // A command that cannot be decoded is refused when its turn comes.
             let command = internal::Command::decode(command.0.clone()).ok();
             operations += command.as_ref().map_or(0, |command| command.operations.len() as u64);
-            let is_at_hand = command.as_ref().is_none_or(|command| state.has_at_hand(command));
+            let is_cached = command.as_ref().is_none_or(|command| state.has_cached(command));
             decoded.push_back(command);
-            is_at_hand
+            is_cached
         });
-        are_light
-            && !state.changes.are_too_many(&state.row, operations, bytes + operations * CHANGE_BYTES)
+        are_small
+            && !state.changes.exceed_retention(&state.row, operations, bytes + operations * CHANGE_BYTES)
             && state.store.database.has_memory()
     }
 
@@ -406,7 +413,7 @@ impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
         for (entry, responder) in self.entries.drain(..) {
             let decoded = self.decoded.pop_front().flatten();
             let outcome = self.state.stage(&mut batch, entry, decoded)?;
-            self.answers.extend(responder.map(|responder| (responder, outcome)));
+            self.responses.extend(responder.map(|responder| (responder, outcome)));
         }
         // The record and the change each contain the value.
         let bytes = 2 * batch.bytes;
@@ -418,8 +425,8 @@ impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
         if result.is_ok() {
             self.state.usable = true;
             self.state.publish();
-            for (responder, outcome) in self.answers {
-                (self.answer)(responder, outcome);
+            for (responder, outcome) in self.responses {
+                (self.respond)(responder, outcome);
             }
         }
         // Nobody waits any more if openraft was shut down meanwhile.

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use evenkeel_protocol::v1::WatchEvent;
 use evenkeel_protocol::v1::watch_event::Kind as EventKind;
 
-use super::change_rows::{self, ChangeRows, KeptChanges};
+use super::change_rows::{self, ChangeRows, RetainedChanges};
+use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, Scope};
 use super::snapshot::invalid;
-use super::state_layout::{KEY_BYTES_MAX, Kind, PartitionRow, Scope};
-use super::state_store::StoreOptions;
-use crate::tables::state_database::{Rows, StateDatabase};
+use crate::lsm::database::{Rows, StateDatabase};
+use crate::store_options::StoreOptions;
 
 pub(super) struct ReceivedChanges {
     scope: Scope,
-    kept: KeptChanges,
+    kept: RetainedChanges,
     unwritten: ChangeRows,
     /// Position of the last change received, 0 if there was none.
     last: u64,
@@ -28,7 +28,7 @@ pub(super) struct ReceivedChanges {
 impl ReceivedChanges {
     /// Here and below, `row` is that of the generation being filled.
     pub(super) fn new(options: &StoreOptions, scope: Scope, row: &PartitionRow) -> Self {
-        let kept = KeptChanges::new(options, row);
+        let kept = RetainedChanges::new(options, row);
         Self { scope, kept, unwritten: ChangeRows::default(), last: 0, is_incomplete: false }
     }
 

@@ -14,8 +14,8 @@ use evenkeel_protocol::v1::{
     precondition::Condition, watch_event::Kind,
 };
 
-use super::state_layout::{KEY_BYTES_MAX, RecordHead};
-use crate::types::GroupId;
+use super::layout::{KEY_BYTES_MAX, RecordHead};
+use crate::type_config::GroupId;
 
 /// A record as the batch leaves it.
 #[derive(Clone, Debug, PartialEq)]
@@ -98,7 +98,7 @@ impl StagedRecords {
             events: Vec::with_capacity(operations_count),
             records_added: 0,
         };
-        let mut undo: Vec<(Bytes, Option<Option<StagedRecord>>)> = Vec::new();
+        let mut undo = Vec::new();
         for (index, op) in operations.into_iter().enumerate() {
             let current = match self.records.get(&op.key) {
                 Some(staged) => staged.as_ref().map(StagedRecord::head).unwrap_or_default(),
@@ -106,12 +106,7 @@ impl StagedRecords {
             };
             let before = current.version;
             if !op.expected.matches(current) {
-                for (key, staged) in undo.into_iter().rev() {
-                    match staged {
-                        Some(staged) => self.records.insert(key, staged),
-                        None => self.records.remove(&key),
-                    };
-                }
+                self.roll_back(undo);
                 // Release 0.1.0 knows the other conditions, and must reach the same outcome for them.
                 let is_revision = matches!(op.expected, Expected::Position(_));
                 let failed = PreconditionFailed {
@@ -150,6 +145,16 @@ impl StagedRecords {
             }
         }
         Ok(Ok(written))
+    }
+
+    /// Restores what was staged for these keys, newest first. `None` if nothing was.
+    fn roll_back(&mut self, undo: Vec<(Bytes, Option<Option<StagedRecord>>)>) {
+        for (key, staged) in undo.into_iter().rev() {
+            match staged {
+                Some(staged) => self.records.insert(key, staged),
+                None => self.records.remove(&key),
+            };
+        }
     }
 
     /// The final state of every key written since the last call.

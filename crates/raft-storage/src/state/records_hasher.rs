@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::state_layout::{Kind, PartitionRow, Scope};
-use super::state_store::StoreInner;
-use crate::tables::state_database::{RowIter, StateView};
-use crate::types::GroupId;
+use super::layout::{Kind, PartitionRow, Scope};
+use super::store::StoreInner;
+use crate::lsm::database::{RowIter, StateView};
+use crate::type_config::GroupId;
 
 /// A step ends with the record that reaches this many bytes.
 const STEP_BYTES: usize = 2 << 20;

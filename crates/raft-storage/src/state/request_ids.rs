@@ -1,9 +1,9 @@
-//! Remembers the last answer to each client, so that a retried write is applied only once.
+//! Remembers the last response to each client, so that a retried write is applied only once.
 //!
-//! There is one table per partition, in memory for the lookup and in the state database ([`AnswerRows`]),
-//! written in the same commit as the writes. Deterministic: every replica remembers and forgets the same,
-//! hence the fixed [`CLIENTS_MAX`]. An entry costs about 90 bytes of memory, so a full table costs about 9
-//! MiB; the entry of a batch also holds what [`KeptOutcome`] makes of the results.
+//! There is one table per partition, in memory for the lookup and in the state database ([`ResponseRows`]),
+//! written in the same commit as the writes. Every replica must evict the same clients, hence the fixed
+//! [`CLIENTS_MAX`]. An entry costs about 90 bytes of memory, and a full table about 9 MiB. The entry of a
+//! batch also holds its results ([`PackedOutcome`]).
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -12,25 +12,24 @@ use std::ops::Range;
 use evenkeel_protocol::internal::v1::Outcome;
 use evenkeel_protocol::v1::RequestId;
 
-use super::answer_rows::{self, AnswerRows, Answered};
 use super::fingerprint::Fingerprint;
-use super::kept_outcome::KeptOutcome;
-use super::state_layout::{Kind, Scope, number_of_key};
-use crate::tables::state_database::{RowIter, Rows, StateView, UserValue};
+use super::layout::{Kind, Scope, number_of_key};
+use super::packed_outcome::PackedOutcome;
+use super::response_rows::{self, Response, ResponseRows};
+use crate::lsm::database::{RowIter, Rows, StateView, UserValue};
 
-/// Clients that a partition remembers; beyond that, the one whose last write is oldest is forgotten.
+/// Clients that a partition remembers. Beyond that, the one whose last write is oldest is evicted.
 pub const CLIENTS_MAX: usize = 100_000;
 
-/// Answers that may be out of date, besides three for each client.
+/// Superseded responses that may stay stored, besides three for each client.
 const STALE_MAX: usize = 250;
-/// Answers that are rewritten with each new one. If all were rewritten at once, those to large batches would
-/// take hundreds of megabytes.
-const RENEWED_AT_ONCE: usize = 4;
+/// Responses that are rewritten with each new one. Rewriting all at once could take hundreds of megabytes.
+const REWRITTEN_AT_ONCE: usize = 4;
 
-struct Remembered {
+struct LastResponse {
     sequence: u64,
     position: u64,
-    outcome: KeptOutcome,
+    outcome: PackedOutcome,
     fingerprint: Option<Fingerprint>,
 }
 
@@ -38,49 +37,49 @@ struct Remembered {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Seen {
     New,
-    /// Answered before, with this.
+    /// Applied before, with this outcome.
     Duplicate(Outcome),
-    /// A different write was answered under this id.
+    /// A different write was applied under this id.
     Reused,
-    /// A newer request of the same client was answered.
+    /// A newer request of the same client was applied.
     Superseded {
         last_sequence: u64,
     },
 }
 
-type Clients = HashMap<u64, Remembered, foldhash::fast::RandomState>;
+type Clients = HashMap<u64, LastResponse, foldhash::fast::RandomState>;
 
 pub(crate) struct RequestIds {
     clients: Clients,
     /// (position, client) of every write that may be its client's last, oldest first.
     by_age: VecDeque<(u64, u64)>,
-    rows: AnswerRows,
-    /// Positions whose answers are still to be rewritten, as far as they count.
-    renewing: Range<u64>,
+    rows: ResponseRows,
+    /// Positions whose responses are still to be rewritten, unless they are superseded.
+    rewriting: Range<u64>,
     clients_max: usize,
 }
 
-impl Remembered {
-    fn new(answered: &Answered) -> Self {
-        let &Answered { sequence, position, ref outcome, fingerprint } = answered;
-        Self { sequence, position, outcome: KeptOutcome::new(position, outcome), fingerprint }
+impl LastResponse {
+    fn new(response: &Response) -> Self {
+        let &Response { sequence, position, ref outcome, fingerprint } = response;
+        Self { sequence, position, outcome: PackedOutcome::new(position, outcome), fingerprint }
     }
 
-    fn answered(&self) -> Answered {
+    fn response(&self) -> Response {
         let &Self { sequence, position, ref outcome, fingerprint } = self;
-        Answered { sequence, position, outcome: outcome.outcome(position), fingerprint }
+        Response { sequence, position, outcome: outcome.outcome(position), fingerprint }
     }
 }
 
 impl RequestIds {
     pub(crate) fn new(clients_max: usize) -> Self {
-        let (clients, by_age, rows, renewing) = Default::default();
-        Self { clients, by_age, rows, renewing, clients_max }
+        let (clients, by_age, rows, rewriting) = Default::default();
+        Self { clients, by_age, rows, rewriting, clients_max }
     }
 
     /// Loads the table from a view of the state database.
     pub(crate) fn of_view(view: &dyn StateView, scope: Scope) -> io::Result<Self> {
-        Self::of_rows(view.range(&scope.prefix(Kind::Answers), &scope.end(Kind::Answers)))
+        Self::of_rows(view.range(&scope.prefix(Kind::Responses), &scope.end(Kind::Responses)))
     }
 
     /// Loads the table from all rows of its kind.
@@ -96,33 +95,33 @@ impl RequestIds {
     ) -> io::Result<Self> {
         let mut loaded = Self::new(clients_max);
         let mut numbers = None;
-        let mut answers = 0;
+        let mut responses = 0;
         for row in rows {
             let (number, row) = row?;
             numbers = Some(numbers.unwrap_or(number..0).start..number + 1);
-            for item in answer_rows::decode(&row) {
-                let (client, answered) = item?;
-                // Later answers come later, and replace earlier ones.
-                loaded.clients.insert(client, Remembered::new(&answered));
-                answers += 1;
+            for item in response_rows::decode(&row) {
+                let (client, response) = item?;
+                // Later responses replace earlier ones.
+                loaded.clients.insert(client, LastResponse::new(&response));
+                responses += 1;
             }
         }
-        loaded.rows = AnswerRows::written(numbers.unwrap_or_default(), answers);
-        let by_age = loaded.clients.iter().map(|(client, remembered)| (remembered.position, *client));
+        loaded.rows = ResponseRows::written(numbers.unwrap_or_default(), responses);
+        let by_age = loaded.clients.iter().map(|(client, last_response)| (last_response.position, *client));
         loaded.by_age = by_age.collect();
         loaded.by_age.make_contiguous().sort_unstable();
-        // The rows still hold clients that were forgotten.
-        loaded.forget_oldest();
+        // The rows still hold clients that were evicted.
+        loaded.evict_oldest();
         Ok(loaded)
     }
 
-    /// Brings what is remembered of these clients into the processor's cache. Looked up in a row, they all
-    /// wait for memory at the same time; between applies, each would wait by itself.
+    /// Brings what is remembered of these clients into the CPU cache. Looked up in a row, they all wait for
+    /// memory at the same time; between applies, each would wait by itself.
     pub(crate) fn prefetch<'a>(&self, ids: impl Iterator<Item = &'a RequestId>) {
         std::hint::black_box(ids.filter(|id| self.clients.contains_key(&id.client_id)).count());
     }
 
-    /// An answer without a fingerprint matches any write.
+    /// A response without a fingerprint matches any write.
     pub(crate) fn check(&self, id: &RequestId, fingerprint: Fingerprint) -> Seen {
         let Some(last) = self.clients.get(&id.client_id) else { return Seen::New };
         match id.sequence.cmp(&last.sequence) {
@@ -131,22 +130,22 @@ impl RequestIds {
             std::cmp::Ordering::Equal if last.fingerprint.is_some_and(|known| known != fingerprint) => {
                 Seen::Reused
             }
-            std::cmp::Ordering::Equal => Seen::Duplicate(last.answered().outcome),
+            std::cmp::Ordering::Equal => Seen::Duplicate(last.response().outcome),
         }
     }
 
-    /// Notes the answer to a client's new request, and forgets the oldest clients if there are too many.
-    pub(crate) fn remember(&mut self, client: u64, answered: &Answered) {
-        self.rows.push(client, answered);
-        self.clients.insert(client, Remembered::new(answered));
-        self.by_age.push_back((answered.position, client));
-        self.forget_oldest();
-        if !self.renewing.is_empty() {
-            self.renew_some();
+    /// Stores the response to a client's new request, and evicts the oldest clients if there are too many.
+    pub(crate) fn remember(&mut self, client: u64, response: &Response) {
+        self.rows.push(client, response);
+        self.clients.insert(client, LastResponse::new(response));
+        self.by_age.push_back((response.position, client));
+        self.evict_oldest();
+        if !self.rewriting.is_empty() {
+            self.rewrite_some();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         while self.clients.len() > self.clients_max {
             let Some(oldest) = self.by_age.pop_front() else { break };
             if last(&self.clients, &oldest).is_some() {
@@ -155,18 +154,18 @@ impl RequestIds {
         }
     }
 
-    fn renew_some(&mut self) {
-        let next = self.by_age.partition_point(|(position, _)| *position < self.renewing.start);
-        for write in self.by_age.range(next..).take(RENEWED_AT_ONCE) {
-            if write.0 < self.renewing.end
-                && let Some(remembered) = last(&self.clients, write)
+    fn rewrite_some(&mut self) {
+        let next = self.by_age.partition_point(|(position, _)| *position < self.rewriting.start);
+        for write in self.by_age.range(next..).take(REWRITTEN_AT_ONCE) {
+            if write.0 < self.rewriting.end
+                && let Some(last_response) = last(&self.clients, write)
             {
-                self.rows.push(write.1, &remembered.answered());
+                self.rows.push(write.1, &last_response.response());
             }
-            self.renewing.start = write.0 + 1;
+            self.rewriting.start = write.0 + 1;
         }
-        if self.renewing.is_empty() {
-            self.rows.give_up_earlier();
+        if self.rewriting.is_empty() {
+            self.rows.finish_rewrite();
         }
     }
 
@@ -175,30 +174,30 @@ impl RequestIds {
         self.rows.write(scope, rows);
         // In a full table only one for each client: going through more would take too long.
         let stale_max = self.clients_max.min(3 * self.clients.len()) + STALE_MAX;
-        if self.renewing.is_empty() && self.rows.answers() > self.clients.len() + stale_max {
+        if self.rewriting.is_empty() && self.rows.responses() > self.clients.len() + stale_max {
             let clients = &self.clients;
             self.by_age.retain(|write| last(clients, write).is_some());
-            self.renewing = 0..self.by_age.back().map_or(0, |(newest, _)| *newest) + 1;
-            self.rows.begin_anew();
+            self.rewriting = 0..self.by_age.back().map_or(0, |(newest, _)| *newest) + 1;
+            self.rows.start_rewrite();
         }
     }
 }
 
-/// Each client with its last answer, oldest first.
+/// Each client with its last response, oldest first.
 impl IntoIterator for RequestIds {
-    type Item = (u64, Answered);
-    type IntoIter = Box<dyn Iterator<Item = (u64, Answered)> + Send>;
+    type Item = (u64, Response);
+    type IntoIter = Box<dyn Iterator<Item = (u64, Response)> + Send>;
 
     fn into_iter(self) -> Self::IntoIter {
         let Self { clients, by_age, .. } = self;
-        let answered = move |write: (u64, u64)| Some((write.1, last(&clients, &write)?.answered()));
-        Box::new(by_age.into_iter().filter_map(answered))
+        let response = move |write: (u64, u64)| Some((write.1, last(&clients, &write)?.response()));
+        Box::new(by_age.into_iter().filter_map(response))
     }
 }
 
 /// What is remembered of the client, if it has written nothing since.
-fn last<'a>(clients: &'a Clients, (position, client): &(u64, u64)) -> Option<&'a Remembered> {
-    clients.get(client).filter(|remembered| remembered.position == *position)
+fn last<'a>(clients: &'a Clients, (position, client): &(u64, u64)) -> Option<&'a LastResponse> {
+    clients.get(client).filter(|last_response| last_response.position == *position)
 }
 
 #[cfg(test)]
@@ -227,7 +226,7 @@ mod tests {
 
     fn remember(table: &mut RequestIds, id: &RequestId, position: u64, outcome: &Outcome) {
         let (sequence, outcome) = (id.sequence, outcome.clone());
-        table.remember(id.client_id, &Answered { sequence, position, outcome, fingerprint: Some(WRITE) });
+        table.remember(id.client_id, &Response { sequence, position, outcome, fingerprint: Some(WRITE) });
     }
 
     /// The rows of a state database.
@@ -257,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequence_is_new_then_a_duplicate_then_superseded() {
+    fn sequence_is_new_then_duplicate_then_superseded() {
         let mut table = RequestIds::new(10);
         for results in [0, 1, 2] {
             let (client, outcome) = (results as u64, applied(100, results));
@@ -270,11 +269,11 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_without_a_fingerprint_matches_another_write() {
+    fn response_without_fingerprint_matches_any_write() {
         let (mut table, mut written) = (RequestIds::new(10), Written::default());
         remember(&mut table, &id(1, 1), 1, &applied(1, 1));
-        table.remember(2, &Answered { sequence: 1, position: 2, outcome: applied(2, 1), fingerprint: None });
-        // Enough for the two answers to be written again.
+        table.remember(2, &Response { sequence: 1, position: 2, outcome: applied(2, 1), fingerprint: None });
+        // Enough for the two responses to be rewritten.
         for position in 3..3 * STALE_MAX as u64 {
             remember(&mut table, &id(3, position), position, &applied(position, 1));
             written.take(&mut table);
@@ -288,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_whose_last_write_is_oldest_is_forgotten_first_and_stays_so() {
+    fn least_recent_client_is_evicted_for_good() {
         let mut table = RequestIds::new(2);
         for (client, sequence, position) in [(1, 1, 10), (2, 1, 11), (1, 2, 12), (3, 1, 13)] {
             remember(&mut table, &id(client, sequence), position, &applied(position, 1));
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_write_on_and_on_take_no_more_room() {
+    fn repeated_writes_use_bounded_space() {
         let (mut table, mut written) = (RequestIds::new(3), Written::default());
         for position in 0..20 * STALE_MAX as u64 {
             // Now and then a client that has not been seen before.
@@ -314,7 +313,7 @@ mod tests {
             assert!(written.0.len() <= 10, "{}", written.0.len());
             if position % 97 == 0 {
                 let loaded = written.load(3);
-                assert_eq!(loaded.rows.answers(), table.rows.answers());
+                assert_eq!(loaded.rows.responses(), table.rows.responses());
                 table = loaded;
             }
         }
@@ -323,21 +322,21 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_few_clients_are_seldom_written_again() {
+    fn responses_to_few_clients_are_rarely_rewritten() {
         const CLIENTS: u64 = 1_000;
         let (mut table, mut written) = (RequestIds::new(CLIENTS_MAX), Written::default());
         let mut times = 0;
         for position in 1..=12 * CLIENTS {
             remember(&mut table, &id(position % CLIENTS, position), position, &applied(position, 1));
-            let had_none_left = table.renewing.is_empty();
+            let had_none_left = table.rewriting.is_empty();
             written.take(&mut table);
-            times += u64::from(had_none_left && !table.renewing.is_empty());
+            times += u64::from(had_none_left && !table.rewriting.is_empty());
         }
         assert!((1..=3).contains(&times), "{times} times");
     }
 
     #[test]
-    fn rows_are_written_anew_little_by_little_and_hold_everything_meanwhile() {
+    fn rows_are_rewritten_incrementally_without_loss() {
         const CLIENTS: usize = 500;
         let (mut table, mut written) = (RequestIds::new(CLIENTS), Written::default());
         for position in 1..=10 * CLIENTS as u64 {
@@ -347,10 +346,10 @@ mod tests {
             assert!(changed < 10_000, "{changed} bytes at {position}");
             assert!(written.0.len() <= CLIENTS, "{}", written.0.len());
             if position % 101 == 0 {
-                let remembered: Vec<u64> =
+                let last_response: Vec<u64> =
                     written.load(CLIENTS).into_iter().map(|(client, _)| client).collect();
                 let oldest = position.saturating_sub(CLIENTS as u64) + 1;
-                assert_eq!(remembered, (oldest..=position).collect::<Vec<_>>());
+                assert_eq!(last_response, (oldest..=position).collect::<Vec<_>>());
             }
         }
     }

@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | 1 header, first | [`SnapshotHeader`] |
 //! | 2 record, in key order | length of the key u32, key, value as in the state database |
-//! | 3 request id | client id u64, its last answer as in the state database |
+//! | 3 request id | client id u64, its last response as in the state database |
 //! | 5 changes, oldest first; format 2 | a row of changes as in the state database |
 //! | 6 changes lost; format 2 | empty: the sender cannot read its other changes, and the receiver keeps none |
 //! | 4 end, last | [`SnapshotEnd`]: counts, and CRC32C of all bytes before this frame |
@@ -29,14 +29,14 @@ use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::mpsc;
 
-use super::answer_rows::Answered;
+use super::layout::{Kind, PartitionRow, Scope, damaged};
 use super::request_ids::RequestIds;
+use super::response_rows::Response;
 use super::snapshot_receiver::{ReceivedGeneration, SnapshotReceiver};
-use super::state_layout::{Kind, PartitionRow, Scope, damaged};
-use super::state_store::StoreInner;
+use super::store::StoreInner;
+use crate::lsm::database::{RowIter, StateView};
 use crate::offload::Offload;
-use crate::tables::state_database::{RowIter, StateView};
-use crate::types::GroupId;
+use crate::type_config::GroupId;
 
 /// Versions of the stream's format.
 pub(crate) const FORMAT_WITHOUT_CHANGES: u32 = 1;
@@ -94,8 +94,8 @@ pub(crate) struct SnapshotView {
     pub view: Box<dyn StateView>,
     pub partition: GroupId,
     pub row: PartitionRow,
-    /// See [`Snapshot::on_its_way`].
-    pub on_its_way: Option<Arc<()>>,
+    /// See [`Snapshot::in_flight`].
+    pub in_flight: Option<Arc<()>>,
 }
 
 enum Content {
@@ -107,8 +107,8 @@ enum Content {
 
 /// A partition's state at one position: openraft's snapshot data.
 ///
-/// No larger than a pointer: each replica's openraft has room for 4,096 commands, each as large as the one
-/// that installs a snapshot, and a replica that is written to eventually touches all of that room.
+/// No larger than a pointer: each replica's openraft has a ring of 4,096 commands, each as large as the one
+/// that installs a snapshot, and a replica that is written to eventually touches all of that memory.
 pub struct Snapshot {
     content: Box<Content>,
 }
@@ -140,12 +140,14 @@ impl Snapshot {
 
     /// While this is held, the partition is not snapshotted again, nor is its log purged of what follows this
     /// snapshot. Drop it once the receiver has installed the snapshot.
-    pub fn on_its_way(&self) -> Option<Arc<()>> {
+    pub fn in_flight(&self) -> Option<Arc<()>> {
         match &*self.content {
-            Content::View(view) => view.on_its_way.clone(),
+            Content::View(view) => view.in_flight.clone(),
             Content::Received(_) | Content::None => None,
         }
     }
+
+    #[rustfmt::skip]    pub fn on_its_way(&self) -> Option<Arc<()>> { self.in_flight() } // ALIAS
 
     /// The bytes to send, [`CHUNK_BYTES_MAX`] at a time. Reading them blocks; see [`Self::stream`].
     ///
@@ -218,7 +220,7 @@ fn without_content() -> io::Error {
 enum Section {
     Header(SnapshotHeader),
     Records,
-    Requests(Box<dyn Iterator<Item = (u64, Answered)> + Send>),
+    Requests(Box<dyn Iterator<Item = (u64, Response)> + Send>),
     Changes,
     End,
     Done,
@@ -230,20 +232,20 @@ pub struct SnapshotChunks {
     records: RowIter,
     records_count: u64,
     /// Present until they have been read.
-    answers: Option<RowIter>,
+    responses: Option<RowIter>,
     /// `None` in format 1.
     changes: Option<RowIter>,
     buffer: BytesMut,
     end: SnapshotEnd,
-    /// See [`Snapshot::on_its_way`].
-    _on_its_way: Option<Arc<()>>,
+    /// See [`Snapshot::in_flight`].
+    _in_flight: Option<Arc<()>>,
     /// Keeps open what is being read.
     _store: Arc<StoreInner>,
 }
 
 impl SnapshotChunks {
     /// Opens iterators over all rows, and releases the view: sending them may take minutes.
-    fn new(SnapshotView { store, view, partition, row, on_its_way }: SnapshotView) -> Self {
+    fn new(SnapshotView { store, view, partition, row, in_flight }: SnapshotView) -> Self {
         let scope = Scope { partition, generation: row.generation };
         let all = |kind| view.range(&scope.prefix(kind), &scope.end(kind));
         let has_changes = store.cluster_version() >= ClusterVersion::V0_2;
@@ -262,11 +264,11 @@ impl SnapshotChunks {
             section: Section::Header(header),
             records: all(Kind::Record),
             records_count: row.records_count,
-            answers: Some(all(Kind::Answers)),
+            responses: Some(all(Kind::Responses)),
             changes: has_changes.then(|| view.range(&changes_from, &scope.end(Kind::Change))),
             buffer: BytesMut::with_capacity(CHUNK_BYTES_MAX),
             end: SnapshotEnd::default(),
-            _on_its_way: on_its_way,
+            _in_flight: in_flight,
             _store: store,
         }
     }
@@ -292,15 +294,15 @@ impl SnapshotChunks {
                             let (found, counted) = (self.end.records_count, self.records_count);
                             return Err(damaged(format!("{found} records where {counted} were counted")));
                         }
-                        let answers = self.answers.take().map(RequestIds::of_rows).transpose()?;
-                        self.section = Section::Requests(Box::new(answers.into_iter().flatten()));
+                        let responses = self.responses.take().map(RequestIds::of_rows).transpose()?;
+                        self.section = Section::Requests(Box::new(responses.into_iter().flatten()));
                     }
                 },
                 Section::Requests(items) => match items.next() {
-                    Some((client, answered)) => {
+                    Some((client, response)) => {
                         self.end.requests_count += 1;
                         let mut payload = client.to_le_bytes().to_vec();
-                        answered.encode(&mut payload);
+                        response.encode(&mut payload);
                         self.put_frame(FRAME_REQUEST, &[&payload])?;
                     }
                     None => self.section = Section::Changes,

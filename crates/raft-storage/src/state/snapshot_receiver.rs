@@ -6,17 +6,17 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 
-use super::answer_rows::{AnswerRows, Answered};
+use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope};
 use super::received_changes::ReceivedChanges;
+use super::response_rows::{Response, ResponseRows};
 use super::snapshot::{
     FORMAT_WITH_CHANGES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST, FRAME_END,
     FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, Snapshot, SnapshotEnd, SnapshotHeader,
     invalid,
 };
-use super::state_layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope};
-use super::state_store::StoreInner;
-use crate::tables::state_database::Rows;
-use crate::types::GroupId;
+use super::store::StoreInner;
+use crate::lsm::database::Rows;
+use crate::type_config::GroupId;
 
 /// Longest frame that is accepted; bounds how much a wrong length makes the receiver hold.
 const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -66,7 +66,7 @@ struct Receiving {
     row: Option<PartitionRow>,
     /// What has been counted so far.
     counted: SnapshotEnd,
-    answers: AnswerRows,
+    responses: ResponseRows,
     /// Present after a header of format 2.
     changes: Option<ReceivedChanges>,
     ended: bool,
@@ -86,7 +86,7 @@ impl SnapshotReceiver {
         // Created in there, so that it is dropped even if nobody waits for it any more.
         let fill = move || {
             // Otherwise it would wait for a table that never comes.
-            begun.database.check_that_it_merges()?;
+            begun.database.check_compactor()?;
             let scope = begun.begin_generation(partition)?;
             Ok(Filling { store: begun, scope, kept: false })
         };
@@ -95,7 +95,7 @@ impl SnapshotReceiver {
             buffer: BytesMut::new(),
             row: None,
             counted: SnapshotEnd::default(),
-            answers: AnswerRows::default(),
+            responses: ResponseRows::default(),
             changes: None,
             ended: false,
         };
@@ -116,7 +116,7 @@ impl SnapshotReceiver {
     pub async fn finish(self) -> io::Result<Snapshot> {
         let received = self.finish_generation().await?;
         // Persist now: while openraft installs it, the replica neither votes nor appends, and a full disk may
-        // take for ever.
+        // take forever.
         received.filling.store.persist_now().await?;
         Ok(Snapshot::from_received(received))
     }
@@ -133,7 +133,7 @@ impl SnapshotReceiver {
     }
 
     fn take(&mut self) -> io::Result<Receiving> {
-        self.receiving.take().ok_or_else(|| invalid("given up after an earlier error"))
+        self.receiving.take().ok_or_else(|| invalid("abandoned after an earlier error"))
     }
 }
 
@@ -144,7 +144,7 @@ impl Receiving {
         while let Some((kind, payload)) = self.next_frame()? {
             self.take_frame(kind, payload, &mut rows)?;
         }
-        self.answers.write(self.filling.scope, &mut rows);
+        self.responses.write(self.filling.scope, &mut rows);
         let database = &*self.filling.store.database;
         if let (Some(changes), Some(row)) = (&mut self.changes, &mut self.row) {
             changes.write(row, database, &mut rows)?;
@@ -188,9 +188,9 @@ impl Receiving {
             }
             FRAME_RECORD => {
                 let key_bytes =
-                    payload.try_get_u32_le().map_err(|_| invalid("a record is cut short"))? as usize;
+                    payload.try_get_u32_le().map_err(|_| invalid("a record is truncated"))? as usize;
                 if key_bytes > KEY_BYTES_MAX || payload.len() < key_bytes + RECORD_HEAD_BYTES {
-                    return Err(invalid("a record is cut short"));
+                    return Err(invalid("a record is truncated"));
                 }
                 let key = payload.split_to(key_bytes);
                 self.counted.records_count += 1;
@@ -198,10 +198,10 @@ impl Receiving {
                 rows.insert(scope.key(Kind::Record, &key), payload.as_ref());
             }
             FRAME_REQUEST => {
-                let client = payload.try_get_u64_le().map_err(|_| invalid("a request id is cut short"))?;
-                let answered = Answered::decode(&payload).map_err(|e| invalid(format!("request id: {e}")))?;
+                let client = payload.try_get_u64_le().map_err(|_| invalid("a request id is truncated"))?;
+                let response = Response::decode(&payload).map_err(|e| invalid(format!("request id: {e}")))?;
                 self.counted.requests_count += 1;
-                self.answers.push(client, &answered);
+                self.responses.push(client, &response);
             }
             FRAME_CHANGES | FRAME_CHANGES_LOST => match (&mut self.changes, &mut self.row) {
                 (Some(changes), Some(row)) if kind == FRAME_CHANGES => changes.push(payload, row)?,

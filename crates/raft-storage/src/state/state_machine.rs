@@ -1,6 +1,6 @@
 //! openraft's state machine of one partition, kept in the shared [`StateStore`](crate::StateStore).
 //!
-//! See there for what is durable when, and for the cost of an apply batch.
+//! See [`store`](super::store) for what is durable when, and for the cost of an apply batch.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,8 +17,8 @@ use super::partition_reader::PartitionReader;
 use super::partition_state::{ApplyBatch, PartitionState, RaftSnapshot};
 use super::records_hasher::RecordsHasher;
 use super::snapshot::Snapshot;
-use super::state_store::StoreInner;
-use crate::types::{GroupId, TypeConfig, raft};
+use super::store::StoreInner;
+use crate::type_config::{GroupId, TypeConfig, raft};
 
 /// Entries in one batch.
 const BATCH_ENTRIES_MAX: usize = 256;
@@ -27,7 +27,7 @@ const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// Applies the log of one partition.
 pub struct PartitionStateMachine {
-    /// `None` while the applier has it, and for good if the applier stopped meanwhile.
+    /// `None` while the applier has it, and permanently if the applier stopped meanwhile.
     state: Option<Box<PartitionState>>,
     store: Arc<StoreInner>,
     markers: Arc<Markers>,
@@ -44,19 +44,19 @@ impl PartitionStateMachine {
         Ok((Self { state: Some(Box::new(state)), store, markers }, reader))
     }
 
-    /// The state, unless an earlier write failed or was cut short.
+    /// The state, unless an earlier write failed or was interrupted.
     fn usable(&mut self) -> io::Result<&mut PartitionState> {
         let state = self.state.as_deref_mut().ok_or_else(stopped)?;
         state.check_usable()?;
         Ok(state)
     }
 
-    /// Applies all entries, a batch at a time, and calls `answer` for each that has a responder once it is
+    /// Applies all entries, a batch at a time, and calls `respond` for each that has a responder once it is
     /// committed.
     pub(crate) async fn apply_all<A, F>(
         &mut self,
         mut entries: impl Stream<Item = io::Result<(raft::Entry, Option<A>)>> + Unpin,
-        answer: F,
+        respond: F,
     ) -> io::Result<()>
     where
         A: Send + 'static,
@@ -83,7 +83,7 @@ impl PartitionStateMachine {
                 }
                 break;
             }
-            self.apply_batch(batch, answer.clone()).await?;
+            self.apply_batch(batch, respond.clone()).await?;
             for waiter in waiters {
                 // Fails if the caller has stopped waiting.
                 let _ = waiter.send(self.records_hasher().await);
@@ -99,8 +99,12 @@ impl PartitionStateMachine {
         self.store.blocking(open).await
     }
 
-    /// Lends the state to the applier, which stages and commits the entries and answers them.
-    async fn apply_batch<A, F>(&mut self, entries: Vec<(raft::Entry, Option<A>)>, answer: F) -> io::Result<()>
+    /// Lends the state to the applier, which stages and commits the entries and sends their responses.
+    async fn apply_batch<A, F>(
+        &mut self,
+        entries: Vec<(raft::Entry, Option<A>)>,
+        respond: F,
+    ) -> io::Result<()>
     where
         A: Send + 'static,
         F: Fn(A, Outcome) + Send + 'static,
@@ -111,9 +115,9 @@ impl PartitionStateMachine {
         }
         let state = self.state.take().ok_or_else(stopped)?;
         let (done, committed) = oneshot::channel();
-        let answers = Vec::with_capacity(entries.len());
+        let responses = Vec::with_capacity(entries.len());
         let decoded = VecDeque::with_capacity(entries.len());
-        let apply = ApplyBatch { state, entries, decoded, answers, answer, done };
+        let apply = ApplyBatch { state, entries, decoded, responses, respond, done };
         if !self.store.applier.take(Box::new(apply)).await {
             return Err(stopped());
         }
@@ -151,7 +155,7 @@ impl RaftStateMachine<TypeConfig> for PartitionStateMachine {
         if self.state.as_deref().is_some_and(PartitionState::defers_snapshot) {
             return None;
         }
-        // openraft only wants to know what it may purge. A view would keep merges from giving back space.
+        // openraft only wants to know what it may purge. A view would keep compactions from freeing space.
         let snapshot = self
             .usable()
             .map(|state| RaftSnapshot { meta: state.meta(), snapshot: Snapshot::without_content() });
@@ -173,9 +177,9 @@ impl RaftStateMachine<TypeConfig> for PartitionStateMachine {
     ) -> Result<(), io::Error> {
         let store = Arc::clone(&self.store);
         let state = self.usable()?;
-        // Boxed: openraft's task would otherwise have room for this as long as it runs.
+        // Boxed, or this future would enlarge openraft's task for as long as that runs.
         let received = Box::pin(snapshot.into_received(&store, state.partition)).await?;
-        Box::pin(state.go_live(meta, received)).await
+        Box::pin(state.install(meta, received)).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
@@ -183,7 +187,7 @@ impl RaftStateMachine<TypeConfig> for PartitionStateMachine {
         if state.applied().is_none() {
             return Ok(None);
         }
-        state.raft_snapshot(Some(Arc::clone(&state.on_its_way))).await.map(Some)
+        state.raft_snapshot(Some(Arc::clone(&state.in_flight))).await.map(Some)
     }
 }
 

@@ -1,0 +1,316 @@
+//! The data directory: everything that a broker must not lose, and which broker it belongs to.
+//!
+//! | file | content |
+//! | --- | --- |
+//! | `identity.json` | format, cluster name, UUID and version, node id and broker uuid |
+//! | `layout.json` | brokers and replica sets that the directory was created with; kept by the broker |
+//! | `drained` | present while the broker must not lead any partition |
+//! | `exporting-paused` | present while the broker's exporters must export nothing |
+//! | `exporting-soft-paused` | present while they export without reporting their progress |
+//! | `rebuilding.json` | groups whose replicas here are being rebuilt, may be new, or are quarantined |
+//! | `rebuild-unfinished` | present while replicas are being wiped: nothing else may use the directory |
+//! | `reserve` | no data: disk space that is released when the disk is full |
+//! | `lock` | locked for as long as a broker runs on the directory |
+//! | `log/` | the write-ahead log |
+//! | `log.partial/` | a replacement WAL that was never completed: deleted at the next start |
+//! | `state/` | the state database |
+//! | `state/suspect` | present while the whole database must be read before it is trusted |
+//!
+//! A directory that belongs to another cluster or node is refused: its hard state would make this broker
+//! violate Raft's guarantees.
+
+mod error;
+mod identity;
+mod presence;
+mod rebuilding;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use evenkeel_protocol::NodeId;
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+pub use self::error::DataDirectoryError;
+pub use self::identity::ClusterIdentity;
+use self::identity::{IDENTITY_FILE, Identity};
+pub use self::presence::Presence;
+pub use self::rebuilding::RecoveringReplicas;
+use crate::disk::DiskSpace;
+use crate::disk::files::{has_entries, remove_dir, remove_file, set_flag, sync_dir, write_json_atomically};
+
+const DRAINED_FILE: &str = "drained";
+const EXPORTING_PAUSED_FILE: &str = "exporting-paused";
+const EXPORTING_SOFT_PAUSED_FILE: &str = "exporting-soft-paused";
+const RESERVE_FILE: &str = "reserve";
+const LOCK_FILE: &str = "lock";
+const WAL_DIR: &str = "log";
+const PARTIAL_WAL_DIR: &str = "log.partial";
+const STATE_DIR: &str = "state";
+
+/// State of a broker's exporters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExportingPhase {
+    /// They export.
+    #[default]
+    Exporting,
+    /// They export without reporting their progress: the next leader exports the same records again.
+    SoftPaused,
+    /// They export nothing.
+    Paused,
+}
+
+/// Records are private to the user that runs the broker. An existing directory keeps the permissions its
+/// owner gave it.
+fn create_private(dir: &Path) -> io::Result<()> {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    if let Some(parent) = parent {
+        std::fs::create_dir_all(parent)?;
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    sync_dir(parent.unwrap_or(Path::new(".")))
+}
+
+/// A broker's data directory, locked until this is dropped.
+#[derive(Debug)]
+pub struct DataDirectory {
+    path: PathBuf,
+    identity: Mutex<Identity>,
+    /// Reported in place of what the system says.
+    space: Option<watch::Receiver<DiskSpace>>,
+    _lock: Lock,
+}
+
+/// Unlocks the file when dropped. Closing it is not enough while a child process that has not begun its
+/// program yet holds it, too.
+#[derive(Debug)]
+struct Lock(File);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
+impl DataDirectory {
+    /// Creates or opens the directory for a node of a cluster with this many partitions.
+    pub fn open(
+        path: impl AsRef<Path>,
+        cluster_id: &str,
+        node_id: u64,
+        partitions: u32,
+    ) -> Result<Self, DataDirectoryError> {
+        let this = Self::open_for_rebuild(path, cluster_id, node_id, partitions)?;
+        let path = this.path.clone();
+        let io = |source| DataDirectoryError::Io { path: path.clone(), source };
+        if this.is_rebuild_unfinished().map_err(io)? {
+            return Err(DataDirectoryError::RebuildUnfinished { path });
+        }
+        remove_dir(&this.partial_wal_directory()).map_err(io)?;
+        for dir in [WAL_DIR, STATE_DIR] {
+            std::fs::create_dir_all(path.join(dir)).map_err(io)?;
+        }
+        sync_dir(&path).map_err(io)?;
+        Ok(this)
+    }
+
+    /// Like [`Self::open`], but also succeeds after an interrupted rebuild. Does not create `log/` and
+    /// `state/`.
+    pub fn open_for_rebuild(
+        path: impl AsRef<Path>,
+        cluster_id: &str,
+        node_id: u64,
+        partitions: u32,
+    ) -> Result<Self, DataDirectoryError> {
+        let path = path.as_ref().to_path_buf();
+        let io = |source| DataDirectoryError::Io { path: path.clone(), source };
+        create_private(&path).map_err(io)?;
+        let lock = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(path.join(LOCK_FILE))
+            .map_err(io)?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(DataDirectoryError::Locked { path }),
+            Err(TryLockError::Error(source)) => return Err(io(source)),
+        }
+        let lock = Lock(lock);
+        let identity = match std::fs::read(path.join(IDENTITY_FILE)) {
+            Ok(json) => Identity::parse(&path, &json)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                if has_data(&path).map_err(io)? {
+                    return Err(DataDirectoryError::IdentityMissing { path });
+                }
+                let identity = Identity::new(cluster_id, node_id, partitions);
+                identity.write(&path).map_err(io)?;
+                identity
+            }
+            Err(error) => return Err(io(error)),
+        };
+        if identity.cluster_id != cluster_id {
+            let found = identity.cluster_id;
+            return Err(DataDirectoryError::OtherCluster { path, found, expected: cluster_id.into() });
+        }
+        if identity.node_id != node_id {
+            return Err(DataDirectoryError::OtherNode { path, found: identity.node_id, expected: node_id });
+        }
+        if identity.partitions != partitions {
+            let found = identity.partitions;
+            return Err(DataDirectoryError::OtherPartitions { path, found, expected: partitions });
+        }
+        Ok(Self { path, identity: Mutex::new(identity), space: None, _lock: lock })
+    }
+
+    /// Reports this space in place of the disk's: a simulation must not depend on what else the disk holds.
+    pub fn with_space(self, space: watch::Receiver<DiskSpace>) -> Self {
+        Self { space: Some(space), ..self }
+    }
+
+    /// Created when the directory was first used; distinguishes a broker from one that lost its disk.
+    pub fn broker_uuid(&self) -> Uuid {
+        self.identity.lock().broker_uuid
+    }
+
+    /// The broker that the directory belongs to.
+    pub fn node_id(&self) -> NodeId {
+        NodeId(self.identity.lock().node_id)
+    }
+
+    /// What the directory knows about its cluster.
+    pub fn cluster_identity(&self) -> ClusterIdentity {
+        self.identity.lock().cluster.clone()
+    }
+
+    /// Stores the cluster's identity durably. Blocks. Calls must not overlap.
+    ///
+    /// # Errors
+    /// When the directory cannot be written; then either the earlier record or this one holds.
+    pub fn set_cluster_identity(&self, cluster: ClusterIdentity) -> io::Result<()> {
+        let known = self.identity.lock().clone();
+        debug_assert!(
+            known.cluster.uuid.is_none_or(|uuid| cluster.uuid == Some(uuid)),
+            "the cluster UUID changed"
+        );
+        debug_assert!(cluster.version >= known.cluster.version, "the cluster version fell");
+        let changed = known.with_cluster(cluster);
+        changed.write(&self.path)?;
+        *self.identity.lock() = changed;
+        Ok(())
+    }
+
+    /// The directory itself.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether the broker must not lead any partition.
+    ///
+    /// # Errors
+    /// When the directory cannot be read.
+    pub fn is_drained(&self) -> io::Result<bool> {
+        self.path.join(DRAINED_FILE).try_exists()
+    }
+
+    /// Records, durably, whether the broker must not lead any partition.
+    ///
+    /// # Errors
+    /// When the directory cannot be written; the earlier setting may or may not still hold.
+    pub fn set_drained(&self, drained: bool) -> io::Result<()> {
+        set_flag(&self.path, DRAINED_FILE, drained)
+    }
+
+    /// What the broker's exporters are to do.
+    ///
+    /// # Errors
+    /// When the directory cannot be read.
+    pub fn exporting(&self) -> io::Result<ExportingPhase> {
+        let is_there = |file| self.path.join(file).try_exists();
+        // Both files exist if a change was interrupted: then the phase that exports less is the safe one.
+        Ok(match (is_there(EXPORTING_PAUSED_FILE)?, is_there(EXPORTING_SOFT_PAUSED_FILE)?) {
+            (true, _) => ExportingPhase::Paused,
+            (false, true) => ExportingPhase::SoftPaused,
+            (false, false) => ExportingPhase::Exporting,
+        })
+    }
+
+    /// Records, durably, what the broker's exporters are to do.
+    ///
+    /// # Errors
+    /// When the directory cannot be written; the earlier setting may or may not still hold.
+    pub fn set_exporting(&self, phase: ExportingPhase) -> io::Result<()> {
+        // The new file is created before the old one is removed.
+        let soft = phase == ExportingPhase::SoftPaused;
+        if soft {
+            set_flag(&self.path, EXPORTING_SOFT_PAUSED_FILE, true)?;
+        }
+        set_flag(&self.path, EXPORTING_PAUSED_FILE, phase == ExportingPhase::Paused)?;
+        if soft { Ok(()) } else { set_flag(&self.path, EXPORTING_SOFT_PAUSED_FILE, false) }
+    }
+
+    /// Writes a JSON file for the owner of the directory, durably: after a crash it is either complete or
+    /// unchanged.
+    ///
+    /// # Errors
+    /// When the directory cannot be written.
+    pub fn write_file(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
+        write_json_atomically(&self.path, name, content)
+    }
+
+    /// Space on the disk that holds the directory.
+    ///
+    /// # Errors
+    /// When the system does not report it.
+    pub fn disk_space(&self) -> io::Result<DiskSpace> {
+        self.space.as_ref().map_or_else(|| DiskSpace::of(&self.path), |space| Ok(*space.borrow()))
+    }
+
+    /// Reserves this many bytes for when the disk is full, or releases them if 0. Blocks.
+    ///
+    /// # Errors
+    /// When there is no space for them; then nothing is reserved.
+    pub fn keep_reserve(&self, bytes: u64) -> io::Result<()> {
+        let path = self.path.join(RESERVE_FILE);
+        if bytes == 0 {
+            return remove_file(&path);
+        }
+        let file = File::options().create(true).truncate(false).write(true).open(&path)?;
+        let kept = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
+        if let Err(error) = kept {
+            // Nothing depends on the reserve: without it there is only a little less time to react to a full
+            // disk.
+            let _ = std::fs::remove_file(path);
+            return Err(error.into());
+        }
+        Ok(())
+    }
+
+    /// Where the write-ahead log is.
+    pub fn log_directory(&self) -> PathBuf {
+        self.path.join(WAL_DIR)
+    }
+
+    /// Where a replacement WAL is written.
+    pub(crate) fn partial_wal_directory(&self) -> PathBuf {
+        self.path.join(PARTIAL_WAL_DIR)
+    }
+
+    /// Where the state database is.
+    pub fn state_directory(&self) -> PathBuf {
+        self.path.join(STATE_DIR)
+    }
+}
+
+fn has_data(path: &Path) -> io::Result<bool> {
+    Ok(has_entries(&path.join(WAL_DIR))? || has_entries(&path.join(STATE_DIR))?)
+}

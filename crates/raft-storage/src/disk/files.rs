@@ -1,0 +1,55 @@
+//! Durable operations on small files and directories.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+
+use serde::Serialize;
+
+/// Writes the file under a temporary name, syncs and renames it, so that it appears complete or not at all.
+pub(crate) fn write_json_atomically(dir: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
+    let unfinished = dir.join(format!("{name}.new"));
+    let mut file = File::create(&unfinished)?;
+    serde_json::to_writer_pretty(&mut file, content)?;
+    file.write_all(b"\n")?;
+    file.sync_all()?;
+    std::fs::rename(&unfinished, dir.join(name))?;
+    sync_dir(dir)
+}
+
+/// Creates or removes, durably, a file whose mere presence is the flag.
+pub(crate) fn set_flag(dir: &Path, name: &str, set: bool) -> io::Result<()> {
+    let path = dir.join(name);
+    if set {
+        File::create(path)?;
+    } else {
+        remove_file(&path)?;
+    }
+    sync_dir(dir)
+}
+
+/// Removes the file, if it exists.
+pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
+    default_if_missing(std::fs::remove_file(path))
+}
+
+/// Removes the directory and everything in it, if it exists.
+pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
+    default_if_missing(std::fs::remove_dir_all(dir))
+}
+
+/// Whether the directory exists and is not empty.
+pub(crate) fn has_entries(dir: &Path) -> io::Result<bool> {
+    default_if_missing(std::fs::read_dir(dir).map(|mut entries| entries.next().is_some()))
+}
+
+pub(crate) fn sync_dir(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+fn default_if_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
+}

@@ -1,0 +1,267 @@
+//! Picks the next compaction, and decides whether deletes justify one. Pure.
+//!
+//! Up to `ONE_LEVEL_BYTES_MAX`, every compaction is a full one, so there is one level besides L0. A full
+//! compaction drops tombstones along with the rows that they delete, and lets lsm-tree rewrite stale blob
+//! files. With several levels, neither happens for a long time: lists scan millions of tombstones, and 41 MB
+//! of often replaced values took 587 MB. So a larger database is also compacted fully whenever that frees
+//! more than its tables take.
+//!
+//! Deletes also trigger a compaction before L0 is due: under light load, and at once when the disk is nearly
+//! full, since only deletes free space then.
+
+use std::io;
+
+use super::Sizes;
+use super::cost::CompactionCost;
+
+/// Fewer tombstones do no harm: a list scans a million in about a second.
+const DELETES_MIN: u64 = 100_000;
+/// The last of lsm-tree's seven levels.
+pub(super) const LAST_LEVEL: usize = 6;
+/// Bytes of tables that may be rewritten for each tombstone that is dropped.
+const BYTES_PER_DELETE: u64 = 512;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Compaction {
+    /// All of one level into another, with nothing between them: what is above is newer.
+    Down(usize, usize),
+    /// Some tables, as lsm-tree chooses them.
+    Levels,
+}
+
+/// What could be compacted next, best first, given the bytes in each level. Pure.
+pub(super) fn next_compactions(
+    levels: &[u64],
+    is_l0_due: bool,
+    one_level: bool,
+    sizes: Sizes,
+) -> Vec<Compaction> {
+    let (from, to) = towards_one_level(levels);
+    if one_level && from == 0 && !is_l0_due {
+        return Vec::new();
+    }
+    let mut compactions = if one_level { vec![Compaction::Down(from, to)] } else { Vec::new() };
+    // In debug builds, lsm-tree treats an empty level between others as a fault.
+    let above_gap = (1..LAST_LEVEL).rev().find(|level| levels[*level] > 0 && levels[level + 1] == 0);
+    compactions.push(above_gap.map_or(Compaction::Levels, |level| Compaction::Down(level, level + 1)));
+    if is_l0_due {
+        // Commits wait if there are too many L0 tables.
+        compactions.extend(l0_compactions(levels, LAST_LEVEL, sizes));
+    }
+    compactions
+}
+
+/// How L0 tables can be compacted above a level that is left alone: with what is already there, unless that
+/// is a lot, or with each other, which takes hardly more than their own size. Pure.
+pub(super) fn l0_compactions(levels: &[u64], below: usize, sizes: Sizes) -> impl Iterator<Item = Compaction> {
+    let first = (1..below).find(|level| levels[*level] > 0).unwrap_or(below);
+    let is_closed = first == below || sizes.is_large(levels[first]);
+    let to = (1..=first).rev().take(2).skip(usize::from(is_closed && first > 1));
+    to.map(|to| Compaction::Down(0, to))
+}
+
+/// The next step, from one level into another. The last level is by far the largest, so its turn comes last.
+pub(super) fn towards_one_level(levels: &[u64]) -> (usize, usize) {
+    let mut between = (1..LAST_LEVEL).filter(|level| levels[*level] > 0);
+    (between.next().unwrap_or(0), between.next().unwrap_or(LAST_LEVEL))
+}
+
+/// How many of these steps there are; at least one, since lsm-tree may have moved the L0 tables into the last
+/// level. Tables that are written meanwhile do not count, or compacting would go on for as long as writes do.
+/// Pure.
+pub(super) fn steps_to_one_level(levels: &[u64]) -> usize {
+    levels[..LAST_LEVEL].iter().filter(|bytes| **bytes > 0).count().max(1)
+}
+
+pub(super) fn fits_one_level(levels: &[u64], bytes_max: u64) -> bool {
+    levels[1..].iter().sum::<u64>() <= bytes_max
+}
+
+/// Whether to compact fully: if the tables are small, or if that frees more than they take. The estimate
+/// reads a little of each table, so it is made only when L0 is due and there are that many `dead` bytes of
+/// blobs.
+pub(super) fn wants_one_level(
+    levels: &[u64],
+    bytes_max: u64,
+    is_l0_due: bool,
+    dead: u64,
+    all: impl FnOnce() -> io::Result<CompactionCost>,
+) -> io::Result<bool> {
+    let may_pay = is_l0_due && dead >= levels.iter().sum();
+    Ok(fits_one_level(levels, bytes_max) || (may_pay && all().map(|all| all.dead >= all.tables)?))
+}
+
+/// The inputs for deciding whether to compact because of deletes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Deletes {
+    /// Deletes since the last time.
+    pub(super) count: u64,
+    /// An L0 compaction has dropped other tombstones since then. The blob files of what they deleted are
+    /// freed only by the next compaction, and there may be none.
+    pub(super) has_dead: bool,
+    pub(super) table_bytes: u64,
+    pub(super) fit_one_level: bool,
+    pub(super) load_is_light: bool,
+    pub(super) space_is_low: bool,
+}
+
+impl Deletes {
+    pub(super) fn are_worth_compacting(self) -> bool {
+        let Self { count, has_dead, table_bytes, fit_one_level, load_is_light, space_is_low } = self;
+        let are_many = count >= DELETES_MIN && count.saturating_mul(BYTES_PER_DELETE) >= table_bytes;
+        (space_is_low && (count > 0 || has_dead)) || (load_is_light && are_many && fit_one_level)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsm::compactor::{L0_THRESHOLD, ONE_LEVEL_BYTES_MAX};
+
+    const MB: u64 = 1 << 20;
+    const SIZES: Sizes =
+        Sizes { file_bytes: 16 * MB, one_level_bytes_max: ONE_LEVEL_BYTES_MAX, memory_bytes_max: 0 };
+
+    #[test]
+    fn large_database_has_several_levels_unless_one_pays() {
+        let table = [
+            ([128 * MB, 0, 0, 0, 0, 0, 0], 4, 0, true),
+            // L0 tables do not count: they are compacted whatever that takes.
+            ([128 * MB, 0, 0, 0, 0, 0, 290 * MB], 4, 0, true),
+            ([0, 0, 0, 0, 0, 20 * MB, 290 * MB], 0, 0, false),
+            ([128 * MB, 0, 0, 0, 0, 0, 400 * MB], 4, 300 * MB, false),
+            ([128 * MB, 0, 0, 0, 0, 0, 400 * MB], 4, 600 * MB, true),
+            ([96 * MB, 0, 0, 0, 0, 0, 400 * MB], 3, 600 * MB, false),
+        ];
+        for (levels, l0_tables, dead, expected) in table {
+            let all =
+                || Ok(CompactionCost { tables: levels.iter().sum(), dead, ..CompactionCost::default() });
+            let is_l0_due = l0_tables >= L0_THRESHOLD;
+            let one_level = wants_one_level(&levels, ONE_LEVEL_BYTES_MAX, is_l0_due, dead, all).unwrap();
+            assert_eq!(one_level, expected, "{levels:?} {dead}");
+        }
+    }
+
+    #[test]
+    fn tables_are_not_read_for_few_dead_blobs() {
+        let levels = [128 * MB, 0, 0, 0, 0, 0, 400 * MB];
+        let all = || panic!("read");
+        assert!(!wants_one_level(&levels, ONE_LEVEL_BYTES_MAX, true, 527 * MB, all).unwrap());
+    }
+
+    #[test]
+    fn full_compaction_takes_one_step_per_level() {
+        let table = [
+            ([MB, 0, 0, 0, 0, 0, 300 * MB], 1),
+            ([MB, 0, 0, 0, 5 * MB, 60 * MB, 150 * MB], 3),
+            // lsm-tree moved the new table.
+            ([0, 0, 0, 0, 0, 0, 300 * MB], 1),
+            ([0, 0, 0, 0, 0, 60 * MB, 150 * MB], 1),
+        ];
+        for (mut levels, steps) in table {
+            assert_eq!(steps_to_one_level(&levels), steps, "{levels:?}");
+            for _ in 0..steps {
+                let (from, to) = towards_one_level(&levels);
+                levels[to] += std::mem::take(&mut levels[from]);
+            }
+            assert_eq!(levels[..LAST_LEVEL], [0; LAST_LEVEL]);
+        }
+    }
+
+    #[test]
+    fn prefers_full_compaction_then_partial() {
+        use Compaction::{Down, Levels};
+        let table = [
+            ([MB, 0, 0, 0, 0, 0, 300 * MB], 4, true, vec![Down(0, 6), Levels, Down(0, 5)]),
+            ([MB, 0, 0, 0, 0, 0, 300 * MB], 3, true, vec![]),
+            // The database has shrunk, or the levels were made while there was no space.
+            (
+                [MB, 0, 0, 0, 5 * MB, 60 * MB, 150 * MB],
+                4,
+                true,
+                vec![Down(4, 5), Levels, Down(0, 4), Down(0, 3)],
+            ),
+            ([MB, 0, 0, 0, 0, 60 * MB, 150 * MB], 3, true, vec![Down(5, 6), Levels]),
+            ([MB, 0, 0, 0, 5 * MB, 60 * MB, 900 * MB], 4, false, vec![Levels, Down(0, 4), Down(0, 3)]),
+            // Levels written alongside a large compaction.
+            ([MB, 0, 0, 5 * MB, 60 * MB, 0, 900 * MB], 4, false, vec![Down(4, 5), Down(0, 3), Down(0, 2)]),
+            ([MB, 0, 0, 5 * MB, 0, 60 * MB, 900 * MB], 3, false, vec![Down(3, 4)]),
+            ([MB, 0, 0, 0, 0, 0, 900 * MB], 3, false, vec![Levels]),
+        ];
+        for (levels, l0_tables, one_level, compactions) in table {
+            let is_l0_due = l0_tables >= L0_THRESHOLD;
+            assert_eq!(next_compactions(&levels, is_l0_due, one_level, SIZES), compactions, "{levels:?}");
+        }
+    }
+
+    #[test]
+    fn l0_joins_the_top_level_until_it_is_large() {
+        let table = [
+            ([MB, 0, 0, 0, 0, 0, MB], 6, vec![5]),
+            ([MB, 0, 0, 0, 0, 900 * MB, MB], 5, vec![4]),
+            // Into the empty level above if there are too many values to rewrite.
+            ([MB, 0, 0, 0, 600 * MB, 900 * MB, MB], 5, vec![4, 3]),
+            ([MB, 0, 0, 0, 601 * MB, 900 * MB, MB], 5, vec![3]),
+            ([MB, 0, 0, MB, 601 * MB, 900 * MB, MB], 5, vec![3, 2]),
+            ([MB, 601 * MB, MB, MB, MB, 900 * MB, MB], 5, vec![1]),
+        ];
+        for (levels, below, to) in table {
+            let compactions: Vec<_> = to.into_iter().map(|to| Compaction::Down(0, to)).collect();
+            assert_eq!(
+                l0_compactions(&levels, below, SIZES).collect::<Vec<_>>(),
+                compactions,
+                "{levels:?} {below}"
+            );
+        }
+    }
+
+    #[test]
+    fn no_compaction_skips_a_nonempty_level() {
+        // Each level is empty, small or large.
+        for shape in 0..3usize.pow(7) {
+            let levels = [0, 1, 2, 3, 4, 5, 6].map(|level| [0, MB, 900 * MB][shape / 3usize.pow(level) % 3]);
+            let (from, to) = towards_one_level(&levels);
+            let mut compactions = vec![Compaction::Down(from, to)];
+            compactions.extend(
+                [false, true].into_iter().flat_map(|one| next_compactions(&levels, true, one, SIZES)),
+            );
+            compactions.extend(l0_compactions(&levels, LAST_LEVEL - 1, SIZES));
+            for compaction in compactions {
+                let Compaction::Down(from, to) = compaction else { continue };
+                assert!(
+                    from < to && levels[from + 1..to].iter().all(|bytes| *bytes == 0),
+                    "{compaction:?} {levels:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn deletes_trigger_compaction_when_idle_or_low_on_space() {
+        let many = Deletes {
+            count: 1_000_000,
+            has_dead: false,
+            table_bytes: 390 * MB,
+            fit_one_level: true,
+            load_is_light: true,
+            space_is_low: false,
+        };
+        let few = Deletes { count: 500_000, ..many };
+        let table = [
+            (many, true),
+            (few, false),
+            (Deletes { table_bytes: 200 * MB, ..few }, true),
+            (Deletes { fit_one_level: false, ..many }, false),
+            (Deletes { load_is_light: false, ..many }, false),
+            (Deletes { count: 1, load_is_light: false, space_is_low: true, ..many }, true),
+            (Deletes { count: 0, space_is_low: true, ..many }, false),
+            (Deletes { count: 0, has_dead: true, space_is_low: true, ..many }, true),
+            (Deletes { count: 0, has_dead: true, ..many }, false),
+            (Deletes { count: 1, fit_one_level: false, space_is_low: true, ..many }, true),
+            (Deletes { count: 90_000, table_bytes: MB, ..many }, false),
+        ];
+        for (deletes, worth_it) in table {
+            assert_eq!(deletes.are_worth_compacting(), worth_it, "{deletes:?}");
+        }
+    }
+}

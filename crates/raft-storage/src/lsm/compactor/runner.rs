@@ -1,0 +1,210 @@
+//! Runs one compaction: checks its cost, reserves disk space, and releases what it replaced.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Once};
+
+use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, PullDown};
+use lsm_tree::file::BLOBS_FOLDER;
+use lsm_tree::{AbstractTree, TableId};
+
+use super::cost::CompactionCost;
+use super::picker::{Compaction, LAST_LEVEL, l0_compactions};
+use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, L0_THRESHOLD, LARGE_COMPACTION_THREAD, Worker};
+use crate::disk::files::sync_dir;
+use crate::disk::gradual_release::release;
+use crate::disk::is_full;
+use crate::lsm::failure::is_transient;
+use crate::lsm::reservation::Reservation;
+use crate::lsm::tree::io_error;
+
+/// Number of tables in a large database. lsm-tree examines every range of them in a level before it chooses
+/// some.
+const TABLES: u64 = 1000;
+
+impl Worker {
+    pub(super) fn try_compaction(&self, compaction: Compaction) -> io::Result<Attempt> {
+        let tree = &self.tree;
+        let before = tree.current_version();
+        // Only lsm-tree can implement a strategy like this: the types of its arguments have no public name
+        // (3.1.10). `PullDown` is hidden and meant for lsm-tree's tests. It compacts two whole levels through
+        // the ordinary code, and does not check that the levels between them are empty.
+        let strategy: Arc<dyn CompactionStrategy> = match compaction {
+            Compaction::Down(from, to) => {
+                let skips_tables = before.iter_levels().take(to).skip(from + 1).any(|level| level.size() > 0);
+                assert!(from < to && !skips_tables, "{compaction:?} would let old rows shadow new ones");
+                Arc::new(PullDown(from as u8, to as u8))
+            }
+            Compaction::Levels => {
+                let bytes: u64 = self.bytes_of_levels().iter().sum();
+                let file_bytes = (bytes / TABLES).max(self.sizes.file_bytes);
+                let threshold = self.l0_threshold();
+                // The size limit of levels is the product of the two.
+                let file_bytes = file_bytes * L0_THRESHOLD as u64 / threshold as u64;
+                Arc::new(
+                    Leveled::default().with_l0_threshold(threshold as u8).with_table_target_size(file_bytes),
+                )
+            }
+        };
+        let cost = match strategy.choose(&before, tree.tree_config(), &Default::default()) {
+            Choice::DoNothing => return Ok(Attempt::Nothing),
+            Choice::Merge(tables) => self.cost(|table| tables.table_ids.contains(&table))?,
+            Choice::Move(_) | Choice::Drop(_) => CompactionCost::default(),
+        };
+        if !self.has_space(compaction, cost) {
+            return Ok(Attempt::LacksSpace);
+        }
+        self.lacks_space.store(false, Relaxed);
+        let number = before.id();
+        drop(before);
+        let attempt = match compaction {
+            Compaction::Down(from, LAST_LEVEL) if self.sizes.is_large(cost.written()) => {
+                self.compact_large(from, cost)?
+            }
+            _ => self.compact(strategy, cost)?,
+        };
+        Ok(if tree.current_version().id() == number { attempt } else { Attempt::Compacted })
+    }
+
+    /// Whether there is space for a compaction, on the disk and in memory.
+    pub(super) fn has_space(&self, compaction: Compaction, cost: CompactionCost) -> bool {
+        // Sealed memtables were promised space for their tables, and are still to be written.
+        let sealed = self.memtables.unwritten() as u64 * FILES_OF_MEMTABLE * self.sizes.file_bytes;
+        let (written, throttle) = (cost.written(), &self.throttle);
+        // Writes wait only for compactions of L0 tables.
+        let is_awaited = matches!(compaction, Compaction::Down(_, ..LAST_LEVEL));
+        let has_space = match self.sizes.is_large(written) && !is_awaited {
+            true => throttle.has_space_beside_writes(written + sealed),
+            false => throttle.has_space_beside_others(written + sealed),
+        } && cost.memory <= self.sizes.memory_bytes_max;
+        if !has_space && cost.values > 0 {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    bytes = written,
+                    memory = cost.memory,
+                    "replaced values stay on the disk for now: there is not enough disk space or memory to rewrite their blob files"
+                );
+            });
+        }
+        has_space
+    }
+
+    /// Compacts a level into the last one, and L0 concurrently.
+    fn compact_large(&self, from: usize, cost: CompactionCost) -> io::Result<Attempt> {
+        // This keeps levels free above it for the L0 tables.
+        let next_to_last = LAST_LEVEL - 1;
+        let is_there = from == next_to_last
+            || self.bytes_of_levels()[from] == 0
+            || self.try_compaction(Compaction::Down(from, next_to_last))? == Attempt::Compacted;
+        if !is_there || !self.has_space(Compaction::Down(next_to_last, LAST_LEVEL), cost) {
+            return Ok(Attempt::LacksSpace);
+        }
+        std::thread::scope(|scope| {
+            let compaction = || self.compact(Arc::new(PullDown(next_to_last as u8, LAST_LEVEL as u8)), cost);
+            let thread = std::thread::Builder::new().name(LARGE_COMPACTION_THREAD.into());
+            let Ok(large) = thread.spawn_scoped(scope, compaction) else {
+                // The system has no thread to spare right now. The compaction is tried again with the next
+                // tables.
+                return Ok(Attempt::Nothing);
+            };
+            if let Err(error) = self.compact_l0_until(next_to_last, || large.is_finished())
+                && !is_transient(&error)
+            {
+                // Reported now: the other compaction may take minutes.
+                self.fail(error);
+            }
+            large.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// Compacts L0 whenever it is due, but leaves the levels from `below` on alone.
+    fn compact_l0_until(&self, below: usize, is_over: impl Fn() -> bool) -> io::Result<()> {
+        let mut compactions = 0;
+        while !is_over() {
+            let levels = self.bytes_of_levels();
+            if self.is_l0_due() && self.try_compactions(l0_compactions(&levels, below, self.sizes))? {
+                compactions += 1;
+                self.throttle.falling_behind(compactions > 1);
+            } else {
+                std::thread::sleep(INTERVAL);
+            }
+        }
+        self.throttle.falling_behind(false);
+        Ok(())
+    }
+
+    /// Does nothing if others have just taken the space.
+    fn compact(&self, strategy: Arc<dyn CompactionStrategy>, cost: CompactionCost) -> io::Result<Attempt> {
+        self.memtables.check()?;
+        let tree = &self.tree;
+        // One of the tables that this compaction replaces: when they go, the space that the compaction takes
+        // is given back.
+        let replaced = match strategy.choose(&tree.current_version(), tree.tree_config(), &Default::default())
+        {
+            Choice::Merge(tables) => tables.table_ids.iter().min().copied(),
+            _ => None,
+        };
+        let file = replaced.map(|table| tree.file_of_table(table));
+        let cancel = || file.iter().for_each(|file| self.throttle.borrowed.cancel(file));
+        file.iter().for_each(|file| self.throttle.borrowed.borrow(file.clone(), cost.written()));
+        // No space is reserved for tombstones: the filter shrinks the reservation, and never sees them.
+        if let Err(error) = Reservation::reserve(tree.path(), cost.written() - cost.deletes) {
+            cancel();
+            if is_full(&error) {
+                return Ok(Attempt::LacksSpace);
+            }
+            // Not every system can reserve space: then the compaction waits when there is none left.
+        }
+        // Tables that become superfluous are freed along with this version, here, and not under the lock that
+        // all reads and writes take.
+        let (before, files_before) = (tree.current_version(), tree.files());
+        let compacted = {
+            let _writing = self.files.writing();
+            let compacted = tree.compact(strategy, tree.gc_watermark()).map_err(io_error);
+            self.files.finish(tree.files());
+            // The compaction filter has synced this directory before the manifest, but cannot report a
+            // failure.
+            compacted.and_then(|()| sync_dir(&tree.path().join(BLOBS_FOLDER)))
+        };
+        self.release_replaced(files_before);
+        self.memtables.release_obsolete();
+        if tree.l0_run_count() < before.l0().run_count() {
+            self.memtables.reset_small_tables();
+        }
+        // There may have been nothing left to compact.
+        drop(Reservation::take());
+        if tree.current_version().iter_tables().any(|table| Some(table.id()) == replaced) {
+            cancel();
+        }
+        match compacted {
+            Err(error) if is_transient(&error) => {
+                self.files.leave();
+                Ok(Attempt::LacksSpace)
+            }
+            compacted => compacted.map(|()| Attempt::Compacted),
+        }
+    }
+
+    /// Has those of these files that have left the tree freed gradually, once lsm-tree deletes them.
+    fn release_replaced(&self, files: Vec<PathBuf>) {
+        let kept: HashSet<_> = self.tree.files().into_iter().collect();
+        let replaced = files.into_iter().filter(|file| !kept.contains(file));
+        replaced.flat_map(|file| File::options().write(true).open(file)).map(Arc::new).for_each(release);
+    }
+
+    pub(super) fn bytes_of_levels(&self) -> Vec<u64> {
+        self.tree.current_version().iter_levels().map(|level| level.size()).collect()
+    }
+
+    fn cost(&self, is_input: impl Fn(TableId) -> bool) -> io::Result<CompactionCost> {
+        CompactionCost::of(&self.tree, is_input).map_err(io_error)
+    }
+
+    pub(super) fn cost_of_all(&self) -> io::Result<CompactionCost> {
+        self.cost(|_| true)
+    }
+}

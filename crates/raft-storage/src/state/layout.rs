@@ -1,0 +1,216 @@
+//! The layout of the state database.
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `f` | format of this layout, u32 |
+//! | `p` partition u32 | [`PartitionRow`]: what is applied, counts, and the running checksum |
+//! | `m` partition u32 | JSON of openraft's stored membership; separate: it is large and rarely changes |
+//! | `g` scope | empty; this generation is not (or no longer) live and is to be dropped |
+//! | `r` scope, key | version u64, position u64, value |
+//! | `a` scope, number u64 | responses to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` with the write's fingerprint as an extra field |
+//! | `c` scope, position u64 of the last event | event count u32, then each `WatchEvent` length-delimited |
+//!
+//! A *scope* is (partition u32, generation u32). Integers are big-endian in keys, so that they sort, and
+//! little-endian in values.
+//!
+//! All of it is in one tree. One tree per partition would cost files, memory and tens of milliseconds each to
+//! create; one per kind would write four small tables where this writes a large one, and every table written
+//! holds up applies and reads while lsm-tree syncs.
+
+use std::io;
+
+use evenkeel_protocol::internal::v1 as internal;
+use prost::Message;
+
+use crate::lsm::database::StateView;
+use crate::type_config::{GroupId, raft};
+
+/// Version of everything described here.
+pub(crate) const FORMAT: u32 = 3;
+pub(crate) const FORMAT_KEY: &[u8] = b"f";
+
+/// Bytes of a record's value before the user's part: version and position.
+pub(crate) const RECORD_HEAD_BYTES: usize = 16;
+
+/// Longest key of a record that the layout can hold; far above what gateways accept.
+pub(crate) const KEY_BYTES_MAX: usize = 32 * 1024;
+
+/// The kinds of keys that have a scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Kind {
+    Garbage = b'g',
+    Record = b'r',
+    Responses = b'a',
+    Change = b'c',
+}
+
+/// Which of a partition's states a key belongs to: installing a snapshot begins a new generation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Scope {
+    pub partition: GroupId,
+    pub generation: u32,
+}
+
+impl Scope {
+    /// Bytes of a key before its own part.
+    pub(crate) const PREFIX_BYTES: usize = 9;
+
+    pub(crate) fn prefix(self, kind: Kind) -> [u8; Self::PREFIX_BYTES] {
+        let mut prefix = [kind as u8; Self::PREFIX_BYTES];
+        prefix[1..5].copy_from_slice(&self.partition.to_be_bytes());
+        prefix[5..].copy_from_slice(&self.generation.to_be_bytes());
+        prefix
+    }
+
+    /// First key after those of this kind: generations never reach `u32::MAX`.
+    pub(crate) fn end(self, kind: Kind) -> [u8; Self::PREFIX_BYTES] {
+        let generation = self.generation.saturating_add(1);
+        Self { generation, ..self }.prefix(kind)
+    }
+
+    pub(crate) fn key(self, kind: Kind, suffix: &[u8]) -> Vec<u8> {
+        let mut key = Vec::with_capacity(Self::PREFIX_BYTES + suffix.len());
+        key.extend_from_slice(&self.prefix(kind));
+        key.extend_from_slice(suffix);
+        key
+    }
+
+    pub(crate) fn number_key(self, kind: Kind, number: u64) -> [u8; Self::PREFIX_BYTES + 8] {
+        let mut key = [0; Self::PREFIX_BYTES + 8];
+        key[..Self::PREFIX_BYTES].copy_from_slice(&self.prefix(kind));
+        key[Self::PREFIX_BYTES..].copy_from_slice(&number.to_be_bytes());
+        key
+    }
+
+    /// The scope in a key.
+    pub(crate) fn of_key(key: &[u8]) -> io::Result<Self> {
+        let mut numbers = Cursor(key.get(1..).unwrap_or_default());
+        Ok(Self { partition: numbers.u32_be()?, generation: numbers.u32_be()? })
+    }
+}
+
+pub(crate) fn row_key(partition: GroupId) -> [u8; 5] {
+    let mut key = [b'p'; 5];
+    key[1..].copy_from_slice(&partition.to_be_bytes());
+    key
+}
+
+pub(crate) fn membership_key(partition: GroupId) -> [u8; 5] {
+    let mut key = [b'm'; 5];
+    key[1..].copy_from_slice(&partition.to_be_bytes());
+    key
+}
+
+/// The number after the scope in a key of responses or changes.
+pub(crate) fn number_of_key(key: &[u8]) -> io::Result<u64> {
+    let tail = key.get(Scope::PREFIX_BYTES..).and_then(|tail| tail.try_into().ok());
+    tail.map(u64::from_be_bytes).ok_or_else(|| damaged("key without its number"))
+}
+
+pub(crate) fn encode_record(version: u64, position: u64, value: &[u8]) -> Vec<u8> {
+    let mut stored = Vec::with_capacity(RECORD_HEAD_BYTES + value.len());
+    stored.extend_from_slice(&version.to_le_bytes());
+    stored.extend_from_slice(&position.to_le_bytes());
+    stored.extend_from_slice(value);
+    stored
+}
+
+/// What a precondition can compare. Both are 0 for a record that does not exist.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RecordHead {
+    pub version: u64,
+    pub position: u64,
+}
+
+/// The head of a stored record.
+pub(crate) fn record_head(stored: &[u8]) -> io::Result<RecordHead> {
+    let mut numbers = Cursor(stored);
+    Ok(RecordHead { version: numbers.u64_le()?, position: numbers.u64_le()? })
+}
+
+/// Reads numbers off the front of bytes from disk or network.
+pub(crate) struct Cursor<'a>(pub(crate) &'a [u8]);
+
+impl Cursor<'_> {
+    fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let (head, rest) = self.0.split_first_chunk::<N>().ok_or_else(|| damaged("value is truncated"))?;
+        self.0 = rest;
+        Ok(*head)
+    }
+
+    pub(crate) fn u32_be(&mut self) -> io::Result<u32> {
+        self.take().map(u32::from_be_bytes)
+    }
+
+    pub(crate) fn u32_le(&mut self) -> io::Result<u32> {
+        self.take().map(u32::from_le_bytes)
+    }
+
+    pub(crate) fn u64_le(&mut self) -> io::Result<u64> {
+        self.take().map(u64::from_le_bytes)
+    }
+}
+
+/// Row `p`: a partition's state apart from its records. Written in every apply batch.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct PartitionRow {
+    #[prost(uint32, tag = "1")]
+    pub generation: u32,
+    #[prost(message, optional, tag = "2")]
+    pub applied: Option<internal::LogId>,
+    #[prost(uint64, tag = "3")]
+    pub records_count: u64,
+    /// Changes at this position and later are kept.
+    #[prost(uint64, tag = "4")]
+    pub changes_first: u64,
+    #[prost(uint64, tag = "5")]
+    pub changes_count: u64,
+    #[prost(uint64, tag = "6")]
+    pub changes_bytes: u64,
+    #[prost(message, repeated, tag = "7")]
+    pub exported: Vec<internal::ExportedPosition>,
+    /// Position of the last change, kept or not. `None` if that change is older than this field.
+    #[prost(uint64, optional, tag = "8")]
+    pub changes_last: Option<u64>,
+    /// With `checksum`, the [running checksum](super::checksum). Release 0.1.0 drops both whenever it writes
+    /// the row, so a value that is present belongs to `applied`.
+    #[prost(uint64, tag = "9")]
+    pub checksum_since: u64,
+    #[prost(fixed64, optional, tag = "10")]
+    pub checksum: Option<u64>,
+}
+
+impl PartitionRow {
+    /// The row of a partition to which nothing has been applied.
+    pub(crate) fn empty(generation: u32) -> Self {
+        Self { generation, changes_first: 1, changes_last: Some(0), ..Self::default() }
+    }
+
+    pub(crate) fn parse(partition: GroupId, row: &[u8]) -> io::Result<Self> {
+        Self::decode(row).map_err(|e| damaged(format!("row of partition {partition}: {e}")))
+    }
+
+    /// The row that describes the partition's other rows in this view. The generation that it names is
+    /// complete there, because a generation is dropped only after the row names another.
+    pub(crate) fn of_view(view: &dyn StateView, partition: GroupId) -> io::Result<Self> {
+        view.get(&row_key(partition))?.map_or(Ok(Self::empty(0)), |row| Self::parse(partition, &row))
+    }
+
+    /// Index of the last applied entry, 0 if there is none.
+    pub(crate) fn position(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index)
+    }
+}
+
+pub(crate) fn encode_membership(membership: &raft::StoredMembership) -> io::Result<Vec<u8>> {
+    serde_json::to_vec(membership).map_err(io::Error::other)
+}
+
+pub(crate) fn decode_membership(json: &[u8]) -> io::Result<raft::StoredMembership> {
+    serde_json::from_slice(json).map_err(|e| damaged(format!("membership: {e}")))
+}
+
+pub(crate) fn damaged(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("state database: {}", what.into()))
+}
