@@ -161,7 +161,7 @@ pub(crate) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || StateStore::open(dir.path(), StoreOptions::default());
         let table = with_table(dir.path(), &KEY);
-        let whole = std::fs::read(&table).unwrap();
+        let intact = std::fs::read(&table).unwrap();
         flip_bit(&table);
         let store = open().unwrap();
         let damage = tokio::time::timeout(Duration::from_secs(30), store.damage()).await.unwrap();
@@ -171,7 +171,7 @@ pub(crate) mod tests {
         for _ in 0..2 {
             assert_eq!(open().err().unwrap().to_string(), reported);
         }
-        std::fs::write(&table, whole).unwrap();
+        std::fs::write(&table, intact).unwrap();
         open().unwrap();
         assert!(!is_suspect(dir.path()).unwrap());
     }

@@ -154,15 +154,15 @@ mod tests {
             let files = files(&tree.path().join(kind));
             assert!(!files.is_empty(), "no file of {kind:?}");
             for path in files {
-                let whole = std::fs::read(&path).unwrap();
-                for flipped in (0..whole.len()).step_by(whole.len() / 997) {
-                    let mut bytes = whole.clone();
+                let intact = std::fs::read(&path).unwrap();
+                for flipped in (0..intact.len()).step_by(intact.len() / 997) {
+                    let mut bytes = intact.clone();
                     bytes[flipped] ^= 1;
                     std::fs::write(&path, &bytes).unwrap();
                     let found = find_damage(tree).unwrap();
                     assert!(found.is_some_and(|damage| damage.path == path), "{kind:?} at {flipped}");
                 }
-                std::fs::write(&path, &whole).unwrap();
+                std::fs::write(&path, &intact).unwrap();
             }
         }
     }

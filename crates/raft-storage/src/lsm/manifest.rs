@@ -75,21 +75,21 @@ mod tests {
         let current = tree.join(CURRENT_VERSION_FILE);
         let number = u64::from_le_bytes(*std::fs::read(&current).unwrap().first_chunk().unwrap());
         for path in [tree.join(format!("v{number}")), current] {
-            let whole = std::fs::read(&path).unwrap();
+            let intact = std::fs::read(&path).unwrap();
             let file = File::options().write(true).open(&path).unwrap();
             let put = |place: usize, byte: u8| file.write_all_at(&[byte], place as u64).unwrap();
-            for (place, byte) in whole.iter().enumerate() {
+            for (place, byte) in intact.iter().enumerate() {
                 for bit in 0..8 {
                     put(place, byte ^ (1u8 << bit));
                     assert!(check(&tree).is_err(), "bit {bit} of byte {place} of {}", path.display());
                 }
                 put(place, *byte);
             }
-            put(0, !whole[0]);
+            put(0, !intact[0]);
             let refused = open().err().unwrap();
             let names_the_list = refused.to_string().contains("or current beside it");
             assert!(refused.is_damage() && names_the_list, "{refused}");
-            put(0, whole[0]);
+            put(0, intact[0]);
         }
         assert_eq!(std::fs::read_dir(tree.join(TABLES_FOLDER)).unwrap().count(), 3);
         open().unwrap();

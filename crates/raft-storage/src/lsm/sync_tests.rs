@@ -24,7 +24,7 @@ const SHIM: &str = r#"
 #include <sys/prctl.h>
 #include <unistd.h>
 
-static void tell(const char *call, const char *path) {
+static void report(const char *call, const char *path) {
     char thread[16] = "";
     int calls = open(getenv("CALLS"), O_WRONLY | O_APPEND | O_CREAT, 0600);
     prctl(PR_GET_NAME, thread);
@@ -36,13 +36,13 @@ int fsync(int fd) {
     int (*real)(int) = dlsym(RTLD_NEXT, "fsync");
     char link[32], path[PATH_MAX] = "";
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
-    if (readlink(link, path, sizeof path - 1) > 0) tell("fsync", path);
+    if (readlink(link, path, sizeof path - 1) > 0) report("fsync", path);
     return real(fd);
 }
 
 int unlink(const char *path) {
     int (*real)(const char *) = dlsym(RTLD_NEXT, "unlink");
-    tell("unlink", path);
+    report("unlink", path);
     return real(path);
 }
 "#;

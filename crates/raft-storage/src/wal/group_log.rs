@@ -311,7 +311,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         self.clone()
     }
 
-    /// [`super::votes`] explains what is waited for.
+    /// `votes.rs` explains what is waited for.
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let awaited = {
             let mut core = self.wal().core.lock();

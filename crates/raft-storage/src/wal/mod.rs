@@ -3,8 +3,8 @@
 //! # Layout
 //!
 //! The WAL is a directory of segments `<sequence, 20 digits>.log`, numbered without gaps. A segment is a
-//! header ([`segment`]), a checkpoint (the state of every group when the segment began: vote, committed,
-//! purged, range of entries), then batches ([`batches`]) of frames ([`frame`]) in the order in which they
+//! header (`segment`), a checkpoint (the state of every group when the segment began: vote, committed,
+//! purged, range of entries), then batches (`batches`) of frames (`frame`) in the order in which they
 //! were queued:
 //!
 //! ```text
@@ -22,9 +22,9 @@
 //!
 //! For every group `purged ≤ durable ≤ applied ≤ committed ≤ appended`. The WAL stores purged, committed (a
 //! hint for restart, never ahead of the truth) and appended. Durable and applied belong to the state machine,
-//! which lets the WAL purge only what is in its tables on disk. Flushed is what [`committer`] has reported.
+//! which lets the WAL purge only what is in its tables on disk. Flushed is what `committer` has reported.
 //! It may lag behind applied, since an entry is committed once a majority has it, even without this replica:
-//! after a crash the state may be ahead of the WAL ([`state_ahead`]).
+//! after a crash the state may be ahead of the WAL (`state_ahead`).
 //!
 //! # Durability
 //!
@@ -32,21 +32,21 @@
 //! caller. Meanwhile the next batch accumulates. Small batches go into preallocated space, so that most syncs
 //! leave the file's length and blocks unchanged and the file system has only the data to write. A segment's
 //! header and checkpoint are durable before its name is, and its name before its first frame. Appends,
-//! truncations and most votes ([`votes`]) are reported when durable; purges and committed positions go with
+//! truncations and most votes (`votes`) are reported when durable; purges and committed positions go with
 //! the next batch. A batch that finds the disk full waits for space. Any other failed write, and any failed
 //! sync, is fatal: nothing is retried.
 //!
 //! # Recovery
 //!
 //! An invalid batch with no later one anywhere is a torn write: it was never acknowledged, and the WAL
-//! continues in its place. Anything else that is invalid is corruption and stops the start ([`recovery`]).
-//! [`damage`] finds out which groups are affected; [`copy`] writes a new WAL without them.
+//! continues in its place. Anything else that is invalid is corruption and stops the start (`recovery`).
+//! `damage` finds out which groups are affected; `copy` writes a new WAL without them.
 //!
 //! # Space
 //!
 //! A segment is deleted, oldest first, once it holds no live entry. Since every segment begins with a
 //! checkpoint, votes and positions never hold an old one back. Entries of slow or idle groups that do are
-//! written again at the end of the WAL ([`rewrite`]).
+//! written again at the end of the WAL (`rewrite`).
 //!
 //! The location of each live entry is kept in memory, at some 100 bytes per entry. How many there are depends
 //! on how far the callers purge.

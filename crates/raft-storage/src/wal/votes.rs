@@ -21,7 +21,7 @@
 //!   follow an older leader again. That leader finds no majority: every majority includes a replica of the
 //!   one that elected its successor, whose votes were durable.
 //! - The very first vote is waited for nevertheless. Without any vote, a replica passes for new after a
-//!   crash, and for one that never answered a leader, although that leader may rely on the answer for a
+//!   crash, and for one that never responded to a leader, although that leader may rely on that for a
 //!   lease.
 //!
 //! As soon as a vote is saved, openraft also treats everything that was appended earlier as durable. So only

@@ -186,7 +186,7 @@ struct Worker {
     /// Tombstones that do not justify another full compaction: the last one could not drop them, because a
     /// view still needed the rows that they delete.
     deletes_left: u64,
-    /// See [`Deletes::has_dead`].
+    /// See [`picker::Deletes::has_dead`].
     has_dead: bool,
 }
 

@@ -21,19 +21,19 @@ fn receive_bad_bytes(version: ClusterVersion) {
     let store = StateStore::open_simulated(&SimulatedState::new(), small()).unwrap();
     drop(entered);
     store.set_cluster_version(version);
-    let whole = runtime.block_on(async {
+    let intact = runtime.block_on(async {
         let mut partition = Partition::open(&store, 1);
         partition.apply_entries(vec![membership(1)]).await;
         partition.apply(&["#1.5 put a x", "put b y", "put b z", "#2.1 put c x absent"]).await;
         sent(&mut partition).await.1.concat()
     });
     let receive = |bytes: &[u8]| runtime.block_on(fuzz::snapshot(&store, 1, bytes));
-    receive(&whole).unwrap();
+    receive(&intact).unwrap();
 
     let anything = proptest::collection::vec(any::<u8>(), 0..300);
     let harm = (any::<Index>(), any::<u8>());
     let harmed = (proptest::collection::vec(harm, 0..4), any::<Index>()).prop_map(|(changes, length)| {
-        let mut bytes = whole.clone();
+        let mut bytes = intact.clone();
         for (at, byte) in changes {
             let at = at.index(bytes.len());
             bytes[at] = byte;
@@ -49,5 +49,5 @@ fn receive_bad_bytes(version: ClusterVersion) {
             Ok(())
         })
         .unwrap();
-    assert!(receive(&whole[..whole.len() - 1]).is_err(), "cut off before its end");
+    assert!(receive(&intact[..intact.len() - 1]).is_err(), "cut off before its end");
 }

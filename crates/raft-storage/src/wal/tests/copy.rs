@@ -114,9 +114,9 @@ async fn flipped_bit_in_a_frame_affects_only_its_group() {
     let durable = frames.iter().filter(|(path, offset, ..)| *path != last || *offset < last_offset);
     assert!(durable.clone().count() > 0);
     for (path, offset, length, group) in durable {
-        let whole = disk.content(path).unwrap();
+        let intact = disk.content(path).unwrap();
         for bit in (0..length * 8).step_by(3) {
-            let mut bytes = whole.clone();
+            let mut bytes = intact.clone();
             bytes[offset + bit / 8] ^= 1 << (bit % 8);
             disk.set_content(path, bytes);
             let expected = BTreeSet::from([*group]);
@@ -129,7 +129,7 @@ async fn flipped_bit_in_a_frame_affects_only_its_group() {
                 assert_eq!(copied(&disk, &expected).await, without(&before, &expected));
             }
         }
-        disk.set_content(path, whole);
+        disk.set_content(path, intact);
     }
 }
 
@@ -138,10 +138,10 @@ async fn damaged_batch_header_affects_no_group() {
     let disk = FaultyDisk::new();
     let before = written(&disk).await;
     let (path, offset, ..) = frames(&disk)[0].clone();
-    let whole = disk.content(&path).unwrap();
+    let intact = disk.content(&path).unwrap();
     assert!(is_intact(&disk, Path::new(DIRECTORY)).unwrap());
     for bit in 0..frame::HEADER_BYTES * 8 {
-        let mut bytes = whole.clone();
+        let mut bytes = intact.clone();
         bytes[offset - frame::HEADER_BYTES + bit / 8] ^= 1 << (bit % 8);
         disk.set_content(&path, bytes);
         assert_eq!(affected(&disk), Affected::none(), "bit {bit}");
@@ -156,9 +156,9 @@ async fn damaged_segment_start_affects_every_group() {
     let disk = FaultyDisk::new();
     written(&disk).await;
     for path in segments(&disk) {
-        let whole = disk.content(&path).unwrap();
+        let intact = disk.content(&path).unwrap();
         for at in [0, 9, 17, 25, segment::HEADER_BYTES + 4] {
-            let mut bytes = whole.clone();
+            let mut bytes = intact.clone();
             bytes[at] ^= 0x40;
             if at == 9 {
                 // Use a version that no program will ever write, so that this program does not read it.
@@ -168,7 +168,7 @@ async fn damaged_segment_start_affects_every_group() {
             disk.set_content(&path, bytes);
             assert_eq!(affected(&disk), Affected::All, "{path:?} byte {at}");
         }
-        disk.set_content(&path, whole);
+        disk.set_content(&path, intact);
     }
     let second = segments(&disk)[1].clone();
     crate::disk::Disk::remove(&disk, &second).unwrap();
@@ -202,8 +202,8 @@ proptest! {
                 Err(_) => return,
                 Ok(affected) => affected,
             };
-            let whole: BTreeSet<u32> = (0..3).filter(|group| !affected.contains(*group)).collect();
-            let wipe: BTreeSet<u32> = (0..3).filter(|group| !whole.contains(group)).collect();
+            let intact: BTreeSet<u32> = (0..3).filter(|group| !affected.contains(*group)).collect();
+            let wipe: BTreeSet<u32> = (0..3).filter(|group| !intact.contains(group)).collect();
             assert_eq!(copied(&disk, &wipe).await, without(&before, &wipe), "{affected:?}");
         });
     }

@@ -46,13 +46,13 @@ async fn torn_last_write_is_dropped() {
     let disk = FaultyDisk::new();
     let before = written(&disk).await;
     let last = segments(&disk).pop().unwrap();
-    let whole = disk.content(&last).unwrap();
+    let intact = disk.content(&last).unwrap();
     let entries = vec![entry(1, 20, "first of the last batch"), entry(1, 21, "second")];
     let log = reopen(&disk).unwrap();
     append(&mut log.group(0), entries.clone()).await;
     log.close().await.unwrap();
     let longer = disk.content(&last).unwrap();
-    let batch = whole.len()..longer.len();
+    let batch = intact.len()..longer.len();
 
     let garbage = |at: usize| if at.is_multiple_of(3) { 0xE7 } else { at as u8 };
     let torn = [
@@ -65,7 +65,7 @@ async fn torn_last_write_is_dropped() {
             for space in [0, 300] {
                 let mut bytes: Vec<u8> = batch.clone().map(|at| byte(at, length)).collect();
                 bytes.resize(bytes.len() + space, 0);
-                disk.set_content(&last, [&whole[..], &bytes].concat());
+                disk.set_content(&last, [&intact[..], &bytes].concat());
                 let log = reopen(&disk).unwrap();
                 assert_eq!(views(&log).await, before, "{what}, {length}");
                 append(&mut log.group(0), entries.clone()).await;
@@ -114,20 +114,20 @@ async fn every_damaged_byte_of_a_finished_segment_is_refused() {
     let disk = FaultyDisk::new();
     written(&disk).await;
     let first = segments(&disk)[0].clone();
-    let whole = disk.content(&first).unwrap();
-    for at in 0..whole.len() {
+    let intact = disk.content(&first).unwrap();
+    for at in 0..intact.len() {
         edit(&disk, &first, |bytes| bytes[at] ^= 0x40);
         let refused = reopen(&disk).err();
         assert!(
             matches!(refused, Some(OpenWalError::Corrupt { .. } | OpenWalError::NewerFormat { .. })),
             "byte {at}: {refused:?}"
         );
-        disk.set_content(&first, whole.clone());
+        disk.set_content(&first, intact.clone());
     }
-    for length in [0, 10, whole.len() - 1] {
+    for length in [0, 10, intact.len() - 1] {
         edit(&disk, &first, |bytes| bytes.truncate(length));
         assert!(matches!(reopen(&disk).err(), Some(OpenWalError::Corrupt { .. })), "length {length}");
-        disk.set_content(&first, whole.clone());
+        disk.set_content(&first, intact.clone());
     }
     reopen(&disk).unwrap().close().await.unwrap();
 }
@@ -137,10 +137,10 @@ async fn a_missing_segment_is_refused() {
     let disk = FaultyDisk::new();
     written(&disk).await;
     let files = segments(&disk);
-    let whole = disk.content(&files[1]).unwrap();
+    let intact = disk.content(&files[1]).unwrap();
     crate::disk::Disk::remove(&disk, &files[1]).unwrap();
     assert!(matches!(reopen(&disk).err(), Some(OpenWalError::MissingSegment { path }) if path == files[1]));
-    disk.set_content(&files[1], whole);
+    disk.set_content(&files[1], intact);
 
     crate::disk::Disk::remove(&disk, &files[0]).unwrap();
     let refused = reopen(&disk).err();

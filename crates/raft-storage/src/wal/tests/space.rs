@@ -88,11 +88,11 @@ async fn segments_are_preallocated() {
     let with_room = WalOptions { preallocate_bytes: 4096, ..options() };
     let log = open(&disk, with_room.clone());
     let length = || disk.content(&segment_path(1)).unwrap().len();
-    append(&mut log.group(0), entries(1, 0..1, b"asks for room")).await;
+    append(&mut log.group(0), entries(1, 0..1, b"grows the end")).await;
     assert_eq!(length(), 4096);
     let writes = disk.writes();
     for index in 1..20 {
-        append(&mut log.group(0), vec![entry(1, index, "into the room")]).await;
+        append(&mut log.group(0), vec![entry(1, index, "into the tail")]).await;
     }
     assert_eq!((length(), disk.writes() - writes), (4096, 19));
     append(&mut log.group(0), vec![entry(1, 20, vec![b'x'; 4096])]).await;
@@ -109,7 +109,7 @@ async fn only_small_batches_preallocate() {
     let length = || disk.content(&segment_path(1)).unwrap().len() as u64;
     append(&mut log.group(0), vec![entry(1, 0, vec![b'x'; 20_000])]).await;
     assert_eq!(length(), log.handle.wal.core.lock().segments[&1].bytes);
-    append(&mut log.group(0), vec![entry(1, 1, "asks for room")]).await;
+    append(&mut log.group(0), vec![entry(1, 1, "grows the end")]).await;
     assert_eq!(length(), 64 << 10);
 }
 
@@ -119,7 +119,7 @@ async fn preallocation_stops_at_the_segment_size() {
     let log =
         open(&disk, WalOptions { preallocate_bytes: 2 * SEGMENT_BYTES, ..small_segments(SEGMENT_BYTES) });
     let length = || disk.content(&segment_path(1)).unwrap().len() as u64;
-    append(&mut log.group(0), entries(1, 0..1, b"asks for room")).await;
+    append(&mut log.group(0), entries(1, 0..1, b"grows the end")).await;
     assert_eq!(length(), SEGMENT_BYTES);
     append(&mut log.group(0), vec![entry(1, 1, vec![b'x'; 4096])]).await;
     assert_eq!(length(), log.handle.wal.core.lock().segments[&1].bytes);

@@ -113,8 +113,8 @@ fn request(term: u64, after: u64, last: u64) -> AppendEntriesRequest<TypeConfig>
 async fn a_leader_older_than_the_state_is_refused() {
     let Replica { log, state, .. } = crashed_replica().await;
     let raft = start(log.clone(), state).await;
-    let answer = raft.append_entries(request(1, 5, 10)).await.unwrap();
-    assert_eq!(answer, AppendEntriesResponse::HigherVote(Vote::new_committed(2, 2)));
+    let response = raft.append_entries(request(1, 5, 10)).await.unwrap();
+    assert_eq!(response, AppendEntriesResponse::HigherVote(Vote::new_committed(2, 2)));
     assert!(raft.append_entries(request(2, 8, 9)).await.unwrap().is_success());
     assert_eq!(log.state().last_log_id, Some(log_id(2, 2, 9)));
 }
