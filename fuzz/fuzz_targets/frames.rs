@@ -3,4 +3,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|bytes: &[u8]| evenkeel_raft_storage::bad_input::frames(bytes));
+fuzz_target!(|bytes: &[u8]| evenkeel_raft_storage::testing::fuzz::frames(bytes));

@@ -4,6 +4,6 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    evenkeel_raft_storage::bad_input::segment(bytes);
-    evenkeel_raft_storage::bad_input::well_formed_frames(bytes);
+    evenkeel_raft_storage::testing::fuzz::segment(bytes);
+    evenkeel_raft_storage::testing::fuzz::well_formed_frames(bytes);
 });

@@ -4,7 +4,8 @@
 use libfuzzer_sys::fuzz_target;
 use std::sync::LazyLock;
 
-use evenkeel_raft_storage::{StateStore, StoreOptions, bad_input};
+use evenkeel_raft_storage::testing::fuzz;
+use evenkeel_raft_storage::{StateStore, StoreOptions};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
@@ -18,5 +19,5 @@ static STORE: LazyLock<(TempDir, StateStore, Runtime)> = LazyLock::new(|| {
 
 fuzz_target!(|bytes: &[u8]| {
     let (_, store, runtime) = &*STORE;
-    let _ = runtime.block_on(bad_input::snapshot(store, 1, bytes));
+    let _ = runtime.block_on(fuzz::snapshot(store, 1, bytes));
 });

@@ -276,7 +276,7 @@ async fn fixtures_have_tables_blobs_and_a_wal_tail() {
 }
 
 fn stored_records(reader: &PartitionReader) -> Vec<Record> {
-    reader.list(b"", b"", b"", usize::MAX, usize::MAX).unwrap().0
+    reader.list_page(b"", b"", b"", usize::MAX, usize::MAX).unwrap().records
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -199,7 +199,7 @@ async fn the_wal_waits_out_a_full_disk() {
     client.put("more", vec![b'x'; 256 << 10], None).await.unwrap();
     wait_until("the state database to wait", async || {
         let waits = |broker: &Process| {
-            broker.log().contains("the log keeps what was applied until there is room again")
+            broker.log().contains("the WAL keeps what was applied until there is space again")
         };
         if cluster.brokers.iter().any(waits) { Ok(()) } else { Err("they go on".to_owned()) }
     })

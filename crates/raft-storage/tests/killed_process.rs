@@ -101,12 +101,7 @@ impl Drop for Killed {
 /// replays it.
 fn run_and_kill(dir: &Path) -> [u64; PARTITIONS.len()] {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args([
-            "state_matches_the_applied_index_after_a_kill",
-            "--exact",
-            "--nocapture",
-            "--test-threads=1",
-        ])
+        .args(["state_matches_the_applied_index_after_a_kill", "--exact", "--nocapture", "--test-threads=1"])
         .env(CHILD_FOLDER, dir)
         .stdout(Stdio::piped())
         .spawn()

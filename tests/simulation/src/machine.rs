@@ -139,7 +139,7 @@ impl Machine {
         log_options.cache_bytes_max = 16 << 10;
         // Little, because otherwise a full disk would have no effect: the log would continue in the room that
         // it was given before.
-        log_options.room_bytes = 512;
+        log_options.preallocate_bytes = 512;
         let log = SharedLog::open(Arc::new(self.disk.clone()), log_options)?;
         tokio::spawn(count_waits_for_room(log.full(), shared.clone()));
         let store = StateStore::open_simulated(&self.state.lock(), StoreOptions::default())?;

@@ -15,8 +15,8 @@ pub fn is_foreign(record: &Record) -> bool {
 
 /// All records of a replica.
 pub fn records(seen: &Observed) -> Result<Vec<Record>, String> {
-    let listed = seen.reader.list(b"", b"", b"", usize::MAX, usize::MAX);
-    listed.map(|(records, _)| records).map_err(|error| format!("reading its records: {error}"))
+    let listed = seen.reader.list_page(b"", b"", b"", usize::MAX, usize::MAX);
+    listed.map(|page| page.records).map_err(|error| format!("reading its records: {error}"))
 }
 
 #[derive(Default)]
