@@ -181,7 +181,7 @@ async fn an_unsecured_public_listener_needs_an_opt_in() {
         }
         set(&mut config, "tls.key_file", certificate);
         let line = hindrance(command, &config).await;
-        assert_tells(&line, &["tls.key_file", "everybody can read it", "chmod 600"]);
+        assert_tells(&line, &["tls.key_file", "world-readable", "chmod 600"]);
     }
     assert!(!folder.path().join("data").exists(), "nothing was begun");
     let open = Spec::new(1, 1)

@@ -139,7 +139,7 @@ async fn a_secured_cluster_serves_only_authorized_callers() {
     let plain = cluster.monitoring("/actuator/health").replace("https", "http");
     for (words, expected) in [(&["get", "k"][..], 4), (&["probe", "http", &plain], 4), (&["check"], 3)] {
         let (code, told) = command(&cluster, words, &[]).await;
-        let says_why = told.contains("only TLS is spoken") && told.contains("--ca");
+        let says_why = told.contains("accepts only TLS") && told.contains("--ca");
         assert!(code == expected && says_why, "{words:?} {code}: {told}");
     }
     let (code, told) = command(&cluster, &["put", "k", "w"], &as_reader).await;
@@ -195,12 +195,12 @@ async fn brokers_accept_only_peers_of_their_ca() {
     };
     let error = connect(Some(others.tls(None))).await.unwrap_err();
     assert!(matches!(&error, ClientError::NotTrusted { .. }), "{error}");
-    assert!(error.to_string().contains("not of an authority that is trusted here"), "{error}");
+    assert!(error.to_string().contains("not from a trusted CA"), "{error}");
     let ca = others.path("ca.crt");
     let (code, told) = command(&cluster, &["get", "k"], &["--ca", &ca]).await;
-    assert!(code == 4 && told.contains("authority"), "{code}: {told}");
+    assert!(code == 4 && told.contains("trusted CA"), "{code}: {told}");
     let (code, told) = command(&cluster, &["pause"], &["--ca", &ca]).await;
-    assert!(code == 4 && told.contains("authority"), "{code}: {told}");
+    assert!(code == 4 && told.contains("trusted CA"), "{code}: {told}");
     let output = evenkeel(["get", "k", "--gateway", "127.0.0.1:1", "--ca", &ca]).await;
     let told = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.code() == Some(3) && told.contains("refused"), "{told}");
@@ -304,7 +304,7 @@ async fn certificates_and_tokens_reload_without_a_restart() {
     std::fs::write(secured.path("gateway-0.crt"), "half a certificate").unwrap();
     wait_until("the gateway to tell that its certificate is not usable", async || {
         let log = cluster.gateways[0].log();
-        if log.contains("what was read before stays in force") { Ok(()) } else { Err(log) }
+        if log.contains("its previous contents stay in use") { Ok(()) } else { Err(log) }
     })
     .await;
     assert_eq!(shown(grpc).await, before);

@@ -407,7 +407,7 @@ async fn a_tls_receiver_is_verified_against_its_ca() {
     .await;
     assert!(received.lines().is_empty());
     let said = cluster.brokers[0].log();
-    assert!(said.contains("is not of an authority that is trusted here"), "{said}");
+    assert!(said.contains("is not from a trusted CA"), "{said}");
 
     let _cluster = start(secured.path("ca.crt")).await;
     wait_until("the write over TLS", async || match &received.lines()[..] {

@@ -1,4 +1,13 @@
-//! What brokers and gateways share as server processes.
+//! What brokers and gateways share as server processes. Nothing here knows about records or Raft.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | [`http`] | Bounded listeners for gRPC and HTTP/1, request checks, error and health responses |
+//! | [`supervision`] | Startup and liveness, for probes and systemd |
+//! | [`process_metrics`] | CPU, memory and file descriptors from `/proc`, and the memory limit |
+//! | [`traces`] | W3C trace context, and OpenTelemetry spans with the feature `otlp` |
+//!
+//! TLS and authentication come from [`evenkeel_transport`].
 
 pub mod http;
 pub mod process_metrics;

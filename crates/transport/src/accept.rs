@@ -1,4 +1,4 @@
-//! The listening side: TLS handshakes with a time limit, and the decision who is let in.
+//! Accepts connections: the TLS handshake, its timeout, and the certificate check on peer ports.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,11 +11,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsStream};
 
-use crate::dial::classify;
 use crate::link::Link;
 use crate::metric_definitions;
-use crate::security::Current;
-use crate::tls::Material;
+use crate::tls::{Material, ReloadableMaterial, tls_problem};
 
 /// A client that has not finished the handshake after this long is dropped.
 const HANDSHAKE_MS_MAX: u64 = 5_000;
@@ -23,7 +21,7 @@ const HANDSHAKE_MS_MAX: u64 = 5_000;
 const LINGER_BYTES_MAX: usize = 64 << 10;
 const LINGER_MS_MAX: u64 = 500;
 /// Refused connections are logged at most this often. A metric counts them all.
-const TELL_INTERVAL_S: u64 = 10;
+const LOG_INTERVAL_S: u64 = 10;
 
 /// What a listener is for.
 #[derive(Clone, Copy, Debug)]
@@ -50,10 +48,10 @@ pub enum AcceptError {
     /// The TLS handshake failed, or the certificate is not accepted.
     #[error("TLS handshake: {0}")]
     Handshake(String),
-    /// The other end was too slow.
+    /// The handshake timed out.
     #[error("TLS handshake: not finished within {HANDSHAKE_MS_MAX} ms")]
-    TooSlow,
-    /// The certificate is from the cluster's authority, but its holder has no business here.
+    TimedOut,
+    /// The cluster's CA issued the certificate, but not to a broker or gateway.
     #[error(
         "the certificate of {0} names neither a broker nor a gateway; only these may use this port: issue one with \
          `evenkeel tls issue --role broker|gateway`"
@@ -65,7 +63,7 @@ impl AcceptError {
     fn reason(&self) -> &'static str {
         match self {
             Self::Handshake(_) => "handshake",
-            Self::TooSlow => "too_slow",
+            Self::TimedOut => "too_slow",
             Self::NotAPeer(_) => "not_a_peer",
         }
     }
@@ -74,15 +72,15 @@ impl AcceptError {
 /// Accepts the connections of one listener. Cheap to clone.
 #[derive(Clone)]
 pub struct Acceptor {
-    tls: Option<(Arc<Current>, Audience)>,
+    tls: Option<(Arc<ReloadableMaterial>, Audience)>,
     /// When a refusal was last logged, as seconds since `started` plus one.
-    told: Arc<AtomicU64>,
+    logged: Arc<AtomicU64>,
     started: Instant,
 }
 
 impl Acceptor {
-    pub(crate) fn new(tls: Option<(Arc<Current>, Audience)>) -> Self {
-        Self { tls, told: Arc::new(AtomicU64::new(0)), started: Instant::now() }
+    pub(crate) fn new(tls: Option<(Arc<ReloadableMaterial>, Audience)>) -> Self {
+        Self { tls, logged: Arc::new(AtomicU64::new(0)), started: Instant::now() }
     }
 
     /// Without TLS.
@@ -97,25 +95,25 @@ impl Acceptor {
         self.tls.is_none()
     }
 
-    /// Turns a new socket into a link, within the time limit for handshakes.
+    /// Performs the TLS handshake, if TLS is on, within the handshake timeout.
     ///
     /// # Errors
-    /// If the other end is not let in. The refusal has been counted and, now and then, logged.
+    /// If the peer is refused. Every refusal is counted; the log of them is rate-limited.
     pub async fn accept(&self, stream: TcpStream, source: SocketAddr) -> Result<Link, AcceptError> {
         let Some((current, audience)) = &self.tls else { return Ok(Link::plain(stream, Some(source))) };
         let accepted = handshake(&current.material(), *audience, stream, source).await;
         if let Err(error) = &accepted {
             metric_definitions::connections_refused(error.reason()).increment(1);
-            self.tell(source, error);
+            self.log_refusal(source, error);
         }
         accepted
     }
 
-    fn tell(&self, source: SocketAddr, error: &AcceptError) {
+    fn log_refusal(&self, source: SocketAddr, error: &AcceptError) {
         let now = self.started.elapsed().as_secs() + 1;
-        let last = self.told.load(Ordering::Relaxed);
-        let due = last == 0 || now >= last + TELL_INTERVAL_S;
-        if due && self.told.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+        let last = self.logged.load(Ordering::Relaxed);
+        let due = last == 0 || now >= last + LOG_INTERVAL_S;
+        if due && self.logged.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             tracing::warn!(%source, "connection refused: {error}");
         } else {
             tracing::debug!(%source, "connection refused: {error}");
@@ -124,7 +122,7 @@ impl Acceptor {
 }
 
 /// Reads what still arrives before closing. A connection that is closed with unread bytes is reset, and the
-/// other end would lose the alert that says why.
+/// peer would lose the alert that says why.
 async fn linger(mut stream: TcpStream) {
     let mut sink = [0; 4096];
     let mut left = LINGER_BYTES_MAX;
@@ -154,10 +152,10 @@ async fn handshake(
         Ok(Ok(stream)) => stream,
         Ok(Err((error, stream))) => {
             linger(stream).await;
-            let problem = classify(&error).map_or_else(|| error.to_string(), |problem| problem.sentence);
+            let problem = tls_problem(&error).map_or_else(|| error.to_string(), |problem| problem.sentence);
             return Err(AcceptError::Handshake(problem));
         }
-        Err(_) => return Err(AcceptError::TooSlow),
+        Err(_) => return Err(AcceptError::TimedOut),
     };
     let link = Link::tls(TlsStream::Server(stream), Some(source));
     if let Audience::Peers = audience {

@@ -1,9 +1,8 @@
-//! The dialling side: plain or TLS connections, and explanations for failed handshakes.
+//! Opens plaintext or TLS connections.
 
 use std::error::Error;
 use std::future::Future;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,27 +12,21 @@ use evenkeel_protocol::NotServed;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
-use rustls::{AlertDescription, CertificateError as Rejected, ClientConfig, InvalidMessage};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 
-use crate::files::Stamp;
-use crate::gathered::Gathered;
 use crate::link::{Link, Refusal};
-use crate::options::{OptionsError, refuse};
 use crate::roles::ClusterRole;
-use crate::security::Current;
-use crate::tls::{ALPN_HTTP1, ALPN_HTTP2, client_config, read_authority, read_chain, read_key};
+use crate::tls::{ALPN_HTTP1, ALPN_HTTP2, ClientTls, NotABroker, ReloadableMaterial, TlsProblem};
+use crate::write_coalescing::WriteCoalescer;
 
-/// A host that exists accepts connections sooner than this, however long the network path.
+/// A reachable host accepts a connection sooner than this, however long the network path.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long looking up a name may take. For each lookup, the resolver waits 5 s for a dead name server before
-/// it asks the next one.
+/// Timeout of a DNS lookup. The resolver waits 5 s for each dead name server before it asks the next one.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How many unsent bytes the kernel accepts for a connection: enough to keep a fast link busy. By default it
 /// would accept megabytes. Over a slow link, HTTP/2's keepalive pings would wait behind them and not be
@@ -47,9 +40,9 @@ pub struct Dialer(Tls);
 #[derive(Clone)]
 enum Tls {
     Off(Arc<Refusal>),
-    /// With the cluster's files as they are now. Connects only to brokers.
-    Cluster(Arc<Current>),
-    /// With a client's files as they are now, for one protocol.
+    /// With the process's current certificate. Connects only to brokers.
+    Cluster(Arc<ReloadableMaterial>),
+    /// With a client's current files, for one ALPN protocol.
     Client(ClientTls, &'static [u8], Arc<Refusal>),
 }
 
@@ -72,7 +65,7 @@ impl Dialer {
         Self(Tls::Off(Arc::default()))
     }
 
-    pub(crate) fn to_brokers(current: Arc<Current>) -> Self {
+    pub(crate) fn to_brokers(current: Arc<ReloadableMaterial>) -> Self {
         Self(Tls::Cluster(current))
     }
 
@@ -82,20 +75,21 @@ impl Dialer {
         if matches!(self.0, Tls::Off(_)) { "http" } else { "https" }
     }
 
-    /// A channel that connects when it is first used. The endpoint's time-out applies to the host at the
+    /// A channel that connects when it is first used. The endpoint's timeout applies to the host at the
     /// address; looking up its name may take longer.
     #[must_use]
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
-        let (endpoint, dialer) = GrpcDialer::new(self, endpoint, reach);
+        let (endpoint, dialer) = GrpcDialer::new(self, endpoint, connect_tcp);
         endpoint.connect_with_connector_lazy(dialer)
     }
 
     /// A channel that is already connected.
     ///
     /// # Errors
-    /// If nobody answers, or the TLS handshake fails. [`tls_problem`] tells the two apart.
+    /// If the connection or the TLS handshake fails. [`tls_problem`](crate::tls_problem) distinguishes the
+    /// two.
     pub async fn connected(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        let (endpoint, dialer) = GrpcDialer::new(self, endpoint, reach);
+        let (endpoint, dialer) = GrpcDialer::new(self, endpoint, connect_tcp);
         endpoint.connect_with_connector(dialer).await
     }
 
@@ -113,9 +107,9 @@ impl Dialer {
     async fn secure(self, uri: Uri, stream: TcpStream) -> io::Result<Link> {
         let source = stream.peer_addr().ok();
         let (config, refusal) = match self.0 {
-            Tls::Off(refusal) => return Ok(Link::plain(stream, source).witnessed_by(refusal)),
+            Tls::Off(refusal) => return Ok(Link::plain(stream, source).recording_refusal(refusal)),
             Tls::Client(.., refusal) if uri.scheme_str() == Some("http") => {
-                return Ok(Link::plain(stream, source).witnessed_by(refusal));
+                return Ok(Link::plain(stream, source).recording_refusal(refusal));
             }
             Tls::Client(tls, alpn, refusal) => (tls.config(alpn), Some(refusal)),
             Tls::Cluster(current) => (Arc::clone(&current.material().dial), None),
@@ -125,7 +119,7 @@ impl Dialer {
         let stream = TlsConnector::from(config).connect(name, stream).await?;
         let link = Link::tls(TlsStream::Client(stream), source);
         if let Some(refusal) = refusal {
-            return Ok(link.witnessed_by(refusal));
+            return Ok(link.recording_refusal(refusal));
         }
         let certificate = link.connection().certificate.as_ref();
         if certificate.and_then(|shown| shown.cluster_role()) != Some(ClusterRole::Broker) {
@@ -135,25 +129,18 @@ impl Dialer {
     }
 }
 
-/// Connects to the address. Its host has `patience` to accept the connection.
-async fn reach(uri: Uri, patience: Duration) -> io::Result<TcpStream> {
+/// Opens a TCP connection. `connect_timeout` does not cover the DNS lookup.
+async fn connect_tcp(uri: Uri, connect_timeout: Duration) -> io::Result<TcpStream> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(patience));
+    connector.set_connect_timeout(Some(connect_timeout));
     let stream = connector.call(uri).await.map_err(io::Error::other)?.into_inner();
     // Clients run on other systems, too.
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     Ok(stream)
 }
-
-/// A server that the cluster's authority has certified, but that must not be mistaken for a broker.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the certificate of {0} does not name the role broker; issue it with `evenkeel tls issue --role broker`"
-)]
-struct NotABroker(String);
 
 impl Service<Uri> for Dialer {
     type Response = TokioIo<Link>;
@@ -167,27 +154,26 @@ impl Service<Uri> for Dialer {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let dialer = self.clone();
         Box::pin(async move {
-            let stream = reach(uri.clone(), CONNECT_TIMEOUT).await?;
+            let stream = connect_tcp(uri.clone(), CONNECT_TIMEOUT).await?;
             dialer.secure(uri, stream).await.map(TokioIo::new)
         })
     }
 }
 
-/// Dials for HTTP/2. The host at the address has `patience` to accept the connection, and as long again for
-/// the TLS handshake.
+/// Connects for HTTP/2. The TCP connection and the TLS handshake each get `connect_timeout`.
 struct GrpcDialer<R> {
     dialer: Dialer,
-    patience: Duration,
-    reach: R,
+    connect_timeout: Duration,
+    connect_tcp: R,
 }
 
 impl<R> GrpcDialer<R> {
-    /// Also returns the endpoint, with its own time-out extended so that it never ends an attempt before this
-    /// does: that time-out covers everything together.
-    fn new(dialer: &Dialer, endpoint: &Endpoint, reach: R) -> (Endpoint, Self) {
-        let patience = endpoint.get_connect_timeout().unwrap_or(CONNECT_TIMEOUT);
-        let endpoint = endpoint.clone().connect_timeout(2 * (LOOKUP_TIMEOUT + patience));
-        (endpoint, Self { dialer: dialer.clone(), patience, reach })
+    /// Also returns the endpoint, with its own timeout extended so that it never ends an attempt before this
+    /// does: that timeout covers everything together.
+    fn new(dialer: &Dialer, endpoint: &Endpoint, connect_tcp: R) -> (Endpoint, Self) {
+        let connect_timeout = endpoint.get_connect_timeout().unwrap_or(CONNECT_TIMEOUT);
+        let endpoint = endpoint.clone().connect_timeout(2 * (LOOKUP_TIMEOUT + connect_timeout));
+        (endpoint, Self { dialer: dialer.clone(), connect_timeout, connect_tcp })
     }
 }
 
@@ -198,7 +184,7 @@ where
     R: Fn(Uri, Duration) -> F,
     F: Future<Output = io::Result<TcpStream>> + Send + 'static,
 {
-    type Response = TokioIo<Gathered<Link>>;
+    type Response = TokioIo<WriteCoalescer<Link>>;
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 
@@ -207,89 +193,19 @@ where
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (dialer, patience) = (self.dialer.clone(), self.patience);
-        let reached = timeout(LOOKUP_TIMEOUT + patience, (self.reach)(uri.clone(), patience));
+        let (dialer, connect_timeout) = (self.dialer.clone(), self.connect_timeout);
+        let connected =
+            timeout(LOOKUP_TIMEOUT + connect_timeout, (self.connect_tcp)(uri.clone(), connect_timeout));
         Box::pin(async move {
-            let stream = reached.await.map_err(io::Error::from)??;
-            let secured = timeout(patience, dialer.secure(uri, stream)).await;
+            let stream = connected.await.map_err(io::Error::from)??;
+            let secured = timeout(connect_timeout, dialer.secure(uri, stream)).await;
             let link = secured.map_err(io::Error::from).and_then(|link| link).map_err(NotServed)?;
-            Ok(TokioIo::new(Gathered::calling(link)))
+            Ok(TokioIo::new(WriteCoalescer::client(link)))
         })
     }
 }
 
-/// Why a client's TLS files cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(transparent)]
-pub struct ClientTlsError(#[from] OptionsError);
-
-/// A client's TLS: whom it trusts, and its own certificate if it has one. The files may be replaced;
-/// connections opened later use the new contents.
-#[derive(Clone)]
-pub struct ClientTls(Arc<ClientFiles>);
-
-struct ClientFiles {
-    /// The flag or setting that names the authority's file.
-    key: &'static str,
-    authority: PathBuf,
-    /// The files with its certificate and key.
-    own: Option<(PathBuf, PathBuf)>,
-    /// The files' state when they were last read successfully, and the configuration that resulted.
-    read: Mutex<(Stamp, ClientConfig)>,
-}
-
-impl std::fmt::Debug for ClientTls {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ClientTls")
-    }
-}
-
 impl ClientTls {
-    /// Reads PEM files: the authorities to trust, and optionally a certificate with its key.
-    ///
-    /// # Errors
-    /// If a file cannot be read, or the key does not fit the certificate.
-    pub fn load(authority: &Path, own: Option<(&Path, &Path)>) -> Result<Self, ClientTlsError> {
-        Self::read("--ca", authority, own)
-    }
-
-    /// The same without a certificate of its own, for a file that a setting names.
-    ///
-    /// # Errors
-    /// If the file contains no certificates. `key` is the name of the setting.
-    pub fn trusting(key: &'static str, authority: &Path) -> Result<Self, ClientTlsError> {
-        Self::read(key, authority, None)
-    }
-
-    fn read(
-        key: &'static str,
-        authority: &Path,
-        own: Option<(&Path, &Path)>,
-    ) -> Result<Self, ClientTlsError> {
-        let read = Mutex::new(read_files(key, authority, own)?);
-        let own = own.map(|(certificate, key)| (certificate.to_owned(), key.to_owned()));
-        Ok(Self(Arc::new(ClientFiles { key, authority: authority.to_owned(), own, read })))
-    }
-
-    /// The configuration for a new connection, from the files as they are now. If they are unusable, what was
-    /// read before stays in force.
-    fn config(&self, alpn: &[u8]) -> Arc<ClientConfig> {
-        let ClientFiles { key, authority, own, read } = &*self.0;
-        let own = own.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
-        let mut read = read.lock();
-        if stamp(authority, own) != read.0 {
-            match read_files(key, authority, own) {
-                Ok(now) => *read = now,
-                Err(error) => {
-                    tracing::warn!("a changed file is not used, what was read before stays in force: {error}")
-                }
-            }
-        }
-        let mut config = read.1.clone();
-        config.alpn_protocols = vec![alpn.to_vec()];
-        Arc::new(config)
-    }
-
     /// For gRPC.
     #[must_use]
     pub fn grpc(&self) -> Dialer {
@@ -303,136 +219,13 @@ impl ClientTls {
     }
 }
 
-fn stamp(authority: &Path, own: Option<(&Path, &Path)>) -> Stamp {
-    let own = own.into_iter().flat_map(|(certificate, key)| [certificate, key]);
-    Stamp::of(own.chain([authority]))
-}
-
-fn read_files(
-    key: &'static str,
-    authority: &Path,
-    own: Option<(&Path, &Path)>,
-) -> Result<(Stamp, ClientConfig), OptionsError> {
-    // Taken before the files are read, so that a change made in the meantime is noticed and read later.
-    let stamp = stamp(authority, own);
-    let (roots, _) = read_authority(key, authority)?;
-    let shown = match own {
-        Some((certificate, key)) => Some((read_chain("--cert", certificate)?, read_key("--cert-key", key)?)),
-        None => None,
-    };
-    let config = client_config(roots, shown, ALPN_HTTP2).map_err(|error| match own {
-        Some((_, key)) => refuse(
-            "--cert-key",
-            key,
-            format!("does not fit the certificate ({error})"),
-            "give --cert and --cert-key files that belong together",
-        ),
-        None => refuse(
-            key,
-            authority,
-            format!("cannot be used ({error})"),
-            "name a PEM file with certificates of authorities",
-        ),
-    })?;
-    Ok((stamp, config))
-}
-
-/// An explanation of a TLS error.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsProblem {
-    /// What is wrong, with the remedy.
-    pub sentence: String,
-    /// Whether a certificate is at fault or TLS is missing, rather than the way to the other end.
-    pub is_about_trust: bool,
-}
-
-/// Explains a TLS failure, if the error or one of its causes is one.
-#[must_use]
-pub fn tls_problem(error: &(dyn Error + 'static)) -> Option<TlsProblem> {
-    let mut next = Some(error);
-    while let Some(cause) = next {
-        if let Some(found) = cause.downcast_ref::<rustls::Error>() {
-            return Some(in_words(found));
-        }
-        if let Some(found) = cause.downcast_ref::<NotABroker>() {
-            return Some(TlsProblem { sentence: found.to_string(), is_about_trust: true });
-        }
-        // An io::Error does not list the error that it wraps among its sources.
-        let wrapped = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        next = match wrapped {
-            Some(wrapped) => Some(wrapped),
-            None => cause.source(),
-        };
-    }
-    None
-}
-
-pub(crate) fn classify(error: &io::Error) -> Option<TlsProblem> {
-    tls_problem(error)
-}
-
-pub(crate) fn in_words(error: &rustls::Error) -> TlsProblem {
-    use rustls::Error as E;
-    let trust = |sentence: &str| TlsProblem { sentence: sentence.to_owned(), is_about_trust: true };
-    match error {
-        E::AlertReceived(alert) => match alert {
-            AlertDescription::CertificateExpired => trust(
-                "the other end says that the certificate shown to it has expired; issue a new one (`evenkeel tls issue`)",
-            ),
-            AlertDescription::UnknownCA => trust(
-                "the other end does not trust the authority of the certificate shown to it; check whose it is",
-            ),
-            AlertDescription::CertificateRequired => {
-                trust("the other end asks for a certificate; give one, commands take --cert and --cert-key")
-            }
-            AlertDescription::BadCertificate
-            | AlertDescription::CertificateUnknown
-            | AlertDescription::CertificateRevoked
-            | AlertDescription::UnsupportedCertificate
-            | AlertDescription::DecryptError
-            | AlertDescription::AccessDenied => trust(
-                "the other end does not accept the certificate shown to it; look at it with `evenkeel tls inspect`",
-            ),
-            other => TlsProblem {
-                sentence: format!("the other end ended the TLS handshake ({other:?})"),
-                is_about_trust: false,
-            },
-        },
-        E::InvalidCertificate(rejected) => match rejected {
-            Rejected::Expired | Rejected::ExpiredContext { .. } => trust(
-                "the certificate of the other end has expired; issue a new one for it (`evenkeel tls issue`)",
-            ),
-            Rejected::NotValidYet | Rejected::NotValidYetContext { .. } => {
-                trust("the certificate of the other end is not valid yet; check the clocks")
-            }
-            Rejected::UnknownIssuer | Rejected::BadSignature => trust(
-                "the certificate of the other end is not of an authority that is trusted here; check the authority's \
-                 file (--ca, tls.ca_file)",
-            ),
-            Rejected::NotValidForName | Rejected::NotValidForNameContext { .. } => trust(
-                "the certificate of the other end is for other names than the one that was dialled; dial one of its \
-                 names or issue it for this one",
-            ),
-            other => trust(&format!("the certificate of the other end is not accepted ({other})")),
-        },
-        E::NoCertificatesPresented => trust("no certificate was presented, and this port asks for one"),
-        E::InvalidMessage(InvalidMessage::InvalidContentType) => TlsProblem {
-            sentence:
-                "the other end does not speak TLS on this port; use http:// or no --ca, or enable TLS there"
-                    .into(),
-            is_about_trust: false,
-        },
-        other => TlsProblem { sentence: other.to_string(), is_about_trust: false },
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::tls::tests::{authority, issue, write};
+    use crate::tls::testing::{ca, issue, write};
 
     /// An endpoint whose port accepts connections and serves nobody.
     async fn endpoint(scheme: &str) -> (TcpListener, Endpoint) {
@@ -442,51 +235,51 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_that_is_looked_up_slowly_is_waited_for_and_who_is_there_is_not() {
+    async fn a_slow_lookup_outlasts_the_connect_timeout() {
         let (_listener, endpoint) = endpoint("http").await;
-        let reach_late = |uri, patience| async move {
+        let connect_late = |uri, connect_timeout| async move {
             // As if a dead name server had been asked first.
             tokio::time::sleep(Duration::from_secs(5)).await;
-            reach(uri, patience).await
+            connect_tcp(uri, connect_timeout).await
         };
-        let (endpoint, dialer) = GrpcDialer::new(&Dialer::plain(), &endpoint, reach_late);
+        let (endpoint, dialer) = GrpcDialer::new(&Dialer::plain(), &endpoint, connect_late);
         endpoint.connect_with_connector(dialer).await.unwrap();
     }
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn little_waits_to_be_sent_on_a_connection_that_was_dialled() {
+    async fn outgoing_connections_limit_unsent_bytes() {
         let (_listener, endpoint) = endpoint("http").await;
-        let stream = reach(endpoint.uri().clone(), CONNECT_TIMEOUT).await.unwrap();
+        let stream = connect_tcp(endpoint.uri().clone(), CONNECT_TIMEOUT).await.unwrap();
         assert_eq!(socket2::SockRef::from(&stream).tcp_notsent_lowat().unwrap(), UNSENT_BYTES_MAX);
     }
 
     #[tokio::test]
-    async fn a_server_that_speaks_only_tls_is_told_from_others() {
+    async fn a_tls_only_server_is_detected() {
         let (listener, endpoint) = endpoint("http").await;
         let mut dialer = Dialer::plain();
-        for (answer, speaks_only_tls) in
+        for (response, speaks_only_tls) in
             [(&b"\x15\x03\x03\0\x02\x02\x32"[..], true), (b"HTTP/1.1 200", false)]
         {
             let mut link = dialer.call(endpoint.uri().clone()).await.unwrap().into_inner();
             let (mut server, _) = listener.accept().await.unwrap();
-            server.write_all(answer).await.unwrap();
+            server.write_all(response).await.unwrap();
             link.read_exact(&mut [0; 2]).await.unwrap();
-            assert_eq!(dialer.refusal().is_some(), speaks_only_tls, "{answer:?}");
+            assert_eq!(dialer.refusal().is_some(), speaks_only_tls, "{response:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_a_connection_and_says_nothing_is_given_up_and_told_from_nobody() {
+    async fn a_silent_server_times_out_and_is_not_absent() {
         let (_listener, endpoint) = endpoint("https").await;
-        let (folder, authority) = (tempfile::tempdir().unwrap(), authority());
-        let files = write(folder.path(), &issue(&authority, "a", &["localhost"], &[]), &authority);
-        let dialer = ClientTls::load(&files.authority, None).unwrap().grpc();
+        let (dir, ca) = (tempfile::tempdir().unwrap(), ca());
+        let files = write(dir.path(), &issue(&ca, "a", &["localhost"], &[]), &ca);
+        let dialer = ClientTls::load(&files.ca, None).unwrap().grpc();
         let began = tokio::time::Instant::now();
         let failed = dialer.connected(&endpoint).await.unwrap_err();
         assert!(began.elapsed() < LOOKUP_TIMEOUT);
         let status = tonic::Status::from_error(failed.into());
         assert!(evenkeel_protocol::could_not_connect(&status), "{status:?}");
-        assert!(!evenkeel_protocol::nobody_is_there(&status), "{status:?}");
+        assert!(!evenkeel_protocol::is_not_listening(&status), "{status:?}");
     }
 }

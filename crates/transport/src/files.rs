@@ -1,4 +1,4 @@
-//! Files that hold keys, certificates and tokens: reading them safely, and noticing when they change.
+//! Reads key, certificate and token files, and detects changes to them.
 
 use std::fs::Metadata;
 use std::io::Read;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// Far more than the certificates of a whole company or ten thousand tokens need.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// Read permission for everybody.
+/// Read permission foreverybody.
 const READABLE_BY_ALL: u32 = 0o004;
 
 /// A file that cannot be used.
@@ -36,37 +36,37 @@ fn read_checked(
     Ok(bytes)
 }
 
-/// Reads a file that anybody may see.
+/// Reads a file that holds no secret.
 pub(crate) fn read_public(path: &Path) -> Result<Vec<u8>, UnreadableFile> {
     read_checked(path, |_| Ok(()))
 }
 
-/// Reads a file that holds a key or a token. A file that everybody on the machine can read is refused.
+/// Reads a file that holds a key or a token.
 ///
 /// # Errors
-/// If the file cannot be read, or can be read by everybody.
+/// If the file cannot be read, or is world-readable.
 pub fn read_secret(path: &Path) -> Result<Vec<u8>, UnreadableFile> {
     read_checked(path, |metadata| {
         let mode = metadata.permissions().mode();
         if mode & READABLE_BY_ALL == 0 {
             return Ok(());
         }
-        Err(format!("everybody can read it (mode {:o}); chmod 600 it", mode & 0o777))
+        Err(format!("it is world-readable (mode {:o}); chmod 600 it", mode & 0o777))
     })
 }
 
 /// Shows whether files have changed: the size, inode and change time of each, following links. The
 /// modification time is not used, because anyone who copies a file can set it at will.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stamp(Vec<Option<(i64, i64, u64, u64)>>);
+pub(crate) struct Fingerprint(Vec<Option<(i64, i64, u64, u64)>>);
 
-impl Stamp {
+impl Fingerprint {
     pub(crate) fn of<'a>(paths: impl IntoIterator<Item = &'a Path>) -> Self {
-        let stamp = |path: &Path| {
+        let fingerprint = |path: &Path| {
             let metadata = std::fs::metadata(path).ok()?;
             Some((metadata.ctime(), metadata.ctime_nsec(), metadata.len(), metadata.ino()))
         };
-        Self(paths.into_iter().map(stamp).collect())
+        Self(paths.into_iter().map(fingerprint).collect())
     }
 }
 
@@ -75,9 +75,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_that_everybody_can_read_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+    fn a_world_readable_secret_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
         std::fs::write(&path, "secret").unwrap();
         for (mode, fine) in [(0o600, true), (0o640, true), (0o400, true), (0o644, false), (0o604, false)] {
             std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)).unwrap();
@@ -87,29 +87,29 @@ mod tests {
                 assert!(error.to_string().contains("chmod 600") && !error.to_string().contains("secret"));
             }
         }
-        assert!(read_secret(&folder.path().join("none")).unwrap_err().to_string().contains("No such file"));
+        assert!(read_secret(&dir.path().join("none")).unwrap_err().to_string().contains("No such file"));
     }
 
     #[test]
-    fn a_file_that_is_replaced_has_another_stamp() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, other) = (folder.path().join("a"), folder.path().join("b"));
-        let stamp = || Stamp::of([path.as_path()]);
-        let absent = stamp();
+    fn replacing_a_file_changes_its_fingerprint() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("a"), dir.path().join("b"));
+        let fingerprint = || Fingerprint::of([path.as_path()]);
+        let absent = fingerprint();
         std::fs::write(&path, "1").unwrap();
-        let first = stamp();
-        assert_eq!(first, stamp());
+        let first = fingerprint();
+        assert_eq!(first, fingerprint());
         std::fs::write(&other, "2").unwrap();
         std::fs::rename(&other, &path).unwrap();
-        assert!(absent != first && first != stamp());
+        assert!(absent != first && first != fingerprint());
 
         // Overwritten in place, with the same size and modification time. File timestamps only advance in
         // ticks.
-        let (second, modified) = (stamp(), std::fs::metadata(&path).unwrap().modified().unwrap());
+        let (second, modified) = (fingerprint(), std::fs::metadata(&path).unwrap().modified().unwrap());
         let is_noticed = (0..100_000).any(|_| {
             std::fs::write(&path, "3").unwrap();
             std::fs::File::options().write(true).open(&path).unwrap().set_modified(modified).unwrap();
-            stamp() != second
+            fingerprint() != second
         });
         assert!(is_noticed);
     }

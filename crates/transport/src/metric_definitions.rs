@@ -14,15 +14,10 @@ pub(crate) fn describe() {
     describe_gauge!(
         CERTIFICATE_EXPIRY,
         Unit::Seconds,
-        "When a certificate that this process uses expires, seconds since 1970: its own, or the first of the \
-         authority's."
+        "When a certificate that this process uses expires, in Unix time: its own, or the earliest of the CA's."
     );
-    describe_counter!(
-        RELOADS,
-        Unit::Count,
-        "Times that changed certificate or token files were read, by outcome."
-    );
-    describe_counter!(CONNECTIONS_REFUSED, Unit::Count, "Connections that TLS did not let in, by reason.");
+    describe_counter!(RELOADS, Unit::Count, "Reloads of changed certificate or token files, by outcome.");
+    describe_counter!(CONNECTIONS_REFUSED, Unit::Count, "Connections refused by TLS, by reason.");
     describe_counter!(REQUESTS_DENIED, Unit::Count, "Requests without sufficient credentials, by reason.");
 }
 

@@ -1,5 +1,5 @@
-//! The security settings, which brokers and gateways share, and the check that refuses settings that cannot
-//! work or would by mistake leave a process open to everybody.
+//! The TLS and authentication settings of brokers and gateways. Validation refuses settings that cannot work,
+//! or that would expose a process by mistake.
 //!
 //! No setting is itself a secret: keys and tokens are in files that the settings name.
 
@@ -10,25 +10,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::roles::Roles;
 
-/// Whose certificate is shown and whose are trusted.
+/// The process's certificate and the CAs that it trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TlsOptions {
-    /// This process's certificate and those between it and the authority, PEM.
+    /// This process's certificate, followed by any intermediates, PEM.
     pub certificate_file: String,
     /// Its private key, PEM.
     pub key_file: String,
-    /// Certificates of the cluster's authority, PEM.
+    /// Certificates of the cluster's CA, PEM.
     pub ca_file: String,
 }
 
-/// Who may call.
+/// How callers authenticate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuthOptions {
     /// Names, roles and hashes of bearer tokens.
     pub tokens_file: String,
-    /// Whether a certificate of the cluster's authority tells who calls.
+    /// Whether a client certificate from the cluster's CA authenticates a caller.
     pub client_certificates: bool,
     /// `NAME=ROLES` for certificates that name no role themselves.
     pub certificate_roles: Vec<String>,
@@ -57,9 +57,8 @@ pub(crate) fn refuse(
     OptionsError { key, value: format!("{value:?}"), problem: problem.into(), remedy: remedy.into() }
 }
 
-/// Whether the refused value names an existing file of certificates, keys or tokens. Whoever writes the file
-/// may not have finished, or the clock that decides whether a certificate is valid may not be right yet. If
-/// the file does not exist, its name is wrong.
+/// Whether the refused value names an existing certificate, key or token file, so that a retry may succeed:
+/// the file may be half written, or the clock not set yet. A missing file means a wrong name.
 #[must_use]
 pub fn may_be_replaced(key: &str, value: &str) -> bool {
     key.ends_with("_file") && Path::new(value.trim_matches('"')).exists()
@@ -70,24 +69,24 @@ pub fn may_be_replaced(key: &str, value: &str) -> bool {
 pub(crate) struct TlsFiles {
     pub(crate) certificate: PathBuf,
     pub(crate) key: PathBuf,
-    pub(crate) authority: PathBuf,
+    pub(crate) ca: PathBuf,
 }
 
 impl TlsFiles {
     pub(crate) fn paths(&self) -> [&Path; 3] {
-        [&self.certificate, &self.key, &self.authority]
+        [&self.certificate, &self.key, &self.ca]
     }
 }
 
-/// Options that can work.
+/// Validated options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checked {
     pub(crate) tls: Option<TlsFiles>,
     pub(crate) tokens: Option<PathBuf>,
     pub(crate) client_certificates: bool,
     pub(crate) certificate_roles: Vec<(String, Roles)>,
-    /// The host at which other processes of the cluster dial this one, if they do.
-    pub(crate) dialled_at: Option<String>,
+    /// The host name by which other processes of the cluster connect to this one, if they do.
+    pub(crate) advertised_host: Option<String>,
 }
 
 /// Refuses settings that cannot work. Reads no files.
@@ -112,7 +111,7 @@ pub fn check(tls: &TlsOptions, auth: &AuthOptions) -> Result<Checked, OptionsErr
         tokens: (!auth.tokens_file.is_empty()).then(|| auth.tokens_file.clone().into()),
         client_certificates: auth.client_certificates,
         certificate_roles: roles,
-        dialled_at: None,
+        advertised_host: None,
     })
 }
 
@@ -131,7 +130,7 @@ fn check_files(tls: &TlsOptions) -> Result<Option<TlsFiles>, OptionsError> {
     Ok(Some(TlsFiles {
         certificate: (&tls.certificate_file).into(),
         key: (&tls.key_file).into(),
-        authority: (&tls.ca_file).into(),
+        ca: (&tls.ca_file).into(),
     }))
 }
 
@@ -167,15 +166,18 @@ pub fn is_loopback(host: &str) -> bool {
 }
 
 impl Checked {
-    /// For a process that others of the cluster dial at this host: certificates issued for other hosts are
-    /// refused.
+    /// Requires the certificate to be valid for `host`, the name by which peers connect to this process.
     #[must_use]
-    pub fn dialled_at(mut self, host: &str) -> Self {
-        self.dialled_at = Some(host.trim_matches(['[', ']']).to_owned());
+    pub fn with_advertised_host(mut self, host: &str) -> Self {
+        self.advertised_host = Some(host.trim_matches(['[', ']']).to_owned());
         self
     }
 
-    /// Refuses listeners that other machines can reach and anybody could use.
+    pub fn dialled_at(self, host: &str) -> Self {
+        self.with_advertised_host(host)
+    } // ALIAS
+
+    /// Refuses unprotected listeners that other machines can reach.
     ///
     /// # Errors
     /// If the host is not a loopback address and TLS or authentication is off, unless `insecure` says that
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_named_with_value_and_remedy() {
+    fn invalid_options_name_value_and_remedy() {
         type Change = fn(&mut TlsOptions, &mut AuthOptions);
         let table: [(&str, Change); 6] = [
             ("tls.key_file = \"\": is missing while tls.certificate_file is set", |t, _| t.key_file.clear()),
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_has_all_its_roles_also_where_a_variable_was_split_between_them() {
+    fn roles_split_at_commas_are_rejoined() {
         let roles = |texts: &[&str]| {
             let certificate_roles = texts.iter().map(ToString::to_string).collect();
             let auth = AuthOptions { client_certificates: true, certificate_roles, ..AuthOptions::default() };
@@ -252,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_nobody_else_reaches_may_be_open() {
+    fn only_loopback_listeners_may_be_unprotected() {
         let open = check(&TlsOptions::default(), &AuthOptions::default()).unwrap();
         let encrypted = check(&tls(), &AuthOptions::default()).unwrap();
         let tokens = AuthOptions { tokens_file: "t".into(), ..AuthOptions::default() };
@@ -261,11 +263,11 @@ mod tests {
             assert_eq!(open.check_exposure(host, false), Ok(()), "{host}");
         }
         for host in ["0.0.0.0", "::", "[::]", "10.0.0.1", "node-1", "localhost.example.net"] {
-            let said = |checked: &Checked| checked.check_exposure(host, false).unwrap_err().to_string();
-            assert!(said(&open).contains("without TLS; set tls.certificate_file"), "{}", said(&open));
-            assert!(said(&encrypted).contains("without authentication; set auth.tokens_file"));
-            assert!(said(&open).starts_with(&format!("network.host = {host:?}: ")));
-            assert!(said(&check(&TlsOptions::default(), &tokens).unwrap()).contains("without TLS"));
+            let message = |checked: &Checked| checked.check_exposure(host, false).unwrap_err().to_string();
+            assert!(message(&open).contains("without TLS; set tls.certificate_file"), "{}", message(&open));
+            assert!(message(&encrypted).contains("without authentication; set auth.tokens_file"));
+            assert!(message(&open).starts_with(&format!("network.host = {host:?}: ")));
+            assert!(message(&check(&TlsOptions::default(), &tokens).unwrap()).contains("without TLS"));
             assert_eq!(open.check_exposure(host, true), Ok(()));
             for auth in [&tokens, &certificates] {
                 assert_eq!(check(&tls(), auth).unwrap().check_exposure(host, false), Ok(()));

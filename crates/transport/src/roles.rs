@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_are_read_and_shown_and_whoever_changes_may_look() {
+    fn roles_round_trip_and_imply_read() {
         for (text, shown) in
             [("read", "read"), ("write", "read,write"), ("operate, write", "read,write,operate")]
         {

@@ -1,49 +1,36 @@
-//! The security of one process: created from its options, shared by all its listeners and connections, and
-//! kept up to date.
+//! A process's TLS and authentication state, shared by its listeners and connections, and its reloading.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use crate::accept::{Acceptor, Audience};
+use crate::auth::{Guard, Tokens};
 use crate::dial::Dialer;
-use crate::files::{Stamp, read_public};
-use crate::guard::Guard;
+use crate::files::{Fingerprint, read_public};
 use crate::metric_definitions;
 use crate::options::{Checked, OptionsError, TlsFiles, refuse};
 use crate::roles::ClusterRole;
-use crate::tls::Material;
-use crate::tokens::Tokens;
+use crate::tls::{Material, ReloadableMaterial};
 
 /// How often to check whether the files have changed. A check takes a few system calls.
-const LOOK_INTERVAL_MS: u64 = 1_000;
-
-/// What the TLS files contained when they were last read successfully.
-pub(crate) struct Current {
-    material: RwLock<Arc<Material>>,
-}
-
-impl Current {
-    pub(crate) fn material(&self) -> Arc<Material> {
-        Arc::clone(&self.material.read())
-    }
-}
+const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// Created once, then cloned to everything that listens or connects.
 #[derive(Clone, Default)]
 pub struct Security {
-    tls: Option<Arc<Current>>,
+    tls: Option<Arc<ReloadableMaterial>>,
     guard: Option<Arc<Guard>>,
     peer_guard: Option<Arc<Guard>>,
     options: Checked,
     role: Option<ClusterRole>,
-    seen: Arc<Mutex<Seen>>,
+    watched: Arc<Mutex<Watched>>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Watched {
     tls: Files,
     tokens: Files,
 }
@@ -52,39 +39,39 @@ struct Seen {
 #[derive(Default)]
 struct Files {
     /// The files' state when they were last read successfully.
-    read: Stamp,
+    read: Fingerprint,
     /// The files' state at the last check.
-    looked_at: Stamp,
+    polled: Fingerprint,
     /// Why their current contents are not used, as last logged.
-    told: Option<String>,
+    logged: Option<String>,
 }
 
 impl Files {
-    fn known(stamp: Stamp) -> Self {
-        Self { read: stamp.clone(), looked_at: stamp, told: None }
+    fn known(fingerprint: Fingerprint) -> Self {
+        Self { read: fingerprint.clone(), polled: fingerprint, logged: None }
     }
 
     /// Reads the files again if they have changed and are no longer changing: half a file of tokens also
     /// parses, and would lock out everybody in the other half. Unusable files change nothing and are tried
     /// again at the next check, since several files may be in the middle of being replaced.
-    fn refresh(&mut self, now: Stamp, read: impl FnOnce() -> Result<(), OptionsError>) {
-        let is_changing = now != self.looked_at;
-        self.looked_at = now;
-        if is_changing || self.looked_at == self.read {
+    fn refresh(&mut self, now: Fingerprint, read: impl FnOnce() -> Result<(), OptionsError>) {
+        let is_changing = now != self.polled;
+        self.polled = now;
+        if is_changing || self.polled == self.read {
             return;
         }
         let problem = match read() {
             Ok(()) => {
-                self.read = self.looked_at.clone();
+                self.read = self.polled.clone();
                 None
             }
             Err(error) => Some(error.to_string()),
         };
         // Logged once per kind of problem, not at every check.
-        if let Some(problem) = problem.as_ref().filter(|problem| self.told.as_ref() != Some(problem)) {
-            tracing::warn!("a changed file is not used, what was read before stays in force: {problem}");
+        if let Some(problem) = problem.as_ref().filter(|problem| self.logged.as_ref() != Some(problem)) {
+            tracing::warn!("a changed file is ignored, its previous contents stay in use: {problem}");
         }
-        self.told = problem;
+        self.logged = problem;
     }
 }
 
@@ -100,19 +87,19 @@ impl Security {
     /// # Errors
     /// If one of them cannot be used.
     pub fn load(options: Checked, role: ClusterRole) -> Result<Self, OptionsError> {
-        let mut seen = Seen::default();
+        let mut watched = Watched::default();
         let tls = match &options.tls {
             None => None,
             Some(files) => {
-                seen.tls = Files::known(Stamp::of(files.paths()));
+                watched.tls = Files::known(Fingerprint::of(files.paths()));
                 let material = Material::load(files, role, &options)?;
-                Some(Arc::new(Current { material: RwLock::new(Arc::new(material)) }))
+                Some(Arc::new(ReloadableMaterial::new(material)))
             }
         };
         let tokens = match &options.tokens {
             None => None,
             Some(path) => {
-                seen.tokens = Files::known(Stamp::of([path.as_path()]));
+                watched.tokens = Files::known(Fingerprint::of([path.as_path()]));
                 Some(read_tokens(path)?)
             }
         };
@@ -120,7 +107,7 @@ impl Security {
             Arc::new(Guard::new(tokens, options.client_certificates, options.certificate_roles.clone()))
         });
         let peer_guard = tls.is_some().then(Arc::default);
-        Ok(Self { tls, guard, peer_guard, options, role: Some(role), seen: Arc::new(Mutex::new(seen)) })
+        Ok(Self { tls, guard, peer_guard, options, role: Some(role), watched: Arc::new(Mutex::new(watched)) })
     }
 
     fn acceptor(&self, audience: Audience) -> Acceptor {
@@ -157,7 +144,7 @@ impl Security {
         self.guard.clone()
     }
 
-    /// Tells brokers from gateways on ports that only peers can reach. `None` without TLS.
+    /// Distinguishes brokers from gateways on peer ports. `None` without TLS.
     #[must_use]
     pub fn peer_guard(&self) -> Option<Arc<Guard>> {
         self.peer_guard.clone()
@@ -175,49 +162,58 @@ impl Security {
         Some(self.tls.as_ref()?.material().own.not_after)
     }
 
-    /// Reads changed files again, for ever. The metrics recorder must be installed first.
-    pub async fn keep_fresh(self) {
+    /// Reloads changed files, forever. The metrics recorder must be installed first.
+    pub async fn watch_files(self) {
         metric_definitions::describe();
-        self.show_expiry();
+        self.export_expiry();
         if self.tls.is_none() && self.options.tokens.is_none() {
             return std::future::pending().await;
         }
         loop {
-            tokio::time::sleep(Duration::from_millis(LOOK_INTERVAL_MS)).await;
+            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             let this = self.clone();
             // A disk that hangs must not block a worker thread.
             if tokio::task::spawn_blocking(move || this.refresh()).await.is_err() {
-                tracing::error!("looking at certificate files failed; they are looked at again");
+                tracing::error!("checking the certificate and token files failed; retrying");
             }
         }
     }
 
-    fn show_expiry(&self) {
+    pub async fn keep_fresh(self) {
+        self.watch_files().await
+    } // ALIAS
+
+    fn export_expiry(&self) {
         if let Some(current) = &self.tls {
             let material = current.material();
             metric_definitions::set_certificate_expiry("own", material.own.not_after);
-            metric_definitions::set_certificate_expiry("authority", material.authority_not_after);
+            metric_definitions::set_certificate_expiry("authority", material.ca_not_after);
         }
     }
 
     /// Checks all files and reads those that have changed.
     fn refresh(&self) {
-        let mut seen = self.seen.lock();
+        let mut watched = self.watched.lock();
         if let (Some(current), Some(files), Some(role)) = (&self.tls, &self.options.tls, self.role) {
-            seen.tls.refresh(Stamp::of(files.paths()), || self.reload_tls(current, files, role));
+            watched.tls.refresh(Fingerprint::of(files.paths()), || self.reload_tls(current, files, role));
         }
         if let (Some(path), Some(guard)) = (&self.options.tokens, &self.guard) {
-            seen.tokens.refresh(Stamp::of([path.as_path()]), || reload_tokens(path, guard));
+            watched.tokens.refresh(Fingerprint::of([path.as_path()]), || reload_tokens(path, guard));
         }
     }
 
-    fn reload_tls(&self, current: &Current, files: &TlsFiles, role: ClusterRole) -> Result<(), OptionsError> {
+    fn reload_tls(
+        &self,
+        current: &ReloadableMaterial,
+        files: &TlsFiles,
+        role: ClusterRole,
+    ) -> Result<(), OptionsError> {
         let material = Material::load(files, role, &self.options)
             .inspect_err(|_| metric_definitions::reloads("certificate", "failed").increment(1))?;
-        tracing::info!(file = %files.certificate.display(), name = material.own.name, "certificate read again");
+        tracing::info!(file = %files.certificate.display(), name = material.own.name, "certificate reloaded");
         metric_definitions::reloads("certificate", "loaded").increment(1);
-        *current.material.write() = Arc::new(material);
-        self.show_expiry();
+        current.replace(material);
+        self.export_expiry();
         Ok(())
     }
 }
@@ -225,7 +221,7 @@ impl Security {
 fn reload_tokens(path: &Path, guard: &Guard) -> Result<(), OptionsError> {
     let tokens =
         read_tokens(path).inspect_err(|_| metric_definitions::reloads("tokens", "failed").increment(1))?;
-    tracing::info!(file = %path.display(), tokens = tokens.len(), "tokens read again");
+    tracing::info!(file = %path.display(), tokens = tokens.len(), "tokens reloaded");
     metric_definitions::reloads("tokens", "loaded").increment(1);
     guard.replace_tokens(tokens);
     Ok(())
@@ -238,7 +234,7 @@ fn read_tokens(path: &Path) -> Result<Tokens, OptionsError> {
     let text = String::from_utf8(bytes).map_err(|_| refuse(KEY, path, "is not a text in UTF-8", remedy))?;
     if text.trim().is_empty() {
         // A shell leaves an empty file if the command that should fill it has failed or has not finished.
-        let remedy = "write its tokens anew; if all are revoked, leave a line in it that begins with #";
+        let remedy = "write its tokens again; if all are revoked, leave a line in it that begins with #";
         return Err(refuse(KEY, path, "is empty", remedy));
     }
     text.parse().map_err(|error| refuse(KEY, path, format!("{error}"), "correct that line"))
@@ -249,28 +245,27 @@ mod tests {
     use http::{HeaderMap, header};
 
     use super::*;
-    use crate::guard::Need;
+    use crate::auth::{Need, hashed};
     use crate::options::{AuthOptions, TlsOptions, check};
     use crate::roles::Role;
-    use crate::tls::tests::{authority, issue, write};
-    use crate::tokens::hashed;
+    use crate::tls::testing::{ca, issue, write};
 
     #[test]
-    fn files_are_read_again_when_they_change_and_bad_ones_change_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let authority = authority();
-        let first = issue(&authority, "first", &["127.0.0.1"], &["gateway"]);
-        let files = write(folder.path(), &first, &authority);
-        let tokens = folder.path().join("tokens");
+    fn changed_files_are_reloaded_unless_invalid() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = ca();
+        let first = issue(&ca, "first", &["127.0.0.1"], &["gateway"]);
+        let files = write(dir.path(), &first, &ca);
+        let tokens = dir.path().join("tokens");
         std::fs::write(&tokens, format!("ops operate {}", hashed("0123456789abcdef"))).unwrap();
         let text = |path: &Path| path.display().to_string();
         let tls = TlsOptions {
             certificate_file: text(&files.certificate),
             key_file: text(&files.key),
-            ca_file: text(&files.authority),
+            ca_file: text(&files.ca),
         };
         let auth = AuthOptions { tokens_file: text(&tokens), ..AuthOptions::default() };
-        let options = check(&tls, &auth).unwrap().dialled_at("127.0.0.1");
+        let options = check(&tls, &auth).unwrap().with_advertised_host("127.0.0.1");
         let security = Security::load(options, ClusterRole::Gateway).unwrap();
         let name = || security.tls.as_ref().unwrap().material().own.name.clone();
         let admits = |token: &str| {
@@ -281,18 +276,18 @@ mod tests {
         assert!(name() == "first" && admits("0123456789abcdef"));
 
         // The new certificate is in place, but its key is not yet.
-        let second = issue(&authority, "second", &["127.0.0.1"], &["gateway"]);
+        let second = issue(&ca, "second", &["127.0.0.1"], &["gateway"]);
         std::fs::write(&files.certificate, &second.pem).unwrap();
         std::fs::write(&tokens, "ops operate").unwrap();
-        let told = || {
-            let seen = security.seen.lock();
-            [&seen.tls, &seen.tokens].map(|files| files.told.is_some())
+        let logged = || {
+            let watched = security.watched.lock();
+            [&watched.tls, &watched.tokens].map(|files| files.logged.is_some())
         };
         security.refresh();
-        assert_eq!(told(), [false, false], "they may be changing still");
+        assert_eq!(logged(), [false, false], "they may be changing still");
         security.refresh();
         assert!(name() == "first" && admits("0123456789abcdef"));
-        assert_eq!(told(), [true, true], "neither hides the other");
+        assert_eq!(logged(), [true, true], "neither hides the other");
 
         // The tokens are still being written.
         std::fs::write(&files.key, &second.key).unwrap();
@@ -300,7 +295,7 @@ mod tests {
         security.refresh();
         security.refresh();
         assert!(admits("0123456789abcdef"));
-        assert_eq!(told(), [false, true], "whoever writes them has emptied the file first");
+        assert_eq!(logged(), [false, true], "whoever writes them has emptied the file first");
         std::fs::write(&tokens, format!("operators operate {}", hashed("fedcba9876543210"))).unwrap();
         security.refresh();
         assert!(name() == "second" && admits("0123456789abcdef"));
@@ -310,13 +305,13 @@ mod tests {
         security.refresh();
         security.refresh();
         assert!(!admits("fedcba9876543210"));
-        assert_eq!(told(), [false, false]);
+        assert_eq!(logged(), [false, false]);
 
-        // Renewed without the name that others dial.
-        let third = issue(&authority, "third", &["elsewhere.example.net"], &["gateway"]);
-        write(folder.path(), &third, &authority);
+        // Renewed without the advertised host.
+        let third = issue(&ca, "third", &["elsewhere.example.net"], &["gateway"]);
+        write(dir.path(), &third, &ca);
         security.refresh();
         security.refresh();
-        assert_eq!((name().as_str(), told()), ("second", [true, false]));
+        assert_eq!((name().as_str(), logged()), ("second", [true, false]));
     }
 }

@@ -1,7 +1,7 @@
 //! Bounds request bodies in time and size. Each body is read completely before its handler runs, so that
 //! handlers never wait for a client.
 //!
-//! Long bodies share a room: as many at once as there may be connections would fill the memory.
+//! Long bodies share a memory budget: one for each connection would exhaust the memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,25 +21,25 @@ const BODY_WAIT_MAX: Duration = Duration::from_secs(10);
 /// No request needs a longer body.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// The same for requests that only read, which for some routes anybody may send.
-const LOOK_BYTES_MAX: usize = 4 << 10;
+const READ_REQUEST_BYTES_MAX: usize = 4 << 10;
 /// A body of up to this size is short.
 const SHORT_BYTES_MAX: u32 = 64 << 10;
-/// Most bytes of long bodies that one port reads, or whose requests are under way, at once. Further ones
-/// wait. Used if there is plenty of memory.
+/// Budget of one port for the long bodies of requests in flight; further ones wait. Applies if there is
+/// plenty of memory.
 pub const LONG_BODIES_BYTES_MAX: usize = 128 << 20;
 
 /// Answers 408 or 413 if the body does not arrive in time or is too long.
 pub(crate) async fn read_in_time(
-    State(room): State<Arc<Semaphore>>,
+    State(budget): State<Arc<Semaphore>>,
     request: Request,
     next: Next,
 ) -> Response {
     let (head, body) = request.into_parts();
-    let looks = matches!(head.method, Method::GET | Method::HEAD);
-    let bytes_max = if looks { LOOK_BYTES_MAX } else { BODY_BYTES_MAX };
+    let is_read = matches!(head.method, Method::GET | Method::HEAD);
+    let bytes_max = if is_read { READ_REQUEST_BYTES_MAX } else { BODY_BYTES_MAX };
     let most = body.size_hint().upper().unwrap_or(u64::MAX).min(bytes_max as u64) as u32;
     let read = async {
-        let held = if most > SHORT_BYTES_MAX { room.acquire_many(most).await.ok() } else { None };
+        let held = if most > SHORT_BYTES_MAX { budget.acquire_many(most).await.ok() } else { None };
         whole(body, bytes_max).await.map(|whole| whole.map(|whole| (whole, held)))
     };
     match tokio::time::timeout(BODY_WAIT_MAX, read).await {

@@ -1,8 +1,8 @@
-//! Accepts connections within limits: only as many as there is room for, and each has to send something soon.
+//! Accepts a bounded number of connections, and drops those that stay silent.
 //!
 //! This bounds what a peer can hold before any protocol is spoken. Connections beyond the limit wait in the
 //! listener's backlog. A connection that does not send its first bytes in time is dropped, and so is one
-//! whose peer does not take what it is sent: otherwise a peer that vanished would keep its place for the
+//! whose peer does not read: otherwise a peer that vanished would keep its slot for the
 //! quarter of an hour that TCP keeps trying.
 
 use std::collections::HashMap;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use evenkeel_transport::{AcceptError, Acceptor, Gathered, Link, UNSENT_BYTES_MAX};
+use evenkeel_transport::{AcceptError, Acceptor, Link, UNSENT_BYTES_MAX, WriteCoalescer};
 use futures::future::ready;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
@@ -32,9 +32,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const HTTP2_PREFACE_BYTES: usize = 24;
 /// How long a client may take to begin speaking HTTP/2.
 const HTTP2_PREFACE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// A single source gets three quarters of the room, the next one three quarters of the rest.
+/// A single source gets three quarters of the slots, the next one three quarters of the rest.
 const SHARE: usize = 3;
-/// Most TLS handshakes under way at once; further connections wait in the backlog. This matches the number of
+/// Most TLS handshakes in flight at once; further connections wait in the backlog. This matches the number of
 /// connections that a broker accepts: if it were low, a client could keep everybody out by opening that many
 /// connections and saying nothing. A handshake takes 64 KiB at most.
 const HANDSHAKES_MAX: usize = 4_096;
@@ -44,7 +44,7 @@ const HANDSHAKES_MAX: usize = 4_096;
 /// by default.
 const BACKLOG_MAX: u32 = 4_096;
 
-/// A port that has been taken but does not accept connections yet.
+/// A bound port that does not accept connections yet.
 #[derive(Debug)]
 pub struct Bound(TcpSocket);
 
@@ -56,7 +56,7 @@ impl Bound {
     }
 }
 
-/// Takes the port on the first of the host's addresses that is available.
+/// Binds the port on the first of the host's addresses that is available.
 ///
 /// # Errors
 /// The error of the last address: in use, not on this machine, or not permitted.
@@ -78,7 +78,7 @@ pub async fn bind(host: &str, port: u16) -> io::Result<Bound> {
     Err(failed)
 }
 
-/// Takes a port like [`bind`] and accepts connections immediately.
+/// Binds a port like [`bind`] and accepts connections immediately.
 ///
 /// # Errors
 /// The same as [`bind`].
@@ -86,32 +86,32 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     bind(host, port).await?.listen()
 }
 
-/// A listener with room for a limited number of connections.
+/// A listener with a limited number of connection slots.
 #[derive(Debug)]
 pub struct Connections {
     listener: TcpListener,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     is_shared: bool,
     held: Held,
 }
 
-/// How many places each source holds.
+/// How many slots each source holds.
 type Held = Arc<Mutex<HashMap<IpAddr, usize>>>;
 
-/// One of the places. Freed on drop.
+/// One connection slot. Freed on drop.
 #[derive(Debug)]
-struct Place {
-    _room: OwnedSemaphorePermit,
+struct Slot {
+    _permit: OwnedSemaphorePermit,
     source: IpAddr,
     held: Held,
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         let mut held = self.held.lock();
-        if let Some(places) = held.get_mut(&self.source) {
-            *places -= 1;
-            if *places == 0 {
+        if let Some(slots) = held.get_mut(&self.source) {
+            *slots -= 1;
+            if *slots == 0 {
                 held.remove(&self.source);
             }
         }
@@ -123,16 +123,16 @@ impl Drop for Place {
 pub struct Socket {
     stream: TcpStream,
     source: SocketAddr,
-    place: Place,
+    slot: Slot,
 }
 
 impl Socket {
-    /// Turns the socket into a link that holds its place, after a TLS handshake if there is to be one.
+    /// Turns the socket into a link that holds its slot, after the TLS handshake if TLS is on.
     ///
     /// # Errors
-    /// If the acceptor does not let the client in.
+    /// If the acceptor refuses the client.
     pub async fn admit(self, acceptor: &Acceptor) -> Result<Link, AcceptError> {
-        Ok(acceptor.accept(self.stream, self.source).await?.holding(self.place))
+        Ok(acceptor.accept(self.stream, self.source).await?.holding(self.slot))
     }
 }
 
@@ -140,18 +140,18 @@ impl Connections {
     /// Accepts at most `connections_max` at once.
     #[must_use]
     pub fn new(listener: TcpListener, connections_max: usize) -> Self {
-        let room = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
-        Self { listener, room, is_shared: false, held: Held::default() }
+        let permits = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
+        Self { listener, permits, is_shared: false, held: Held::default() }
     }
 
-    /// Immediately closes what a source opens beyond [`SHARE`] times the remaining room. A client that opens
+    /// Immediately closes what a source opens beyond three times the free slots. A client that opens
     /// as many connections as it can then does not keep out others, such as probes.
     #[must_use]
     pub fn shared(self) -> Self {
         Self { is_shared: true, ..self }
     }
 
-    /// The next connection, once there is room for it. If accepting fails, this logs the error, waits and
+    /// The next connection, once a slot is free. If accepting fails, this logs the error, waits and
     /// tries again.
     pub async fn accept(&self) -> Socket {
         loop {
@@ -167,35 +167,38 @@ impl Connections {
 
     async fn try_accept(&self) -> io::Result<Socket> {
         loop {
-            let room = Arc::clone(&self.room).acquire_owned().await.map_err(io::Error::other)?;
+            let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
             let (stream, source) = self.listener.accept().await?;
-            let Some(place) = self.place(room, source.ip()) else {
-                tracing::debug!(%source, "a connection is closed: the rest of the room is for others");
+            let Some(slot) = self.slot(permit, source.ip()) else {
+                tracing::debug!(%source, "a connection is closed: the remaining slots are for others");
                 continue;
             };
             stream.set_nodelay(true)?;
             let socket = SockRef::from(&stream);
             socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
             socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-            return Ok(Socket { stream, source, place });
+            return Ok(Socket { stream, source, slot });
         }
     }
 
     /// Returns `None` if the source already has its share.
-    fn place(&self, room: OwnedSemaphorePermit, source: IpAddr) -> Option<Place> {
+    fn slot(&self, permit: OwnedSemaphorePermit, source: IpAddr) -> Option<Slot> {
         let mut held = self.held.lock();
-        let places = held.get(&source).map_or(1, |places| places + 1);
-        let left = self.room.available_permits() + 1;
-        if self.is_shared && places > SHARE * left {
+        let slots = held.get(&source).map_or(1, |slots| slots + 1);
+        let left = self.permits.available_permits() + 1;
+        if self.is_shared && slots > SHARE * left {
             return None;
         }
-        held.insert(source, places);
-        Some(Place { _room: room, source, held: Arc::clone(&self.held) })
+        held.insert(source, slots);
+        Some(Slot { _permit: permit, source, held: Arc::clone(&self.held) })
     }
 
-    /// For a gRPC server: every connection that the acceptor lets in. Each has to begin speaking HTTP/2 in
+    /// For a gRPC server: every connection that the acceptor admits. Each has to begin speaking HTTP/2 in
     /// time.
-    pub fn http2(self, acceptor: Acceptor) -> impl Stream<Item = io::Result<Gathered<PrefaceInTime<Link>>>> {
+    pub fn http2(
+        self,
+        acceptor: Acceptor,
+    ) -> impl Stream<Item = io::Result<WriteCoalescer<PrefaceInTime<Link>>>> {
         let sockets = futures::stream::unfold(self, |connections| async move {
             let socket = connections.accept().await;
             Some((socket, connections))
@@ -210,7 +213,7 @@ impl Connections {
             // A client with a slow handshake holds nobody else up.
             false => admitted.buffer_unordered(HANDSHAKES_MAX).boxed(),
         };
-        let begin = |link| Ok(Gathered::answering(PrefaceInTime::new(link)));
+        let begin = |link| Ok(WriteCoalescer::server(PrefaceInTime::new(link)));
         admitted.filter_map(move |admitted| ready(admitted.ok().map(begin)))
     }
 }
@@ -302,7 +305,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_stops_within_the_preface_is_dropped_and_one_that_sent_it_may_be_silent() {
+    async fn only_an_incomplete_preface_times_out() {
         const WAIT_MAX: Duration = Duration::from_millis(50);
         for (sent, kept) in [(0, false), (HTTP2_PREFACE_BYTES - 1, false), (HTTP2_PREFACE_BYTES, true)] {
             let (mut client, server) = tokio::io::duplex(64);
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn little_waits_to_be_sent_on_a_connection_that_was_accepted() {
+    async fn accepted_connections_limit_unsent_bytes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let accepted = Connections::new(listener, 1).accept().await;
@@ -345,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_source_that_holds_much_does_not_get_the_last_places() {
+    async fn one_source_cannot_take_the_last_slots() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let connections = Connections::new(listener, 8).shared();
@@ -364,7 +367,7 @@ mod tests {
         let other = connections.accept().await;
         assert_eq!(other.source.ip().to_string(), "127.0.0.2", "the one before is closed");
         assert_eq!(open[6].read(&mut [0; 8]).await.unwrap(), 0);
-        // Places that a source gives back are available to it again.
+        // Slots that a source releases are available to it again.
         held.pop();
         open.push(connect("127.0.0.1:0").await);
         assert_eq!(connections.accept().await.source.ip().to_string(), "127.0.0.1");

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use evenkeel_transport::{Caller, Connection, Denied, Guard, Need};
 use serde_json::json;
 
-/// What RFC 6750 requires in the answer to a request without credentials, and to one with an unknown token.
+/// What RFC 6750 requires in the response to a request without credentials, and to one with an unknown token.
 const CHALLENGE: &str = "Bearer realm=\"evenkeel\"";
 const CHALLENGE_INVALID: &str = "Bearer realm=\"evenkeel\", error=\"invalid_token\"";
 

@@ -56,7 +56,7 @@ impl Health {
     }
 }
 
-/// The answer to `GET /actuator`: links to its endpoints.
+/// The response to `GET /actuator`: links to its endpoints.
 pub fn actuator_links(endpoints: &[&str]) -> Json<Value> {
     let link = |endpoint: &&str| {
         (endpoint.replace('/', "-"), json!({ "href": format!("/actuator/{endpoint}"), "templated": false }))

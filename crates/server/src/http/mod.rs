@@ -1,16 +1,24 @@
-//! The listeners of brokers and gateways. [`Connections`] bounds, guards and encrypts connections. The HTTP/1
-//! server adds what a plain `axum::serve` lacks: time-outs for a request's headers and body, and a drain that
-//! lets requests under way finish. `pages` rejects what other sites make a browser send, `guarded` identifies
-//! callers, `intent` refuses dry runs and partial writes that a route would ignore, `problem` gives errors one
-//! format, and `in_pieces` sends the large messages of streams.
+//! The listeners of brokers and gateways.
+//!
+//! [`Connections`] accepts a bounded number of connections, for gRPC and for [`serve`]. That HTTP/1 server
+//! adds to `axum::serve` timeouts for headers and bodies, and a graceful shutdown. A request passes these
+//! checks:
+//!
+//! 1. `cross_site` rejects what other sites make a browser send.
+//! 2. `guarded` authenticates the caller.
+//! 3. `bodies` reads the body, within limits of size, time and memory.
+//! 4. [`with_intent_check`] refuses dry runs and partial writes that the route would ignore.
+//!
+//! [`with_errors`] gives errors one format, [`Health`] renders health reports, and [`in_chunks`] sends the
+//! large messages of gRPC streams.
 
 mod bodies;
+mod chunks;
 mod connections;
+mod cross_site;
 mod guarded;
 mod health;
 mod intent;
-mod pages;
-mod pieces;
 mod problem;
 mod query;
 
@@ -32,12 +40,15 @@ use tokio::time::timeout;
 use tower::ServiceExt;
 
 pub use bodies::{BODY_BYTES_MAX, LONG_BODIES_BYTES_MAX};
+pub use chunks::{LargeMessage, MemoryPermit, Unsent, WithPermits, in_chunks, with_permits};
+pub use chunks::{
+    MemoryPermit as Share, WithPermits as Sharing, in_chunks as in_pieces, with_permits as sharing,
+}; // ALIAS
 pub use connections::{Bound, Connections, PrefaceInTime, Socket, bind, listen};
+pub use cross_site::HostNames;
 pub use guarded::sender;
 pub use health::{Health, actuator_links};
 pub use intent::{IntentPolicy, RouteInput, Unsupported, with_intent_check};
-pub use pages::HostNames;
-pub use pieces::{LargeMessage, Share, Sharing, Unsent, in_pieces, sharing};
 pub use problem::{Shape, problem, problem_with, with_errors};
 pub use query::switch;
 
@@ -54,8 +65,8 @@ pub const HEADER_BYTES_MAX: usize = 128 << 10;
 /// Serves until `stopping`, and then until every connection has finished its request. `names` are the names
 /// by which callers may address this port. `need` returns what a request requires if callers are
 /// authenticated. Long bodies may take `bodies_bytes_max` together. Requests carry their
-/// [`evenkeel_transport::Connection`] among their extensions, and their [`evenkeel_transport::Caller`] if it is
-/// known.
+/// [`evenkeel_transport::Connection`] among their extensions, and their [`evenkeel_transport::Caller`] if it
+/// is known.
 pub async fn serve(
     listener: TcpListener,
     names: HostNames,
@@ -67,8 +78,8 @@ pub async fn serve(
 ) {
     let mut stopping = std::pin::pin!(stopping);
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let room = Arc::new(Semaphore::new(bodies_bytes_max));
-    let routes = behind_checks(routes, room, security.guard(), need, is_loopback, names);
+    let budget = Arc::new(Semaphore::new(bodies_bytes_max));
+    let routes = behind_checks(routes, budget, security.guard(), need, is_loopback, names);
     let acceptor = security.http();
     let graceful = GracefulShutdown::new();
     let connections = Connections::new(listener, CONNECTIONS_MAX).shared();
@@ -90,11 +101,10 @@ pub async fn serve(
     graceful.shutdown().await;
 }
 
-/// The checks that a request has to pass before it reaches its route. The body comes last: nothing is read
-/// for clients that may not send it.
+/// The checks in front of the routes. The body comes last, so that it is read only for authorized callers.
 fn behind_checks(
     routes: Router,
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     guard: Option<Arc<Guard>>,
     need: fn(&Method, &str) -> Need,
     is_loopback: bool,
@@ -102,15 +112,15 @@ fn behind_checks(
 ) -> Router {
     let is_private = guard.is_none() && (is_loopback || names.are_given());
     let called = (is_private, Arc::new(names));
-    let read = routes.layer(from_fn_with_state(room, bodies::read_in_time));
-    guarded::guarded(read, guard, need).layer(from_fn_with_state(called, pages::turn_away_foreign))
+    let read = routes.layer(from_fn_with_state(budget, bodies::read_in_time));
+    guarded::guarded(read, guard, need).layer(from_fn_with_state(called, cross_site::reject_cross_site))
 }
 
 async fn serve_connection(link: Link, routes: Router, watcher: Watcher) {
     let known = Arc::clone(link.connection());
     let asked = Arc::new(Notify::new());
     let first = Arc::clone(&asked);
-    let answer = service_fn(move |mut request: Request<Incoming>| {
+    let response = service_fn(move |mut request: Request<Incoming>| {
         asked.notify_one();
         request.extensions_mut().insert(Arc::clone(&known));
         routes.clone().oneshot(request)
@@ -119,7 +129,7 @@ async fn serve_connection(link: Link, routes: Router, watcher: Watcher) {
         .timer(TokioTimer::new())
         .max_buf_size(HEADER_BYTES_MAX)
         .header_read_timeout(NEXT_REQUEST_WAIT_MAX)
-        .serve_connection(TokioIo::new(link), answer);
+        .serve_connection(TokioIo::new(link), response);
     let mut served = std::pin::pin!(watcher.watch(served));
     let ended = tokio::select! {
         ended = &mut served => ended,
@@ -152,12 +162,12 @@ mod tests {
 
     fn port_called(names: HostNames, guard: Option<Arc<Guard>>) -> Router {
         let routes = Router::new().fallback(async || StatusCode::OK);
-        let room = Arc::new(Semaphore::new(LONG_BODIES_BYTES_MAX));
-        behind_checks(routes, room, guard, |_, _| Need::Role(Role::Read), false, names)
+        let budget = Arc::new(Semaphore::new(LONG_BODIES_BYTES_MAX));
+        behind_checks(routes, budget, guard, |_, _| Need::Role(Role::Read), false, names)
     }
 
     #[tokio::test]
-    async fn a_port_that_others_reach_without_authentication_answers_to_its_names_once_they_are_given() {
+    async fn an_open_port_enforces_configured_host_names() {
         let names = HostNames::new("0.0.0.0", &["gateway".to_owned()]).unwrap();
         let port = port_called(names, None);
         let table = [
@@ -173,22 +183,22 @@ mod tests {
     }
 
     #[test]
-    fn nobody_has_to_send_a_body_to_be_told_that_they_may_not() {
+    fn denial_does_not_wait_for_the_body() {
         let never = futures::stream::pending::<Result<Bytes, Infallible>>();
         let request = Request::post("/").body(Body::from_stream(never)).unwrap();
-        let answer = port(Some(Arc::default())).oneshot(request).now_or_never().unwrap().unwrap();
-        assert_eq!(answer.status(), StatusCode::UNAUTHORIZED);
+        let response = port(Some(Arc::default())).oneshot(request).now_or_never().unwrap().unwrap();
+        assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
     }
 
     #[tokio::test]
-    async fn long_bodies_that_do_not_come_leave_room_for_short_ones() {
+    async fn stalled_long_bodies_do_not_block_short_ones() {
         let port = port(None);
         let put = |body| Box::pin(port.clone().oneshot(Request::put("/").body(body).unwrap()));
         let never = || Body::from_stream(futures::stream::pending::<Result<Bytes, Infallible>>());
         let mut unread: Vec<_> = (0..LONG_BODIES_BYTES_MAX >> 21).map(|_| put(never())).collect();
         assert!(unread.iter_mut().all(|request| request.now_or_never().is_none()));
         let mut long = put(Body::from(vec![0; 1 << 20]));
-        assert!((&mut long).now_or_never().is_none(), "there is no room");
+        assert!((&mut long).now_or_never().is_none(), "the budget is used up");
         assert_eq!(put(Body::from("short")).await.unwrap().status(), StatusCode::OK);
         drop(unread);
         assert_eq!(long.await.unwrap().status(), StatusCode::OK);
@@ -217,14 +227,14 @@ mod tests {
             header.push_str(end);
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(header.as_bytes()).await.unwrap();
-            let mut answer = [0; 12];
-            stream.read_exact(&mut answer).await.unwrap();
-            assert_eq!(answer, format!("HTTP/1.1 {status}").as_bytes());
+            let mut response = [0; 12];
+            stream.read_exact(&mut response).await.unwrap();
+            assert_eq!(response, format!("HTTP/1.1 {status}").as_bytes());
         }
     }
 
     #[tokio::test]
-    async fn who_only_looks_sends_little() {
+    async fn read_requests_have_a_small_body_limit() {
         const LITTLE: usize = 4 << 10;
         let table = [
             (Method::GET, LITTLE, StatusCode::OK),

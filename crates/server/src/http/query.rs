@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use crate::http::problem_with;
 
-/// Whether the query contains `NAME=true`. If it is missing, the answer is no. The error is boxed because
+/// Whether the query contains `NAME=true`. If it is missing, the response is no. The error is boxed because
 /// responses are large.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! How much processor time a virtual machine's host gives to others. A benchmark on such a machine measures
+//! How much CPU time a virtual machine's host gives to others. A benchmark on such a machine measures
 //! its neighbours, too.
 
 /// The time of all processors together since the machine started, in the kernel's ticks.
@@ -23,7 +23,7 @@ impl MachineTimes {
         Some(Self { all: ticks.iter().sum(), stolen: *ticks.get(7)? })
     }
 
-    /// The percentage of processor time that was stolen since `self` was taken.
+    /// The percentage of CPU time that was stolen since `self` was taken.
     #[must_use]
     pub fn stolen_percent(self) -> Option<f64> {
         self.stolen_percent_until(Self::now()?)
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_tell_of_steal_gives_no_times() {
+    fn stat_without_steal_gives_no_times() {
         for stat in ["", "cpu  1 2 3 4", "cpu0 1 2 3 4 5 6 7 8", "cpu  1 2 3 4 5 6 7 x"] {
             assert_eq!(MachineTimes::parse(stat), None, "{stat:?}");
         }

@@ -125,7 +125,7 @@ fn memory_limit_below(root: &Path) -> Option<u64> {
         let (_, membership) = line.split_once(':')?;
         let (controllers, group) = membership.split_once(':')?;
         // Version 2 has a single hierarchy for all controllers, and does not name them.
-        let (folder, file) = match controllers {
+        let (dir, file) = match controllers {
             "" => ("sys/fs/cgroup", "memory.max"),
             "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => return None,
@@ -133,7 +133,7 @@ fn memory_limit_below(root: &Path) -> Option<u64> {
         // Inside a container, the groups above it are not visible. A value that is not a number means no
         // limit.
         let groups = Path::new(group.trim_start_matches('/')).ancestors();
-        groups.filter_map(|group| read(&Path::new(folder).join(group).join(file))?.trim().parse().ok()).min()
+        groups.filter_map(|group| read(&Path::new(dir).join(group).join(file))?.trim().parse().ok()).min()
     });
     groups.chain(machine).min()
 }
@@ -147,8 +147,8 @@ impl ThreadTimes {
         let mut times = Self::default();
         for thread in std::fs::read_dir("/proc/self/task")? {
             // The thread may have ended in the meantime.
-            let Ok(told) = std::fs::read_to_string(thread?.path().join("schedstat")) else { continue };
-            let mut nanos = told.split_whitespace().map(|field| field.parse().map(Duration::from_nanos));
+            let Ok(schedstat) = std::fs::read_to_string(thread?.path().join("schedstat")) else { continue };
+            let mut nanos = schedstat.split_whitespace().map(|field| field.parse().map(Duration::from_nanos));
             if let (Some(Ok(worked)), Some(Ok(waited))) = (nanos.next(), nanos.next()) {
                 times.worked += worked;
                 times.waited += waited;
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_of_what_the_machine_has_and_its_groups_allow_is_the_limit() {
+    fn the_memory_limit_is_the_lowest_of_machine_and_cgroups() {
         const GIB: u64 = 1 << 30;
         type Files<'a> = &'a [(&'a str, &'a str)];
         let table: [(Files<'_>, Option<u64>); 6] = [
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn threads_that_share_a_processor_wait_for_it() {
-        const PATIENCE: Duration = Duration::from_secs(60);
+        const TIMEOUT: Duration = Duration::from_secs(60);
         let before = ThreadTimes::now().unwrap();
         let (began, enough) = (Instant::now(), AtomicBool::new(false));
         let more_than_processors = 2 * std::thread::available_parallelism().unwrap().get();
@@ -285,7 +285,7 @@ mod tests {
             let grew = loop {
                 let now = ThreadTimes::now().unwrap();
                 let grew = now.worked > before.worked && now.waited > before.waited;
-                if grew || began.elapsed() > PATIENCE {
+                if grew || began.elapsed() > TIMEOUT {
                     break grew;
                 }
             };

@@ -15,7 +15,7 @@ use crate::supervision::progress::Progress;
 /// How many pings to send within the time that systemd allows between two, so that one may be lost or late.
 const PINGS_PER_TIMEOUT: u32 = 3;
 /// How soon a stall, or the end of one, is reported if there is no watchdog.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The systemd that started this process. Cheap handle.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ impl Systemd {
             Ok(systemd) => Some(systemd),
             Err(error) => {
                 tracing::warn!(
-                    "environment variable NOTIFY_SOCKET = {socket:?}: {error}; systemd is not told anything"
+                    "environment variable NOTIFY_SOCKET = {socket:?}: {error}; systemd is not notified"
                 );
                 None
             }
@@ -63,21 +63,21 @@ impl Systemd {
     /// Reports when the process has started, and then periodically that it makes progress, for as long as it
     /// does.
     pub async fn report(self, progress: Progress) {
-        self.tell("STATUS=starting: replaying what is on disk");
+        self.notify("STATUS=starting: replaying what is on disk");
         progress.started().await;
-        self.tell("READY=1\nSTATUS=serving");
-        let interval = self.0.watchdog_timeout.map_or(LOOK_INTERVAL, |timeout| timeout / PINGS_PER_TIMEOUT);
+        self.notify("READY=1\nSTATUS=serving");
+        let interval = self.0.watchdog_timeout.map_or(POLL_INTERVAL, |timeout| timeout / PINGS_PER_TIMEOUT);
         let mut stalled = false;
         loop {
             match (progress.is_alive(), stalled) {
                 (true, false) => self.ping(),
                 (true, true) => {
                     self.ping();
-                    self.tell("STATUS=serving");
+                    self.notify("STATUS=serving");
                 }
                 (false, _) => {
                     let seconds = progress.silence().as_secs();
-                    self.tell(&format!("STATUS=stalled: no progress for {seconds} s"));
+                    self.notify(&format!("STATUS=stalled: no progress for {seconds} s"));
                 }
             }
             stalled = !progress.is_alive();
@@ -85,24 +85,24 @@ impl Systemd {
         }
     }
 
-    /// Reports that the process was asked to stop, and how long this may take. If systemd's own time-out is
+    /// Reports that the process was asked to stop, and how long this may take. If systemd's own timeout is
     /// shorter, it is extended.
     pub fn stopping(&self, at_most: Duration) {
         let extended = at_most.as_micros();
-        self.tell(&format!(
-            "STOPPING=1\nEXTEND_TIMEOUT_USEC={extended}\nSTATUS=stopping: finishing what is under way"
+        self.notify(&format!(
+            "STOPPING=1\nEXTEND_TIMEOUT_USEC={extended}\nSTATUS=stopping: finishing requests in flight"
         ));
     }
 
     fn ping(&self) {
         if self.0.watchdog_timeout.is_some() {
-            self.tell("WATCHDOG=1");
+            self.notify("WATCHDOG=1");
         }
     }
 
-    fn tell(&self, lines: &str) {
+    fn notify(&self, lines: &str) {
         if let Err(error) = self.0.socket.send_to_addr(lines.as_bytes(), &self.0.address) {
-            tracing::debug!(%error, lines, "systemd was not told");
+            tracing::debug!(%error, lines, "notifying systemd failed");
         }
     }
 }
@@ -115,15 +115,15 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(3);
 
     /// Systemd's end of the socket, and ours.
-    fn pair(folder: &tempfile::TempDir) -> (UnixDatagram, Systemd) {
-        let path = folder.path().join("notify");
+    fn pair(dir: &tempfile::TempDir) -> (UnixDatagram, Systemd) {
+        let path = dir.path().join("notify");
         let listener = UnixDatagram::bind(&path).unwrap();
         listener.set_nonblocking(true).unwrap();
         (listener, Systemd::at(&path.into(), Some(TIMEOUT)).unwrap())
     }
 
     /// Everything received since the last call.
-    fn told(listener: &UnixDatagram) -> Vec<String> {
+    fn received(listener: &UnixDatagram) -> Vec<String> {
         let mut buffer = [0; 256];
         std::iter::from_fn(|| {
             let count = listener.recv(&mut buffer).ok()?;
@@ -140,30 +140,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn systemd_is_told_of_start_progress_stall_and_stop() {
-        let folder = tempfile::tempdir().unwrap();
-        let (listener, systemd) = pair(&folder);
+    async fn systemd_is_notified_of_start_progress_stall_and_stop() {
+        let dir = tempfile::tempdir().unwrap();
+        let (listener, systemd) = pair(&dir);
         let progress = Progress::new();
         let reporting = tokio::spawn(systemd.clone().report(progress.clone()));
         pass(Duration::ZERO).await;
-        assert_eq!(told(&listener), ["STATUS=starting: replaying what is on disk"]);
+        assert_eq!(received(&listener), ["STATUS=starting: replaying what is on disk"]);
 
         progress.start();
         pass(Duration::ZERO).await;
-        assert_eq!(told(&listener), ["READY=1\nSTATUS=serving", "WATCHDOG=1"]);
+        assert_eq!(received(&listener), ["READY=1\nSTATUS=serving", "WATCHDOG=1"]);
         progress.beat();
         pass(Duration::from_secs(1)).await;
-        assert_eq!(told(&listener), ["WATCHDOG=1"]);
+        assert_eq!(received(&listener), ["WATCHDOG=1"]);
 
         // The runtime still runs this task, but the main loop is stuck: no ping.
         pass(STALLED_AFTER).await;
-        assert_eq!(told(&listener), ["STATUS=stalled: no progress for 11 s"]);
+        assert_eq!(received(&listener), ["STATUS=stalled: no progress for 11 s"]);
         progress.beat();
         pass(Duration::from_secs(1)).await;
-        assert_eq!(told(&listener), ["WATCHDOG=1", "STATUS=serving"]);
+        assert_eq!(received(&listener), ["WATCHDOG=1", "STATUS=serving"]);
 
         systemd.stopping(Duration::from_secs(80));
-        assert!(told(&listener)[0].starts_with("STOPPING=1\nEXTEND_TIMEOUT_USEC=80000000\n"));
+        assert!(received(&listener)[0].starts_with("STOPPING=1\nEXTEND_TIMEOUT_USEC=80000000\n"));
         reporting.abort();
     }
 
@@ -174,6 +174,6 @@ mod tests {
         let listener = UnixDatagram::bind_addr(&address).unwrap();
         listener.set_nonblocking(true).unwrap();
         Systemd::at(&format!("@{name}").into(), None).unwrap().stopping(Duration::ZERO);
-        assert!(told(&listener)[0].starts_with("STOPPING=1\n"));
+        assert!(received(&listener)[0].starts_with("STOPPING=1\n"));
     }
 }

@@ -16,16 +16,21 @@ tokio::task_local! {
     static CURRENT: Arc<Current>;
 }
 
-/// Runs `work` as part of `span`, which ends with it. Before that, `told` is called with the outcome.
-pub async fn within<T>(mut span: Span, work: impl Future<Output = T>, told: impl FnOnce(&T, &mut Span)) -> T {
+/// Runs `work` as part of `span`, which ends with it. Before that, `record_outcome` is called with the
+/// outcome.
+pub async fn within<T>(
+    mut span: Span,
+    work: impl Future<Output = T>,
+    record_outcome: impl FnOnce(&T, &mut Span),
+) -> T {
     let Some(context) = span.context() else {
         let outcome = work.await;
-        told(&outcome, &mut span);
+        record_outcome(&outcome, &mut span);
         return outcome;
     };
     let current = Arc::new(Current { context, span: Mutex::new(span) });
     let outcome = CURRENT.scope(Arc::clone(&current), work).await;
-    told(&outcome, &mut current.span.lock());
+    record_outcome(&outcome, &mut current.span.lock());
     outcome
 }
 

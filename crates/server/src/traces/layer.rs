@@ -36,7 +36,7 @@ impl<S> Layer<S> for TraceLayer {
     }
 }
 
-/// A service that traces each request until its answer begins.
+/// A service that traces each request until its response begins.
 #[derive(Clone, Debug)]
 pub struct Traced<S> {
     inner: S,
@@ -67,31 +67,33 @@ where
             return Either::Left(self.inner.call(request));
         };
         let span = begin(|| name, Kind::Server, TraceContext::from_headers(request.headers()));
-        let answer = self.inner.call(request);
+        let response = self.inner.call(request);
         if span.context().is_none() {
-            return Either::Left(answer);
+            return Either::Left(response);
         }
-        Either::Right(Box::pin(within(span, answer, |answer, span| tell(answer.as_ref().ok(), span))))
+        Either::Right(Box::pin(within(span, response, |response, span| {
+            record_status(response.as_ref().ok(), span)
+        })))
     }
 }
 
 /// Records how the request ended. gRPC reports the status in a header if there is nothing else to send.
-fn tell<R>(answer: Option<&Response<R>>, span: &mut Span) {
-    let Some(answer) = answer else {
+fn record_status<R>(response: Option<&Response<R>>, span: &mut Span) {
+    let Some(response) = response else {
         return span.fail(|| "the connection ended".to_owned());
     };
     let grpc =
-        answer.headers().get("grpc-status").and_then(|status| status.to_str().ok()?.parse::<i64>().ok());
+        response.headers().get("grpc-status").and_then(|status| status.to_str().ok()?.parse::<i64>().ok());
     match grpc {
         Some(code) => {
             span.set("rpc.grpc.status_code", code);
             if code != 0 {
-                let message = answer.headers().get("grpc-message").and_then(|text| text.to_str().ok());
+                let message = response.headers().get("grpc-message").and_then(|text| text.to_str().ok());
                 span.fail(|| message.unwrap_or("refused").to_owned());
             }
         }
         None => {
-            let status = answer.status();
+            let status = response.status();
             span.set("http.response.status_code", status.as_u16());
             if status.is_server_error() {
                 span.fail(|| status.to_string());

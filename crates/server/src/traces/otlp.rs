@@ -90,7 +90,7 @@ pub fn start(options: &TracesOptions, sample_ratio: f64, service: Service) -> Re
 /// Sends the waiting spans before the process exits. Blocks for two seconds at most.
 pub fn finish() {
     if let Some((provider, _)) = TRACER.get() {
-        // If the collector is away, these spans are lost, and nobody is left to report that to.
+        // If the collector is down, these spans are lost, and there is nowhere left to report that.
         let _ = provider.shutdown_with_timeout(FINISH_TIMEOUT);
     }
 }

@@ -1,4 +1,4 @@
-//! The guard in front of gRPC services. It checks each call once, and does not look at its messages.
+//! Authenticates and authorizes gRPC calls, once per call and without reading their messages.
 
 use std::collections::HashMap;
 use std::future::{Ready, ready};
@@ -12,9 +12,9 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use tower::{Layer, Service};
 
-use crate::caller::Denied;
-use crate::guard::{Guard, Need};
-use crate::link::Connection;
+use super::caller::Denied;
+use super::connection::Connection;
+use super::guard::{Guard, Need};
 
 /// A layer for a tonic server. Without a guard it only passes calls on.
 #[derive(Clone)]
@@ -89,13 +89,12 @@ where
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let need = |request: &Request<B>| (self.guard.need)(request.uri().path());
         let Some(guard) = &self.guard.guard else {
-            // Without authentication every caller counts as known, unless the call is one that strangers may
-            // make as well.
+            // Without authentication every caller counts as authenticated, except on anonymous routes.
             if let Some(connection) = request.extensions().get::<Arc<Connection>>()
                 && connection.has_errors()
                 && need(&request) != Need::Nothing
             {
-                connection.forget_errors();
+                connection.reset_errors();
             }
             return Either::Left(self.inner.call(request));
         };
@@ -104,7 +103,7 @@ where
         match guard.admit(need, request.headers(), connection.as_deref()) {
             Ok(caller) => {
                 if let (Some(_), Some(connection)) = (&caller, &connection) {
-                    connection.forget_errors();
+                    connection.reset_errors();
                 }
                 if (self.guard.stays_open)(request.uri().path()) {
                     let mut authorization = HeaderMap::new();
@@ -150,12 +149,12 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::link::ERRORS_MAX;
+    use crate::auth::connection::ERRORS_MAX;
+    use crate::auth::tokens::hashed;
     use crate::roles::{Role, Roles};
-    use crate::tokens::hashed;
 
     #[test]
-    fn a_connection_ends_when_strangers_are_denied_too_much_and_no_known_caller_is_on_it() {
+    fn too_many_denials_close_an_unauthenticated_connection() {
         let tokens = format!("ops operate {}\n", hashed("right")).parse().unwrap();
         let guard = Arc::new(Guard::new(Some(tokens), false, Vec::new()));
         let inner = tower::service_fn(|_: Request<()>| ready(Ok::<_, Infallible>(Response::new(()))));
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn without_authentication_errors_are_forgotten_with_each_call_that_would_need_a_role() {
+    fn without_authentication_role_calls_reset_the_error_count() {
         let need = |path: &str| if path == "/Health/Check" { Need::Nothing } else { Need::Role(Role::Read) };
         let inner = tower::service_fn(|_: Request<()>| ready(Ok::<_, Infallible>(Response::new(()))));
         let mut service = GrpcGuard::new(None, need).layer(inner);
@@ -192,8 +191,8 @@ mod tests {
     }
 
     #[test]
-    fn a_denied_call_tells_programs_why() {
-        let status = Status::from(Denied::NoCredentials { certificates_count: true });
+    fn a_denied_call_carries_its_reason() {
+        let status = Status::from(Denied::NoCredentials { accepts_certificates: true });
         assert_eq!(status.code(), Code::Unauthenticated);
         assert_eq!(status.get_details_error_info().unwrap().reason, "NO_CREDENTIALS");
         let has = Roles::default().with(Role::Read);

@@ -1,4 +1,4 @@
-//! Certificates and keys, from files to what rustls works with.
+//! Loads certificates and keys into rustls configurations.
 //!
 //! Sessions are never resumed: every connection proves its identity again, so a replaced or expired
 //! certificate takes effect with the next connection.
@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -14,7 +15,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use crate::certificate::Certificate;
+use super::certificate::Certificate;
 use crate::files::{read_public, read_secret};
 use crate::options::{Checked, OptionsError, TlsFiles, refuse};
 use crate::roles::ClusterRole;
@@ -39,11 +40,28 @@ pub(crate) struct Material {
     /// For connections to brokers.
     pub(crate) dial: Arc<ClientConfig>,
     pub(crate) own: Certificate,
-    /// When the first of the authority's certificates expires.
-    pub(crate) authority_not_after: SystemTime,
+    /// When the first of the CA's certificates expires.
+    pub(crate) ca_not_after: SystemTime,
 }
 
-/// A certificate, followed by those between it and its authority.
+/// The last [`Material`] that was loaded successfully.
+pub(crate) struct ReloadableMaterial(RwLock<Arc<Material>>);
+
+impl ReloadableMaterial {
+    pub(crate) fn new(material: Material) -> Self {
+        Self(RwLock::new(Arc::new(material)))
+    }
+
+    pub(crate) fn material(&self) -> Arc<Material> {
+        Arc::clone(&self.0.read())
+    }
+
+    pub(crate) fn replace(&self, material: Material) {
+        *self.0.write() = Arc::new(material);
+    }
+}
+
+/// A leaf certificate, followed by its intermediates.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
 pub(crate) fn read_chain(key: &'static str, path: &Path) -> Result<Chain, OptionsError> {
@@ -63,20 +81,12 @@ pub(crate) fn read_key(key: &'static str, path: &Path) -> Result<PrivateKeyDer<'
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| refuse(key, path, "holds no private key", remedy))
 }
 
-pub(crate) fn read_authority(
-    key: &'static str,
-    path: &Path,
-) -> Result<(Arc<RootCertStore>, Chain), OptionsError> {
+pub(crate) fn read_ca(key: &'static str, path: &Path) -> Result<(Arc<RootCertStore>, Chain), OptionsError> {
     let certificates = read_chain(key, path)?;
     let mut roots = RootCertStore::empty();
     for certificate in &certificates {
         roots.add(certificate.clone()).map_err(|error| {
-            refuse(
-                key,
-                path,
-                format!("holds what cannot be trusted: {error}"),
-                "name the authority's certificate",
-            )
+            refuse(key, path, format!("holds what cannot be trusted: {error}"), "name the CA's certificate")
         })?;
     }
     Ok((Arc::new(roots), certificates))
@@ -118,7 +128,7 @@ fn server_config(
     Ok(Arc::new(config))
 }
 
-/// Whether a client that dials this host would accept the certificate's names.
+/// Whether the certificate is valid for this host name.
 fn is_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let (Ok(parsed), Ok(name)) = (ParsedCertificate::try_from(certificate), ServerName::try_from(host))
     else {
@@ -132,27 +142,27 @@ impl Material {
     pub(crate) fn load(files: &TlsFiles, role: ClusterRole, options: &Checked) -> Result<Self, OptionsError> {
         let chain = read_chain("tls.certificate_file", &files.certificate)?;
         let key = read_key("tls.key_file", &files.key)?;
-        let (roots, authority) = read_authority("tls.ca_file", &files.authority)?;
+        let (roots, ca) = read_ca("tls.ca_file", &files.ca)?;
 
         let bad_certificate = |problem: String, remedy: String| {
             refuse("tls.certificate_file", &files.certificate, problem, remedy)
         };
         let own = Certificate::parse(&chain[0])
-            .map_err(|error| bad_certificate(error.to_string(), "issue it anew".into()))?;
+            .map_err(|error| bad_certificate(error.to_string(), "issue it again".into()))?;
         let verifier = |optional: bool| {
             let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
             let builder = if optional { builder.allow_unauthenticated() } else { builder };
             builder.build().map_err(|error| {
-                let remedy = "name the authority's certificate";
-                refuse("tls.ca_file", &files.authority, error.to_string(), remedy)
+                let remedy = "name the CA's certificate";
+                refuse("tls.ca_file", &files.ca, error.to_string(), remedy)
             })
         };
         let peers_verifier = verifier(false)?;
         peers_verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map_err(|error| {
             let remedy = format!(
-                "issue one with the authority of tls.ca_file, valid now, for servers and clients: `evenkeel tls issue`; \
-                 {} tells what it is",
-                format_args!("`evenkeel tls inspect {}`", files.certificate.display())
+                "issue one from the CA of tls.ca_file, valid now, for servers and clients: `evenkeel tls issue`; \
+                 `evenkeel tls inspect {}` shows this one",
+                files.certificate.display()
             );
             bad_certificate(format!("no peer would accept it ({error})"), remedy)
         })?;
@@ -166,97 +176,36 @@ impl Material {
             return Err(bad_certificate(problem, remedy));
         }
         // Open connections would go on, but no new one could be made.
-        if let Some(host) = options.dialled_at.as_ref().filter(|host| !is_for_host(&chain[0], host)) {
+        if let Some(host) = options.advertised_host.as_ref().filter(|host| !is_for_host(&chain[0], host)) {
             let problem =
-                format!("is not for {host}, where others dial this {} (cluster.brokers)", role.name());
+                format!("is not for {host}, the address of this {} in cluster.brokers", role.name());
             let remedy = format!("issue one for all its names: `evenkeel tls issue --host {host}`");
             return Err(bad_certificate(problem, remedy));
         }
 
-        let clients_verifier = match options.client_certificates {
-            true => Some(verifier(true)?),
-            false => None,
-        };
-        let unfit = |error: rustls::Error| {
+        let clients_verifier = options.client_certificates.then(|| verifier(true)).transpose()?;
+        let invalid = |error: rustls::Error| {
             let remedy = "set tls.certificate_file and tls.key_file to files that belong together";
             refuse("tls.key_file", &files.key, format!("does not fit the certificate ({error})"), remedy)
         };
-        let expiries = authority.iter().filter_map(|der| Some(Certificate::parse(der).ok()?.not_after));
+        let expiries = ca.iter().filter_map(|der| Some(Certificate::parse(der).ok()?.not_after));
         Ok(Self {
-            grpc: server_config(clients_verifier.clone(), &chain, &key, ALPN_HTTP2).map_err(unfit)?,
-            http: server_config(clients_verifier, &chain, &key, ALPN_HTTP1).map_err(unfit)?,
-            peers: server_config(Some(peers_verifier), &chain, &key, ALPN_HTTP2).map_err(unfit)?,
-            dial: Arc::new(client_config(roots, Some((chain, key)), ALPN_HTTP2).map_err(unfit)?),
-            authority_not_after: expiries.min().unwrap_or(own.not_after),
+            grpc: server_config(clients_verifier.clone(), &chain, &key, ALPN_HTTP2).map_err(invalid)?,
+            http: server_config(clients_verifier, &chain, &key, ALPN_HTTP1).map_err(invalid)?,
+            peers: server_config(Some(peers_verifier), &chain, &key, ALPN_HTTP2).map_err(invalid)?,
+            dial: Arc::new(client_config(roots, Some((chain, key)), ALPN_HTTP2).map_err(invalid)?),
+            ca_not_after: expiries.min().unwrap_or(own.not_after),
             own,
         })
     }
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::os::unix::fs::PermissionsExt;
-    use std::path::PathBuf;
-
-    use rcgen::{
-        BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-        SanType,
-    };
 
     use super::*;
-
-    pub(crate) type Authority = CertifiedIssuer<'static, KeyPair>;
-
-    pub(crate) struct Issued {
-        pub(crate) der: Vec<u8>,
-        pub(crate) pem: String,
-        pub(crate) key: String,
-    }
-
-    pub(crate) fn authority() -> Authority {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, "test authority");
-        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
-    }
-
-    pub(crate) fn params(name: &str, hosts: &[&str], roles: &[&str]) -> CertificateParams {
-        let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let mut params = CertificateParams::new(hosts).unwrap();
-        params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let uris = roles.iter().map(|role| SanType::URI(crate::role_uri(role).try_into().unwrap()));
-        params.subject_alt_names.extend(uris);
-        params
-    }
-
-    pub(crate) fn sign(authority: &Authority, params: &CertificateParams) -> Issued {
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, authority).unwrap();
-        Issued { der: certificate.der().to_vec(), pem: certificate.pem(), key: key.serialize_pem() }
-    }
-
-    pub(crate) fn issue(authority: &Authority, name: &str, hosts: &[&str], roles: &[&str]) -> Issued {
-        sign(authority, &params(name, hosts, roles))
-    }
-
-    /// Writes the three TLS files.
-    pub(crate) fn write(folder: &Path, issued: &Issued, authority: &Authority) -> TlsFiles {
-        let file = |name: &str, text: &str| -> PathBuf {
-            let path = folder.join(name);
-            std::fs::write(&path, text).unwrap();
-            std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
-            path
-        };
-        TlsFiles {
-            certificate: file("own.crt", &issued.pem),
-            key: file("own.key", &issued.key),
-            authority: file("ca.crt", &authority.pem()),
-        }
-    }
+    use crate::tls::testing::{Ca, Issued, ca, issue, params, sign, write};
 
     fn load(files: &TlsFiles, role: ClusterRole) -> Result<Material, OptionsError> {
         Material::load(files, role, &Checked { client_certificates: true, ..Checked::default() })
@@ -267,46 +216,47 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn files_that_do_not_fit_together_are_named_with_the_remedy() {
-        let folder = tempfile::tempdir().unwrap();
-        let (ours, theirs) = (authority(), authority());
+    fn mismatched_files_are_named_with_the_remedy() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ours, theirs) = (ca(), ca());
         let broker = issue(&ours, "broker-0", &["127.0.0.1"], &["broker"]);
-        let files = write(folder.path(), &broker, &ours);
+        let files = write(dir.path(), &broker, &ours);
         let material = load(&files, ClusterRole::Broker).map_err(|e| e.to_string()).unwrap();
         assert_eq!(material.own.name, "broker-0");
-        assert!(material.authority_not_after > SystemTime::now());
+        assert!(material.ca_not_after > SystemTime::now());
         // A gateway may use a broker's certificate, but not the other way round.
         assert!(load(&files, ClusterRole::Gateway).is_ok());
 
-        let write = |issued: &Issued, authority: &Authority| write(folder.path(), issued, authority);
+        let write = |issued: &Issued, ca: &Ca| write(dir.path(), issued, ca);
         let gateway = issue(&ours, "gateway", &["127.0.0.1"], &["gateway"]);
-        let said = problem(&write(&gateway, &ours), ClusterRole::Broker);
+        let message = problem(&write(&gateway, &ours), ClusterRole::Broker);
         assert!(
-            said.contains("not say that it is for a broker") && said.contains("tls issue --role broker"),
-            "{said}"
+            message.contains("not say that it is for a broker")
+                && message.contains("tls issue --role broker"),
+            "{message}"
         );
 
-        let said = problem(&write(&broker, &theirs), ClusterRole::Broker);
+        let message = problem(&write(&broker, &theirs), ClusterRole::Broker);
         assert!(
-            said.starts_with("tls.certificate_file = ") && said.contains("no peer would accept it"),
-            "{said}"
+            message.starts_with("tls.certificate_file = ") && message.contains("no peer would accept it"),
+            "{message}"
         );
 
         let mut expired = params("broker-0", &["127.0.0.1"], &["broker"]);
         expired.not_before = rcgen::date_time_ymd(2000, 1, 1);
         expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
-        let said = problem(&write(&sign(&ours, &expired), &ours), ClusterRole::Broker);
-        assert!(said.contains("xpired") && said.contains("evenkeel tls issue"), "{said}");
+        let message = problem(&write(&sign(&ours, &expired), &ours), ClusterRole::Broker);
+        assert!(message.contains("xpired") && message.contains("evenkeel tls issue"), "{message}");
 
         let other_key = Issued { key: gateway.key, ..issue(&ours, "broker-0", &[], &["broker"]) };
-        let said = problem(&write(&other_key, &ours), ClusterRole::Broker);
-        assert!(said.starts_with("tls.key_file = ") && said.contains("does not fit"), "{said}");
+        let message = problem(&write(&other_key, &ours), ClusterRole::Broker);
+        assert!(message.starts_with("tls.key_file = ") && message.contains("does not fit"), "{message}");
 
         let files = write(&broker, &ours);
         std::fs::write(&files.key, "nonsense that is secret").unwrap();
-        let said = problem(&files, ClusterRole::Broker);
-        assert!(said.contains("holds no private key") && !said.contains("nonsense"), "{said}");
-        std::fs::write(&files.authority, "").unwrap();
+        let message = problem(&files, ClusterRole::Broker);
+        assert!(message.contains("holds no private key") && !message.contains("nonsense"), "{message}");
+        std::fs::write(&files.ca, "").unwrap();
         let files = write(&broker, &ours);
         std::fs::set_permissions(&files.key, PermissionsExt::from_mode(0o644)).unwrap();
         assert!(problem(&files, ClusterRole::Broker).contains("chmod 600"));
@@ -315,21 +265,23 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_certificate_that_is_not_for_the_host_where_others_dial_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let authority = authority();
+    fn the_certificate_must_cover_the_advertised_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = ca();
         let names = ["broker-0.example.net", "10.0.0.1", "::1", "*.pods.example.net"];
-        let files = write(folder.path(), &issue(&authority, "broker-0", &names, &["broker"]), &authority);
-        let load = |host| Material::load(&files, ClusterRole::Broker, &Checked::default().dialled_at(host));
+        let files = write(dir.path(), &issue(&ca, "broker-0", &names, &["broker"]), &ca);
+        let load = |host| {
+            Material::load(&files, ClusterRole::Broker, &Checked::default().with_advertised_host(host))
+        };
         for host in
             ["broker-0.example.net", "Broker-0.example.net", "10.0.0.1", "[::1]", "a.pods.example.net"]
         {
             assert!(load(host).is_ok(), "{host}");
         }
         for host in ["broker-1.example.net", "broker-0", "10.0.0.2", "a b"] {
-            let said = load(host).map(|_| ()).unwrap_err().to_string();
-            assert!(said.contains(&format!("is not for {host}, where others dial this broker")), "{said}");
-            assert!(said.contains(&format!("tls issue --host {host}")), "{said}");
+            let message = load(host).map(|_| ()).unwrap_err().to_string();
+            assert!(message.contains(&format!("is not for {host}, the address of this broker")), "{message}");
+            assert!(message.contains(&format!("tls issue --host {host}")), "{message}");
         }
     }
 }

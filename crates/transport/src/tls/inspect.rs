@@ -15,26 +15,26 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::dial::in_words;
+use super::material::{Chain, provider, read_ca, read_chain};
+use super::problem::explain;
 use crate::options::OptionsError;
-use crate::tls::{Chain, provider, read_authority, read_chain};
 
 /// Covers connecting and the handshake together.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Certificates as they were presented, the holder's own first.
+/// An unverified certificate chain, leaf first.
 #[derive(Clone, Debug)]
-pub struct Shown {
+pub struct CertificateChain {
     chain: Chain,
     /// The host that was asked for, if a server presented them.
     host: Option<String>,
 }
 
-/// Accepts any certificate. It is only looked at, and nothing is sent.
+/// Accepts any certificate. The connection carries no data.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -69,73 +69,88 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-impl Shown {
+impl CertificateChain {
     /// The certificates in a PEM file.
     ///
     /// # Errors
     /// If it contains none.
-    pub fn by_file(path: &Path) -> Result<Self, OptionsError> {
+    pub fn from_file(path: &Path) -> Result<Self, OptionsError> {
         Ok(Self { chain: read_chain("FILE", path)?, host: None })
     }
 
     /// The certificates that a server presents.
     ///
     /// # Errors
-    /// If nobody answers in time, or the server does not speak TLS.
-    pub async fn by_server(host: &str, port: u16) -> io::Result<Self> {
+    /// If nobody responds in time, or the server does not speak TLS.
+    pub async fn from_server(host: &str, port: u16) -> io::Result<Self> {
         let provider = provider();
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Anybody(provider)))
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
             .with_no_client_auth();
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let look = async {
+        let fetch = async {
             let stream = TcpStream::connect((host, port)).await?;
             let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             Ok::<Chain, io::Error>(chain.iter().map(|shown| shown.clone().into_owned()).collect())
         };
-        let looked = timeout(LOOK_TIMEOUT, look).await;
-        let chain = looked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+        let fetched = timeout(FETCH_TIMEOUT, fetch).await;
+        let chain = fetched.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
         Ok(Self { chain, host: Some(host.to_owned()) })
     }
 
-    /// Each certificate in DER, the holder's own first.
+    /// Each certificate in DER, leaf first.
     pub fn certificates(&self) -> impl Iterator<Item = &[u8]> {
         self.chain.iter().map(AsRef::as_ref)
     }
 
     /// Whether a server presented them as its own.
     #[must_use]
-    pub fn is_of_server(&self) -> bool {
+    pub fn is_from_server(&self) -> bool {
         self.host.is_some()
     }
 
-    /// Why somebody who trusts this authority would not accept them now. `None` if they would be accepted.
+    /// Why the chain fails verification against this CA now. `None` if it passes.
     ///
     /// # Errors
-    /// If the authority's file cannot be used.
-    pub fn distrusted_by(&self, authority: &Path) -> Result<Option<String>, OptionsError> {
-        let (roots, _) = read_authority("--ca", authority)?;
-        let Some((own, between)) = self.chain.split_first() else { return Ok(Some("no certificate".into())) };
-        let unfit = |error: &dyn std::fmt::Display| {
-            crate::options::refuse("--ca", authority, error.to_string(), "name the authority's certificate")
+    /// If the CA's file cannot be used.
+    pub fn verification_error(&self, ca: &Path) -> Result<Option<String>, OptionsError> {
+        let (roots, _) = read_ca("--ca", ca)?;
+        let Some((own, intermediates)) = self.chain.split_first() else {
+            return Ok(Some("no certificate".into()));
+        };
+        let invalid = |error: &dyn std::fmt::Display| {
+            crate::options::refuse("--ca", ca, error.to_string(), "name the CA's certificate")
         };
         let now = UnixTime::now();
         let verified = match self.host.as_ref().and_then(|host| ServerName::try_from(host.as_str()).ok()) {
             Some(name) => WebPkiServerVerifier::builder_with_provider(roots, provider())
                 .build()
-                .map_err(|error| unfit(&error))?
-                .verify_server_cert(own, between, &name, &[], now)
+                .map_err(|error| invalid(&error))?
+                .verify_server_cert(own, intermediates, &name, &[], now)
                 .map(drop),
             None => WebPkiClientVerifier::builder_with_provider(roots, provider())
                 .build()
-                .map_err(|error| unfit(&error))?
-                .verify_client_cert(own, between, now)
+                .map_err(|error| invalid(&error))?
+                .verify_client_cert(own, intermediates, now)
                 .map(drop),
         };
-        Ok(verified.err().map(|error| in_words(&error).sentence))
+        Ok(verified.err().map(|error| explain(&error).sentence))
     }
+
+    pub fn by_file(path: &Path) -> Result<Self, OptionsError> {
+        Self::from_file(path)
+    } // ALIAS
+    pub async fn by_server(host: &str, port: u16) -> io::Result<Self> {
+        Self::from_server(host, port).await
+    } // ALIAS
+    pub fn is_of_server(&self) -> bool {
+        self.is_from_server()
+    } // ALIAS
+    pub fn distrusted_by(&self, ca: &Path) -> Result<Option<String>, OptionsError> {
+        self.verification_error(ca)
+    } // ALIAS
 }

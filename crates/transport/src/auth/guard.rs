@@ -1,4 +1,4 @@
-//! Decides whether a request may be carried out: who is calling, and whether that caller may do this.
+//! Authenticates a request's caller and checks its role.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -7,18 +7,18 @@ use http::{HeaderMap, HeaderValue, header};
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq;
 
-use crate::caller::{Caller, Denied};
-use crate::link::{Connection, KnownToken};
+use super::caller::{Caller, Denied};
+use super::connection::{CachedToken, Connection};
+use super::tokens::Tokens;
 use crate::metric_definitions;
 use crate::roles::{ClusterRole, Role, Roles};
-use crate::tokens::Tokens;
 
 const SCHEME: &[u8] = b"bearer ";
 
 /// What a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Nothing: anybody may send it.
+    /// Nothing: anonymous requests are allowed.
     Nothing,
     /// A caller with this role.
     Role(Role),
@@ -26,7 +26,7 @@ pub enum Need {
     Broker,
 }
 
-/// Knows who may call.
+/// The accepted credentials and their roles.
 #[derive(Debug, Default)]
 pub struct Guard {
     /// `None` if tokens are not accepted.
@@ -81,7 +81,7 @@ impl Guard {
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
         let Some(certificate) = certificate.filter(|_| self.client_certificates) else {
             // An Authorization header that this server does not check counts as no credentials.
-            return Err(Denied::NoCredentials { certificates_count: self.client_certificates });
+            return Err(Denied::NoCredentials { accepts_certificates: self.client_certificates });
         };
         // A connection may outlive the certificate that it was opened with.
         if certificate.not_after < SystemTime::now() {
@@ -93,7 +93,7 @@ impl Guard {
     }
 }
 
-/// Finds whose token it is. The last token of a connection is not looked up again.
+/// Looks up the token's owner. Each connection caches its last token.
 fn bearer(
     tokens: &Arc<Tokens>,
     header: &HeaderValue,
@@ -113,8 +113,11 @@ fn bearer(
         .map(|(_, token)| token.trim_ascii());
     let found = token.and_then(|token| tokens.find(token)).ok_or(Denied::UnknownToken)?;
     if let Some(connection) = connection {
-        *connection.known.lock() =
-            Some(KnownToken { header: header.clone(), among: Arc::clone(tokens), caller: Arc::clone(found) });
+        *connection.known.lock() = Some(CachedToken {
+            header: header.clone(),
+            among: Arc::clone(tokens),
+            caller: Arc::clone(found),
+        });
     }
     Ok(Arc::clone(found))
 }
@@ -131,7 +134,7 @@ fn broker(connection: Option<&Connection>) -> Result<(), Denied> {
     match certificate.map(|certificate| (certificate.cluster_role(), &certificate.name)) {
         Some((Some(ClusterRole::Broker), _)) => Ok(()),
         Some((_, name)) => Err(Denied::NotABroker { name: name.clone() }),
-        None => Err(Denied::NoCredentials { certificates_count: true }),
+        None => Err(Denied::NoCredentials { accepts_certificates: true }),
     }
 }
 
@@ -140,9 +143,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::certificate::Certificate;
-    use crate::tls::tests::{authority, issue};
-    use crate::tokens::hashed;
+    use crate::auth::tokens::hashed;
+    use crate::tls::Certificate;
+    use crate::tls::testing::{ca, issue};
 
     fn tokens() -> Tokens {
         let line =
@@ -204,11 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn certificates_give_the_roles_that_they_name_or_that_the_options_give_them() {
-        let authority = authority();
+    fn certificates_get_embedded_and_configured_roles() {
+        let ca = ca();
         let shown = |name: &str, roles: &[&str]| {
-            let certificate =
-                Certificate::parse(&issue(&authority, name, &["a.example.net"], roles).der).unwrap();
+            let certificate = Certificate::parse(&issue(&ca, name, &["a.example.net"], roles).der).unwrap();
             Connection::new(None, Some(certificate))
         };
         let guard = Guard::new(None, true, vec![("web".into(), "write".parse().unwrap())]);
@@ -231,6 +233,6 @@ mod tests {
         assert_eq!(decide(&old, operate), Err("CERTIFICATE_EXPIRED"));
         let tokens_only = Guard::new(Some(tokens()), false, Vec::new());
         let denied = tokens_only.admit(operate, &headers(None), Some(&shown("ops", &["operate"])));
-        assert_eq!(denied.unwrap_err(), Denied::NoCredentials { certificates_count: false });
+        assert_eq!(denied.unwrap_err(), Denied::NoCredentials { accepts_certificates: false });
     }
 }

@@ -23,14 +23,14 @@ pub enum Denied {
     /// No credentials that this server checks.
     #[error(
         "no credentials; send a token as `Authorization: Bearer TOKEN` (evenkeel --token-file FILE){}",
-        about_certificates(*.certificates_count)
+        certificate_hint(*.accepts_certificates)
     )]
     NoCredentials {
-        /// Whether a certificate would do, too.
-        certificates_count: bool,
+        /// Whether a client certificate would be accepted too.
+        accepts_certificates: bool,
     },
     /// The token is unknown, or is not a token at all.
-    #[error("the token is not known here; get a valid one from whoever operates the cluster")]
+    #[error("the token is not known here; get a valid one from the cluster's operator")]
     UnknownToken,
     /// The certificate of the connection is no longer valid.
     #[error("the certificate of {name} has expired; connect again with a new one")]
@@ -58,15 +58,16 @@ pub enum Denied {
     },
 }
 
-fn about_certificates(count: bool) -> &'static str {
-    match count {
-        true => " or present a client certificate",
-        false => "; certificates of callers do not count here, since auth.client_certificates is off",
+fn certificate_hint(accepted: bool) -> &'static str {
+    if accepted {
+        " or present a client certificate"
+    } else {
+        "; client certificates are not accepted, since auth.client_certificates is off"
     }
 }
 
 impl Denied {
-    /// The reason for programs to read, the same over gRPC and HTTP.
+    /// The machine-readable reason, the same over gRPC and HTTP.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -78,8 +79,7 @@ impl Denied {
         }
     }
 
-    /// Whether it is known who the caller is, so that other credentials of the same caller would not help
-    /// either.
+    /// Whether the caller is authenticated but not authorized.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {
         matches!(self, Self::Forbidden { .. } | Self::NotABroker { .. })

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use ring::digest;
 use subtle::{Choice, ConditionallySelectable, ConstantTimeEq};
 
-use crate::caller::Caller;
+use super::caller::Caller;
 use crate::roles::Roles;
 
 /// Shorter tokens could be guessed.
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_not_understood_is_numbered_and_never_shown() {
+    fn an_invalid_line_is_numbered_and_never_shown() {
         let good = hashed("0123456789abcdef");
         let table = [
             ("ops operate", "has not three words"),

@@ -108,7 +108,7 @@ impl Foreign {
 
 /// If `is_private`, callers are not authenticated, and only requests that use one of the port's names are
 /// served.
-pub(crate) async fn turn_away_foreign(
+pub(crate) async fn reject_cross_site(
     State((is_private, names)): State<(bool, Arc<HostNames>)>,
     request: Request,
     next: Next,
@@ -126,7 +126,7 @@ fn foreign(method: &Method, headers: &HeaderMap, is_private: bool, names: &HostN
     if is_private && host.is_some_and(|host| !names.include(host)) {
         return Some(Foreign::Host);
     }
-    let looks = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
+    let is_read = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
     let is_own = match (given(FETCH_SITE), given(header::ORIGIN.as_str())) {
         (Some(site), _) => matches!(site, "same-origin" | "none"),
         // From an older browser, or from one that does not consider the connection secure.
@@ -136,7 +136,7 @@ fn foreign(method: &Method, headers: &HeaderMap, is_private: bool, names: &HostN
         }
         (None, None) => true,
     };
-    (!looks && !is_own).then_some(Foreign::Page)
+    (!is_read && !is_own).then_some(Foreign::Page)
 }
 
 /// Whether a page's origin, `http://HOST:PORT`, is this host. Either may leave out the default port.
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_meant_to_lead_here_are_taken_whatever_a_proxy_makes_of_the_host() {
+    fn configured_names_are_accepted_behind_a_proxy() {
         let further = ["Ops.example.net".to_owned(), "ops.example.net:8443".to_owned()];
         let names = HostNames::new("Node-1", &further).unwrap();
         let table = [

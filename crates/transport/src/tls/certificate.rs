@@ -1,4 +1,4 @@
-//! What a certificate says: who holds it, until when, and which roles it gives.
+//! The contents of a certificate: subject, validity and roles.
 //!
 //! A role is a URI among the subject's alternative names, `urn:evenkeel:role:ROLE`: `broker` or `gateway` for
 //! processes of the cluster, and `read`, `write` or `operate` for callers.
@@ -83,7 +83,7 @@ impl Certificate {
         })
     }
 
-    /// Names and addresses at which others may dial the holder.
+    /// The host names and addresses that it is valid for.
     #[must_use]
     pub fn hosts(&self) -> Vec<String> {
         self.dns_names.iter().cloned().chain(self.addresses.iter().map(ToString::to_string)).collect()
@@ -129,13 +129,12 @@ fn time(seconds: i64) -> SystemTime {
 mod tests {
     use super::*;
     use crate::roles::Role;
-    use crate::tls::tests::{Issued, authority, issue};
+    use crate::tls::testing::{Issued, ca, issue};
 
     #[test]
     fn names_roles_and_times_are_read() {
-        let authority = authority();
-        let Issued { der, .. } =
-            issue(&authority, "ops", &["ops.example.net", "10.1.2.3"], &["operate", "gateway"]);
+        let ca = ca();
+        let Issued { der, .. } = issue(&ca, "ops", &["ops.example.net", "10.1.2.3"], &["operate", "gateway"]);
         let read = Certificate::parse(&der).unwrap();
         assert_eq!((read.name.as_str(), read.subject.as_str()), ("ops", "CN=ops"));
         assert_eq!(read.issuer, "CN=test authority");

@@ -1,0 +1,13 @@
+//! Authentication by bearer token or client certificate, and authorization by role.
+
+mod caller;
+mod connection;
+mod grpc_guard;
+mod guard;
+mod tokens;
+
+pub use caller::{Caller, Denied};
+pub use connection::{ANONYMOUS_REQUESTS_MAX, Connection};
+pub use grpc_guard::{Admission, GrpcGuard};
+pub use guard::{Guard, Need};
+pub use tokens::{TOKEN_BYTES_MIN, Token, Tokens, TokensError, hashed};
