@@ -1,4 +1,4 @@
-//! How long to wait before the next attempt: doubling, capped, with jitter. Pure: chance is an argument.
+//! Exponential backoff with a cap and jitter. The caller supplies the randomness.
 
 use std::time::Duration;
 

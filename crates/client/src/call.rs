@@ -1,18 +1,27 @@
-//! One call: attempts with the same request until an answer, a refusal or the deadline.
+//! The state that a client's handles share, and its retry loop: a call repeats one request until a response,
+//! a refusal or the deadline.
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use evenkeel_protocol::v1::RequestId;
+use evenkeel_protocol::v1::{
+    BatchOperation, BatchRequest, BatchResponse, RequestId, TopologyRequest, TopologyResponse,
+};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::backoff::Backoff;
-use crate::client::Inner;
-use crate::error::{ClientError, Retry, did_nothing, is_full, is_turned_away, retry_advice, was_late};
-use crate::gateways::{Link, Route};
+use crate::error::{
+    ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, is_timeout, retry_advice,
+};
+use crate::gateways::{Gateways, Link, Route};
+use crate::lanes::{LANES_MAX, Lanes};
+use crate::options::Options;
+use crate::rpc::{AttemptTimeout, cluster, records};
 
 /// With less time than this left, a call makes no further attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
@@ -21,13 +30,60 @@ const ATTEMPT_MIN: Duration = Duration::from_millis(1);
 /// up no later because of this.
 pub const CARRIED_BYTES_PER_S_MIN: usize = 512 << 10;
 /// How long the largest write that a gateway can be configured to accept, 32 MiB, takes at that rate.
-const ON_THE_WAY_MAX: Duration = Duration::from_secs(64);
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(64);
 
-/// How long an attempt may take, for writes that are sent by other means than a call.
-#[derive(Clone, Copy)]
-pub(crate) struct Patience(pub(crate) Duration);
+#[derive(Debug)]
+pub(crate) struct Core {
+    pub(crate) options: Options,
+    pub(crate) gateways: Gateways,
+    pub(crate) retries: AtomicU64,
+    pub(crate) lanes: Arc<Lanes>,
+}
 
-impl Inner {
+impl Core {
+    pub(crate) fn new(options: Options) -> Result<Self, ClientError> {
+        let (tls, sends_token) = (options.tls.as_ref(), options.token.is_some());
+        let gateways = Gateways::new(&options.gateways, options.connections_per_gateway, tls, sends_token)?;
+        let lanes = Lanes::new(options.concurrent_writes_max.clamp(1, LANES_MAX));
+        Ok(Self { options, gateways, retries: AtomicU64::new(0), lanes })
+    }
+
+    pub(crate) async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
+        let message = |request_id| BatchRequest { operations, request_id: Some(request_id) };
+        let send = |link: Link, request| async move { records(link.channel).batch(request).await };
+        self.write("batch", message, send).await
+    }
+
+    pub(crate) async fn topology(&self) -> Result<TopologyResponse, ClientError> {
+        let send = |link: Link, request| async move { cluster(link.channel).topology(request).await };
+        self.call("topology", TopologyRequest {}, send).await
+    }
+
+    /// Polls the gateways until one knows the cluster's partitions.
+    pub(crate) async fn found_topology(&self) -> Result<TopologyResponse, ClientError> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(50);
+        let timeout = self.options.call_timeout;
+        let found = tokio::time::timeout(timeout, async {
+            loop {
+                let topology = self.topology().await?;
+                if topology.partitions_count > 0 {
+                    return Ok(topology);
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+        found.await.unwrap_or_else(|_| {
+            let last = "no gateway has found the cluster: it reaches no broker".into();
+            Err(ClientError::DeadlineExceeded {
+                call: "topology",
+                timeout,
+                attempts: 1,
+                in_doubt: false,
+                last,
+            })
+        })
+    }
+
     /// Sends `message` until it is answered. Messages are cheap to clone: their payload is shared bytes.
     pub(crate) async fn call<M, T, F>(
         &self,
@@ -44,7 +100,7 @@ impl Inner {
     }
 
     /// Sends a write with a request id of its own. Waiting for a free id counts towards the deadline: there
-    /// are never more writes under way than ids.
+    /// are never more writes in flight than ids.
     pub(crate) async fn write<M, T, F>(
         &self,
         call: &'static str,
@@ -59,7 +115,7 @@ impl Inner {
         let deadline = Instant::now() + timeout;
         let Ok(lane) = tokio::time::timeout_at(deadline, self.lanes.take()).await else {
             let last = format!(
-                "never sent: {} other writes of this client were under way, as many as may be; write less at once or raise \
+                "never sent: {} other writes of this client were in flight, the limit; write less at once or raise \
                  concurrent_writes_max",
                 self.options.concurrent_writes_max
             );
@@ -69,13 +125,13 @@ impl Inner {
         self.call_until(route, deadline, 0, call, message(lane.request_id()), send).await
     }
 
-    /// `route` says where to begin, and afterwards where the answer came from. `answer_bytes` is how large
-    /// the answer may be, if it is known to be large.
+    /// `route` says where to begin, and afterwards where the response came from. `response_bytes` is how
+    /// large the response may be, if it is known to be large.
     pub(crate) async fn call_until<M, T, F>(
         &self,
         route: &mut Route,
         deadline: Instant,
-        answer_bytes: usize,
+        response_bytes: usize,
         call: &'static str,
         message: M,
         send: impl Fn(Link, Request<M>) -> F,
@@ -84,79 +140,69 @@ impl Inner {
         M: Clone + Message,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        use std::sync::atomic::Ordering::Relaxed;
-
         let attempt_timeout = self.options.attempt_timeout;
-        let bytes = message.encoded_len() + answer_bytes;
-        // Time spent on attempts without an answer.
+        let bytes = message.encoded_len() + response_bytes;
+        // Time spent on attempts without a response.
         let mut silence = Duration::ZERO;
         let mut backoff = Backoff::default();
         let mut attempts = 0u32;
         let mut in_doubt = false;
         // Gateways where a certificate was rejected, and why.
-        let mut distrust = BTreeMap::new();
+        let mut tls_failure = BTreeMap::new();
         loop {
             attempts += 1;
             let sent = Instant::now();
-            let patience =
-                patience(attempt_timeout, bytes, silence, deadline.saturating_duration_since(sent));
-            let mut request = Request::new(message.clone());
-            request.set_timeout(patience);
-            request.extensions_mut().insert(Patience(patience));
-            if let Some(token) = &self.options.token {
-                request.metadata_mut().insert("authorization", token.header().clone());
-            }
-            if let Some(traceparent) = &self.options.traceparent {
-                request.metadata_mut().insert("traceparent", traceparent.clone());
-            }
-            let result = tokio::time::timeout(patience, send(self.gateways.link(*route), request)).await;
+            let timeout =
+                timeout_of_attempt(attempt_timeout, bytes, silence, deadline.saturating_duration_since(sent));
+            let request = self.request(message.clone(), timeout);
+            let result = tokio::time::timeout(timeout, send(self.gateways.link(*route), request)).await;
             let status = match result {
                 Ok(Ok(response)) => {
-                    self.gateways.answered(*route);
+                    self.gateways.responded(*route);
                     return Ok(response.into_inner());
                 }
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded(format!("no answer within {patience:?}")),
+                Err(_) => Status::deadline_exceeded(format!("no response within {timeout:?}")),
             };
-            if was_late(&status) {
+            if is_timeout(&status) {
                 silence += sent.elapsed();
             }
             let asked = match retry_advice(&status) {
                 Retry::After(asked) => asked,
-                // A gateway that turns a call away does not know the outcome of an earlier attempt. Another
-                // one may, or nobody can tell.
-                Retry::Never if in_doubt && is_turned_away(&status) => None,
+                // A gateway that rejects a call unread does not know the outcome of an earlier attempt.
+                // Another one may.
+                Retry::Never if in_doubt && is_rejected_unread(&status) => None,
                 Retry::Never => return Err(ClientError::refused(call, &status)),
             };
-            match self.gateways.distrust(*route, &status) {
+            match self.gateways.tls_failure(*route, &status) {
                 Some(problem) => {
-                    distrust.insert(route.gateway, problem);
+                    tls_failure.insert(route.gateway, problem);
                 }
                 None => in_doubt |= !did_nothing(&status),
             }
-            // A full gateway asks the client to wait, whichever gateway is next. A gateway that cannot reach
-            // a leader may be the only one that cannot.
-            let is_full = is_full(&status);
-            if !is_full {
+            // An overloaded gateway asks the client to wait, whichever gateway is next. A gateway that cannot
+            // reach a leader may be the only one that cannot.
+            let is_exhausted = is_exhausted(&status);
+            if !is_exhausted {
                 self.gateways.failed(*route);
             }
             // A call with little time left says nothing about the connection.
-            if sent.elapsed() >= patience.max(attempt_timeout) {
+            if sent.elapsed() >= timeout.max(attempt_timeout) {
                 self.gateways.silent(*route, attempt_timeout);
             }
             *route = self.gateways.next(*route);
             // Another gateway may answer at once: only a full round without success is a reason to wait.
-            let untried = (attempts as usize) < self.gateways.count() && !is_full;
+            let untried = (attempts as usize) < self.gateways.count() && !is_exhausted;
             let wait = if untried { Duration::ZERO } else { backoff.next_delay(rand::random(), asked) };
             let is_over = Instant::now() + wait + ATTEMPT_MIN >= deadline;
             // One gateway's certificate says nothing about the others', nor about earlier attempts.
-            if let Some((_, problem)) = distrust.first_key_value()
+            if let Some((_, problem)) = tls_failure.first_key_value()
                 && !in_doubt
-                && (is_over || distrust.len() == self.gateways.count())
+                && (is_over || tls_failure.len() == self.gateways.count())
             {
                 return Err(ClientError::NotTrusted { call, detail: problem.clone() });
             }
-            if is_over && is_full && !in_doubt {
+            if is_over && is_exhausted && !in_doubt {
                 return Err(ClientError::refused(call, &status));
             }
             if is_over {
@@ -169,58 +215,71 @@ impl Inner {
             tokio::time::sleep(wait).await;
         }
     }
+
+    fn request<M>(&self, message: M, timeout: Duration) -> Request<M> {
+        let mut request = Request::new(message);
+        request.set_timeout(timeout);
+        request.extensions_mut().insert(AttemptTimeout(timeout));
+        if let Some(token) = &self.options.token {
+            request.metadata_mut().insert("authorization", token.header().clone());
+        }
+        if let Some(traceparent) = &self.options.traceparent {
+            request.metadata_mut().insert("traceparent", traceparent.clone());
+        }
+        request
+    }
 }
 
-/// How long an attempt may take. Under load answers are late, and a retry adds to the load, so each attempt
-/// gets as long as all earlier ones without an answer together. A retry also sends everything again, so no
+/// The timeout of an attempt. Under load responses are late, and a retry adds to the load, so each attempt
+/// gets as long as all earlier ones without a response together. A retry also sends everything again, so no
 /// attempt ends before `bytes` can have arrived.
-fn patience(attempt_timeout: Duration, bytes: usize, silence: Duration, remaining: Duration) -> Duration {
-    let patience = attempt_timeout.max(time_on_the_way(bytes, remaining)).max(silence);
-    patience.min(remaining).max(ATTEMPT_MIN)
+fn timeout_of_attempt(base: Duration, bytes: usize, silence: Duration, remaining: Duration) -> Duration {
+    base.max(transfer_time(bytes, remaining)).max(silence).min(remaining).max(ATTEMPT_MIN)
 }
 
 /// How long it may take to transfer this many bytes. At most half of the remaining time, so that a gateway
 /// that hangs leaves time for another one.
-pub(crate) fn time_on_the_way(bytes: usize, remaining: Duration) -> Duration {
+pub(crate) fn transfer_time(bytes: usize, remaining: Duration) -> Duration {
     let slowest = Duration::from_secs_f64(bytes as f64 / CARRIED_BYTES_PER_S_MIN as f64);
-    slowest.min(ON_THE_WAY_MAX).min(remaining / 2)
+    slowest.min(TRANSFER_TIME_MAX).min(remaining / 2)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    use std::sync::atomic::AtomicUsize;
 
-    use evenkeel_protocol::v1::{BatchOperation, BatchPut, BatchRequest, GetRequest, batch_operation};
+    use evenkeel_protocol::v1::{BatchPut, GetRequest, batch_operation};
     use tokio::time::sleep;
     use tonic::Code;
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;
-    use crate::{Client, Options};
+    use crate::Client;
 
     #[test]
-    fn a_slow_cluster_is_asked_ever_less_often() {
+    fn attempt_timeouts_grow_with_silence() {
         let (call_timeout, mut elapsed) = (Duration::from_secs(15), Duration::ZERO);
         let mut attempts = Vec::new();
         while elapsed < call_timeout {
-            let patience = patience(Duration::from_secs(2), 0, elapsed, call_timeout - elapsed);
-            attempts.push(patience.as_secs());
-            elapsed += patience;
+            let timeout = timeout_of_attempt(Duration::from_secs(2), 0, elapsed, call_timeout - elapsed);
+            attempts.push(timeout.as_secs());
+            elapsed += timeout;
         }
         assert_eq!(attempts, [2, 2, 4, 7]);
     }
 
     #[test]
-    fn a_gateway_that_hangs_costs_small_requests_no_more_and_leaves_large_ones_time_for_another() {
+    fn attempt_timeouts_grow_with_size_up_to_half_the_deadline() {
         let first = |bytes: usize| {
-            patience(Duration::from_secs(2), bytes, Duration::ZERO, Duration::from_secs(15)).as_millis()
+            timeout_of_attempt(Duration::from_secs(2), bytes, Duration::ZERO, Duration::from_secs(15))
+                .as_millis()
         };
         let table = [(0, 2_000), (1 << 20, 2_000), (2 << 20, 4_000), (4 << 20, 7_500), (32 << 20, 7_500)];
         assert_eq!(table.map(|(bytes, _)| (bytes, first(bytes))), table);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_batch_is_sent_once_over_a_narrow_line_that_it_shares() {
+    async fn a_large_batch_is_sent_once_over_a_slow_link() {
         /// Half of 10 Mbit/s.
         const CARRIED_BYTES_PER_S: f64 = 625e3;
         let client = Client::new(Options::new(["127.0.0.1:1"])).unwrap();
@@ -232,7 +291,7 @@ mod tests {
             Ok(Response::new(()))
         };
         let message = |request_id| BatchRequest { operations, request_id: Some(request_id) };
-        client.inner().write("batch", message, send).await.unwrap();
+        client.core.write("batch", message, send).await.unwrap();
         assert_eq!(client.retries(), 0);
     }
 
@@ -248,17 +307,17 @@ mod tests {
             std::future::ready(if is_first { Err(full) } else { Ok(Response::new(())) })
         };
         let began = Instant::now();
-        client.inner().call("get", GetRequest::default(), send).await.unwrap();
+        client.core.call("get", GetRequest::default(), send).await.unwrap();
         assert!(began.elapsed() >= PAUSE);
     }
 
     #[tokio::test]
-    async fn a_write_that_waits_for_others_ends_at_its_deadline_and_was_not_sent() {
+    async fn a_queued_write_times_out_unsent() {
         let mut options = Options::new(["127.0.0.1:1"]);
         options.concurrent_writes_max = 1;
         options.call_timeout = Duration::from_millis(20);
         let client = Client::new(options).unwrap();
-        let _other = client.inner().lanes.take().await;
+        let _other = client.core.lanes.take().await;
         let error = client.put("k", "v", None).await.unwrap_err();
         assert!(matches!(error, ClientError::DeadlineExceeded { attempts: 0, .. }), "{error}");
         assert!(!error.outcome_is_unknown());

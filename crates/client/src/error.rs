@@ -37,7 +37,7 @@ pub enum ClientError {
         detail: String,
     },
     /// The call's deadline passed.
-    #[error("{call}: no answer within {timeout:?} after {attempts} attempts (last: {last})")]
+    #[error("{call}: no response within {timeout:?} after {attempts} attempts (last: {last})")]
     DeadlineExceeded {
         /// Which call.
         call: &'static str,
@@ -50,17 +50,17 @@ pub enum ClientError {
         /// How the last attempt failed.
         last: String,
     },
-    /// The cluster answered, and the answer is no.
+    /// The cluster refused the request.
     #[error("{call}: {0}", .refusal.message)]
     Refused {
         /// Which call.
         call: &'static str,
-        /// The answer.
+        /// The response.
         refusal: Box<Refusal>,
     },
 }
 
-/// A gateway's answer that no retry would change, or that none has changed in time.
+/// A gateway's response that no retry would change, or that none has changed in time.
 #[derive(Clone, Debug)]
 pub struct Refusal {
     /// gRPC status code.
@@ -126,14 +126,13 @@ impl ClientError {
         self.refusal().is_some_and(|refusal| refusal.reason == "REQUEST_ID_REUSED")
     }
 
-    /// Whether nobody answered: the cluster, or the network path to it, is down.
+    /// Whether nobody responded: the cluster, or the network path to it, is down.
     #[must_use]
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::DeadlineExceeded { .. })
     }
 
-    /// Whether the same request may succeed later: nobody answered in time, or the cluster had no room
-    /// for it.
+    /// Whether the same request may succeed later: it timed out, or the cluster had no capacity for it.
     #[must_use]
     pub fn may_pass(&self) -> bool {
         self.is_unreachable() || self.code() == Some(Code::ResourceExhausted)
@@ -160,14 +159,14 @@ pub(crate) fn retry_advice(status: &Status) -> Retry {
         return Retry::After(asked);
     }
     match status.code() {
-        code if passes(code) => Retry::After(None),
+        code if is_transient(code) => Retry::After(None),
         Code::Internal | Code::ResourceExhausted if connection_broke(status) => Retry::After(None),
         // Ends a watch that nobody has read for a while. A caller that reads again wants to go on.
         Code::ResourceExhausted if reason(status).as_deref() == Some("SLOW_WATCHER") => Retry::After(None),
         // Certificates are presented when a connection opens, so the next one presents what the file holds
         // now.
         Code::Unauthenticated if has_expired(status) => Retry::After(None),
-        // This side also reports this code if an answer ends without a status, for example because a proxy
+        // This side also reports this code if a response ends without a status, for example because a proxy
         // cut it off. Gateways identify themselves.
         Code::Unknown if reason(status).is_none() => Retry::After(None),
         _ => Retry::Never,
@@ -189,30 +188,29 @@ pub(crate) fn connection_broke(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-/// Whether a gateway has no room. HTTP/2 has a code for clients that ask for too much, which becomes the same
-/// status but says nothing about what was done.
-pub(crate) fn is_full(status: &Status) -> bool {
+/// Whether a gateway is out of capacity. HTTP/2's `ENHANCE_YOUR_CALM` becomes the same status, but says
+/// nothing about what was applied.
+pub(crate) fn is_exhausted(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && !connection_broke(status)
 }
 
-/// Whether there was no answer in time. The client, the connection or a gateway reports that, whichever is
-/// first.
-pub(crate) fn was_late(status: &Status) -> bool {
+/// Whether the attempt timed out, at the client, the connection or the gateway.
+pub(crate) fn is_timeout(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
         || matches!(reason(status).as_deref(), Some("NO_ANSWER" | "OUTCOME_UNKNOWN"))
 }
 
-/// Whether a request was refused before anybody looked at its contents.
-pub(crate) fn is_turned_away(status: &Status) -> bool {
+/// Whether a request was refused before its message was read.
+pub(crate) fn is_rejected_unread(status: &Status) -> bool {
     matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented)
 }
 
 /// Whether a call that ended with this status certainly did nothing.
 pub(crate) fn did_nothing(status: &Status) -> bool {
     could_not_connect(status)
-        // This reason ends a stream that has writes under way.
-        || is_full(status) && reason(status).as_deref() != Some("ANSWERS_UNTAKEN")
-        || is_turned_away(status)
+        // This reason ends a stream that has writes in flight.
+        || is_exhausted(status) && reason(status).as_deref() != Some("ANSWERS_UNTAKEN")
+        || is_rejected_unread(status)
         || matches!(reason(status).as_deref(), Some("NO_LEADER" | "NO_TOPOLOGY" | "STOPPING"))
 }
 
@@ -232,13 +230,13 @@ pub(crate) fn status_of_write(error: WriteError) -> Status {
 pub(crate) fn retry_advice_of_write(error: &WriteError) -> Retry {
     match error.retry_after_ms {
         Some(asked) => Retry::After(Some(Duration::from_millis(asked.into()))),
-        None if passes(error.code.into()) => Retry::After(None),
+        None if is_transient(error.code.into()) => Retry::After(None),
         None => Retry::Never,
     }
 }
 
 /// Whether something that failed with this code may succeed later.
-fn passes(code: Code) -> bool {
+fn is_transient(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled)
 }
 
@@ -248,7 +246,7 @@ mod tests {
 
     #[test]
     fn only_what_a_retry_can_cure_is_retried() {
-        let told = |code, reason| {
+        let status_with = |code, reason| {
             let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
             Status::with_error_details(code, "", details)
         };
@@ -264,12 +262,12 @@ mod tests {
             (broken(Code::ResourceExhausted), Retry::After(None)),
             (broken(Code::Unknown), Retry::After(None)),
             (Status::unknown("no status at the end of the answer"), Retry::After(None)),
-            (told(Code::Unknown, "OUTCOME_UNKNOWN"), Retry::Never),
-            (told(Code::ResourceExhausted, "SLOW_WATCHER"), Retry::After(None)),
-            (told(Code::Unauthenticated, "CERTIFICATE_EXPIRED"), Retry::After(None)),
-            (told(Code::Unauthenticated, "UNKNOWN_TOKEN"), Retry::Never),
-            (told(Code::InvalidArgument, "REQUEST_ID_REUSED"), Retry::Never),
-            (told(Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"), Retry::Never),
+            (status_with(Code::Unknown, "OUTCOME_UNKNOWN"), Retry::Never),
+            (status_with(Code::ResourceExhausted, "SLOW_WATCHER"), Retry::After(None)),
+            (status_with(Code::Unauthenticated, "CERTIFICATE_EXPIRED"), Retry::After(None)),
+            (status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"), Retry::Never),
+            (status_with(Code::InvalidArgument, "REQUEST_ID_REUSED"), Retry::Never),
+            (status_with(Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"), Retry::Never),
         ];
         for (status, expected) in cases {
             assert_eq!(retry_advice(&status), expected, "{status}");
@@ -277,8 +275,8 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_came_late_is_told_from_one_that_says_something() {
-        let told = |code, reason: &str| {
+    fn timeouts_are_recognized() {
+        let status_with = |code, reason: &str| {
             Status::with_error_details(
                 code,
                 "",
@@ -287,15 +285,15 @@ mod tests {
         };
         let table = [
             (Status::cancelled("Timeout expired"), true),
-            (Status::deadline_exceeded("no answer within 2s"), true),
-            (told(Code::Unavailable, "NO_ANSWER"), true),
-            (told(Code::Aborted, "OUTCOME_UNKNOWN"), true),
-            (told(Code::Unavailable, "NO_LEADER"), false),
-            (told(Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT"), false),
+            (Status::deadline_exceeded("no response within 2s"), true),
+            (status_with(Code::Unavailable, "NO_ANSWER"), true),
+            (status_with(Code::Aborted, "OUTCOME_UNKNOWN"), true),
+            (status_with(Code::Unavailable, "NO_LEADER"), false),
+            (status_with(Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT"), false),
             (Status::unavailable("connection refused"), false),
         ];
         for (status, expected) in table {
-            assert_eq!(was_late(&status), expected, "{status}");
+            assert_eq!(is_timeout(&status), expected, "{status}");
         }
     }
 
@@ -307,20 +305,20 @@ mod tests {
     }
 
     #[test]
-    fn only_what_says_so_leaves_no_doubt_that_nothing_was_done() {
-        let told = |code, reason| {
+    fn only_explicit_refusals_rule_out_a_write() {
+        let status_with = |code, reason| {
             let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
             Status::with_error_details(code, "", details)
         };
         let certain = [
             Status::resource_exhausted("full"),
             Status::permission_denied("expired"),
-            told(Code::Unavailable, "NO_LEADER"),
+            status_with(Code::Unavailable, "NO_LEADER"),
         ];
         let doubtful = [
             Status::unavailable("a proxy"),
-            told(Code::Unavailable, "NO_ANSWER"),
-            told(Code::ResourceExhausted, "ANSWERS_UNTAKEN"),
+            status_with(Code::Unavailable, "NO_ANSWER"),
+            status_with(Code::ResourceExhausted, "ANSWERS_UNTAKEN"),
             broken(Code::ResourceExhausted),
             broken(Code::Unknown),
         ];

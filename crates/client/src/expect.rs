@@ -41,3 +41,27 @@ impl From<Expect> for Precondition {
         Self { condition: Some(condition) }
     }
 }
+
+/// What must hold for a write to be applied. [`Expect`] also has conditions on revisions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// There is no record with this key.
+    MustNotExist,
+    /// The record has exactly this version.
+    VersionEquals(u64),
+}
+
+impl From<Condition> for Expect {
+    fn from(condition: Condition) -> Self {
+        match condition {
+            Condition::MustNotExist => Self::Absent,
+            Condition::VersionEquals(version) => Self::Version(version),
+        }
+    }
+}
+
+impl From<Condition> for Precondition {
+    fn from(condition: Condition) -> Self {
+        Expect::from(condition).into()
+    }
+}

@@ -1,4 +1,4 @@
-//! The connections to all known gateways, and which gateway's turn it is.
+//! The connections to all known gateways, and round-robin selection among them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -17,9 +17,9 @@ use crate::shared_writes::SharedWrites;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// For this long, a gateway that was silent, broke off or reached no leader is asked only after all others.
+/// For this long, a gateway that timed out, disconnected or reached no leader is tried only after all others.
 /// If there is only one address, its connection is replaced instead, at most once in this time.
-const AVOIDED: Duration = Duration::from_secs(5);
+const AVOID_FOR: Duration = Duration::from_secs(5);
 /// Calls that find out within this time that their connection has outlived its certificate get one new
 /// connection together.
 const EXPIRED_TOGETHER: Duration = Duration::from_millis(100);
@@ -36,7 +36,7 @@ pub(crate) struct Gateways {
     endpoints: Vec<Endpoint>,
     /// `connections[gateway][i]`.
     connections: Vec<Vec<Connection>>,
-    turn: AtomicUsize,
+    round_robin: AtomicUsize,
     /// Until when each gateway is avoided, in milliseconds since `began`.
     avoided_until_ms: Vec<AtomicU64>,
     began: Instant,
@@ -46,11 +46,11 @@ pub(crate) struct Gateways {
 /// after a network outage, TCP waits before it sends again, up to as long as the outage lasted.
 #[derive(Debug)]
 struct Connection {
-    /// Not shared, since it remembers whether the other end accepted our certificate.
+    /// Not shared, since it remembers whether the peer accepted our certificate.
     dialer: Dialer,
     link: RwLock<Link>,
-    /// When it last carried an answer, or was created, in milliseconds since `began`.
-    heard_ms: AtomicU64,
+    /// When it last carried a response, or was created, in milliseconds since `began`.
+    last_response_ms: AtomicU64,
     /// Until when it stays even if its gateway fails, in milliseconds since `began`.
     kept_until_ms: AtomicU64,
 }
@@ -92,7 +92,7 @@ impl Gateways {
                 Connection {
                     dialer,
                     link: RwLock::new(link),
-                    heard_ms: AtomicU64::new(0),
+                    last_response_ms: AtomicU64::new(0),
                     kept_until_ms: AtomicU64::new(0),
                 }
             };
@@ -104,7 +104,7 @@ impl Gateways {
             addresses: addresses.to_vec(),
             endpoints,
             connections,
-            turn: AtomicUsize::new(0),
+            round_robin: AtomicUsize::new(0),
             avoided_until_ms,
             began: Instant::now(),
         })
@@ -150,20 +150,20 @@ impl Gateways {
     /// If an attempt failed because a certificate was rejected or TLS was missing, explains that in a
     /// sentence; nothing was done then. A certificate that has expired since the connection was opened says
     /// nothing about the next connection.
-    pub(crate) fn distrust(&self, route: Route, status: &Status) -> Option<String> {
+    pub(crate) fn tls_failure(&self, route: Route, status: &Status) -> Option<String> {
         if has_expired(status) {
             self.silent(route, EXPIRED_TOGETHER);
         }
-        // Only the connection learns why the other end did not let us in: a call just sees it break.
+        // Only the connection learns why the server rejected it: a call just sees it break.
         let refusal = || self.connection(route).dialer.refusal().filter(|_| connection_broke(status));
         let problem = tls_problem(status).filter(|problem| problem.is_about_trust).or_else(refusal);
         problem.map(|problem| problem.sentence)
     }
 
     pub(crate) fn first(&self) -> Route {
-        let turn = self.turn.fetch_add(1, Relaxed);
-        let gateway = self.preferred_from(turn % self.connections.len());
-        Route { gateway, connection: turn / self.connections.len() }
+        let round_robin = self.round_robin.fetch_add(1, Relaxed);
+        let gateway = self.preferred_from(round_robin % self.connections.len());
+        Route { gateway, connection: round_robin / self.connections.len() }
     }
 
     pub(crate) fn next(&self, route: Route) -> Route {
@@ -171,12 +171,12 @@ impl Gateways {
         Route { gateway, connection: route.connection }
     }
 
-    /// The gateway whose turn it is, or the next one that is not avoided.
-    fn preferred_from(&self, turn: usize) -> usize {
+    /// The first gateway from `round_robin` on that is not avoided.
+    fn preferred_from(&self, round_robin: usize) -> usize {
         let now_ms = self.now_ms();
-        let in_turn = (0..self.connections.len()).map(|step| (turn + step) % self.connections.len());
+        let rotation = (0..self.connections.len()).map(|step| (round_robin + step) % self.connections.len());
         let is_preferred = |gateway: &usize| self.avoided_until_ms[*gateway].load(Relaxed) <= now_ms;
-        in_turn.clone().find(is_preferred).unwrap_or(turn)
+        rotation.clone().find(is_preferred).unwrap_or(round_robin)
     }
 
     fn now_ms(&self) -> u64 {
@@ -187,7 +187,7 @@ impl Gateways {
     /// several gateways, as behind a load balancer. Only a new connection can lead to another of them.
     pub(crate) fn failed(&self, route: Route) {
         let now_ms = self.now_ms();
-        let until_ms = now_ms + AVOIDED.as_millis() as u64;
+        let until_ms = now_ms + AVOID_FOR.as_millis() as u64;
         self.avoided_until_ms[route.gateway % self.connections.len()].store(until_ms, Relaxed);
         let connection = self.connection(route);
         let kept_until_ms = connection.kept_until_ms.load(Relaxed);
@@ -196,34 +196,39 @@ impl Gateways {
             && kept_until_ms <= now_ms
             && connection.kept_until_ms.compare_exchange(kept_until_ms, until_ms, Relaxed, Relaxed).is_ok()
         {
-            connection.heard_ms.store(now_ms, Relaxed);
+            connection.last_response_ms.store(now_ms, Relaxed);
             self.replace(route);
         }
     }
 
     /// Records that a gateway answered.
-    pub(crate) fn answered(&self, route: Route) {
-        self.connection(route).heard_ms.store(self.now_ms(), Relaxed);
+    pub(crate) fn responded(&self, route: Route) {
+        self.connection(route).last_response_ms.store(self.now_ms(), Relaxed);
         let avoided = &self.avoided_until_ms[route.gateway % self.connections.len()];
         if avoided.load(Relaxed) != 0 {
             avoided.store(0, Relaxed);
         }
     }
 
-    /// Reports that a call had no answer for `patience`. If no other call on that connection had one either,
+    /// Reports that a call had no response for `timeout`. If no other call on that connection had one either,
     /// calls get a new connection from now on.
-    pub(crate) fn silent(&self, route: Route, patience: Duration) {
+    pub(crate) fn silent(&self, route: Route, timeout: Duration) {
         let now_ms = self.now_ms();
         let connection = self.connection(route);
-        let heard_ms = connection.heard_ms.load(Relaxed);
-        let is_silent = heard_ms + patience.as_millis() as u64 <= now_ms;
+        let last_response_ms = connection.last_response_ms.load(Relaxed);
+        let is_silent = last_response_ms + timeout.as_millis() as u64 <= now_ms;
         // Of many calls that gave up together, only one creates it.
-        if is_silent && connection.heard_ms.compare_exchange(heard_ms, now_ms, Relaxed, Relaxed).is_ok() {
+        if is_silent
+            && connection
+                .last_response_ms
+                .compare_exchange(last_response_ms, now_ms, Relaxed, Relaxed)
+                .is_ok()
+        {
             self.replace(route);
         }
     }
 
-    /// Gives later calls a new connection. Those under way stay on the old one.
+    /// Gives later calls a new connection. Those in flight stay on the old one.
     fn replace(&self, route: Route) {
         let connection = self.connection(route);
         let endpoint = &self.endpoints[route.gateway % self.endpoints.len()];
@@ -255,7 +260,7 @@ fn endpoint(address: &str, has_tls: bool, sends_token: bool) -> Result<Endpoint,
         None => (if has_tls { "https" } else { "http" }, address),
     };
     if scheme == "https" && !has_tls {
-        return Err(bad("https:// needs to know whom to trust: give the authority's file with --ca"));
+        return Err(bad("https:// needs a CA to trust: give its file with --ca"));
     }
     let host_and_port = host_and_port.trim_end_matches('/');
     let host = match host_and_port.rsplit_once(':') {
@@ -293,7 +298,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn calls_take_turns_and_failures_move_on() {
+    async fn calls_rotate_and_fail_over() {
         let addresses = ["a:1", "b:2", "c:3"].map(str::to_owned);
         let gateways = Gateways::new(&addresses, 2, None, false).unwrap();
         let turns: Vec<usize> = (0..4).map(|_| gateways.first().gateway).collect();
@@ -309,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gateway_that_failed_is_asked_after_the_others_until_it_answers() {
+    async fn a_failed_gateway_is_avoided_until_it_responds() {
         let addresses = ["a:1", "b:2", "c:3"].map(str::to_owned);
         let gateways = Gateways::new(&addresses, 1, None, false).unwrap();
         let first = gateways.first();
@@ -317,9 +322,9 @@ mod tests {
         let asked = |count| (0..count).map(|_| gateways.first().gateway).collect::<Vec<_>>();
         assert!(!asked(6).contains(&first.gateway));
         assert_ne!(gateways.next(gateways.next(first)).gateway, first.gateway);
-        gateways.answered(first);
+        gateways.responded(first);
         assert!(asked(3).contains(&first.gateway));
-        // If all have failed, they take turns again.
+        // If all have failed, all are used again.
         for _ in 0..3 {
             gateways.failed(gateways.first());
         }
@@ -329,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_nobody_looks_at_fills_its_window_before_its_small_messages_end_the_connection() {
+    fn an_unread_watch_cannot_close_the_connection() {
         for message_bytes in [10, 16, 50, 100, 200] {
             let beyond_them = STREAM_WINDOW_BYTES / message_bytes * (256 - message_bytes);
             assert!(beyond_them <= CONNECTION_WINDOW_BYTES / 2, "of {message_bytes} bytes each");

@@ -1,7 +1,7 @@
 //! Request ids, so that a write applies once however often it is sent.
 //!
-//! The cluster remembers the last answer per client id, so a client id may have only one request under way at
-//! a time. A lane is such an id with its running sequence. A call takes a lane, keeps it through all its
+//! The cluster remembers the last response per client id, so a client id may have only one request in flight
+//! at a time. A lane is such an id with its running sequence. A call takes a lane, keeps it through all its
 //! retries, and gives it back. There are as many lanes as calls have ever run at once, at most [`LANES_MAX`];
 //! further callers wait, within their deadline. A call that is dropped half-way gives its lane back too: the
 //! next request on it has a higher sequence, and at worst supersedes the abandoned one, whose outcome nobody
@@ -42,32 +42,32 @@ impl Lanes {
     }
 
     /// Takes a lane, waiting if all are in use, and advances it to its next request.
-    pub(crate) async fn take(self: &Arc<Self>) -> Taken {
+    pub(crate) async fn take(self: &Arc<Self>) -> LaneGuard {
         // The semaphore is never closed. If it were, running without a bound would be better than not
         // running.
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         let lane = self.free.lock().pop();
         let mut lane = lane.unwrap_or_else(|| Lane { client_id: rand::random(), sequence: 0 });
         lane.sequence += 1;
-        Taken { lane, lanes: Arc::clone(self), _permit: permit }
+        LaneGuard { lane, lanes: Arc::clone(self), _permit: permit }
     }
 }
 
 /// A lane in use by one call.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct LaneGuard {
     lane: Lane,
     lanes: Arc<Lanes>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Taken {
+impl LaneGuard {
     pub(crate) fn request_id(&self) -> RequestId {
         RequestId { client_id: self.lane.client_id, sequence: self.lane.sequence }
     }
 }
 
-impl Drop for Taken {
+impl Drop for LaneGuard {
     fn drop(&mut self) {
         let lane = Lane { client_id: self.lane.client_id, sequence: self.lane.sequence };
         self.lanes.free.lock().push(lane);

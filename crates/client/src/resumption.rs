@@ -1,4 +1,4 @@
-//! How a broken stream is resumed: with pauses, for as long as the client's patience lasts.
+//! Resumes a broken stream with backoff, until a timeout.
 
 use std::time::Duration;
 
@@ -6,33 +6,33 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::backoff::Backoff;
-use crate::error::{ClientError, Retry, is_full, retry_advice};
+use crate::error::{ClientError, Retry, is_exhausted, retry_advice};
 
 /// The interruption of one stream. Forget it once the stream delivers again.
 #[derive(Debug)]
 pub(crate) struct Resumption {
     call: &'static str,
-    patience: Duration,
+    timeout: Duration,
     backoff: Backoff,
     broken_since: Option<Instant>,
     attempts: u32,
 }
 
 impl Resumption {
-    pub(crate) fn new(call: &'static str, patience: Duration) -> Self {
-        Self { call, patience, backoff: Backoff::default(), broken_since: None, attempts: 0 }
+    pub(crate) fn new(call: &'static str, timeout: Duration) -> Self {
+        Self { call, timeout, backoff: Backoff::default(), broken_since: None, attempts: 0 }
     }
 
     /// To be called when the stream delivers again, even if nothing new: the next interruption then counts by
     /// itself.
     pub(crate) fn delivered(&mut self) {
-        *self = Self::new(self.call, self.patience);
+        *self = Self::new(self.call, self.timeout);
     }
 
     /// The status that a failure to open the stream again counts as.
     ///
     /// # Errors
-    /// This failure, if another attempt cannot help or patience has run out.
+    /// This failure, if another attempt cannot help or the timeout has passed.
     pub(crate) fn not_opened(&self, error: ClientError) -> Result<Status, ClientError> {
         match error {
             ClientError::DeadlineExceeded { last, .. } => Ok(Status::unavailable(last)),
@@ -42,13 +42,13 @@ impl Resumption {
     }
 
     fn is_over(&self) -> bool {
-        self.broken_since.is_some_and(|since| since.elapsed() > self.patience)
+        self.broken_since.is_some_and(|since| since.elapsed() > self.timeout)
     }
 
     /// Returns when the stream may be opened again after it ended with `status`.
     ///
     /// # Errors
-    /// `Refused` if another attempt cannot help, `DeadlineExceeded` once patience has run out.
+    /// `Refused` if another attempt cannot help, `DeadlineExceeded` once the timeout has passed.
     pub(crate) async fn pause_after(&mut self, status: &Status) -> Result<(), ClientError> {
         self.attempts += 1;
         let Retry::After(asked) = retry_advice(status) else {
@@ -58,14 +58,15 @@ impl Resumption {
         if self.is_over() {
             return Err(ClientError::DeadlineExceeded {
                 call: self.call,
-                timeout: self.patience,
+                timeout: self.timeout,
                 attempts: self.attempts,
                 in_doubt: false,
                 last: format!("{:?}: {}", status.code(), status.message()),
             });
         }
-        // Another gateway may go on at once. A full one asks the client to wait, whichever gateway is next.
-        let asked = asked.filter(|_| self.attempts > 1 || is_full(status));
+        // Another gateway may go on at once. An overloaded one asks the client to wait, whichever gateway is
+        // next.
+        let asked = asked.filter(|_| self.attempts > 1 || is_exhausted(status));
         tokio::time::sleep(self.backoff.next_delay(rand::random(), asked)).await;
         Ok(())
     }
@@ -100,14 +101,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_for_which_there_is_no_room_is_opened_again_until_patience_runs_out() {
-        const PATIENCE: Duration = Duration::from_secs(60);
-        let mut resumption = Resumption::new("watch", PATIENCE);
+    async fn an_exhausted_gateway_is_retried_until_the_timeout() {
+        const TIMEOUT: Duration = Duration::from_secs(60);
+        let mut resumption = Resumption::new("watch", TIMEOUT);
         let full = || ClientError::refused("watch", &Status::resource_exhausted("too many watches"));
         let counts_as = resumption.not_opened(full()).unwrap();
         resumption.pause_after(&counts_as).await.unwrap();
         resumption.not_opened(full()).unwrap();
-        tokio::time::sleep(2 * PATIENCE).await;
+        tokio::time::sleep(2 * TIMEOUT).await;
         assert_eq!(resumption.not_opened(full()).unwrap_err().code(), Some(Code::ResourceExhausted));
     }
 }

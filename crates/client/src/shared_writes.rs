@@ -27,27 +27,25 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use crate::call::Patience;
-use crate::client::records;
-use crate::error::{is_full, status_of_write};
-use crate::pipeline::{MESSAGE_BYTES_MAX, MESSAGE_WRITES_MAX, bytes_of};
+use crate::error::{is_exhausted, status_of_write};
+use crate::rpc::{AttemptTimeout, MESSAGE_BYTES_MAX, MESSAGE_WRITES_MAX, bytes_of, records};
 
 /// A larger write is sent as a call: others on the stream would have to wait for it.
 const WRITE_BYTES_MAX: usize = 64 << 10;
-/// Most writes, and bytes of them, under way on a stream; the rest are sent as calls. A gateway reads only
+/// Most writes, and bytes of them, in flight on a stream; the rest are sent as calls. A gateway reads only
 /// some of the writes that wait for a partition without a leader, and everything behind them on the stream
 /// waits too.
-const UNDER_WAY_MAX: usize = 2_048;
-const UNDER_WAY_BYTES_MAX: usize = 4 << 20;
+const IN_FLIGHT_MAX: usize = 2_048;
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// A stream without writes for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// A stream without an answer for this long is given up as soon as one of its writes is.
+/// A stream without a response for this long is given up as soon as one of its writes is.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// A gateway that does not open a stream is asked for none for this long.
-const CALLS_FOR: Duration = Duration::from_secs(30);
+/// After a gateway fails to open a stream, writes to it are unary calls for this long.
+const UNARY_FALLBACK: Duration = Duration::from_secs(30);
 
 /// The outcome of a write; `None` if nothing was done and the write should be sent as a call.
-type Told = Option<Result<BatchResponse, Status>>;
+type Outcome = Option<Result<BatchResponse, Status>>;
 
 /// The writes that share one connection to a gateway.
 #[derive(Debug, Default)]
@@ -56,7 +54,7 @@ pub(crate) struct SharedWrites(Mutex<Current>);
 #[derive(Debug, Default)]
 struct Current {
     stream: Option<Arc<Shared>>,
-    calls_until: Option<Instant>,
+    unary_until: Option<Instant>,
 }
 
 impl SharedWrites {
@@ -69,8 +67,8 @@ impl SharedWrites {
     ) -> Option<Result<Response<PutResponse>, Status>> {
         let PutRequest { key, value, precondition, request_id } = request.get_ref().clone();
         let put = Operation::Put(BatchPut { key, value, precondition });
-        let told = self.write((channel, request), request_id, put).await?;
-        Some(told.map(
+        let outcome = self.write((channel, request), request_id, put).await?;
+        Some(outcome.map(
             |(BatchResponse { partition_id, position, revision, .. }, BatchResult { version, .. })| {
                 Response::new(PutResponse { partition_id, position, version, revision })
             },
@@ -85,8 +83,8 @@ impl SharedWrites {
     ) -> Option<Result<Response<DeleteResponse>, Status>> {
         let DeleteRequest { key, precondition, request_id } = request.get_ref().clone();
         let delete = Operation::Delete(BatchDelete { key, precondition });
-        let told = self.write((channel, request), request_id, delete).await?;
-        Some(told.map(|(BatchResponse { partition_id, position, .. }, BatchResult { existed, .. })| {
+        let outcome = self.write((channel, request), request_id, delete).await?;
+        Some(outcome.map(|(BatchResponse { partition_id, position, .. }, BatchResult { existed, .. })| {
             Response::new(DeleteResponse { partition_id, position, existed })
         }))
     }
@@ -101,18 +99,18 @@ impl SharedWrites {
         if bytes_of(&operation) > WRITE_BYTES_MAX {
             return None;
         }
-        let patience = request.extensions().get::<Patience>().map_or(0, |patience| patience.0.as_millis());
+        let timeout = request.extensions().get::<AttemptTimeout>().map_or(0, |timeout| timeout.0.as_millis());
         let stream = self.stream(channel, request.metadata())?;
         let write = StreamedWrite {
             tag: 0,
             operations: vec![operation],
             request_id,
-            timeout_ms: u32::try_from(patience).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(timeout).unwrap_or(u32::MAX),
         };
         let mut attempt = stream.begin(self, write)?;
-        let told = (&mut attempt.told).await;
+        let outcome = (&mut attempt.outcome).await;
         attempt.is_over = true;
-        let written = told.unwrap_or_else(|_| Some(Err(lost())))?;
+        let written = outcome.unwrap_or_else(|_| Some(Err(lost())))?;
         Some(written.and_then(|written| match written.results.first().copied() {
             Some(result) => Ok((written, result)),
             None => Err(Status::internal("a written write without a result")),
@@ -122,7 +120,7 @@ impl SharedWrites {
     /// The open stream, or a new one. `None` while this gateway is not to be asked for streams.
     fn stream(self: &Arc<Self>, channel: &Channel, metadata: &MetadataMap) -> Option<Arc<Shared>> {
         let mut current = self.0.lock();
-        if current.calls_until.is_some_and(|until| Instant::now() < until) {
+        if current.unary_until.is_some_and(|until| Instant::now() < until) {
             return None;
         }
         if let Some(open) = current.stream.as_ref().filter(|stream| !stream.state.lock().is_over) {
@@ -145,8 +143,8 @@ impl SharedWrites {
         self.0.lock().stream = None;
     }
 
-    fn are_calls_for_a_while(&self) {
-        self.0.lock().calls_until = Some(Instant::now() + CALLS_FOR);
+    fn fall_back_to_unary(&self) {
+        self.0.lock().unary_until = Some(Instant::now() + UNARY_FALLBACK);
     }
 }
 
@@ -167,26 +165,26 @@ struct State {
     begun: u64,
     /// Writes to be sent. Those that nobody is waiting for any more are skipped.
     queue: VecDeque<StreamedWrite>,
-    under_way: HashMap<u64, UnderWay>,
+    in_flight: HashMap<u64, InFlight>,
     bytes: usize,
-    /// Since when the gateway has owed answers without sending any.
+    /// Since when the gateway has owed responses without sending any.
     silent_since: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct UnderWay {
-    answer: oneshot::Sender<Told>,
+struct InFlight {
+    response: oneshot::Sender<Outcome>,
     bytes: usize,
     is_sent: bool,
 }
 
-/// A caller's wait for a write. If it is dropped before there is an answer, the write is not sent, unless it
+/// A caller's wait for a write. If it is dropped before there is a response, the write is not sent, unless it
 /// already was.
 struct Attempt {
     writes: Arc<SharedWrites>,
     stream: Arc<Shared>,
     tag: u64,
-    told: oneshot::Receiver<Told>,
+    outcome: oneshot::Receiver<Outcome>,
     is_over: bool,
 }
 
@@ -194,31 +192,32 @@ impl Drop for Attempt {
     fn drop(&mut self) {
         // A proxy may hold requests back until they are complete.
         if !self.is_over && self.stream.forget(self.tag) {
-            self.writes.are_calls_for_a_while();
+            self.writes.fall_back_to_unary();
         }
     }
 }
 
 impl Shared {
-    /// Queues a write. `None` if the stream has no room for it.
+    /// Queues a write. `None` if the stream is full.
     fn begin(self: &Arc<Self>, writes: &Arc<SharedWrites>, write: StreamedWrite) -> Option<Attempt> {
         let bytes = write.operations.iter().map(bytes_of).sum::<usize>();
-        let (answer, told) = oneshot::channel();
+        let (response, outcome) = oneshot::channel();
         let tag = {
             let mut state = self.state.lock();
-            let is_full = state.under_way.len() >= UNDER_WAY_MAX || state.bytes + bytes > UNDER_WAY_BYTES_MAX;
-            if state.is_over || is_full {
+            let is_exhausted =
+                state.in_flight.len() >= IN_FLIGHT_MAX || state.bytes + bytes > IN_FLIGHT_BYTES_MAX;
+            if state.is_over || is_exhausted {
                 return None;
             }
             let tag = state.begun;
             state.begun += 1;
             state.bytes += bytes;
-            state.under_way.insert(tag, UnderWay { answer, bytes, is_sent: false });
+            state.in_flight.insert(tag, InFlight { response, bytes, is_sent: false });
             state.queue.push_back(StreamedWrite { tag, ..write });
             tag
         };
         self.sender.wake();
-        Some(Attempt { writes: Arc::clone(writes), stream: Arc::clone(self), tag, told, is_over: false })
+        Some(Attempt { writes: Arc::clone(writes), stream: Arc::clone(self), tag, outcome, is_over: false })
     }
 
     /// Forgets a write that nobody is waiting for any more. Returns whether this shows that the gateway does
@@ -229,7 +228,7 @@ impl Shared {
         if state.silent_since.is_none_or(|since| since.elapsed() < SILENCE_MAX) {
             return false;
         }
-        // Other writes get a new stream. Callers still waiting on this one may have more patience.
+        // Other writes get a new stream. Callers still waiting on this one may have longer timeouts.
         state.is_over = true;
         let opens_none = !state.is_open;
         drop(state);
@@ -238,48 +237,48 @@ impl Shared {
         opens_none
     }
 
-    /// Tells all callers the outcome of their writes.
-    fn settle(&self, message: StreamedResults) {
+    /// Completes the writes whose results a message carries.
+    fn apply_results(&self, message: StreamedResults) {
         let settled: Vec<_> = {
             let mut state = self.state.lock();
             let results = message.results.into_iter();
             let settled = results
                 .filter_map(|StreamedResult { tag, result }| Some((state.take(tag)?, result)))
                 .collect();
-            state.silent_since = (!state.under_way.is_empty()).then(Instant::now);
+            state.silent_since = (!state.in_flight.is_empty()).then(Instant::now);
             settled
         };
         for (write, result) in settled {
-            let told = match result {
+            let outcome = match result {
                 Some(streamed_result::Result::Written(written)) => Ok(written),
                 Some(streamed_result::Result::Error(error)) => Err(status_of_write(error)),
-                None => Err(Status::internal("an answer without a result")),
+                None => Err(Status::internal("a response without a result")),
             };
             // The caller may have stopped waiting for it.
-            let _ = write.answer.send(Some(told));
+            let _ = write.response.send(Some(outcome));
         }
     }
 
-    /// Accepts no more writes, and answers those that are left. Writes that were not sent should be sent as
+    /// Accepts no more writes, and completes those that are left. Writes that were not sent should be sent as
     /// calls, and so should all of them if there is no `status`.
     fn end(&self, status: Option<&Status>) {
         let left = {
             let mut state = self.state.lock();
             state.is_over = true;
             state.queue.clear();
-            std::mem::take(&mut state.under_way)
+            std::mem::take(&mut state.in_flight)
         };
         self.sender.wake();
         for write in left.into_values() {
-            let told = status.filter(|_| write.is_sent).map(|status| Err(status.clone()));
-            let _ = write.answer.send(told);
+            let outcome = status.filter(|_| write.is_sent).map(|status| Err(status.clone()));
+            let _ = write.response.send(outcome);
         }
     }
 }
 
 impl State {
-    fn take(&mut self, tag: u64) -> Option<UnderWay> {
-        let write = self.under_way.remove(&tag)?;
+    fn take(&mut self, tag: u64) -> Option<InFlight> {
+        let write = self.in_flight.remove(&tag)?;
         self.bytes -= write.bytes;
         Some(write)
     }
@@ -292,9 +291,9 @@ impl State {
             && bytes < MESSAGE_BYTES_MAX
             && let Some(write) = self.queue.pop_front()
         {
-            if let Some(under_way) = self.under_way.get_mut(&write.tag) {
-                under_way.is_sent = true;
-                bytes += under_way.bytes;
+            if let Some(in_flight) = self.in_flight.get_mut(&write.tag) {
+                in_flight.is_sent = true;
+                bytes += in_flight.bytes;
                 writes.push(write);
             }
         }
@@ -323,8 +322,8 @@ impl Stream for Outgoing {
     }
 }
 
-/// Reads the gateway's answers. Ends the stream when dropped, since its runtime may end before those of other
-/// callers.
+/// Reads the gateway's responses. Ends the stream when dropped, since its runtime may end before those of
+/// other callers.
 struct Driver {
     writes: Arc<SharedWrites>,
     stream: Arc<Shared>,
@@ -342,31 +341,31 @@ impl Driver {
         self.stream.end(ended.as_ref());
     }
 
-    /// How the stream ended; `None` if no write without an answer was applied.
+    /// How the stream ended; `None` if no write without a response was applied.
     async fn read(&self, channel: Channel, request: Request<Outgoing>) -> Option<Status> {
-        let mut answers = match records(channel).write_stream(request).await {
+        let mut responses = match records(channel).write_stream(request).await {
             Ok(opened) => opened.into_inner(),
-            Err(status) if is_full(&status) || status.code() == Code::Unimplemented => {
-                self.writes.are_calls_for_a_while();
+            Err(status) if is_exhausted(&status) || status.code() == Code::Unimplemented => {
+                self.writes.fall_back_to_unary();
                 return None;
             }
             Err(status) => return Some(status),
         };
         self.stream.state.lock().is_open = true;
-        let mut look = interval(IDLE_MAX);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(IDLE_MAX);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut begun = None;
         loop {
             tokio::select! {
-                message = answers.message() => match message {
-                    Ok(Some(message)) => self.stream.settle(message),
+                message = responses.message() => match message {
+                    Ok(Some(message)) => self.stream.apply_results(message),
                     Ok(None) => return Some(lost()),
                     Err(status) => return Some(status),
                 },
-                _ = look.tick() => {
+                _ = ticker.tick() => {
                     let mut state = self.stream.state.lock();
                     let is_idle = begun.replace(state.begun) == Some(state.begun);
-                    if state.under_way.is_empty() && (is_idle || state.is_over) {
+                    if state.in_flight.is_empty() && (is_idle || state.is_over) {
                         state.is_over = true;
                         return None;
                     }

@@ -2,19 +2,20 @@
 //! delivered, so that no change is missed and none is seen twice.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v1::{PartitionPosition, WatchRequest, WatchResponse};
+use evenkeel_protocol::{ClusterUuid, Cursor};
 use tokio::time::Instant;
-use tonic::{Request, Status, Streaming};
+use tonic::{Status, Streaming};
 
-use crate::Cursor;
-use crate::client::{Client, records};
-use crate::error::{ClientError, Retry, is_full, retry_advice};
+use crate::call::Core;
+use crate::error::{ClientError, Retry, is_exhausted, retry_advice};
 use crate::gateways::Route;
 use crate::resumption::Resumption;
+use crate::rpc::{records, without_deadline};
 
 const CALL: &str = "watch";
 
@@ -23,16 +24,16 @@ const CALL: &str = "watch";
 pub struct WatchQuery {
     /// Only keys that begin with this; empty for all.
     pub prefix: Bytes,
-    /// Empty for every partition.
+    /// Empty forevery partition.
     pub partition_ids: Vec<u32>,
     /// Deliver changes after these positions, by partition; other partitions start at their newest change.
     pub after: BTreeMap<u32, u64>,
 }
 
-/// An open watch; see [`Client::watch`].
+/// An open watch; see [`Client::watch`](crate::Client::watch).
 #[derive(Debug)]
 pub struct Watch {
-    client: Client,
+    core: Arc<Core>,
     query: WatchQuery,
     /// The cluster that the positions belong to, once it is known. Any other refuses to resume the watch.
     cluster: Option<ClusterUuid>,
@@ -43,13 +44,13 @@ pub struct Watch {
 
 impl Watch {
     pub(crate) async fn open(
-        client: Client,
+        core: Arc<Core>,
         query: WatchQuery,
         cluster: Option<ClusterUuid>,
     ) -> Result<Self, ClientError> {
-        let timeout = client.inner().options.call_timeout;
-        let route = client.inner().gateways.first();
-        let mut watch = Self { client, query, cluster, route, stream: None };
+        let timeout = core.options.call_timeout;
+        let route = core.gateways.first();
+        let mut watch = Self { core, query, cluster, route, stream: None };
         match tokio::time::timeout(timeout, watch.learn_positions()).await {
             Ok(learned) => learned?,
             // Partitions without a leader must not prevent watching the others.
@@ -68,20 +69,20 @@ impl Watch {
     /// watch would miss what is written before its stream has reached the leader, or while the stream is
     /// being resumed.
     async fn learn_positions(&mut self) -> Result<(), ClientError> {
-        let mut lacking: BTreeSet<u32> = self.query.partition_ids.iter().copied().collect();
-        if lacking.is_empty() {
-            lacking.extend(1..=self.client.found_topology().await?.partitions_count);
+        let mut missing: BTreeSet<u32> = self.query.partition_ids.iter().copied().collect();
+        if missing.is_empty() {
+            missing.extend(1..=self.core.found_topology().await?.partitions_count);
         }
-        lacking.retain(|partition| !self.query.after.contains_key(partition));
+        missing.retain(|partition| !self.query.after.contains_key(partition));
         let mut silence = Duration::ZERO;
-        while !lacking.is_empty() {
+        while !missing.is_empty() {
             let query = WatchQuery {
                 prefix: self.query.prefix.clone(),
-                partition_ids: lacking.iter().copied().collect(),
+                partition_ids: missing.iter().copied().collect(),
                 after: BTreeMap::new(),
             };
             let mut newest = Self {
-                client: self.client.clone(),
+                core: Arc::clone(&self.core),
                 query,
                 cluster: self.cluster,
                 route: self.route,
@@ -89,12 +90,12 @@ impl Watch {
             };
             newest.stream = Some(newest.open_stream().await?);
             // Under load answers are late, so each gateway gets as long as all those before it together.
-            let patience = self.client.inner().options.attempt_timeout.max(silence);
-            let told = tokio::time::timeout(patience, async {
-                while !lacking.is_empty() {
+            let timeout = self.core.options.attempt_timeout.max(silence);
+            let outcome = tokio::time::timeout(timeout, async {
+                while !missing.is_empty() {
                     let WatchResponse { partition_id, position, .. } = newest.next().await?;
                     self.cluster = newest.cluster;
-                    if lacking.remove(&partition_id) {
+                    if missing.remove(&partition_id) {
                         self.query.after.insert(partition_id, position);
                     }
                 }
@@ -102,15 +103,14 @@ impl Watch {
             })
             .await;
             self.route = newest.route;
-            if let Ok(told) = told {
-                return told;
+            if let Ok(outcome) = outcome {
+                return outcome;
             }
-            // A gateway reports nothing about partitions whose leaders it does not reach. All are asked in
-            // turn.
-            let gateways = &self.client.inner().gateways;
+            // A gateway reports nothing about partitions whose leaders it does not reach, so try the next.
+            let gateways = &self.core.gateways;
             gateways.failed(self.route);
             self.route = gateways.next(self.route);
-            silence += patience;
+            silence += timeout;
         }
         Ok(())
     }
@@ -125,14 +125,13 @@ impl Watch {
                 .collect(),
             cluster_uuid: ClusterUuid::to_wire(self.cluster),
         };
-        let inner = self.client.inner();
-        let deadline = Instant::now() + inner.options.call_timeout;
-        inner
-            .call_until(&mut self.route, deadline, 0, CALL, request, |link, request| {
-                let request = without_deadline(request);
-                async move { records(link.channel).watch(request).await }
-            })
-            .await
+        let core = &self.core;
+        let deadline = Instant::now() + core.options.call_timeout;
+        core.call_until(&mut self.route, deadline, 0, CALL, request, |link, request| {
+            let request = without_deadline(request);
+            async move { records(link.channel).watch(request).await }
+        })
+        .await
     }
 
     /// The next changes of one partition. Resumes by itself if the stream breaks, or was cut because this had
@@ -140,11 +139,11 @@ impl Watch {
     /// partition has come.
     ///
     /// # Errors
-    /// `Refused` if a position is no longer retained, or another cluster answers; `DeadlineExceeded` if the watch could not be resumed
-    /// for [`crate::Options::watch_timeout`].
+    /// `Refused` if a position is no longer retained, or another cluster answers; `DeadlineExceeded` if the
+    /// watch could not be resumed for [`crate::Options::watch_timeout`].
     pub async fn next(&mut self) -> Result<WatchResponse, ClientError> {
-        let patience = self.client.inner().options.watch_timeout;
-        let mut resumption = Resumption::new(CALL, patience);
+        let timeout = self.core.options.watch_timeout;
+        let mut resumption = Resumption::new(CALL, timeout);
         loop {
             let status = match &mut self.stream {
                 None => match self.open_stream().await {
@@ -166,13 +165,13 @@ impl Watch {
                     Err(status) => status,
                 },
             };
-            // A gateway that cuts off a client that does not read has not failed, nor has one whose answer
+            // A gateway that cuts off a client that does not read has not failed, nor has one whose response
             // any other would give too.
-            let has_failed = !is_full(&status) && retry_advice(&status) != Retry::Never;
+            let has_failed = !is_exhausted(&status) && retry_advice(&status) != Retry::Never;
             if self.stream.take().is_some() && has_failed {
                 // Another gateway may reach a leader that this one does not. The watches that were open here
                 // are spread over all others.
-                let gateways = &self.client.inner().gateways;
+                let gateways = &self.core.gateways;
                 gateways.failed(self.route);
                 self.route = gateways.first();
             }
@@ -186,7 +185,8 @@ impl Watch {
         &self.query.after
     }
 
-    /// How far the watch has come. Pass it to [`Client::watch_from`] to continue later.
+    /// How far the watch has come. Pass it to [`Client::watch_from`](crate::Client::watch_from) to continue
+    /// later.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         Cursor { cluster: self.cluster, positions: self.query.after.clone() }
@@ -207,10 +207,4 @@ impl Watch {
         self.query.after.insert(response.partition_id, reached);
         true
     }
-}
-
-/// Removes the deadline: only opening a stream has one, not the stream as a whole.
-pub(crate) fn without_deadline<M>(mut request: Request<M>) -> Request<M> {
-    request.metadata_mut().remove("grpc-timeout");
-    request
 }

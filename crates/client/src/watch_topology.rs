@@ -1,27 +1,28 @@
 //! Follows the topology as it changes, across gateways: if one goes away, the next one begins with a
 //! snapshot.
 
-use evenkeel_protocol::v1::cluster_client::ClusterClient;
+use std::sync::Arc;
+
 use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{TopologyEvent, WatchTopologyRequest};
 use tonic::{Status, Streaming};
 
-use crate::client::{ANSWER_BYTES_MAX, Client};
+use crate::call::Core;
 use crate::error::ClientError;
 use crate::resumption::Resumption;
-use crate::watch::without_deadline;
+use crate::rpc::{cluster, without_deadline};
 
-/// An open watch of the topology; see [`Client::watch_topology`].
+/// An open watch of the topology; see [`Client::watch_topology`](crate::Client::watch_topology).
 #[derive(Debug)]
 pub struct TopologyWatch {
-    client: Client,
+    core: Arc<Core>,
     stream: Option<Streaming<TopologyEvent>>,
 }
 
 impl TopologyWatch {
-    pub(crate) async fn open(client: Client) -> Result<Self, ClientError> {
-        let stream = open_stream(&client).await?;
-        Ok(Self { client, stream: Some(stream) })
+    pub(crate) async fn open(core: Arc<Core>) -> Result<Self, ClientError> {
+        let stream = open_stream(&core).await?;
+        Ok(Self { core, stream: Some(stream) })
     }
 
     /// The next event. If the stream breaks, it starts over with a snapshot.
@@ -29,11 +30,11 @@ impl TopologyWatch {
     /// # Errors
     /// `DeadlineExceeded` when no gateway could be watched for [`crate::Options::watch_timeout`].
     pub async fn next(&mut self) -> Result<Event, ClientError> {
-        let patience = self.client.inner().options.watch_timeout;
-        let mut resumption = Resumption::new("watch_topology", patience);
+        let timeout = self.core.options.watch_timeout;
+        let mut resumption = Resumption::new("watch_topology", timeout);
         loop {
             let status = match &mut self.stream {
-                None => match open_stream(&self.client).await {
+                None => match open_stream(&self.core).await {
                     Ok(stream) => {
                         self.stream = Some(stream);
                         continue;
@@ -54,13 +55,10 @@ impl TopologyWatch {
     }
 }
 
-async fn open_stream(client: &Client) -> Result<Streaming<TopologyEvent>, ClientError> {
-    client
-        .inner()
-        .call("watch_topology", WatchTopologyRequest {}, |link, request| {
-            let request = without_deadline(request);
-            let mut cluster = ClusterClient::new(link.channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-            async move { cluster.watch_topology(request).await }
-        })
-        .await
+async fn open_stream(core: &Core) -> Result<Streaming<TopologyEvent>, ClientError> {
+    core.call("watch_topology", WatchTopologyRequest {}, |link, request| {
+        let request = without_deadline(request);
+        async move { cluster(link.channel).watch_topology(request).await }
+    })
+    .await
 }

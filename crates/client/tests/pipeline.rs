@@ -20,12 +20,12 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
 
 /// Long enough for anything that should happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a gateway does with one stream, in the order in which streams are opened. After the last of these it
 /// answers everything.
 #[derive(Clone, Debug)]
-enum Manner {
+enum Behaviour {
     /// Answers `answered` writes, reads on, and breaks the stream once it has read `read` writes.
     AnswerAndBreak { answered: usize, read: usize },
     /// Reads and says nothing.
@@ -47,7 +47,7 @@ enum Manner {
 /// Remembers what it was sent; applies each request id once.
 #[derive(Clone, Default)]
 struct Gateway {
-    manners: Arc<Mutex<VecDeque<Manner>>>,
+    behaviours: Arc<Mutex<VecDeque<Behaviour>>>,
     received: Arc<Mutex<Vec<RequestId>>>,
     applied: Arc<Mutex<BTreeSet<(u64, u64)>>>,
     messages: Arc<Mutex<usize>>,
@@ -56,8 +56,8 @@ struct Gateway {
 }
 
 impl Gateway {
-    fn with(manners: impl IntoIterator<Item = Manner>) -> Self {
-        Self { manners: Arc::new(Mutex::new(manners.into_iter().collect())), ..Self::default() }
+    fn with(behaviours: impl IntoIterator<Item = Behaviour>) -> Self {
+        Self { behaviours: Arc::new(Mutex::new(behaviours.into_iter().collect())), ..Self::default() }
     }
 
     async fn serve(&self) -> String {
@@ -92,25 +92,25 @@ impl Records for Gateway {
     ) -> Result<Response<Self::WriteStreamStream>, Status> {
         let header = request.metadata().get("authorization");
         *self.authorization.lock() = header.map(|value| value.to_str().unwrap().to_owned());
-        let manner = self.manners.lock().pop_front();
-        if let Some(Manner::Deny(code)) = manner {
+        let manner = self.behaviours.lock().pop_front();
+        if let Some(Behaviour::Deny(code)) = manner {
             return Err(Status::new(code, "denied"));
         }
-        if let Some(Manner::Postpone(pause)) = manner {
+        if let Some(Behaviour::Postpone(pause)) = manner {
             let details = ErrorDetails::with_retry_info(Some(pause));
             return Err(Status::with_error_details(Code::Unavailable, "later", details));
         }
-        if let Some(Manner::Ignore) = manner {
+        if let Some(Behaviour::Ignore) = manner {
             return std::future::pending().await;
         }
         let (delay, at_once) = match &manner {
-            Some(Manner::Slow(delay)) => (*delay, 1),
-            Some(Manner::Late(delay)) => (*delay, 1_000),
+            Some(Behaviour::Slow(delay)) => (*delay, 1),
+            Some(Behaviour::Late(delay)) => (*delay, 1_000),
             _ => (Duration::ZERO, 1),
         };
         let gateway = self.clone();
         let mut seen = 0;
-        let answers = request.into_inner().map(move |message| {
+        let responses = request.into_inner().map(move |message| {
             let writes = message?.writes;
             *gateway.messages.lock() += 1;
             gateway.received.lock().extend(writes.iter().map(|write| write.request_id.unwrap()));
@@ -118,9 +118,9 @@ impl Records for Gateway {
             for write in &writes {
                 seen += 1;
                 match &manner {
-                    Some(Manner::AnswerAndBreak { answered, .. }) if seen > *answered => {}
-                    Some(Manner::Silent) => {}
-                    Some(Manner::Refuse(count, error)) if seen <= *count => {
+                    Some(Behaviour::AnswerAndBreak { answered, .. }) if seen > *answered => {}
+                    Some(Behaviour::Silent) => {}
+                    Some(Behaviour::Refuse(count, error)) if seen <= *count => {
                         let error = streamed_result::Result::Error(error.clone());
                         results.push(StreamedResult { tag: write.tag, result: Some(error) });
                     }
@@ -128,17 +128,17 @@ impl Records for Gateway {
                 }
             }
             match &manner {
-                Some(Manner::AnswerAndBreak { read, .. }) if seen >= *read && results.is_empty() => {
+                Some(Behaviour::AnswerAndBreak { read, .. }) if seen >= *read && results.is_empty() => {
                     Err(Status::unavailable("broken on demand"))
                 }
                 _ => Ok(StreamedResults { results }),
             }
         });
-        let answers = answers.map(move |answer| async move {
+        let responses = responses.map(move |response| async move {
             tokio::time::sleep(delay).await;
-            answer
+            response
         });
-        Ok(Response::new(Box::pin(answers.buffered(at_once))))
+        Ok(Response::new(Box::pin(responses.buffered(at_once))))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -166,7 +166,7 @@ impl Records for Gateway {
 }
 
 #[tokio::test]
-async fn what_is_written_together_travels_together() {
+async fn concurrent_writes_share_messages() {
     let gateway = Gateway::default();
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     let pipeline = client.pipeline(64);
@@ -182,14 +182,14 @@ async fn what_is_written_together_travels_together() {
 }
 
 #[tokio::test]
-async fn after_a_broken_stream_the_next_gateway_gets_what_has_no_answer_with_the_same_ids() {
-    let breaks = Manner::AnswerAndBreak { answered: 10, read: 40 };
+async fn pending_writes_fail_over_with_their_ids() {
+    let breaks = Behaviour::AnswerAndBreak { answered: 10, read: 40 };
     let gateways = [Gateway::with([breaks.clone()]), Gateway::with([breaks])];
     let addresses = [gateways[0].serve().await, gateways[1].serve().await];
     let client = Client::connect(addresses).await.unwrap();
     let pipeline = client.pipeline(20);
     let writes = join_all((0..200).map(|n| pipeline.put(format!("k{n}"), "v", None)));
-    let written = tokio::time::timeout(PATIENCE, writes).await.unwrap();
+    let written = tokio::time::timeout(TEST_TIMEOUT, writes).await.unwrap();
     assert!(written.iter().all(Result::is_ok));
     let mut applied = BTreeSet::new();
     for gateway in &gateways {
@@ -203,8 +203,8 @@ async fn after_a_broken_stream_the_next_gateway_gets_what_has_no_answer_with_the
 }
 
 #[tokio::test]
-async fn a_silent_gateway_is_given_up_and_a_write_that_nobody_answers_ends_at_its_deadline() {
-    let silent = Gateway::with([Manner::Silent]);
+async fn silent_gateways_are_left_and_writes_time_out() {
+    let silent = Gateway::with([Behaviour::Silent]);
     let options = Options {
         attempt_timeout: Duration::from_millis(100),
         call_timeout: Duration::from_secs(10),
@@ -215,7 +215,7 @@ async fn a_silent_gateway_is_given_up_and_a_write_that_nobody_answers_ends_at_it
     let received = silent.received.lock().clone();
     assert!(received.len() >= 2 && received.iter().all(|id| *id == received[0]), "{received:?}");
 
-    let silent = Gateway::with(vec![Manner::Silent; 1_000]);
+    let silent = Gateway::with(vec![Behaviour::Silent; 1_000]);
     // The second write has to be answered within it.
     let call_timeout = Duration::from_secs(1);
     let options = Options { call_timeout, gateways: vec![silent.serve().await], ..options };
@@ -223,7 +223,7 @@ async fn a_silent_gateway_is_given_up_and_a_write_that_nobody_answers_ends_at_it
     let error = pipeline.put("k", "v", None).await.unwrap_err();
     assert!(matches!(error, ClientError::DeadlineExceeded { .. }) && error.outcome_is_unknown(), "{error}");
     // Its lane continues with the next sequence.
-    silent.manners.lock().clear();
+    silent.behaviours.lock().clear();
     pipeline.put("k", "v", None).await.unwrap();
     let received = silent.received.lock().clone();
     let (first, last) = (received[0], received[received.len() - 1]);
@@ -231,9 +231,9 @@ async fn a_silent_gateway_is_given_up_and_a_write_that_nobody_answers_ends_at_it
 }
 
 #[tokio::test]
-async fn a_write_ends_at_its_deadline_also_while_a_stream_is_being_opened_or_waited_for() {
+async fn writes_time_out_while_a_stream_opens() {
     // The next stream would answer.
-    for manner in [Manner::Ignore, Manner::Postpone(Duration::from_secs(5))] {
+    for manner in [Behaviour::Ignore, Behaviour::Postpone(Duration::from_secs(5))] {
         let gateway = Gateway::with([manner]);
         let options = Options {
             attempt_timeout: Duration::from_secs(3_600),
@@ -242,29 +242,29 @@ async fn a_write_ends_at_its_deadline_also_while_a_stream_is_being_opened_or_wai
         };
         let pipeline = Client::connect_with(options).await.unwrap().pipeline(1);
         for _ in 0..3 {
-            let ended = tokio::time::timeout(PATIENCE, pipeline.put("k", "v", None)).await.unwrap();
+            let ended = tokio::time::timeout(TEST_TIMEOUT, pipeline.put("k", "v", None)).await.unwrap();
             assert!(matches!(ended, Err(ClientError::DeadlineExceeded { .. })), "{ended:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_write_whose_time_is_up_tells_how_its_streams_ended_and_whether_it_was_sent() {
-    let denies = Gateway::with(vec![Manner::Deny(Code::Unavailable); 1_000]).serve().await;
+async fn a_timeout_reports_the_last_error_and_doubt() {
+    let denies = Gateway::with(vec![Behaviour::Deny(Code::Unavailable); 1_000]).serve().await;
     // Nobody listens on a reserved port.
-    for (gateway, told) in [(denies, "Unavailable: denied"), ("127.0.0.1:1".into(), "onnect")] {
+    for (gateway, message) in [(denies, "Unavailable: denied"), ("127.0.0.1:1".into(), "onnect")] {
         let is_there = !gateway.ends_with(":1");
         let options = Options { call_timeout: Duration::from_millis(300), ..Options::new([gateway]) };
         let error = Client::new(options).unwrap().pipeline(1).put("k", "v", None).await.unwrap_err();
         let ClientError::DeadlineExceeded { last, .. } = &error else { panic!("{error}") };
-        assert!(last.contains(told), "{last}");
+        assert!(last.contains(message), "{last}");
         assert!(is_there || !error.outcome_is_unknown(), "{error:?}");
     }
 }
 
 #[tokio::test]
-async fn answers_that_take_longer_than_a_first_attempt_are_waited_for() {
-    let gateway = Gateway::with(vec![Manner::Slow(Duration::from_millis(600)); 100]);
+async fn slow_responses_extend_the_timeout() {
+    let gateway = Gateway::with(vec![Behaviour::Slow(Duration::from_millis(600)); 100]);
     let options =
         Options { attempt_timeout: Duration::from_millis(200), ..Options::new([gateway.serve().await]) };
     let pipeline = Client::connect_with(options).await.unwrap().pipeline(1);
@@ -275,9 +275,9 @@ async fn answers_that_take_longer_than_a_first_attempt_are_waited_for() {
 }
 
 #[tokio::test]
-async fn a_large_write_is_given_as_long_as_it_takes_over_a_narrow_way() {
+async fn a_large_write_gets_a_longer_timeout() {
     let attempt_timeout = Duration::from_secs(1);
-    let gateway = Gateway::with([Manner::Slow(2 * attempt_timeout)]);
+    let gateway = Gateway::with([Behaviour::Slow(2 * attempt_timeout)]);
     let options = Options { attempt_timeout, ..Options::new([gateway.serve().await]) };
     let client = Client::connect_with(options).await.unwrap();
     client.pipeline(1).put("k", vec![0; 4 << 20], None).await.unwrap();
@@ -296,14 +296,14 @@ async fn a_stream_on_a_connection_that_fell_silent_gets_another_connection() {
 }
 
 #[tokio::test]
-async fn an_error_of_one_write_is_retried_where_that_helps_and_told_where_it_does_not() {
+async fn only_transient_write_errors_are_retried() {
     let passes = WriteError {
         code: Code::ResourceExhausted.into(),
         reason: "TOO_MANY_IN_FLIGHT".into(),
         retry_after_ms: Some(1),
         ..WriteError::default()
     };
-    let gateway = Gateway::with([Manner::Refuse(3, passes)]);
+    let gateway = Gateway::with([Behaviour::Refuse(3, passes)]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     let pipeline = client.pipeline(8);
     let written = join_all((0..8).map(|n| pipeline.put(format!("k{n}"), "v", None))).await;
@@ -316,7 +316,7 @@ async fn an_error_of_one_write_is_retried_where_that_helps_and_told_where_it_doe
         message: "it has version 4".into(),
         ..WriteError::default()
     };
-    let gateway = Gateway::with([Manner::Refuse(1, stays)]);
+    let gateway = Gateway::with([Behaviour::Refuse(1, stays)]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     let pipeline = client.pipeline(8);
     let error = pipeline.put("k", "v", None).await.unwrap_err();
@@ -326,7 +326,7 @@ async fn an_error_of_one_write_is_retried_where_that_helps_and_told_where_it_doe
     assert_eq!(client.retries(), 0);
 }
 
-/// The error of a write for which the disk has no room.
+/// The error of a write for which the disk has no space.
 fn disk_full() -> WriteError {
     WriteError {
         code: Code::ResourceExhausted.into(),
@@ -337,9 +337,9 @@ fn disk_full() -> WriteError {
 }
 
 #[tokio::test]
-async fn a_write_for_which_there_is_no_room_in_time_is_refused() {
-    let gateway = Gateway::with([Manner::Refuse(usize::MAX, disk_full())]);
-    // The first answer has to come within it, and a second attempt must not.
+async fn a_full_disk_refuses_the_write_at_its_deadline() {
+    let gateway = Gateway::with([Behaviour::Refuse(usize::MAX, disk_full())]);
+    // The first response has to come within it, and a second attempt must not.
     let call_timeout = Duration::from_secs(1);
     let options = Options { call_timeout, ..Options::new([gateway.serve().await]) };
     let pipeline = Client::connect_with(options).await.unwrap().pipeline(1);
@@ -349,17 +349,17 @@ async fn a_write_for_which_there_is_no_room_in_time_is_refused() {
 
 #[tokio::test]
 async fn a_gateway_that_asked_for_a_pause_is_not_taken_for_silent() {
-    let gateway = Gateway::with([Manner::Refuse(1, disk_full()), Manner::Silent]);
+    let gateway = Gateway::with([Behaviour::Refuse(1, disk_full()), Behaviour::Silent]);
     let attempt_timeout = Duration::from_millis(500);
     let options = Options { attempt_timeout, ..Options::new([gateway.serve().await]) };
     let client = Client::connect_with(options).await.unwrap();
     client.pipeline(1).put("k", "v", None).await.unwrap();
-    assert_eq!(gateway.manners.lock().len(), 1, "no other stream was opened");
+    assert_eq!(gateway.behaviours.lock().len(), 1, "no other stream was opened");
 }
 
 #[tokio::test]
 async fn a_stream_that_is_not_allowed_fails_its_writes_and_the_next_ones_try_again() {
-    let gateway = Gateway::with([Manner::Deny(Code::PermissionDenied)]);
+    let gateway = Gateway::with([Behaviour::Deny(Code::PermissionDenied)]);
     let options =
         Options { token: Some(Token::new("secret").unwrap()), ..Options::new([gateway.serve().await]) };
     let client = Client::connect_with(options).await.unwrap();
@@ -371,9 +371,9 @@ async fn a_stream_that_is_not_allowed_fails_its_writes_and_the_next_ones_try_aga
 }
 
 #[tokio::test]
-async fn a_write_that_may_have_been_done_is_not_told_that_it_was_refused() {
-    let breaks = Manner::AnswerAndBreak { answered: 0, read: 1 };
-    let gateway = Gateway::with([breaks, Manner::Deny(Code::PermissionDenied)]);
+async fn a_write_in_doubt_is_not_reported_as_refused() {
+    let breaks = Behaviour::AnswerAndBreak { answered: 0, read: 1 };
+    let gateway = Gateway::with([breaks, Behaviour::Deny(Code::PermissionDenied)]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     client.pipeline(1).put("k", "v", None).await.unwrap();
     let received = gateway.received.lock().clone();
@@ -387,14 +387,14 @@ async fn a_write_that_might_be_too_large_for_a_gateway_does_not_travel_with_othe
     let pipeline = client.pipeline(1);
     pipeline.put("large", vec![0; 9 << 20], None).await.unwrap();
     assert!(gateway.received.lock().is_empty(), "it was a call");
-    // Its room was given back.
+    // Its permit was returned.
     pipeline.put("small", "v", None).await.unwrap();
     assert_eq!(gateway.received.lock().len(), 1);
 }
 
 #[tokio::test]
 async fn streams_end_at_the_gateway_when_they_are_given_up_or_the_pipeline_is_dropped() {
-    let gateway = Gateway::with([Manner::Silent]);
+    let gateway = Gateway::with([Behaviour::Silent]);
     let attempt_timeout = Duration::from_millis(100);
     let options = Options { attempt_timeout, ..Options::new([gateway.serve().await]) };
     let client = Client::connect_with(options).await.unwrap();
@@ -405,7 +405,7 @@ async fn streams_end_at_the_gateway_when_they_are_given_up_or_the_pipeline_is_dr
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, is_so).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, is_so).await.unwrap();
     };
     let pipeline = client.pipeline(1);
     pipeline.put("k", "v", None).await.unwrap();
@@ -425,24 +425,24 @@ fn no_leader() -> WriteError {
 }
 
 fn cut_off() -> Gateway {
-    Gateway::with([Manner::Refuse(usize::MAX, no_leader())])
+    Gateway::with([Behaviour::Refuse(usize::MAX, no_leader())])
 }
 
 #[tokio::test]
-async fn a_gateway_that_reaches_no_leader_is_left_for_another_while_it_answers_other_writes() {
+async fn a_gateway_that_misses_one_leader_is_left() {
     let gateways = [cut_off(), Gateway::default()];
     let addresses = [gateways[0].serve().await, gateways[1].serve().await];
     let options = Options { attempt_timeout: Duration::from_millis(50), ..Options::new(addresses) };
     let client = Client::connect_with(options).await.unwrap();
     // One of these begins at the first gateway.
     for _ in 0..2 {
-        tokio::time::timeout(PATIENCE, client.pipeline(1).put("k", "v", None)).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, client.pipeline(1).put("k", "v", None)).await.unwrap().unwrap();
     }
-    assert!(gateways[0].manners.lock().is_empty());
+    assert!(gateways[0].behaviours.lock().is_empty());
 }
 
 #[tokio::test]
-async fn a_gateway_that_reaches_no_leader_is_left_for_another_behind_the_same_address() {
+async fn failover_works_behind_a_load_balancer() {
     let other = Gateway::default();
     let address = proxy::leading([Some(cut_off().serve().await), Some(other.serve().await)]).await;
     let options = Options { attempt_timeout: Duration::from_millis(50), ..Options::new([address]) };
@@ -454,7 +454,7 @@ async fn a_gateway_that_reaches_no_leader_is_left_for_another_behind_the_same_ad
 #[tokio::test]
 async fn a_gateway_that_reaches_no_leader_is_left_later_than_one_that_is_silent() {
     // The write is sent once in 10 ms at most. On streams that are left after 100 ms, it is always refused.
-    let gateway = Gateway::with(vec![Manner::Refuse(15, no_leader()); 1_000]);
+    let gateway = Gateway::with(vec![Behaviour::Refuse(15, no_leader()); 1_000]);
     let attempt_timeout = Duration::from_millis(100);
     let options = Options { attempt_timeout, ..Options::new([gateway.serve().await]) };
     let client = Client::new(options).unwrap();
@@ -463,7 +463,7 @@ async fn a_gateway_that_reaches_no_leader_is_left_later_than_one_that_is_silent(
 
 #[tokio::test]
 async fn each_gateway_that_reaches_no_leader_is_left_after_the_same_time() {
-    let gateway = Gateway::with(vec![Manner::Refuse(usize::MAX, no_leader()); 12]);
+    let gateway = Gateway::with(vec![Behaviour::Refuse(usize::MAX, no_leader()); 12]);
     let options =
         Options { attempt_timeout: Duration::from_millis(20), ..Options::new([gateway.serve().await]) };
     let client = Client::new(options).unwrap();
@@ -471,8 +471,8 @@ async fn each_gateway_that_reaches_no_leader_is_left_after_the_same_time() {
 }
 
 #[tokio::test]
-async fn more_writes_than_may_be_under_way_wait_their_turn() {
-    let gateway = Gateway::with([Manner::Silent]);
+async fn writes_beyond_the_limit_wait() {
+    let gateway = Gateway::with([Behaviour::Silent]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     let pipeline = client.pipeline(2);
     let operations = || vec![BatchOperation { operation: None }];
@@ -485,7 +485,7 @@ async fn more_writes_than_may_be_under_way_wait_their_turn() {
     });
     drop(pipeline);
     let all = async { (first.await.is_ok(), second.await.is_ok(), third.await.unwrap().is_ok()) };
-    assert_eq!(tokio::time::timeout(PATIENCE, all).await.unwrap(), (true, true, true));
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, all).await.unwrap(), (true, true, true));
 }
 
 /// Has a client put `count` records at once.
@@ -495,15 +495,15 @@ async fn put_together(client: &Client, count: usize) -> Vec<Result<PutResponse, 
 
 #[tokio::test]
 async fn large_puts_are_calls_and_open_no_stream() {
-    let gateway = Gateway::with([Manner::Silent]);
+    let gateway = Gateway::with([Behaviour::Silent]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     let puts = (0..20).map(|n| client.put(format!("k{n}"), vec![0; 100 << 10], None));
     assert!(join_all(puts).await.iter().all(Result::is_ok));
-    assert_eq!((*gateway.calls.lock(), gateway.manners.lock().len()), (20, 1));
+    assert_eq!((*gateway.calls.lock(), gateway.behaviours.lock().len()), (20, 1));
 }
 
 #[tokio::test]
-async fn puts_that_are_under_way_together_share_a_stream_and_a_few_are_calls() {
+async fn many_concurrent_puts_share_a_stream() {
     let gateway = Gateway::default();
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     assert!(put_together(&client, 8).await.iter().all(Result::is_ok));
@@ -517,7 +517,7 @@ async fn puts_that_are_under_way_together_share_a_stream_and_a_few_are_calls() {
 #[tokio::test]
 async fn puts_are_calls_while_a_gateway_opens_no_stream_for_them() {
     for refusal in [Code::ResourceExhausted, Code::Unimplemented] {
-        let gateway = Gateway::with([Manner::Deny(refusal)]);
+        let gateway = Gateway::with([Behaviour::Deny(refusal)]);
         let client = Client::connect([gateway.serve().await]).await.unwrap();
         for _ in 0..2 {
             assert!(put_together(&client, 50).await.iter().all(Result::is_ok));
@@ -533,16 +533,16 @@ async fn a_put_on_a_stream_fails_as_one_by_itself_would() {
         message: "it exists".to_owned(),
         ..WriteError::default()
     };
-    let gateway = Gateway::with([Manner::Refuse(usize::MAX, refusal())]);
+    let gateway = Gateway::with([Behaviour::Refuse(usize::MAX, refusal())]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     let refused = put_together(&client, 20).await.into_iter().filter_map(Result::err);
-    let told: Vec<String> = refused.map(|error| error.to_string()).collect();
-    assert_eq!(told, vec!["put: it exists"; 12]);
+    let message: Vec<String> = refused.map(|error| error.to_string()).collect();
+    assert_eq!(message, vec!["put: it exists"; 12]);
 }
 
 #[tokio::test]
-async fn puts_on_a_stream_that_says_nothing_are_done_as_calls_and_so_are_the_next_ones() {
-    let gateway = Gateway::with([Manner::Ignore]);
+async fn a_silent_stream_falls_back_to_unary_calls() {
+    let gateway = Gateway::with([Behaviour::Ignore]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     assert!(put_together(&client, 20).await.iter().all(Result::is_ok));
     assert!(put_together(&client, 20).await.iter().all(Result::is_ok));
@@ -551,8 +551,8 @@ async fn puts_on_a_stream_that_says_nothing_are_done_as_calls_and_so_are_the_nex
 
 #[tokio::test]
 async fn puts_on_a_stream_that_breaks_are_repeated_with_their_ids() {
-    let breaks = Manner::AnswerAndBreak { answered: 5, read: 6 };
-    let gateway = Gateway::with([breaks, Manner::Deny(Code::ResourceExhausted)]);
+    let breaks = Behaviour::AnswerAndBreak { answered: 5, read: 6 };
+    let gateway = Gateway::with([breaks, Behaviour::Deny(Code::ResourceExhausted)]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     assert!(put_together(&client, 50).await.iter().all(Result::is_ok));
     assert_eq!(gateway.applied.lock().len(), 50, "none was done with two ids");
@@ -565,7 +565,7 @@ async fn a_put_that_its_caller_has_given_up_is_not_sent_again() {
         retry_after_ms: Some(1_000),
         ..WriteError::default()
     };
-    let gateway = Gateway::with([Manner::Refuse(4, full)]);
+    let gateway = Gateway::with([Behaviour::Refuse(4, full)]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
     let are_refused = async {
         while gateway.received.lock().len() < 4 {
@@ -588,7 +588,7 @@ fn puts_end_though_the_runtime_that_the_client_was_made_in_has_ended() {
         Options { call_timeout: Duration::from_millis(200), ..Options::new(["127.0.0.1:1".to_owned()]) };
     let client = first.block_on(async { Client::new(options).unwrap() });
     drop(first);
-    let put = async { tokio::time::timeout(PATIENCE, put_together(&client, 20)).await };
+    let put = async { tokio::time::timeout(TEST_TIMEOUT, put_together(&client, 20)).await };
     assert!(runtime().block_on(put).unwrap().iter().all(Result::is_err));
 }
 
@@ -603,14 +603,14 @@ fn writes_end_though_the_runtime_that_their_pipeline_was_opened_in_has_ended() {
     });
     drop(first);
     let both = async { (under_way.await.unwrap_err(), pipeline.put("k", "v", None).await.unwrap_err()) };
-    let ended = runtime().block_on(async { tokio::time::timeout(PATIENCE, both).await });
+    let ended = runtime().block_on(async { tokio::time::timeout(TEST_TIMEOUT, both).await });
     let (under_way, later) = ended.unwrap();
     assert!(under_way.outcome_is_unknown() && !later.outcome_is_unknown(), "{under_way}; {later}");
 }
 
 #[tokio::test]
-async fn puts_whose_answers_are_late_are_waited_for_though_others_keep_coming() {
-    let gateway = Gateway::with(vec![Manner::Late(Duration::from_millis(1_200)); 1_000]);
+async fn slow_puts_complete_under_continuous_load() {
+    let gateway = Gateway::with(vec![Behaviour::Late(Duration::from_millis(1_200)); 1_000]);
     let options = Options {
         attempt_timeout: Duration::from_millis(300),
         call_timeout: Duration::from_secs(8),

@@ -138,7 +138,7 @@ async fn a_refusal_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn who_is_turned_away_after_an_attempt_without_answer_is_not_told_that_nothing_was_done() {
+async fn a_denial_after_a_lost_response_leaves_the_write_in_doubt() {
     let gateway = Gateway::default();
     let denied = || Status::permission_denied("the token has expired");
     gateway.failures.lock().push_back(denied());
@@ -156,7 +156,7 @@ async fn who_is_turned_away_after_an_attempt_without_answer_is_not_told_that_not
 }
 
 #[tokio::test]
-async fn a_cluster_without_room_refuses_a_write_unless_an_earlier_attempt_may_have_been_done() {
+async fn exhaustion_is_a_refusal_unless_the_write_is_in_doubt() {
     let gateway = Gateway::default();
     let mut options = Options::new([serve(gateway.clone()).await]);
     options.call_timeout = CALL_TIMEOUT;
@@ -188,7 +188,7 @@ async fn a_dead_gateway_costs_a_failover_and_no_failure() {
 }
 
 #[tokio::test]
-async fn a_gateway_that_reaches_no_leader_is_left_for_another_behind_the_same_address() {
+async fn failover_works_behind_a_load_balancer() {
     let cut_off = Gateway::default();
     cut_off.failures.lock().extend(vec![Status::unavailable("no leader"); 1_000]);
     let gateways = [Some(serve(cut_off).await), Some(serve(Gateway::default()).await)];
@@ -211,7 +211,7 @@ async fn a_silent_gateway_ends_in_a_deadline_that_says_so() {
 }
 
 #[tokio::test]
-async fn a_page_is_waited_for_longer_than_a_small_answer() {
+async fn a_list_gets_a_longer_timeout() {
     let mut options = Options::new([serve(Gateway::default()).await]);
     options.attempt_timeout = LIST_TIME / 10;
     let client = Client::connect_with(options).await.unwrap();
@@ -259,7 +259,7 @@ async fn a_watch_resumes_after_what_it_delivered_and_repeats_nothing() {
 }
 
 #[tokio::test]
-async fn a_watch_that_was_cut_since_nobody_read_it_resumes_when_somebody_does() {
+async fn a_slow_watcher_resumes_when_it_reads() {
     let gateway = Gateway::default();
     let details = ErrorDetails::with_error_info("SLOW_WATCHER", "evenkeel", HashMap::new());
     let cut = Status::with_error_details(Code::ResourceExhausted, "read faster", details);

@@ -66,7 +66,7 @@ fn leader(term: u64) -> TopologyEvent {
 }
 
 #[tokio::test]
-async fn a_watch_that_breaks_begins_anew_with_a_snapshot() {
+async fn a_broken_watch_restarts_with_a_snapshot() {
     let unknown = TopologyEvent { event: None };
     let client = client([
         Ok(vec![Ok(snapshot(1)), Ok(leader(2)), Ok(unknown), Err(Status::unavailable("stopping"))]),

@@ -1,5 +1,5 @@
-//! Drives the stream that carries the writes: which gateway it goes to, how long an answer may take, and when
-//! to move on to another gateway.
+//! Drives the stream that carries the writes: which gateway it goes to, how long a response may take, and
+//! when to move on to another gateway.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-use super::{CALL, LOOK_THROUGH, Outgoing, Settled, Shared};
+use super::shared::{CALL, Outgoing, Retries, Shared, TICK_INTERVAL};
 use crate::backoff::Backoff;
-use crate::call::time_on_the_way;
-use crate::client::{Client, records};
-use crate::error::{ClientError, Retry, did_nothing, is_full, retry_advice, was_late};
+use crate::call::{Core, transfer_time};
+use crate::error::{ClientError, Retry, did_nothing, is_exhausted, is_timeout, retry_advice};
 use crate::gateways::Route;
+use crate::rpc::records;
 
 /// How a stream ended, and how far it had got.
 struct Ended {
@@ -22,20 +22,20 @@ struct Ended {
     /// Whether the gateway accepted it.
     opened: bool,
     /// Whether any write was answered on it.
-    answered: bool,
+    responded: bool,
 }
 
 /// Keeps one stream open while there is something to write.
 pub(super) struct Driver {
-    pub(super) client: Client,
+    pub(super) core: Arc<Core>,
     pub(super) shared: Arc<Shared>,
 }
 
 /// Its runtime may end before those of the callers. Without it, nobody would ever end their writes.
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.shared.room.close();
-        let _unanswered = self.shared.state.lock().abandon();
+        self.shared.permits.close();
+        let _abandoned = self.shared.state.lock().abandon();
         // Lets the sending half end.
         self.shared.sender.wake();
     }
@@ -43,14 +43,14 @@ impl Drop for Driver {
 
 impl Driver {
     pub(super) async fn run(self) {
-        let inner = self.client.inner();
+        let core = &self.core;
         let mut backoff = Backoff::default();
-        let mut route = inner.gateways.first();
+        let mut route = core.gateways.first();
         let mut failures = 0;
-        // Time spent on streams without an answer.
+        // Time spent on streams without a response.
         let mut silence = Duration::ZERO;
         // Gateways where a certificate was rejected.
-        let mut distrust = BTreeSet::new();
+        let mut tls_failure = BTreeSet::new();
         loop {
             while self.shared.is_idle() {
                 if self.shared.is_over() {
@@ -58,106 +58,106 @@ impl Driver {
                 }
                 self.shared.driver.notified().await;
             }
-            let patience = self.patience(silence);
-            let Some(Ended { status, opened, answered }) = self.stream(route, patience).await else {
+            let timeout = self.timeout(silence);
+            let Some(Ended { status, opened, responded }) = self.stream(route, timeout).await else {
                 // Lets the sending half end, too.
                 self.shared.sender.wake();
                 continue;
             };
-            if answered {
+            if responded {
                 (failures, backoff, silence) = (0, Backoff::default(), Duration::ZERO);
-                distrust.clear();
-            } else if was_late(&status) {
-                silence += patience;
+                tls_failure.clear();
+            } else if is_timeout(&status) {
+                silence += timeout;
             }
             failures += 1;
             let advice = retry_advice(&status);
-            let problem = inner.gateways.distrust(route, &status);
+            let problem = core.gateways.tls_failure(route, &status);
             let nothing_done = problem.is_some() || !opened && did_nothing(&status);
             self.shared.state.lock().end_stream(&status, nothing_done);
             self.shared.sender.wake();
             if let Some(problem) = problem {
-                distrust.insert(route.gateway);
-                self.shared.state.lock().distrust = Some(problem.clone());
+                tls_failure.insert(route.gateway);
+                self.shared.state.lock().tls_failure = Some(problem.clone());
                 // One gateway's certificate says nothing about the others'.
-                if distrust.len() == inner.gateways.count() {
+                if tls_failure.len() == core.gateways.count() {
                     self.shared.refuse_all(&ClientError::NotTrusted { call: CALL, detail: problem });
-                    distrust.clear();
+                    tls_failure.clear();
                 }
             } else if advice == Retry::Never {
                 self.shared.refuse_all(&ClientError::refused(CALL, &status));
             }
-            if !is_full(&status) {
-                inner.gateways.failed(route);
+            if !is_exhausted(&status) {
+                core.gateways.failed(route);
             }
-            let under_way = self.shared.state.lock().under_way as u64;
-            inner.retries.fetch_add(under_way, Relaxed);
-            route = inner.gateways.next(route);
+            let in_flight = self.shared.state.lock().in_flight as u64;
+            core.retries.fetch_add(in_flight, Relaxed);
+            route = core.gateways.next(route);
             let asked = if let Retry::After(asked) = advice { asked } else { None };
             // Another gateway may accept it at once: only a full round without success is a reason to wait.
-            if failures >= inner.gateways.count() {
+            if failures >= core.gateways.count() {
                 tracing::debug!(%status, "write stream ended; opening another");
                 let pause = backoff.next_delay(rand::random(), asked);
-                self.shared.look_through_during(tokio::time::sleep(pause)).await;
+                self.shared.tick_during(tokio::time::sleep(pause)).await;
             }
         }
     }
 
-    /// How long to wait for an answer after a silence: as long as the silence was, otherwise slow writes
+    /// How long to wait for a response after a silence: as long as the silence was, otherwise slow writes
     /// would be sent again and again, but short enough to leave time for another stream before a write's
     /// deadline.
-    fn patience(&self, silence: Duration) -> Duration {
-        let options = &self.client.inner().options;
+    fn timeout(&self, silence: Duration) -> Duration {
+        let options = &self.core.options;
         options.attempt_timeout.max(silence.min(options.call_timeout / 2))
     }
 
-    /// Writes on one stream until it ends, gives no answer within `patience`, or its gateway reaches no
+    /// Writes on one stream until it ends, gives no response within `timeout`, or its gateway reaches no
     /// leader. Returns `None` once the pipeline is closed and nothing is left to write.
-    async fn stream(&self, route: Route, mut patience: Duration) -> Option<Ended> {
-        let inner = self.client.inner();
+    async fn stream(&self, route: Route, mut timeout: Duration) -> Option<Ended> {
+        let core = &self.core;
         let stream = self.shared.state.lock().begin_stream();
         let mut request = Request::new(Outgoing { shared: Arc::clone(&self.shared), stream });
-        if let Some(token) = &inner.options.token {
+        if let Some(token) = &core.options.token {
             request.metadata_mut().insert("authorization", token.header().clone());
         }
-        let silent = |patience| {
-            inner.gateways.silent(route, patience);
-            Status::deadline_exceeded(format!("no answer within {patience:?}"))
+        let silent = |timeout| {
+            core.gateways.silent(route, timeout);
+            Status::deadline_exceeded(format!("no response within {timeout:?}"))
         };
-        let mut client = records(inner.gateways.link(route).channel);
-        let opening = tokio::time::timeout(patience, client.write_stream(request));
-        let mut answers = match self.shared.look_through_during(opening).await {
+        let mut client = records(core.gateways.link(route).channel);
+        let opening = tokio::time::timeout(timeout, client.write_stream(request));
+        let mut responses = match self.shared.tick_during(opening).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Some(Ended { status, opened: false, answered: false }),
-            Err(_) => return Some(Ended { status: silent(patience), opened: false, answered: false }),
+            Ok(Err(status)) => return Some(Ended { status, opened: false, responded: false }),
+            Err(_) => return Some(Ended { status: silent(timeout), opened: false, responded: false }),
         };
-        let mut answered = false;
+        let mut responded = false;
         let opened_at = Instant::now();
-        let mut heard = opened_at;
-        let mut look = tokio::time::interval(LOOK_THROUGH);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut last_response = opened_at;
+        let mut ticker = tokio::time::interval(TICK_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let idle = self.shared.is_idle();
             if self.shared.is_over() {
                 return None;
             }
             let status = tokio::select! {
-                message = answers.message() => match message {
+                message = responses.message() => match message {
                     Ok(Some(message)) => {
-                        if !answered {
-                            inner.gateways.answered(route);
+                        if !responded {
+                            core.gateways.responded(route);
                             let mut state = self.shared.state.lock();
-                            (state.distrust, state.ended) = (None, None);
-                            answered = true;
+                            (state.tls_failure, state.ended) = (None, None);
+                            responded = true;
                         }
-                        // The next answer may take longer.
-                        patience = self.patience(2 * heard.elapsed());
-                        heard = Instant::now();
-                        let Settled { again, reached_no_leader } = self.shared.settle(message);
-                        inner.retries.fetch_add(again, Relaxed);
+                        // The next response may take longer.
+                        timeout = self.timeout(2 * last_response.elapsed());
+                        last_response = Instant::now();
+                        let Retries { count, reached_no_leader } = self.shared.apply_results(message);
+                        core.retries.fetch_add(count, Relaxed);
                         // Not at once: an election may be in progress. Or no gateway reaches a leader, and
                         // then that partition's writes hold up all others whenever a stream begins.
-                        let is_old = opened_at.elapsed() >= 3 * inner.options.attempt_timeout;
+                        let is_old = opened_at.elapsed() >= 3 * core.options.attempt_timeout;
                         if !(reached_no_leader && is_old) {
                             continue;
                         }
@@ -167,26 +167,26 @@ impl Driver {
                     Err(status) => status,
                 },
                 () = self.shared.driver.notified() => {
-                    heard = Instant::now();
+                    last_response = Instant::now();
                     continue;
                 }
-                _ = look.tick(), if !idle => {
-                    if self.shared.state.lock().is_pausing() {
-                        heard = Instant::now();
+                _ = ticker.tick(), if !idle => {
+                    if self.shared.state.lock().is_backing_off() {
+                        last_response = Instant::now();
                     }
-                    if heard.elapsed() > patience {
+                    if last_response.elapsed() > timeout {
                         // Writes behind a large one are answered after it.
                         let bytes = self.shared.state.lock().largest_bytes();
-                        patience = patience.max(time_on_the_way(bytes, inner.options.call_timeout));
+                        timeout = timeout.max(transfer_time(bytes, core.options.call_timeout));
                     }
-                    if heard.elapsed() <= patience {
-                        self.shared.look_through();
+                    if last_response.elapsed() <= timeout {
+                        self.shared.tick();
                         continue;
                     }
-                    silent(patience)
+                    silent(timeout)
                 }
             };
-            return Some(Ended { status, opened: true, answered });
+            return Some(Ended { status, opened: true, responded });
         }
     }
 }

@@ -1,0 +1,47 @@
+//! gRPC stubs and message limits, shared by calls and streams.
+
+use std::time::Duration;
+
+use evenkeel_protocol::v1::cluster_client::ClusterClient;
+use evenkeel_protocol::v1::records_client::RecordsClient;
+use evenkeel_protocol::v1::{BatchOperation, batch_operation};
+use tonic::Request;
+use tonic::transport::Channel;
+
+/// Largest response that is accepted. A page of 1,000 small records fits many times over; gateways cut a page
+/// of large ones short.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Most writes in one message of a stream.
+pub(crate) const MESSAGE_WRITES_MAX: usize = 512;
+/// Most bytes of operations in one message of a stream; the last write may exceed this.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 512 << 10;
+/// Most bytes that an operation takes on the wire besides its key and value.
+const OPERATION_BYTES: usize = 60;
+
+/// A request extension: the attempt's timeout, for a write that is sent on a stream instead.
+#[derive(Clone, Copy)]
+pub(crate) struct AttemptTimeout(pub(crate) Duration);
+
+pub(crate) fn records(channel: Channel) -> RecordsClient<Channel> {
+    RecordsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub(crate) fn cluster(channel: Channel) -> ClusterClient<Channel> {
+    ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+/// An upper bound on the operation's encoded size.
+pub(crate) fn bytes_of(operation: &BatchOperation) -> usize {
+    let payload = match &operation.operation {
+        Some(batch_operation::Operation::Put(put)) => put.key.len() + put.value.len(),
+        Some(batch_operation::Operation::Delete(delete)) => delete.key.len(),
+        None => 0,
+    };
+    payload + OPERATION_BYTES
+}
+
+/// Removes the deadline: only opening a stream has one, not the stream as a whole.
+pub(crate) fn without_deadline<M>(mut request: Request<M>) -> Request<M> {
+    request.metadata_mut().remove("grpc-timeout");
+    request
+}
