@@ -1,25 +1,24 @@
-//! Works out the state of every replica of every group from what brokers report about themselves. Pure.
+//! Derives the health of every replica from the brokers' statuses.
 //!
-//! The caller passes the statuses of the brokers that answered; all others count as away. A group's leader is
-//! the replica that claims leadership in the highest epoch, and that leader's report decides what the others
-//! lack.
+//! A broker without a status is unreachable. A group's leader is the replica that claims leadership in the
+//! highest epoch, and the followers' lag is what that leader reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::restart_risk::{GroupStanding, Standing};
-use crate::{LagVerdict, judge_lag};
+use crate::lag::{LagVerdict, judge_lag};
+use crate::restart_risk::{GroupHealth, ReplicaHealth};
 use evenkeel_protocol::internal::v1::{BrokerStatus, FollowerLag, ReplicaStatus};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
-/// A broker whose replicas together lack more than this many times the limit has not caught up, however
-/// little each of them lacks. Even under full load, what is in transit to a broker adds up to less.
-const LIMITS_OF_A_BROKER: u64 = 8;
+/// A broker whose total lag exceeds this multiple of the per-replica limit has not caught up, however little
+/// each replica lags. Even under full load, less than this is in flight to a broker.
+const BROKER_LAG_FACTOR: u64 = 8;
 
-/// The groups that appear in the statuses, in order. A replica that lacks more than `lag_bytes_max` has not
+/// The groups that appear in the statuses, in order. A replica that lags by more than `lag_bytes_max` has not
 /// caught up.
 #[must_use]
-pub fn group_standings(statuses: &[BrokerStatus], lag_bytes_max: u64) -> Vec<GroupStanding> {
+pub fn health_of_groups(statuses: &[BrokerStatus], lag_bytes_max: u64) -> Vec<GroupHealth> {
     let by_node: BTreeMap<NodeId, Broker<'_>> =
         statuses.iter().map(|status| (NodeId(status.node_id), Broker::new(status))).collect();
     let mut groups: BTreeMap<u32, Group<'_>> = BTreeMap::new();
@@ -34,40 +33,40 @@ pub fn group_standings(statuses: &[BrokerStatus], lag_bytes_max: u64) -> Vec<Gro
             }
         }
     }
-    let mut lacks: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut total_lag: BTreeMap<u64, u64> = BTreeMap::new();
     for (_, leading) in groups.values().filter_map(|group| group.leader.as_ref()) {
         for lag in &leading.followers {
-            *lacks.entry(lag.node_id).or_default() += lag.bytes.unwrap_or(0);
+            *total_lag.entry(lag.node_id).or_default() += lag.bytes.unwrap_or(0);
         }
     }
-    let lacks_much = |node: NodeId| {
-        lacks.get(&node.0).is_some_and(|bytes| *bytes > lag_bytes_max.saturating_mul(LIMITS_OF_A_BROKER))
+    let lags_overall = |node: NodeId| {
+        total_lag.get(&node.0).is_some_and(|bytes| *bytes > lag_bytes_max.saturating_mul(BROKER_LAG_FACTOR))
     };
-    let standing_of = |id: u32, group: &Group<'_>, node: NodeId| match by_node.get(&node) {
-        None => Standing::Away,
-        Some(broker) if broker.status.draining => Standing::Stopping,
-        Some(broker) if broker.status.disk_hangs => Standing::Inactive,
+    let health_of = |id: u32, group: &Group<'_>, node: NodeId| match by_node.get(&node) {
+        None => ReplicaHealth::Unreachable,
+        Some(broker) if broker.status.draining => ReplicaHealth::Stopping,
+        Some(broker) if broker.status.disk_hangs => ReplicaHealth::Inactive,
         Some(broker) => match broker.replicas.get(&id) {
             Some(replica) if replica.role() != Role::Inactive => {
-                // If the broker as a whole lacks too much, any lag counts.
-                let bytes_max = if lacks_much(node) { 0 } else { lag_bytes_max };
+                // If the broker as a whole lags too far, any lag counts.
+                let bytes_max = if lags_overall(node) { 0 } else { lag_bytes_max };
                 let lag = lag_of(group.leader.as_ref(), node, bytes_max);
                 match (broker.status.disk_full, broker.status.disk_takes_nothing) {
-                    (_, true) => Standing::Full(lag),
-                    (true, false) => Standing::Filling(lag),
-                    (false, false) => Standing::Working(lag),
+                    (_, true) => ReplicaHealth::DiskFull(lag),
+                    (true, false) => ReplicaHealth::DiskLow(lag),
+                    (false, false) => ReplicaHealth::Active(lag),
                 }
             }
-            _ => Standing::Inactive,
+            _ => ReplicaHealth::Inactive,
         },
     };
     let is_damaged = |node: &NodeId| by_node.get(node).is_some_and(|broker| broker.status.state_damaged);
     groups
         .iter()
-        .map(|(id, group)| GroupStanding {
+        .map(|(id, group)| GroupHealth {
             id: PartitionId(*id),
             leader: group.leader.as_ref().map(|(epoch, _)| epoch.node),
-            replicas: group.members.iter().map(|node| (*node, standing_of(*id, group, *node))).collect(),
+            replicas: group.members.iter().map(|node| (*node, health_of(*id, group, *node))).collect(),
             damaged: group.members.iter().copied().filter(is_damaged).collect(),
         })
         .collect()
@@ -96,9 +95,9 @@ fn lag_of(leader: Option<&(Epoch, &ReplicaStatus)>, node: NodeId, lag_bytes_max:
     if epoch.node == node {
         return LagVerdict::WithinLimit;
     }
-    // A leader without a connection to the follower only knows what it lacked earlier.
-    let told = leading.followers.iter().find(|lag| lag.node_id == node.0 && !lag.unreachable);
-    told.map_or(LagVerdict::NotReplicating, |FollowerLag { entries, bytes, .. }| {
+    // A leader's figure for an unreachable follower is stale.
+    let reported = leading.followers.iter().find(|lag| lag.node_id == node.0 && !lag.unreachable);
+    reported.map_or(LagVerdict::NotReplicating, |FollowerLag { entries, bytes, .. }| {
         judge_lag(*entries, *bytes, lag_bytes_max)
     })
 }
@@ -131,25 +130,25 @@ mod tests {
         BrokerStatus { node_id: node, replicas: vec![replica], ..BrokerStatus::default() }
     }
 
-    fn standings(statuses: &[BrokerStatus]) -> (Option<u64>, Vec<Standing>) {
-        let groups = group_standings(statuses, LAG_BYTES_MAX);
+    fn healths(statuses: &[BrokerStatus]) -> (Option<u64>, Vec<ReplicaHealth>) {
+        let groups = health_of_groups(statuses, LAG_BYTES_MAX);
         assert_eq!(groups.len(), 1);
         let group = &groups[0];
-        (group.leader.map(|node| node.0), group.replicas.iter().map(|(_, standing)| *standing).collect())
+        (group.leader.map(|node| node.0), group.replicas.iter().map(|(_, health)| *health).collect())
     }
 
-    const UP_TO_DATE: Standing = Standing::Working(LagVerdict::WithinLimit);
+    const UP_TO_DATE: ReplicaHealth = ReplicaHealth::Active(LagVerdict::WithinLimit);
 
     #[test]
-    fn the_newest_leader_tells_what_each_replica_lacks_and_who_does_not_answer_is_away() {
+    fn the_newest_leader_decides_the_lag() {
         let follower = |node| broker(node, Role::Follower, 5, &[]);
         let leads = |followers: &[_]| broker(0, Role::Leader, 5, followers);
-        let late = Standing::Working(LagVerdict::TooHigh);
-        let unknown = Standing::Working(LagVerdict::NotReplicating);
+        let late = ReplicaHealth::Active(LagVerdict::TooHigh);
+        let unknown = ReplicaHealth::Active(LagVerdict::NotReplicating);
         let both = [(1, Some(0), false), (2, Some(LAG_BYTES_MAX), false)];
         let table = [
             (vec![leads(&both), follower(1), follower(2)], Some(0), [UP_TO_DATE; 3]),
-            (vec![leads(&both), follower(1)], Some(0), [UP_TO_DATE, UP_TO_DATE, Standing::Away]),
+            (vec![leads(&both), follower(1)], Some(0), [UP_TO_DATE, UP_TO_DATE, ReplicaHealth::Unreachable]),
             (
                 vec![
                     leads(&[(1, Some(LAG_BYTES_MAX + 1), false), (2, Some(0), true)]),
@@ -169,17 +168,17 @@ mod tests {
             (
                 vec![leads(&both), broker(1, Role::Inactive, 5, &[]), follower(2)],
                 Some(0),
-                [UP_TO_DATE, Standing::Inactive, UP_TO_DATE],
+                [UP_TO_DATE, ReplicaHealth::Inactive, UP_TO_DATE],
             ),
             (
                 vec![leads(&both), BrokerStatus { draining: true, ..follower(1) }, follower(2)],
                 Some(0),
-                [UP_TO_DATE, Standing::Stopping, UP_TO_DATE],
+                [UP_TO_DATE, ReplicaHealth::Stopping, UP_TO_DATE],
             ),
             (
                 vec![leads(&both), BrokerStatus { disk_hangs: true, ..follower(1) }, follower(2)],
                 Some(0),
-                [UP_TO_DATE, Standing::Inactive, UP_TO_DATE],
+                [UP_TO_DATE, ReplicaHealth::Inactive, UP_TO_DATE],
             ),
             (
                 vec![
@@ -190,18 +189,18 @@ mod tests {
                 Some(0),
                 [
                     UP_TO_DATE,
-                    Standing::Filling(LagVerdict::WithinLimit),
-                    Standing::Full(LagVerdict::WithinLimit),
+                    ReplicaHealth::DiskLow(LagVerdict::WithinLimit),
+                    ReplicaHealth::DiskFull(LagVerdict::WithinLimit),
                 ],
             ),
         ];
         for (statuses, leader, expected) in table {
-            assert_eq!(standings(&statuses), (leader, expected.to_vec()), "{statuses:?}");
+            assert_eq!(healths(&statuses), (leader, expected.to_vec()), "{statuses:?}");
         }
     }
 
     #[test]
-    fn who_lacks_a_little_of_many_partitions_has_not_caught_up() {
+    fn small_lags_add_up_per_broker() {
         let with_partitions = |mut status: BrokerStatus, count: u32| {
             let replica = status.replicas.remove(0);
             let replicas = (1..=count).map(|partition_id| ReplicaStatus { partition_id, ..replica.clone() });
@@ -215,15 +214,15 @@ mod tests {
                 broker(2, Role::Follower, 5, &[]),
             ];
             let statuses = statuses.map(|status| with_partitions(status, partitions));
-            for group in group_standings(&statuses, LAG_BYTES_MAX) {
-                let standings: Vec<_> = group.replicas.iter().map(|(_, standing)| *standing).collect();
-                assert_eq!(standings, [UP_TO_DATE, UP_TO_DATE, Standing::Working(expected)]);
+            for group in health_of_groups(&statuses, LAG_BYTES_MAX) {
+                let healths: Vec<_> = group.replicas.iter().map(|(_, health)| *health).collect();
+                assert_eq!(healths, [UP_TO_DATE, UP_TO_DATE, ReplicaHealth::Active(expected)]);
             }
         }
     }
 
     #[test]
-    fn nobody_answering_tells_of_nothing() {
-        assert_eq!(group_standings(&[], LAG_BYTES_MAX), []);
+    fn no_statuses_give_no_groups() {
+        assert_eq!(health_of_groups(&[], LAG_BYTES_MAX), []);
     }
 }

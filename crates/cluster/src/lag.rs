@@ -1,8 +1,8 @@
-//! Decides when a replica lags too far to be given leadership. Gateways plan by this rule, and leaders check
-//! it again before they hand over, so that a plan and its run agree.
+//! Decides whether a replica lags too far to become leader. The planner applies this rule, and leaders check
+//! it again before a transfer, so that a plan and its run agree.
 //!
-//! The limit is in bytes, because bytes are what has to be sent before writes are held back; how many entries
-//! they make up does not matter. The limit comes from whoever starts the change: a request's
+//! The limit is in bytes, because bytes are what has to be sent before the write freeze; the number of
+//! entries does not matter. The limit comes from whoever starts the transfer: a request's
 //! `replicationLagThreshold`, or a stopping broker's `transfer.lag_bytes_max`.
 
 /// What a replica's lag means for leadership.
@@ -10,15 +10,14 @@
 pub enum LagVerdict {
     /// It may lead once it has caught up.
     WithinLimit,
-    /// It lacks more than the limit, or more than the leader's log still holds.
+    /// It lags by more than the limit, or needs entries that the leader has purged.
     TooHigh,
-    /// It has not answered this leader yet, so its lag is unknown.
+    /// It has not responded to this leader yet, so its lag is unknown.
     NotReplicating,
 }
 
-/// Judges a replica that lacks this many entries and bytes. `entries` is `None` if it has not answered its
-/// leader. `bytes` is `None` if they are not known, which includes needing entries that the leader's log no
-/// longer holds.
+/// Judges a replica's lag. `entries` is `None` if it has not responded to its leader. `bytes` is `None` if
+/// unknown, which includes needing entries that the leader has purged.
 #[must_use]
 pub fn judge_lag(entries: Option<u64>, bytes: Option<u64>, bytes_max: u64) -> LagVerdict {
     match (entries, bytes) {

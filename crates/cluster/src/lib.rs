@@ -5,7 +5,7 @@
 //! leader transfers pause writes, and [`restart_risk()`] judges what restarting a broker would cost.
 
 mod freeze;
-mod group_standing;
+mod group_health;
 mod lag;
 pub mod placement;
 mod quorum;
@@ -14,8 +14,9 @@ mod restart_risk;
 pub mod topology;
 
 pub use freeze::{FREEZE_MS_MAX, freeze_left};
-pub use group_standing::group_standings;
+pub use group_health::health_of_groups;
+pub use group_health::health_of_groups as group_standings; // ALIAS
 pub use lag::{LagVerdict, judge_lag};
 pub use quorum::Quorum;
 pub use replica_set::{Member, ReplicaSet};
-pub use restart_risk::{GroupRisk, GroupStanding, RestartRisk, RiskReason, Standing, restart_risk};
+pub use restart_risk::{GroupHealth, GroupRisk, ReplicaHealth, RestartRisk, RiskReason, restart_risk};

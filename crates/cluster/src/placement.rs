@@ -3,9 +3,9 @@
 //! Every broker and gateway computes the same table from the same configuration, so nobody has to be asked.
 //!
 //! **Round-robin.** `n` brokers in a ring, sorted by id. The replicas of partition `p` are the brokers
-//! `(p−1+j) mod n` for `j = 0..RF`. `j = 0` is the primary, priority RF. The partitions led by one broker are
-//! thus `p, p+n, p+2n, …`; `b = ⌊(p−1)/n⌋` numbers them. The order of the other replicas decides who inherits
-//! from a dead broker. It changes with `b`, to spread the inheritance:
+//! `(p−1+j) mod n` for `j = 0..RF`. `j = 0` is the preferred leader, priority RF. The partitions led by one
+//! broker are thus `p, p+n, p+2n, …`; `b = ⌊(p−1)/n⌋` numbers them. The order of the other replicas decides
+//! who inherits from a dead broker. It changes with `b`, to spread the inheritance:
 //!
 //! | `b mod (RF−1)` | order of the followers' ring offsets, highest priority first (RF = 4) |
 //! | --- | --- |
@@ -33,8 +33,8 @@ pub const SYSTEM_REPLICAS_MAX: usize = 5;
 pub struct FixedPartition {
     /// Which partition.
     pub partition: PartitionId,
-    /// Its brokers. Either all carry a priority, or none does: then the partition has no primary, and the
-    /// first in the list ranks highest in elections.
+    /// Its brokers. Either all carry a priority, or none does: then the partition has no preferred leader,
+    /// and the first in the list ranks highest in elections.
     pub nodes: Vec<(NodeId, Option<Priority>)>,
 }
 
@@ -173,9 +173,9 @@ fn check_sizes(brokers: usize, partitions: u32, replication_factor: u32) -> Resu
 /// Ring offsets 1..RF of the followers, highest priority first, of a broker's `block`-th led partition.
 fn follower_offsets(block: usize, replication_factor: usize) -> impl Iterator<Item = usize> {
     let followers = replication_factor - 1;
-    let turn = if followers == 0 { 0 } else { block % followers };
-    let upwards = turn.is_multiple_of(2);
-    let start = if upwards { turn / 2 } else { followers - turn.div_ceil(2) };
+    let rotation = if followers == 0 { 0 } else { block % followers };
+    let upwards = rotation.is_multiple_of(2);
+    let start = if upwards { rotation / 2 } else { followers - rotation.div_ceil(2) };
     (0..followers).map(move |i| {
         let step = if upwards { start + i } else { start + followers - i };
         1 + step % followers
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn two_replicas_and_one_replica_need_no_turning() {
+    fn one_or_two_replicas_need_no_rotation() {
         assert_eq!(table(&round_robin(3, 4, 2)), "p1 0:2 1:1\np2 1:2 2:1\np3 2:2 0:1\np4 0:2 1:1");
         assert_eq!(table(&round_robin(2, 3, 1)), "p1 0:1\np2 1:1\np3 0:1");
     }
@@ -429,11 +429,11 @@ mod tests {
             let before = leaderships(&d, n, None);
             let after = leaderships(&d, n, Some(NodeId(dead)));
             let inherited = |broker: u64| after[broker as usize] - before[broker as usize];
-            let heirs: Vec<usize> = (1..u64::from(rf)).map(|j| inherited((dead + j) % n)).collect();
-            prop_assert!(heirs.iter().max().unwrap() - heirs.iter().min().unwrap() <= 1, "{:?}", heirs);
-            prop_assert_eq!(heirs.iter().sum::<usize>(), before[dead as usize]);
-            for stranger in u64::from(rf)..n {
-                prop_assert_eq!(inherited((dead + stranger) % n), 0);
+            let inherited_counts: Vec<usize> = (1..u64::from(rf)).map(|j| inherited((dead + j) % n)).collect();
+            prop_assert!(inherited_counts.iter().max().unwrap() - inherited_counts.iter().min().unwrap() <= 1, "{:?}", inherited_counts);
+            prop_assert_eq!(inherited_counts.iter().sum::<usize>(), before[dead as usize]);
+            for other in u64::from(rf)..n {
+                prop_assert_eq!(inherited((dead + other) % n), 0);
             }
         }
 

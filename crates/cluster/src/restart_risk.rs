@@ -1,15 +1,17 @@
-//! Judges what restarting one broker would cost now. Pure: brokers and gateways build the groups from what
-//! they know and judge them by the same rules, so that a broker's `/actuator/restart-risk` and its gateway's
-//! agree.
+//! Judges what restarting one broker would cost now. Brokers and gateways apply the same rules, so that their
+//! `/actuator/restart-risk` endpoints agree.
 //!
-//! A broker that restarts is away for a while and comes back with its disk intact. Meanwhile, each of its
-//! groups has to manage with the other replicas. So a restart is safe if this holds in every group: *the
-//! other working replicas* must form a majority by themselves, or nothing could be read or written. *Those of
-//! them that have caught up* must form one too, or acknowledged writes would be on fewer running brokers than
-//! a majority, and new writes would wait for the others to catch up. And *their disks* must have room for
-//! writes. Groups that the broker leads always pause for a failover; that is no reason against a restart.
+//! A restarting broker is down for a while and returns with its disk intact. The restart is safe if, in each
+//! of its groups:
 //!
-//! Room does not matter where nothing can be written anyway: disks are enlarged one after another.
+//! - The other active replicas are a quorum. Otherwise the group is unavailable.
+//! - Those of them that have caught up are a quorum. Otherwise acknowledged writes are on fewer running
+//!   brokers
+//!   than a majority, and new writes wait for the catch-up.
+//! - Their disks have space for writes. This does not apply to a group that is out of space already, because
+//!   disks are enlarged one after another.
+//!
+//! Groups that the broker leads always pause for a failover; that is no reason against a restart.
 
 use std::collections::BTreeSet;
 
@@ -17,39 +19,39 @@ use serde::Serialize;
 
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
-use crate::LagVerdict;
+use crate::lag::LagVerdict;
+use crate::quorum::Quorum;
 
 /// How many partitions a sentence lists before it only says how many more there are.
 const PARTITIONS_NAMED_MAX: usize = 8;
 
-/// The state of one replica.
+/// The health of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
-    /// Its broker does not answer.
-    Away,
+pub enum ReplicaHealth {
+    /// Its broker does not respond.
+    Unreachable,
     /// Its broker is stopping.
     Stopping,
-    /// Its broker answers, but the replica takes no part: it has stopped, its disk hangs, or it is being
-    /// rebuilt and does not count yet.
+    /// Its broker responds, but the replica has stopped, is recovering, or its disk hangs.
     Inactive,
-    /// It votes, with this lag, but its disk has no room even for what leaders send.
-    Full(LagVerdict),
-    /// It saves what leaders send, with this lag, but its disk has too little room for it to lead writes.
-    Filling(LagVerdict),
-    /// It takes part, with this lag. A leader lacks nothing.
-    Working(LagVerdict),
+    /// It votes, with this lag, but its disk has no space even for replicated entries.
+    DiskFull(LagVerdict),
+    /// It stores replicated entries, with this lag, but has too little disk space to accept writes as leader.
+    DiskLow(LagVerdict),
+    /// It is fully active, with this lag. A leader has none.
+    Active(LagVerdict),
 }
 
-impl Standing {
-    /// What it lacks, if it works.
+impl ReplicaHealth {
+    /// Its lag, if it is active.
     fn lag(self) -> Option<LagVerdict> {
         match self {
-            Self::Away | Self::Stopping | Self::Inactive => None,
-            Self::Full(lag) | Self::Filling(lag) | Self::Working(lag) => Some(lag),
+            Self::Unreachable | Self::Stopping | Self::Inactive => None,
+            Self::DiskFull(lag) | Self::DiskLow(lag) | Self::Active(lag) => Some(lag),
         }
     }
 
-    fn works(self) -> bool {
+    fn is_active(self) -> bool {
         self.lag().is_some()
     }
 
@@ -60,15 +62,15 @@ impl Standing {
 
 /// What is known about one group: a partition, or the system group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupStanding {
+pub struct GroupHealth {
     /// Its id.
     pub id: PartitionId,
     /// Its leader, if there is one.
     pub leader: Option<NodeId>,
     /// Its whole replica set.
-    pub replicas: Vec<(NodeId, Standing)>,
-    /// Brokers of replicas whose disks have damaged something. They stop by themselves as soon as the others
-    /// can do without them.
+    pub replicas: Vec<(NodeId, ReplicaHealth)>,
+    /// Brokers with a corrupt state database. They stop by themselves as soon as the others can do without
+    /// them.
     pub damaged: BTreeSet<NodeId>,
 }
 
@@ -80,11 +82,11 @@ pub enum RiskReason {
     OnlyReplica,
     /// There is only one other replica, and a majority needs both.
     TwoReplicas,
-    /// The other working replicas do not form a majority.
+    /// The other active replicas do not form a majority.
     NoMajority,
-    /// There is no leader, so nobody knows what each replica lacks.
+    /// There is no leader, so the lag of the replicas is unknown.
     NoLeader,
-    /// The disks of the other replicas have too little room for writes.
+    /// The disks of the other replicas have too little space for writes.
     OthersFull,
     /// The other replicas that have caught up do not form a majority.
     OthersLag,
@@ -101,17 +103,17 @@ pub struct GroupRisk {
     /// Whether it would pause for a failover, or for the transfer that an orderly stop turns it into.
     pub pauses: bool,
     /// Whether it could not be written until the broker is back, nor read except with stale reads. If others
-    /// only lack room, it can still be read.
+    /// only lack disk space, it can still be read.
     pub loses_availability: bool,
     /// Whether acknowledged writes would be on fewer running brokers than a majority.
     pub loses_durability: bool,
-    /// Whether the broker's own replica takes part and has caught up.
+    /// Whether the broker's own replica is active and has caught up.
     pub recovered: bool,
     /// How many replicas form a majority.
     pub majority: usize,
-    /// How many replicas on other brokers work.
+    /// How many replicas on other brokers are active.
     pub working_elsewhere: usize,
-    /// How many replicas on other brokers work and have caught up.
+    /// How many replicas on other brokers are active and have caught up.
     pub caught_up_elsewhere: usize,
     /// Why the group would suffer. Absent if it would not.
     pub reason: Option<RiskReason>,
@@ -127,10 +129,10 @@ pub struct RestartRisk {
     pub node_id: NodeId,
     /// Whether no group would suffer.
     pub safe: bool,
-    /// Whether all its replicas take part and have caught up. After a restart this means that the next broker
-    /// may follow, if that is safe.
+    /// Whether all its replicas are active and have caught up. After a restart this means that the next
+    /// broker may follow, if that is safe.
     pub recovered: bool,
-    /// One sentence for people to read.
+    /// One sentence for humans.
     pub verdict: String,
     /// All groups in which the broker has a replica, in order.
     pub partitions: Vec<GroupRisk>,
@@ -138,12 +140,12 @@ pub struct RestartRisk {
 
 /// Judges a restart of `node`. Groups without a replica on it are ignored.
 #[must_use]
-pub fn restart_risk(node: NodeId, groups: &[GroupStanding]) -> RestartRisk {
+pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
     let partitions: Vec<GroupRisk> = groups.iter().filter_map(|group| group_risk(node, group)).collect();
     let safe = partitions.iter().all(|group| group.reason.is_none());
     let mut verdict = verdict(node, &partitions);
-    if !safe && groups.iter().any(|group| group.replicas.contains(&(node, Standing::Away))) {
-        // A broker that answers too late looks the same, so this is no reason to call a restart safe.
+    if !safe && groups.iter().any(|group| group.replicas.contains(&(node, ReplicaHealth::Unreachable))) {
+        // A slow broker looks the same, so this is no reason to call a restart safe.
         verdict.push_str(&format!("; broker {node} does not answer: if it is down, just start it"));
     }
     RestartRisk {
@@ -155,28 +157,28 @@ pub fn restart_risk(node: NodeId, groups: &[GroupStanding]) -> RestartRisk {
     }
 }
 
-fn group_risk(node: NodeId, group: &GroupStanding) -> Option<GroupRisk> {
+fn group_risk(node: NodeId, group: &GroupHealth) -> Option<GroupRisk> {
     let (_, own) = group.replicas.iter().find(|(replica, _)| *replica == node)?;
     // Nobody else may rely on a broker that may stop at the same moment.
-    let relied_on = |(replica, standing): &(NodeId, Standing)| {
-        (*replica, if group.damaged.contains(replica) { Standing::Inactive } else { *standing })
+    let relied_on = |(replica, health): &(NodeId, ReplicaHealth)| {
+        (*replica, if group.damaged.contains(replica) { ReplicaHealth::Inactive } else { *health })
     };
-    let others: Vec<(NodeId, Standing)> =
+    let others: Vec<(NodeId, ReplicaHealth)> =
         group.replicas.iter().filter(|(replica, _)| *replica != node).map(relied_on).collect();
-    let majority = group.replicas.len() / 2 + 1;
-    let working_elsewhere = others.iter().filter(|(_, standing)| standing.works()).count();
-    let caught_up_elsewhere = others.iter().filter(|(_, standing)| standing.has_caught_up()).count();
+    let quorum = Quorum::of(group.replicas.iter().map(|(replica, _)| *replica));
+    let has_caught_up_quorum = is_quorum(&quorum, &others, ReplicaHealth::has_caught_up);
+    let count = |holds: fn(ReplicaHealth) -> bool| others.iter().filter(|(_, health)| holds(*health)).count();
     let reason = if others.is_empty() {
         Some(RiskReason::OnlyReplica)
     } else if others.len() == 1 {
         Some(RiskReason::TwoReplicas)
-    } else if working_elsewhere < majority {
+    } else if !is_quorum(&quorum, &others, ReplicaHealth::is_active) {
         Some(RiskReason::NoMajority)
     } else if group.leader.is_none() {
         Some(RiskReason::NoLeader)
-    } else if have_room(&group.replicas, majority) && !have_room(&others, majority) {
+    } else if have_disk_space(&quorum, &group.replicas) && !have_disk_space(&quorum, &others) {
         Some(RiskReason::OthersFull)
-    } else if caught_up_elsewhere < majority {
+    } else if !has_caught_up_quorum {
         Some(RiskReason::OthersLag)
     } else {
         None
@@ -187,26 +189,36 @@ fn group_risk(node: NodeId, group: &GroupStanding) -> Option<GroupRisk> {
         leads,
         pauses: leads,
         loses_availability: reason.is_some_and(|reason| reason != RiskReason::OthersLag),
-        loses_durability: reason.is_some() && caught_up_elsewhere < majority,
+        loses_durability: reason.is_some() && !has_caught_up_quorum,
         recovered: group.leader.is_some() && own.has_caught_up(),
-        majority,
-        working_elsewhere,
-        caught_up_elsewhere,
+        majority: Quorum::majority_of(group.replicas.len()),
+        working_elsewhere: count(ReplicaHealth::is_active),
+        caught_up_elsewhere: count(ReplicaHealth::has_caught_up),
         reason,
         detail: reason.map(|reason| detail(reason, node, &others, group.replicas.len())),
     })
 }
 
-/// Whether writes find room on these replicas: on a majority, and on one that can lead them.
-fn have_room(replicas: &[(NodeId, Standing)], majority: usize) -> bool {
-    let leading = replicas.iter().filter(|(_, standing)| matches!(standing, Standing::Working(_))).count();
-    let following = replicas.iter().filter(|(_, standing)| matches!(standing, Standing::Filling(_))).count();
-    leading > 0 && leading + following >= majority
+/// Whether those of `replicas` for which `holds` is true are a quorum.
+fn is_quorum(
+    quorum: &Quorum,
+    replicas: &[(NodeId, ReplicaHealth)],
+    holds: fn(ReplicaHealth) -> bool,
+) -> bool {
+    quorum.is_met(|voter| replicas.iter().any(|(node, health)| *node == voter && holds(*health)))
 }
 
-fn detail(reason: RiskReason, node: NodeId, others: &[(NodeId, Standing)], replicas: usize) -> String {
-    let nodes = |wanted: fn(Standing) -> bool| -> Vec<String> {
-        let found = others.iter().filter(|(_, standing)| wanted(*standing));
+/// Whether these replicas have disk space for writes: a quorum to store them, and one to lead.
+fn have_disk_space(quorum: &Quorum, replicas: &[(NodeId, ReplicaHealth)]) -> bool {
+    replicas.iter().any(|(_, health)| matches!(health, ReplicaHealth::Active(_)))
+        && is_quorum(quorum, replicas, |health| {
+            matches!(health, ReplicaHealth::Active(_) | ReplicaHealth::DiskLow(_))
+        })
+}
+
+fn detail(reason: RiskReason, node: NodeId, others: &[(NodeId, ReplicaHealth)], replicas: usize) -> String {
+    let nodes = |wanted: fn(ReplicaHealth) -> bool| -> Vec<String> {
+        let found = others.iter().filter(|(_, health)| wanted(*health));
         found.map(|(node, _)| node.to_string()).collect()
     };
     match reason {
@@ -218,32 +230,35 @@ fn detail(reason: RiskReason, node: NodeId, others: &[(NodeId, Standing)], repli
                 .to_owned()
         }
         RiskReason::NoMajority => {
-            let away = nodes(|standing| matches!(standing, Standing::Away | Standing::Stopping));
-            let inactive = nodes(|standing| standing == Standing::Inactive);
+            let down = nodes(|health| matches!(health, ReplicaHealth::Unreachable | ReplicaHealth::Stopping));
+            let inactive = nodes(|health| health == ReplicaHealth::Inactive);
             let mut remedies = Vec::new();
-            if !away.is_empty() {
-                remedies.push(format!("start broker {} first", away.join(", ")));
+            if !down.is_empty() {
+                remedies.push(format!("start broker {} first", down.join(", ")));
             }
             if !inactive.is_empty() {
                 remedies.push(format!(
-                    "wait until the replica on broker {} takes part, or see that broker's log",
+                    "wait until the replica on broker {} is active, or see that broker's log",
                     inactive.join(", ")
                 ));
             }
             format!("no majority of its {replicas} replicas would be left: {}", remedies.join(" and "))
         }
-        RiskReason::NoLeader => "nobody leads it: wait for its election, it takes half a second".to_owned(),
+        RiskReason::NoLeader => {
+            "it has no leader: wait for its election, which takes half a second".to_owned()
+        }
         RiskReason::OthersFull => {
-            let full = nodes(|standing| matches!(standing, Standing::Full(_) | Standing::Filling(_)));
+            let full =
+                nodes(|health| matches!(health, ReplicaHealth::DiskFull(_) | ReplicaHealth::DiskLow(_)));
             format!(
-                "its other replicas have too little room for writes: make room on broker {} first",
+                "its other replicas have too little disk space for writes: free space on broker {} first",
                 full.join(", ")
             )
         }
         RiskReason::OthersLag => {
-            let lagging = nodes(|standing| standing.works() && !standing.has_caught_up());
+            let lagging = nodes(|health| health.is_active() && !health.has_caught_up());
             let first = match lagging.is_empty() {
-                true => format!("start broker {} first", nodes(|standing| !standing.works()).join(", ")),
+                true => format!("start broker {} first", nodes(|health| !health.is_active()).join(", ")),
                 false => format!("wait until broker {} has caught up", lagging.join(", ")),
             };
             format!("too few of its other replicas hold what was acknowledged: {first}")
@@ -255,8 +270,8 @@ fn verdict(node: NodeId, partitions: &[GroupRisk]) -> String {
     if partitions.is_empty() {
         return format!("broker {node} is safe to restart: it has no replica");
     }
-    let against: Vec<&GroupRisk> = partitions.iter().filter(|group| group.reason.is_some()).collect();
-    if against.is_empty() {
+    let at_risk: Vec<&GroupRisk> = partitions.iter().filter(|group| group.reason.is_some()).collect();
+    if at_risk.is_empty() {
         let pausing: Vec<&GroupRisk> = partitions.iter().filter(|group| group.pauses).collect();
         let pauses = match pausing.len() {
             0 => "it leads nothing".to_owned(),
@@ -271,21 +286,21 @@ fn verdict(node: NodeId, partitions: &[GroupRisk]) -> String {
             partitions.len()
         );
     }
-    let details: BTreeSet<&str> = against.iter().filter_map(|group| group.detail.as_deref()).collect();
-    let losing = |loses: fn(&GroupRisk) -> bool| against.iter().filter(|group| loses(group)).count();
+    let details: BTreeSet<&str> = at_risk.iter().filter_map(|group| group.detail.as_deref()).collect();
+    let losing = |loses: fn(&GroupRisk) -> bool| at_risk.iter().filter(|group| loses(group)).count();
     let lost = match (losing(|group| group.loses_availability), losing(|group| group.loses_durability)) {
         (_, 0) => "availability".to_owned(),
         (0, _) => "durability".to_owned(),
-        (_, _) if against.iter().all(|group| group.loses_availability && group.loses_durability) => {
+        (_, _) if at_risk.iter().all(|group| group.loses_availability && group.loses_durability) => {
             "availability and durability".to_owned()
         }
-        (stopped, forgetful) => format!("availability ({stopped}) or durability ({forgetful})"),
+        (unavailable, at_risk) => format!("availability ({unavailable}) or durability ({at_risk})"),
     };
     format!(
         "broker {node} is not safe to restart: {} of {} groups ({}) would lose {lost}; {}",
-        against.len(),
+        at_risk.len(),
         partitions.len(),
-        named(&against),
+        named(&at_risk),
         details.into_iter().collect::<Vec<_>>().join("; ")
     )
 }

@@ -1,27 +1,27 @@
 use super::*;
 
-const UP_TO_DATE: Standing = Standing::Working(LagVerdict::WithinLimit);
-const LATE: Standing = Standing::Working(LagVerdict::TooHigh);
-const FULL: Standing = Standing::Full(LagVerdict::WithinLimit);
-const FILLING: Standing = Standing::Filling(LagVerdict::WithinLimit);
-const SILENT: Standing = Standing::Working(LagVerdict::NotReplicating);
+const UP_TO_DATE: ReplicaHealth = ReplicaHealth::Active(LagVerdict::WithinLimit);
+const LATE: ReplicaHealth = ReplicaHealth::Active(LagVerdict::TooHigh);
+const FULL: ReplicaHealth = ReplicaHealth::DiskFull(LagVerdict::WithinLimit);
+const DISK_LOW: ReplicaHealth = ReplicaHealth::DiskLow(LagVerdict::WithinLimit);
+const SILENT: ReplicaHealth = ReplicaHealth::Active(LagVerdict::NotReplicating);
 
 /// A partition whose replicas are on brokers 0, 1, 2 and so on.
-fn group(id: u32, leader: Option<u64>, standings: &[Standing]) -> GroupStanding {
-    GroupStanding {
+fn group(id: u32, leader: Option<u64>, healths: &[ReplicaHealth]) -> GroupHealth {
+    GroupHealth {
         id: PartitionId(id),
         leader: leader.map(NodeId),
-        replicas: (0..).map(NodeId).zip(standings.iter().copied()).collect(),
+        replicas: (0..).map(NodeId).zip(healths.iter().copied()).collect(),
         damaged: BTreeSet::new(),
     }
 }
 
 /// The reason, and whether the group would lose availability and durability.
-type Against = (Option<RiskReason>, bool, bool);
+type Risk = (Option<RiskReason>, bool, bool);
 
 /// What one partition would suffer from a restart of broker 0.
-fn against(leader: Option<u64>, standings: &[Standing]) -> Against {
-    let risk = restart_risk(NodeId(0), &[group(1, leader, standings)]);
+fn risk_of(leader: Option<u64>, healths: &[ReplicaHealth]) -> Risk {
+    let risk = restart_risk(NodeId(0), &[group(1, leader, healths)]);
     let group = &risk.partitions[0];
     assert_eq!(risk.safe, group.reason.is_none());
     assert_eq!(group.detail.is_some(), group.reason.is_some());
@@ -29,54 +29,54 @@ fn against(leader: Option<u64>, standings: &[Standing]) -> Against {
 }
 
 #[test]
-fn a_restart_is_safe_where_the_others_are_a_majority_that_has_caught_up() {
+fn a_restart_needs_a_caught_up_quorum_of_others() {
+    use ReplicaHealth::{Inactive, Stopping, Unreachable};
     use RiskReason::{NoLeader, NoMajority, OnlyReplica, OthersFull, OthersLag, TwoReplicas};
-    use Standing::{Away, Inactive, Stopping};
     let ok = UP_TO_DATE;
-    let table: [(Option<u64>, &[Standing], Against); 25] = [
+    let table: [(Option<u64>, &[ReplicaHealth], Risk); 25] = [
         (Some(0), &[ok, ok, ok], (None, false, false)),
         (Some(1), &[ok, ok, ok], (None, false, false)),
-        // What broker 0 itself lacks is no reason against restarting it.
+        // Broker 0's own lag is no reason against restarting it.
         (Some(1), &[LATE, ok, ok], (None, false, false)),
-        (Some(1), &[Away, ok, ok], (None, false, false)),
+        (Some(1), &[Unreachable, ok, ok], (None, false, false)),
         (Some(0), &[ok], (Some(OnlyReplica), true, true)),
         (Some(0), &[ok, ok], (Some(TwoReplicas), true, true)),
-        (Some(0), &[ok, Away, ok], (Some(NoMajority), true, true)),
+        (Some(0), &[ok, Unreachable, ok], (Some(NoMajority), true, true)),
         (Some(0), &[ok, Stopping, ok], (Some(NoMajority), true, true)),
         (Some(0), &[ok, Inactive, ok], (Some(NoMajority), true, true)),
         (None, &[ok, SILENT, SILENT], (Some(NoLeader), true, true)),
         (Some(0), &[ok, LATE, ok], (Some(OthersLag), false, true)),
         (Some(0), &[ok, SILENT, ok], (Some(OthersLag), false, true)),
         (Some(0), &[ok, FULL, ok], (Some(OthersFull), true, false)),
-        (Some(0), &[ok, Standing::Full(LagVerdict::TooHigh), ok], (Some(OthersFull), true, true)),
+        (Some(0), &[ok, ReplicaHealth::DiskFull(LagVerdict::TooHigh), ok], (Some(OthersFull), true, true)),
         // Where the disks of most are full, they are enlarged one after another.
         (Some(2), &[FULL, FULL, ok], (None, false, false)),
-        (Some(2), &[FULL, Away, ok], (Some(NoMajority), true, true)),
+        (Some(2), &[FULL, Unreachable, ok], (Some(NoMajority), true, true)),
         (Some(0), &[ok, FULL, FULL], (None, false, false)),
-        // A broker whose disk is filling still saves what others lead.
-        (Some(0), &[ok, FILLING, ok], (None, false, false)),
-        (Some(2), &[FILLING, FILLING, ok], (None, false, false)),
-        (Some(0), &[ok, FILLING, FILLING], (Some(OthersFull), true, false)),
-        (Some(2), &[FILLING, FULL, ok], (Some(OthersFull), true, false)),
+        // A broker that is low on disk space still stores what others lead.
+        (Some(0), &[ok, DISK_LOW, ok], (None, false, false)),
+        (Some(2), &[DISK_LOW, DISK_LOW, ok], (None, false, false)),
+        (Some(0), &[ok, DISK_LOW, DISK_LOW], (Some(OthersFull), true, false)),
+        (Some(2), &[DISK_LOW, FULL, ok], (Some(OthersFull), true, false)),
         (Some(0), &[ok, FULL, ok, ok, ok], (None, false, false)),
-        (Some(0), &[ok, Away, ok, ok, ok], (None, false, false)),
-        (Some(0), &[ok, Away, LATE, ok, ok], (Some(OthersLag), false, true)),
-        (Some(0), &[ok, Away, Inactive, ok, ok], (Some(NoMajority), true, true)),
+        (Some(0), &[ok, Unreachable, ok, ok, ok], (None, false, false)),
+        (Some(0), &[ok, Unreachable, LATE, ok, ok], (Some(OthersLag), false, true)),
+        (Some(0), &[ok, Unreachable, Inactive, ok, ok], (Some(NoMajority), true, true)),
     ];
-    for (leader, standings, expected) in table {
-        assert_eq!(against(leader, standings), expected, "led by {leader:?}: {standings:?}");
+    for (leader, healths, expected) in table {
+        assert_eq!(risk_of(leader, healths), expected, "led by {leader:?}: {healths:?}");
     }
 }
 
 #[test]
-fn what_it_leads_pauses_and_it_has_recovered_once_its_replicas_take_part() {
+fn led_groups_pause_and_recovery_needs_catch_up() {
     let ok = UP_TO_DATE;
     let groups = [
         group(0, Some(1), &[ok, ok, ok]),
         group(1, Some(0), &[ok, ok, ok]),
         group(2, Some(2), &[ok, ok, ok]),
         // No replica of broker 0.
-        GroupStanding { replicas: vec![(NodeId(2), ok)], ..group(3, Some(2), &[]) },
+        GroupHealth { replicas: vec![(NodeId(2), ok)], ..group(3, Some(2), &[]) },
     ];
     let risk = restart_risk(NodeId(0), &groups);
     assert!(risk.safe && risk.recovered);
@@ -87,7 +87,7 @@ fn what_it_leads_pauses_and_it_has_recovered_once_its_replicas_take_part() {
         "broker 0 is safe to restart: all 3 groups keep a majority that has caught up; 1 that it leads (1) pauses for \
          a failover"
     );
-    for own in [LATE, SILENT, Standing::Away, Standing::Inactive] {
+    for own in [LATE, SILENT, ReplicaHealth::Unreachable, ReplicaHealth::Inactive] {
         let risk = restart_risk(NodeId(0), &[group(1, Some(1), &[own, ok, ok])]);
         assert!(risk.safe && !risk.recovered, "{own:?}");
     }
@@ -98,8 +98,8 @@ fn what_it_leads_pauses_and_it_has_recovered_once_its_replicas_take_part() {
 fn the_verdict_names_partitions_and_remedies() {
     let ok = UP_TO_DATE;
     let groups = [
-        group(0, Some(0), &[ok, Standing::Away, ok]),
-        group(1, Some(0), &[ok, Standing::Away, ok]),
+        group(0, Some(0), &[ok, ReplicaHealth::Unreachable, ok]),
+        group(1, Some(0), &[ok, ReplicaHealth::Unreachable, ok]),
         group(2, Some(0), &[ok, LATE, ok]),
         group(3, Some(0), &[ok, ok, ok]),
     ];
@@ -118,8 +118,8 @@ fn the_verdict_names_partitions_and_remedies() {
 }
 
 #[test]
-fn whoever_is_away_need_not_wait_for_others_that_are() {
-    let groups = [group(1, None, &[Standing::Away, Standing::Away, UP_TO_DATE])];
+fn an_unreachable_broker_may_start_at_once() {
+    let groups = [group(1, None, &[ReplicaHealth::Unreachable, ReplicaHealth::Unreachable, UP_TO_DATE])];
     for node in [0, 1] {
         let RestartRisk { safe, verdict, .. } = restart_risk(NodeId(node), &groups);
         let start = format!("; broker {node} does not answer: if it is down, just start it");

@@ -1,4 +1,4 @@
-//! The random id that tells one cluster from another with the same name.
+//! The random id that distinguishes clusters with the same name.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Drawn once for a cluster, and kept in every data folder. A restored cluster has a new one.
+/// Drawn once for a cluster, and kept in every data directory. A restored cluster has a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterUuid(pub Uuid);

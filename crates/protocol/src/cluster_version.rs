@@ -17,7 +17,7 @@ pub struct ClusterVersion(u32);
 impl ClusterVersion {
     /// Only what release 0.1.0 reads.
     pub const V0_1: Self = Self(1);
-    /// Data folder 2, snapshot 2, wire 2, conditions on revisions, and restarts of the running checksum.
+    /// Data directory 2, snapshot 2, wire 2, conditions on revisions, and restarts of the running checksum.
     pub const V0_2: Self = Self(2);
     /// The highest version that this program supports.
     pub const NEWEST: Self = Self::V0_2;

@@ -7,8 +7,8 @@ use std::str::FromStr;
 use crate::ClusterUuid;
 use crate::v1::{ListResponse, PartitionPosition};
 
-/// Its text, `[UUID@]PARTITION:POSITION,…`, is that of an event id of the HTTP API, and may be stored. Release
-/// 0.1.0 issues and reads only the form without a UUID.
+/// Its text, `[UUID@]PARTITION:POSITION,…`, is that of an event id of the HTTP API, and may be stored.
+/// Release 0.1.0 issues and reads only the form without a UUID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     /// Any other cluster refuses the positions. `None` skips that check.

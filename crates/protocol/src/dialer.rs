@@ -52,11 +52,11 @@ pub fn could_not_connect(status: &tonic::Status) -> bool {
 
 /// Whether a call failed because nobody accepts connections at the address.
 #[must_use]
-pub fn nobody_is_there(status: &tonic::Status) -> bool {
+pub fn is_not_listening(status: &tonic::Status) -> bool {
     could_not_connect(status) && !causes(status).any(|error| error.is::<NotServed>())
 }
 
-/// Whether the other end refused the call, rather than the way there failing.
+/// Whether the peer refused the call, rather than the network failing.
 #[must_use]
 pub fn is_refusal(status: &tonic::Status) -> bool {
     status.source().is_none()

@@ -17,7 +17,8 @@ pub use agent_prefix::{AgentPrefix, PrefixedChannel};
 pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
 pub use cursor::{Cursor, NotACursor};
-pub use dialer::{Dialer, NotServed, could_not_connect, is_refusal, nobody_is_there};
+pub use dialer::is_not_listening as nobody_is_there; // ALIAS
+pub use dialer::{Dialer, NotServed, could_not_connect, is_not_listening, is_refusal};
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
 pub use revision::{NotARevision, Revision};
 pub use routing::partition_of;
@@ -47,7 +48,7 @@ pub mod gateway_protocol {
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// Largest message that brokers and gateways accept from each other. Waiting messages are sent together, and
-/// an answer may contain a record that was written under other limits. A larger message breaks a stream that
+/// a response may contain a record that was written under other limits. A larger message breaks a stream that
 /// many requests share.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 

@@ -8,7 +8,7 @@
 //!
 //! The user agent also names the broker that the call is meant for, as in `evenkeel-to/1`, because another
 //! broker may answer at that address: a single replica would then count as two. And it names the
-//! caller's cluster, as in `evenkeel-cluster/UUID`, or its data folder while it has no cluster UUID.
+//! caller's cluster, as in `evenkeel-cluster/UUID`, or its data directory while it has no cluster UUID.
 
 use tonic::{Request, Status};
 
@@ -23,7 +23,7 @@ const PRODUCT: &str = "evenkeel-wire/";
 const ADDRESSEE: &str = "evenkeel-to/";
 /// Precedes the caller's cluster UUID.
 pub const CLUSTER: &str = "evenkeel-cluster/";
-/// Precedes the UUID of a broker's data folder.
+/// Precedes the UUID of a broker's data directory.
 pub const FOLDER: &str = "evenkeel-folder/";
 /// Precedes the checksum of a broker's layout.
 pub const LAYOUT: &str = "evenkeel-layout/";
@@ -63,8 +63,8 @@ pub fn check(request: Request<()>, me: NodeId) -> Result<Request<()>, Status> {
             "broker {me} answers at the address of broker {addressee}: correct cluster.brokers, DNS or /etc/hosts"
         )));
     }
-    let spoken = agent.map_or(Some((1, 1)), spoken);
-    match spoken {
+    let version_range = agent.map_or(Some((1, 1)), version_range);
+    match version_range {
         Some((oldest, newest)) if oldest <= NEWEST && newest >= OLDEST => Ok(request),
         Some((oldest, newest)) => Err(Status::failed_precondition(format!(
             "the caller speaks wire versions {oldest} to {newest}, this broker {OLDEST} to {NEWEST}: run releases that follow each \
@@ -78,7 +78,7 @@ pub fn check(request: Request<()>, me: NodeId) -> Result<Request<()>, Status> {
 }
 
 /// The range in a user agent: version 1 if it names none, `None` if it cannot be parsed.
-fn spoken(agent: &str) -> Option<(u32, u32)> {
+fn version_range(agent: &str) -> Option<(u32, u32)> {
     let Some(range) = agent.split_whitespace().find_map(|product| product.strip_prefix(PRODUCT)) else {
         return Some((1, 1));
     };

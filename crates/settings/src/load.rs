@@ -168,12 +168,12 @@ fn problem(key: &Key, error: &toml::de::Error) -> String {
         return one_line(error.message());
     }
     // This includes the name of the field, which the message alone does not.
-    let told = error.to_string();
-    match told.rsplit_once(", expected ") {
+    let message = error.to_string();
+    match message.rsplit_once(", expected ") {
         Some((met, expected)) if !met.starts_with("unknown field") => {
             one_line(&format!("expected {expected}"))
         }
-        _ => one_line(&told),
+        _ => one_line(&message),
     }
 }
 

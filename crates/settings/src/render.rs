@@ -1,4 +1,4 @@
-//! Writes settings as the kind of file that one would like to be given, with an explanation for every key.
+//! Renders settings as a TOML file with a comment forevery key.
 
 use std::fmt::Write as _;
 

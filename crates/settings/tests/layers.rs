@@ -74,20 +74,20 @@ impl Settings for Ship {
     const TABLE_LISTS: &'static [&'static str] = &["crew.watches"];
 }
 
-/// Loads a ship. In error messages, the file's folder is removed.
+/// Loads a ship. In error messages, the file's directory is removed.
 fn read(file: Option<&str>, env: &[(&str, &str)], args: &[&str]) -> Result<Ship, String> {
     let matches = clap::Command::new("ship")
         .args(flags::<Ship>())
         .try_get_matches_from(std::iter::once(&"ship").chain(args))
         .unwrap();
     let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("ship.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ship.toml");
     if let Some(text) = file {
         std::fs::write(&path, text).unwrap();
     }
     load(file.map(|_| path.as_path()), env, &matches)
-        .map_err(|error| error.to_string().replace(&format!("{}/", folder.path().display()), ""))
+        .map_err(|error| error.to_string().replace(&format!("{}/", dir.path().display()), ""))
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn an_empty_list_in_a_variable_or_a_flag_is_an_empty_list() {
 }
 
 #[test]
-fn a_value_wrong_in_a_lower_layer_is_told_even_when_a_flag_replaces_it() {
+fn an_overridden_invalid_value_is_reported() {
     let text = read(Some("[hull]\nmasts = \"two\"\n"), &[], &["--hull-masts=1"]).unwrap_err();
     assert!(text.starts_with("hull.masts = \"two\" (ship.toml:2): expected a whole number"), "{text}");
 }
@@ -228,7 +228,7 @@ fn every_mistake_in_a_variable_or_flag_names_it() {
 }
 
 #[test]
-fn what_tables_and_unknown_settings_hold_is_not_told() {
+fn errors_hide_tables_and_unknown_values() {
     let files = [
         ("[[crew.watches]]\nhour = \"s3cret\"\nhands = []", "expected u8 in `crew.watches.hour`;"),
         ("[[crew.watches]]\nhour = 1\nhands = \"s3cret, expected\"", "expected a sequence in"),
@@ -245,8 +245,8 @@ fn what_tables_and_unknown_settings_hold_is_not_told() {
     let expected = ["expected a list of tables", "did you mean EVENKEEL_CREW_WATCHES?"];
     let by_variable = variables.map(|variable| read(None, &[variable], &[])).into_iter().zip(expected);
     for (refused, expected) in refused.into_iter().chain(by_variable) {
-        let told = refused.unwrap_err();
-        assert!(told.contains(expected) && !told.contains("s3cret"), "{expected} in {told}");
+        let message = refused.unwrap_err();
+        assert!(message.contains(expected) && !message.contains("s3cret"), "{expected} in {message}");
     }
 }
 
@@ -285,7 +285,7 @@ fn rendered_settings_explain_every_key_and_read_back_the_same() {
 }
 
 #[test]
-fn help_tells_what_a_flag_is_for_its_default_and_its_variable() {
+fn help_shows_purpose_default_and_variable() {
     let help = clap::Command::new("ship").args(flags::<Ship>()).render_help().to_string();
     for part in [
         "--hull-draught-m <NUMBER>",
@@ -355,12 +355,12 @@ proptest::proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig::with_cases(500))]
 
     #[test]
-    fn no_file_brings_the_reader_down(text in "\\PC{0,200}") {
+    fn arbitrary_files_never_panic(text in "\\PC{0,200}") {
         let _ = read(Some(&text), &[], &[]);
     }
 
     #[test]
-    fn no_almost_right_file_does(
+    fn nearly_valid_files_never_panic(
         section in "(hull|crew|\\[?[a-z.]{0,9})",
         key in "(name|masts|afloat|draught_m|lease|order|hands|watches|[a-z.\"]{0,9})",
         value in "(-?[0-9]{0,40}(\\.[0-9]{0,9})?(e[0-9]{0,5})?|\"[^\"]{0,9}\"?|[\\[{]{0,300}|true|nan|inf|[0-9]{4}-[0-9]{2}-[0-9]{2})",
