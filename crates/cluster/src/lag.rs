@@ -5,6 +5,9 @@
 //! entries does not matter. The limit comes from whoever starts the transfer: a request's
 //! `replicationLagThreshold`, or a stopping broker's `transfer.lag_bytes_max`.
 
+/// The default lag limit of a rebalance request and of restart risk.
+pub const REPLICATION_LAG_BYTES_MAX: u64 = 8 << 20;
+
 /// What a replica's lag means for leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LagVerdict {

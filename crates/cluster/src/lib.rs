@@ -13,10 +13,11 @@ mod replica_set;
 mod restart_risk;
 pub mod topology;
 
+pub use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 pub use freeze::{FREEZE_MS_MAX, freeze_left};
 pub use group_health::health_of_groups;
 pub use group_health::health_of_groups as group_standings; // ALIAS
-pub use lag::{LagVerdict, judge_lag};
+pub use lag::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 pub use quorum::Quorum;
 pub use replica_set::{Member, ReplicaSet};
-pub use restart_risk::{GroupHealth, GroupRisk, ReplicaHealth, RestartRisk, RiskReason, restart_risk};
+pub use restart_risk::{GroupHealth, ReplicaHealth, restart_risk};

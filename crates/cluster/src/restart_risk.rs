@@ -15,8 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use serde::Serialize;
-
+use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
 use crate::lag::LagVerdict;
@@ -74,70 +73,6 @@ pub struct GroupHealth {
     pub damaged: BTreeSet<NodeId>,
 }
 
-/// Why a group would suffer from a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum RiskReason {
-    /// There is no other replica.
-    OnlyReplica,
-    /// There is only one other replica, and a majority needs both.
-    TwoReplicas,
-    /// The other active replicas do not form a majority.
-    NoMajority,
-    /// There is no leader, so the lag of the replicas is unknown.
-    NoLeader,
-    /// The disks of the other replicas have too little space for writes.
-    OthersFull,
-    /// The other replicas that have caught up do not form a majority.
-    OthersLag,
-}
-
-/// What a restart would do to one group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct GroupRisk {
-    /// 0 is the system group.
-    pub partition_id: PartitionId,
-    /// Whether the broker leads it.
-    pub leads: bool,
-    /// Whether it would pause for a failover, or for the transfer that an orderly stop turns it into.
-    pub pauses: bool,
-    /// Whether it could not be written until the broker is back, nor read except with stale reads. If others
-    /// only lack disk space, it can still be read.
-    pub loses_availability: bool,
-    /// Whether acknowledged writes would be on fewer running brokers than a majority.
-    pub loses_durability: bool,
-    /// Whether the broker's own replica is active and has caught up.
-    pub recovered: bool,
-    /// How many replicas form a majority.
-    pub majority: usize,
-    /// How many replicas on other brokers are active.
-    pub working_elsewhere: usize,
-    /// How many replicas on other brokers are active and have caught up.
-    pub caught_up_elsewhere: usize,
-    /// Why the group would suffer. Absent if it would not.
-    pub reason: Option<RiskReason>,
-    /// The same in a sentence, with what to do about it.
-    pub detail: Option<String>,
-}
-
-/// What a restart of a broker would cost now.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RestartRisk {
-    /// The broker in question.
-    pub node_id: NodeId,
-    /// Whether no group would suffer.
-    pub safe: bool,
-    /// Whether all its replicas are active and have caught up. After a restart this means that the next
-    /// broker may follow, if that is safe.
-    pub recovered: bool,
-    /// One sentence for humans.
-    pub verdict: String,
-    /// All groups in which the broker has a replica, in order.
-    pub partitions: Vec<GroupRisk>,
-}
-
 /// Judges a restart of `node`. Groups without a replica on it are ignored.
 #[must_use]
 pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
@@ -149,7 +84,7 @@ pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
         verdict.push_str(&format!("; broker {node} does not answer: if it is down, just start it"));
     }
     RestartRisk {
-        node_id: node,
+        node_id: node.0,
         safe,
         recovered: partitions.iter().all(|group| group.recovered),
         verdict,
@@ -185,7 +120,7 @@ fn group_risk(node: NodeId, group: &GroupHealth) -> Option<GroupRisk> {
     };
     let leads = group.leader == Some(node);
     Some(GroupRisk {
-        partition_id: group.id,
+        partition_id: group.id.0,
         leads,
         pauses: leads,
         loses_availability: reason.is_some_and(|reason| reason != RiskReason::OthersLag),
@@ -194,7 +129,7 @@ fn group_risk(node: NodeId, group: &GroupHealth) -> Option<GroupRisk> {
         majority: Quorum::majority_of(group.replicas.len()),
         working_elsewhere: count(ReplicaHealth::is_active),
         caught_up_elsewhere: count(ReplicaHealth::has_caught_up),
-        reason,
+        reason: reason.map(Into::into),
         detail: reason.map(|reason| detail(reason, node, &others, group.replicas.len())),
     })
 }
@@ -306,7 +241,7 @@ fn verdict(node: NodeId, partitions: &[GroupRisk]) -> String {
 }
 
 fn named(groups: &[&GroupRisk]) -> String {
-    let name = |group: &&GroupRisk| match group.partition_id {
+    let name = |group: &&GroupRisk| match PartitionId(group.partition_id) {
         SYSTEM_GROUP => "the system group".to_owned(),
         id => id.to_string(),
     };

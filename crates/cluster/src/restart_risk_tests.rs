@@ -25,7 +25,11 @@ fn risk_of(leader: Option<u64>, healths: &[ReplicaHealth]) -> Risk {
     let group = &risk.partitions[0];
     assert_eq!(risk.safe, group.reason.is_none());
     assert_eq!(group.detail.is_some(), group.reason.is_some());
-    (group.reason, group.loses_availability, group.loses_durability)
+    (
+        group.reason.as_ref().and_then(|reason| reason.known()),
+        group.loses_availability,
+        group.loses_durability,
+    )
 }
 
 #[test]
@@ -80,7 +84,7 @@ fn led_groups_pause_and_recovery_needs_catch_up() {
     ];
     let risk = restart_risk(NodeId(0), &groups);
     assert!(risk.safe && risk.recovered);
-    let pauses: Vec<_> = risk.partitions.iter().map(|group| (group.partition_id.0, group.pauses)).collect();
+    let pauses: Vec<_> = risk.partitions.iter().map(|group| (group.partition_id, group.pauses)).collect();
     assert_eq!(pauses, [(0, false), (1, true), (2, false)]);
     assert_eq!(
         risk.verdict,

@@ -14,9 +14,8 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use evenkeel_transport::OptionsError;
-use serde_json::{Map, Value};
 
-use crate::http::problem_with;
+use super::problem::problem_with_reason;
 
 const FETCH_SITE: &str = "sec-fetch-site";
 
@@ -116,8 +115,12 @@ pub(crate) async fn reject_cross_site(
     let Some(foreign) = foreign(request.method(), request.headers(), is_private, &names) else {
         return next.run(request).await;
     };
-    let reason = Map::from_iter([("reason".to_owned(), Value::from(foreign.reason()))]);
-    problem_with(StatusCode::FORBIDDEN, request.uri(), foreign.detail(request.headers()), reason)
+    problem_with_reason(
+        StatusCode::FORBIDDEN,
+        request.uri(),
+        foreign.detail(request.headers()),
+        foreign.reason(),
+    )
 }
 
 fn foreign(method: &Method, headers: &HeaderMap, is_private: bool, names: &HostNames) -> Option<Foreign> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use evenkeel_api::actuator::{self, Link, Links};
 use serde_json::{Value, json};
 
 /// The groups below `/actuator/health`; each has a path of its own.
@@ -47,23 +48,17 @@ impl Health {
         let component = |(name, (up, details)): (&&'static str, &(bool, Value))| {
             ((*name).to_owned(), json!({ "status": status(*up), "details": details }))
         };
-        let components: serde_json::Map<_, _> = self.components.iter().map(component).collect();
-        let mut body = json!({ "status": status(self.is_up()), "components": components });
-        if self.is_root {
-            body["groups"] = json!(GROUPS);
-        }
-        body
+        let components = self.components.iter().map(component).collect();
+        let groups = if self.is_root { GROUPS.map(str::to_owned).into() } else { Vec::new() };
+        json!(actuator::Health { components, groups, status: status(self.is_up()).to_owned() })
     }
 }
 
 /// The response to `GET /actuator`: links to its endpoints.
-pub fn actuator_links(endpoints: &[&str]) -> Json<Value> {
-    let link = |endpoint: &&str| {
-        (endpoint.replace('/', "-"), json!({ "href": format!("/actuator/{endpoint}"), "templated": false }))
-    };
-    let mut links: serde_json::Map<_, _> = endpoints.iter().map(link).collect();
-    links.insert("self".to_owned(), json!({ "href": "/actuator", "templated": false }));
-    Json(json!({ "_links": links }))
+pub fn actuator_links(endpoints: &[&str]) -> Json<Links> {
+    let link = |name: String, href: String| (name, Link { href, templated: false });
+    let links = endpoints.iter().map(|path| link(path.replace('/', "-"), format!("/actuator/{path}")));
+    Json(Links { links: links.chain([link("self".into(), "/actuator".into())]).collect() })
 }
 
 fn status(up: bool) -> &'static str {

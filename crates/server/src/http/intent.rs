@@ -12,7 +12,7 @@ use percent_encoding::percent_decode;
 use serde_json::{Map, Value};
 
 use crate::http::bodies::BODY_BYTES_MAX;
-use crate::http::problem::problem_with;
+use crate::http::problem::problem_with_reason;
 
 const PARTIAL_WRITE_HEADERS: [&str; 3] = ["Content-Range", "Range", "X-Update-Range"];
 const METHOD_OVERRIDE_HEADERS: [&str; 3] = ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override"];
@@ -51,7 +51,7 @@ pub struct IntentPolicy {
 impl Default for IntentPolicy {
     fn default() -> Self {
         let refuse = |uri: &Uri, Unsupported { status, reason, detail }| {
-            problem_with(status, uri, detail, Map::from_iter([("reason".to_owned(), reason.into())]))
+            problem_with_reason(status, uri, detail, reason)
         };
         Self { input: |_, _| RouteInput::Unchecked, refuse }
     }

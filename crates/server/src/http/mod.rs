@@ -49,7 +49,8 @@ pub use cross_site::HostNames;
 pub use guarded::sender;
 pub use health::{Health, actuator_links};
 pub use intent::{IntentPolicy, RouteInput, Unsupported, with_intent_check};
-pub use problem::{Shape, problem, problem_with, with_errors};
+pub use problem::problem_with; // ALIAS
+pub use problem::{Shape, problem, problem_with_cause, with_errors};
 pub use query::switch;
 
 /// How long a new connection may take to send the headers of its first request.

@@ -6,8 +6,8 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
-use serde::Serialize;
-use serde_json::{Map, Value};
+use evenkeel_api::Open;
+use evenkeel_api::problem::{Cause, Problem};
 
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 /// What is missing now may exist a moment later, but caches would keep answering that it does not.
@@ -18,34 +18,30 @@ const SENTENCE_BYTES_MAX: usize = 4_096;
 /// How these routes present an error: the status, the path, and a sentence with the remedy.
 pub type Shape = fn(StatusCode, &Uri, String) -> Response;
 
-/// Fields in the order in which people read them.
-#[derive(Serialize)]
-struct Problem<'a> {
-    r#type: &'static str,
-    title: &'static str,
-    status: u16,
-    detail: String,
-    instance: &'a str,
-    #[serde(flatten)]
-    more: Map<String, Value>,
-}
-
 /// An error that needs no more than a sentence.
 #[must_use]
 pub fn problem(status: StatusCode, uri: &Uri, detail: String) -> Response {
-    problem_with(status, uri, detail, Map::new())
+    problem_with_cause(status, uri, detail, Cause::default())
 }
+
+/// An error with a machine-readable reason.
+pub(crate) fn problem_with_reason(status: StatusCode, uri: &Uri, detail: String, reason: &str) -> Response {
+    let cause = Cause { reason: Some(Open::Unknown(reason.to_owned())), ..Cause::default() };
+    problem_with_cause(status, uri, detail, cause)
+}
+
+#[rustfmt::skip] pub fn problem_with(status: StatusCode, uri: &Uri, detail: String, more: serde_json::Map<String, serde_json::Value>) -> Response { problem_with_cause(status, uri, detail, serde_json::from_value(more.into()).unwrap_or_default()) } // ALIAS
 
 /// An error with additional members for programs.
 #[must_use]
-pub fn problem_with(status: StatusCode, uri: &Uri, detail: String, more: Map<String, Value>) -> Response {
+pub fn problem_with_cause(status: StatusCode, uri: &Uri, detail: String, cause: Cause) -> Response {
     let problem = Problem {
-        r#type: "about:blank",
-        title: status.canonical_reason().unwrap_or("Error"),
+        r#type: "about:blank".to_owned(),
+        title: status.canonical_reason().unwrap_or("Error").to_owned(),
         status: status.as_u16(),
         detail,
-        instance: uri.path(),
-        more,
+        instance: uri.path().to_owned(),
+        cause,
     };
     let mut response = (status, Json(problem)).into_response();
     let headers = response.headers_mut();

@@ -2,9 +2,8 @@
 
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use serde_json::{Map, Value};
 
-use crate::http::problem_with;
+use super::problem::problem_with_reason;
 
 /// Whether the query contains `NAME=true`. If it is missing, the response is no. The error is boxed because
 /// responses are large.
@@ -23,8 +22,7 @@ pub fn switch(uri: &Uri, name: &str) -> Result<bool, Box<Response>> {
         _ => {
             let detail =
                 format!("{name} = {:?} is no switch; write ?{name}=true, or leave it out", given.join(", "));
-            let reason = Map::from_iter([("reason".to_owned(), Value::from("BAD_PARAMETER"))]);
-            Err(Box::new(problem_with(StatusCode::BAD_REQUEST, uri, detail, reason)))
+            Err(Box::new(problem_with_reason(StatusCode::BAD_REQUEST, uri, detail, "BAD_PARAMETER")))
         }
     }
 }
