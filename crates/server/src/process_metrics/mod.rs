@@ -214,11 +214,11 @@ mod tests {
     #[test]
     fn this_process_uses_what_it_uses() {
         let before = Usage::now().unwrap();
-        let files: Vec<_> = (0..5).map(|_| std::fs::File::open("/proc/self/stat").unwrap()).collect();
+        let files: Vec<_> = (0..200).map(|_| std::fs::File::open("/proc/self/stat").unwrap()).collect();
         let memory = vec![1u8; 64 << 20];
         let after = Usage::now().unwrap();
         // Other tests in this process open and close files as well.
-        assert!(after.open_fds + 3 >= before.open_fds + files.len() as u64, "{before:?} {after:?}");
+        assert!(after.open_fds >= before.open_fds + files.len() as u64 / 2, "{before:?} {after:?}");
         assert!(
             after.resident_bytes >= before.resident_bytes + (memory.len() as u64) / 2,
             "{before:?} {after:?}"
