@@ -1,4 +1,4 @@
-//! A cluster that rebalances by itself.
+//! Automatic rebalancing.
 
 use crate::harness::{Cluster, Load, Spec, leads_per_broker, wait_until};
 

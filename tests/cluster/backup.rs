@@ -89,14 +89,14 @@ async fn a_backup_during_failover_has_every_acknowledged_write() {
     let counts = async |more: &[&str]| {
         let output = restore(more).await;
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-        ["written", "alreadyThere", "updated"].map(|field| told[field].as_u64().unwrap() as usize)
+        let reported: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        ["written", "alreadyThere", "updated"].map(|field| reported[field].as_u64().unwrap() as usize)
     };
     assert_eq!(counts(&[]).await, [expected.len(), 0, 0]);
     assert!(records(&cluster.client()).await == expected, "the restored records are others");
 
     let refused = restore(&[]).await;
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(1) && told.contains("--overwrite"), "{told}");
+    let reported = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(1) && reported.contains("--overwrite"), "{reported}");
     assert_eq!(counts(&["--overwrite"]).await, [0, expected.len(), 0]);
 }

@@ -1,4 +1,5 @@
-//! A leader is asked to hand over to brokers that cannot lead. It carries on, and its clients notice nothing.
+//! A leader is asked to transfer leadership to brokers that cannot lead. It carries on, and its clients
+//! notice nothing.
 
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::internal::v1::{StepDownRequest, StepDownResponse};
@@ -35,8 +36,8 @@ async fn led(cluster: &Cluster) -> (Option<u64>, u64) {
 async fn bad_targets_freeze_no_writes() {
     let mut cluster = cluster_of_five().await;
     let before = led(&cluster).await;
-    // A single writer: with slow syncs, several would leave no moment without a write under way in which to
-    // hand over.
+    // A single writer: with slow syncs, several would leave no moment without a write in flight in which to
+    // transfer leadership.
     let load = Load::with_retries(&cluster.client(), 1);
     load.progress(50).await;
     cluster.kill(2);
@@ -47,20 +48,20 @@ async fn bad_targets_freeze_no_writes() {
         (&[1, 2], Code::Unreachable),
         (&[9], Code::NotMember),
     ] {
-        let answer = step_down(&cluster, candidates).await;
-        assert_eq!(answer.result(), expected, "{candidates:?}: {answer:?}");
-        assert_eq!(answer.frozen_us, 0, "writes never waited for {candidates:?}: {answer:?}");
-        assert_eq!((answer.from, answer.term), (Some(0), before.1), "{answer:?}");
+        let response = step_down(&cluster, candidates).await;
+        assert_eq!(response.result(), expected, "{candidates:?}: {response:?}");
+        assert_eq!(response.frozen_us, 0, "writes never waited for {candidates:?}: {response:?}");
+        assert_eq!((response.from, response.term), (Some(0), before.1), "{response:?}");
         load.progress(20).await;
     }
     assert_eq!(led(&cluster).await, before, "the old leader leads on, in the same term");
 
     // With a good candidate after the bad ones, leadership moves. A busy machine may have to be asked again.
     wait_until("broker 3 to lead", async || {
-        let answer = step_down(&cluster, &[1, 2, 3]).await;
-        match answer.result() {
+        let response = step_down(&cluster, &[1, 2, 3]).await;
+        match response.result() {
             Code::Transferred => Ok(()),
-            _ => Err(format!("{answer:?}")),
+            _ => Err(format!("{response:?}")),
         }
     })
     .await;
@@ -80,7 +81,7 @@ async fn stalled_writes_block_no_others() {
     let client = cluster.client();
     client.put("k", "before", None).await.unwrap();
     let (_, term) = led(&cluster).await;
-    // The target is well, but there is no majority: what is proposed now stays unanswered.
+    // The target is healthy, but there is no majority: what is proposed now stays unanswered.
     wait_until("a step-down before the target notices whom it reaches no more", async || {
         for node in [2, 3, 4] {
             cluster.pause(node);
@@ -94,17 +95,17 @@ async fn stalled_writes_block_no_others() {
             }
         })
         .await;
-        let answer = step_down(&cluster, &[1]).await;
-        assert_eq!((answer.from, answer.term, answer.frozen_us), (Some(0), term, 0), "{answer:?}");
+        let response = step_down(&cluster, &[1]).await;
+        assert_eq!((response.from, response.term, response.frozen_us), (Some(0), term, 0), "{response:?}");
         for node in [2, 3, 4] {
             cluster.resume(node);
         }
         stuck.await.unwrap().unwrap();
-        match answer.result() {
+        match response.result() {
             Code::PauseFailed => Ok(()),
             // The target's disk may need longer for the write than the target has to catch up.
-            Code::Unreachable | Code::ReplicationTimedOut => Err(format!("{answer:?}")),
-            _ => panic!("{answer:?}"),
+            Code::Unreachable | Code::ReplicationTimedOut => Err(format!("{response:?}")),
+            _ => panic!("{response:?}"),
         }
     })
     .await;

@@ -1,4 +1,4 @@
-//! A cluster starts, every partition is led by its primary, and all views of the cluster agree.
+//! A cluster starts, every partition is led by its preferred leader, and all views of the cluster agree.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ async fn a_new_cluster_starts_balanced() {
         let topology = cluster.topology().await;
         let sizes = (topology.cluster_size, topology.partitions_count, topology.replication_factor);
         assert_eq!(sizes, (3, 12, 3));
-        // A primary whose process started late was not the first to stand for election.
+        // A preferred leader whose process started late was not the first to campaign.
         let leaders = leaders(&topology);
         if leaders == primaries { Ok(()) } else { Err(format!("others lead: {leaders:?}")) }
     })
@@ -38,9 +38,9 @@ async fn a_cluster_bootstraps_with_a_broker_down() {
     cluster.restart(1);
     let readiness = format!("http://127.0.0.1:{}/actuator/health/readiness", cluster.ports.brokers[0].1);
     wait_until("broker 0 to wait for broker 2 alone", async || {
-        let told = http(Method::GET, &readiness).await?.json();
-        let awaited = &told["components"]["recovery"]["details"]["awaitedBrokers"];
-        if *awaited == serde_json::json!([2]) { Ok(()) } else { Err(told.to_string()) }
+        let reported = http(Method::GET, &readiness).await?.json();
+        let awaited = &reported["components"]["recovery"]["details"]["awaitedBrokers"];
+        if *awaited == serde_json::json!([2]) { Ok(()) } else { Err(reported.to_string()) }
     })
     .await;
     cluster.wait_until_failed_over(2).await;

@@ -39,12 +39,12 @@ fn printed(output: &Output) -> String {
 }
 
 /// Repeats the rebalance for as long as it does something: a broker that is silent for a moment may be
-/// hanging, and then a run looks again.
+/// hanging, and then a run plans again.
 async fn until_nothing_to_move(cluster: &Cluster, environment: &[(&str, String)], words: &str) {
     wait_until("a rebalance with nothing to move", async || {
         let output = run_with(environment, cluster, &["rebalance"]).await;
-        let told = String::from_utf8_lossy(&output.stdout);
-        if told.contains(words) && output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+        let reported = String::from_utf8_lossy(&output.stdout);
+        if reported.contains(words) && output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
     })
     .await;
 }
@@ -66,9 +66,9 @@ async fn mutating_commands_print_json() {
         (&["resume"], "paused", json!(false)),
     ] {
         let text = printed(&run_with(&as_json, &cluster, words).await);
-        let told: Value =
+        let reported: Value =
             serde_json::from_str(&text).unwrap_or_else(|error| panic!("{words:?}: {error}: {text}"));
-        assert_eq!(told.get(member), Some(&expected), "{words:?}: {text}");
+        assert_eq!(reported.get(member), Some(&expected), "{words:?}: {text}");
     }
     let as_yaml = printed(&run(&cluster, &["put", "a", "1", "--output", "yaml"]).await);
     assert!(as_yaml.lines().any(|line| line == "version: 1"), "{as_yaml}");
@@ -85,8 +85,8 @@ async fn an_interrupted_rebalance_warns_that_it_may_continue() {
     let _asked = tokio::time::timeout(WAIT_TIMEOUT, silent.accept()).await.unwrap().unwrap();
     rebalance.signal(Signal::INT);
     assert_eq!(rebalance.ended().await.code(), Some(1));
-    let told = rebalance.log();
-    assert!(told.contains("SIGINT: ") && told.contains("`evenkeel rebalance cancel`"), "{told}");
+    let reported = rebalance.log();
+    assert!(reported.contains("SIGINT: ") && reported.contains("`evenkeel rebalance cancel`"), "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,12 +117,12 @@ async fn commands_write_read_and_rebalance() {
         }
         let offered = dry_run.lines().last().unwrap().split_once("evenkeel ").unwrap().1;
         let just_this: Vec<&str> = offered.split_whitespace().chain(["--output", "json"]).collect();
-        let answer = run(&cluster, &just_this).await;
-        let told = String::from_utf8_lossy(&answer.stderr).into_owned();
-        if told.contains("the cluster has changed since the dry run") {
-            Err(told)
+        let response = run(&cluster, &just_this).await;
+        let reported = String::from_utf8_lossy(&response.stderr).into_owned();
+        if reported.contains("the cluster has changed since the dry run") {
+            Err(reported)
         } else {
-            Ok(printed(&answer))
+            Ok(printed(&response))
         }
     });
     let moved: Value = serde_json::from_str(&run_json.await).unwrap();
@@ -142,8 +142,8 @@ async fn commands_write_read_and_rebalance() {
     }
     let refused = run(&cluster, &["rebalance"]).await;
     assert_eq!(refused.status.code(), Some(3), "{refused:?}");
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(told.contains("ownership is paused"), "{told}");
+    let reported = String::from_utf8(refused.stderr).unwrap();
+    assert!(reported.contains("ownership is paused"), "{reported}");
     printed(&run(&cluster, &["resume"]).await);
     until_nothing_to_move(&cluster, &[], "nothing to move").await;
     assert!(printed(&run(&cluster, &["status"]).await).contains("balanced: 1/1/1 leaders per broker"));
@@ -152,10 +152,10 @@ async fn commands_write_read_and_rebalance() {
     let missing = run(&cluster, &["get", "order-1"]).await;
     assert_eq!(missing.status.code(), Some(1), "{missing:?}");
     let stale = run(&cluster, &["put", "order-1", "paid", "--if-version", "7"]).await;
-    let told = String::from_utf8(stale.stderr).unwrap();
+    let reported = String::from_utf8(stale.stderr).unwrap();
     assert!(
-        told.contains("there is no such record; see those that there are with `evenkeel list`"),
-        "{told}"
+        reported.contains("there is no such record; see those that there are with `evenkeel list`"),
+        "{reported}"
     );
 }
 
@@ -188,7 +188,7 @@ async fn bench_rebalance_moves_misplaced_leaders_and_cleans_up() {
     let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
     let bench = async |more: &[&str]| -> Value {
         // Few writes: a busy machine answers many of them too late for a leader, which waits for them before
-        // it hands over.
+        // it transfers leadership.
         let words =
             ["bench", "rebalance", "--clients", "4", "--capacity-seconds", "1", "--load-percent", "5"];
         let words = [&words[..], &["--output", "json"], more].concat();
@@ -237,10 +237,10 @@ async fn an_interrupted_bench_rebalance_undrains() {
     until_drained(true).await;
     bench.signal(Signal::INT);
     assert_eq!(bench.ended().await.code(), Some(1));
-    let told = std::fs::read_to_string(errors).unwrap();
+    let reported = std::fs::read_to_string(errors).unwrap();
     assert!(
-        told.contains("SIGINT: stopped before the end") && told.contains("run `evenkeel rebalance`"),
-        "{told}"
+        reported.contains("SIGINT: stopped before the end") && reported.contains("run `evenkeel rebalance`"),
+        "{reported}"
     );
     until_drained(false).await;
 
@@ -267,8 +267,8 @@ async fn bench_overload_pins_its_load_to_other_cpus() {
     assert_eq!(cluster.iter().any(|number| loader.contains(number)), alone, "{report}");
     let all = (cluster.len() + loader.len()).to_string();
     let output = evenkeel(["bench", "overload", "--loader-cores", &all]).await;
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.code() == Some(2) && told.contains("leave the cluster none"), "{told}");
+    let reported = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(2) && reported.contains("leave the cluster none"), "{reported}");
 }
 
 /// What a benchmark with its own cluster has measured, even if a busy machine left a request unanswered in
@@ -283,10 +283,10 @@ async fn measured(words: &str) -> (Value, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn bench_failover_kills_only_leaders_and_rebalances() {
     let words = "bench failover --kills 2 --clients 4 --partitions 1 --output json";
-    let (report, told) = measured(words).await;
+    let (report, reported) = measured(words).await;
     assert_eq!(report["kills"], 2, "{report}");
     assert!(report["gap_ms"]["max"].as_f64() > Some(0.0), "{report}");
-    assert!(told.contains("kill 2/2: broker 0"), "{told}");
+    assert!(reported.contains("kill 2/2: broker 0"), "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -314,17 +314,17 @@ async fn bench_catch_up_reports_a_failed_restart() {
         std::fs::write(own.join("broker-0.toml"), "nothing that it knows").map_err(|error| error.to_string())
     });
     let (output, ()) = tokio::join!(evenkeel_with(&temporary, words.split(' ')), spoil_settings);
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(told.contains("broker 0 ended") && told.contains("broker-0.toml"), "{told}");
+    let reported = String::from_utf8_lossy(&output.stderr);
+    assert!(reported.contains("broker 0 ended") && reported.contains("broker-0.toml"), "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreachable_cluster_exits_with_3() {
     let nobody = format!("127.0.0.1:{}", reserve_ports::<1>()[0]);
     let output = evenkeel(["get", "k", "--gateway", &nobody]).await;
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(3), "{told}");
-    assert!(told.contains(&nobody) && told.contains("--gateway"), "{told}");
+    let reported = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(3), "{reported}");
+    assert!(reported.contains(&nobody) && reported.contains("--gateway"), "{reported}");
     // `check` prints the line of a monitoring plugin. The exit code is the same whether or not anybody reads
     // it.
     assert_eq!(evenkeel_unread(["check", "--gateway", &nobody]).await, Some(2));

@@ -1,4 +1,4 @@
-//! Brokers whose shared settings differ are named.
+//! Brokers whose shared settings differ are reported.
 
 use crate::harness::{Cluster, RELAXED_LEASE, Spec, fixed_partitions, leaders, wait_until};
 use crate::identity::{command, configure, until_printed};

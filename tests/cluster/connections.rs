@@ -87,18 +87,18 @@ async fn kept_for(mut stream: TcpStream) -> Duration {
     began.elapsed()
 }
 
-const ASKING: &[u8] = b"GET /actuator/health/liveness HTTP/1.1\r\nHost: localhost\r\n\r\n";
+const REQUEST: &[u8] = b"GET /actuator/health/liveness HTTP/1.1\r\nHost: localhost\r\n\r\n";
 /// All but the first of a hundred bytes are missing.
 const WITHOUT_BODY: &[u8] = b"POST /cluster/v2/rebalance HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{";
 
-/// Waits for a successful answer. It is short, and its beginning comes with the first read.
+/// Waits for a successful response. It is short, and its beginning comes with the first read.
 async fn answered(stream: &mut TcpStream) {
-    let mut answer = [0; 4096];
-    let read = timeout(WAIT_TIMEOUT, stream.read(&mut answer)).await.unwrap().unwrap();
-    assert!(answer[..read].starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&answer[..read]));
+    let mut response = [0; 4096];
+    let read = timeout(WAIT_TIMEOUT, stream.read(&mut response)).await.unwrap().unwrap();
+    assert!(response[..read].starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&response[..read]));
 }
 
-async fn saying(port: u16, words: &[u8]) -> TcpStream {
+async fn connect_and_send(port: u16, words: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
     stream.write_all(words).await.unwrap();
     stream
@@ -110,7 +110,7 @@ async fn silent_and_stalled_connections_time_out() {
     let [gateway, api, monitoring] = cluster.ports.gateways[0];
     let (broker, broker_monitoring) = cluster.ports.brokers[0];
     // A connection that has been of use is kept for the next request.
-    let mut used = saying(monitoring, ASKING).await;
+    let mut used = connect_and_send(monitoring, REQUEST).await;
     answered(&mut used).await;
     let mut dropped = JoinSet::new();
     for port in [api, monitoring, broker_monitoring] {
@@ -119,7 +119,7 @@ async fn silent_and_stalled_connections_time_out() {
             b"GET /actuator/health HTTP/1.1\r\nHost: localhost\r\nAccept",
             b"POST /x HTTP/1.1\r\nHost: localhost\r\n",
         ] {
-            let stream = saying(port, words).await;
+            let stream = connect_and_send(port, words).await;
             dropped.spawn(async move {
                 (format!("HTTP port {port}, {} bytes", words.len()), kept_for(stream).await)
             });
@@ -127,7 +127,7 @@ async fn silent_and_stalled_connections_time_out() {
     }
     for port in [gateway, broker] {
         for words in [&b""[..], &raw_http2::PREFACE[..10]] {
-            let stream = saying(port, words).await;
+            let stream = connect_and_send(port, words).await;
             dropped.spawn(async move {
                 (format!("gRPC port {port}, {} bytes", words.len()), kept_for(stream).await)
             });
@@ -141,18 +141,18 @@ async fn silent_and_stalled_connections_time_out() {
         dropped
             .spawn(async move { (format!("gRPC port {port}, half a header"), kept_for(half_header).await) });
     }
-    let mut no_body = saying(api, WITHOUT_BODY).await;
+    let mut no_body = connect_and_send(api, WITHOUT_BODY).await;
     dropped.spawn(async move {
-        let (began, mut answer) = (Instant::now(), String::new());
-        timeout(DROPPED_WITHIN, no_body.read_to_string(&mut answer)).await.unwrap().unwrap();
-        assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
-        assert!(answer.contains("application/problem+json"), "{answer}");
+        let (began, mut response) = (Instant::now(), String::new());
+        timeout(DROPPED_WITHIN, no_body.read_to_string(&mut response)).await.unwrap().unwrap();
+        assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
+        assert!(response.contains("application/problem+json"), "{response}");
         (format!("HTTP port {api}, a request without its body"), began.elapsed())
     });
     while let Some(kept) = dropped.join_next().await {
         let (what, kept) = kept.unwrap();
         println!("{what}: dropped after {kept:.1?}");
     }
-    used.write_all(ASKING).await.unwrap();
+    used.write_all(REQUEST).await.unwrap();
     answered(&mut used).await;
 }

@@ -14,7 +14,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use crate::harness::{
     Cluster, Load, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, retry_scenario, wait_until,
 };
-use crate::high_latency::{WAY, far_brokers, reroute};
+use crate::high_latency::{BROKER_DELAY, far_brokers, reroute};
 
 pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
     let ports = cluster.ports.brokers.iter().enumerate();
@@ -23,20 +23,20 @@ pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
 
 /// Puts the last of three brokers far away from the others.
 async fn move_last_away(cluster: &mut Cluster) {
-    let (near, far) = (near_brokers(cluster), far_brokers(cluster, WAY).await);
+    let (near, far) = (near_brokers(cluster), far_brokers(cluster, BROKER_DELAY).await);
     let seen_by = |node| if node == 2 { far.clone() } else { [&near[..2], &far[2..]].concat() };
     reroute(cluster, seen_by).await;
 }
 
 /// A link from one broker to another, and what cuts it.
-async fn way_to(cluster: &Cluster, node: usize) -> (String, AbortHandle) {
+async fn proxy_to(cluster: &Cluster, node: usize) -> (String, AbortHandle) {
     let port = cluster.ports.brokers[node].0;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = format!("{node}={}", listener.local_addr().unwrap());
     let way = tokio::spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((mut from, _)) = listener.accept().await {
-            // A broker that is away refuses the connection.
+            // A broker that is down refuses the connection.
             let Ok(mut to) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else { continue };
             from.set_nodelay(true).unwrap();
             to.set_nodelay(true).unwrap();
@@ -55,14 +55,18 @@ async fn a_distant_leader_keeps_its_leadership() {
     move_last_away(&mut cluster).await;
     retry_scenario(async || {
         cluster.give(1, 0).await;
-        let answer = wait_until("broker 2 to have answered the leader", async || {
+        let response = wait_until("broker 2 to have answered the leader", async || {
             let ask = StepDownRequest { partition_id: 1, candidates: vec![2], ..Default::default() };
-            let answer = cluster.broker_service(0).step_down(ask).await.unwrap().into_inner();
-            if answer.result() == Code::NotReplicating { Err(format!("{answer:?}")) } else { Ok(answer) }
+            let response = cluster.broker_service(0).step_down(ask).await.unwrap().into_inner();
+            if response.result() == Code::NotReplicating {
+                Err(format!("{response:?}"))
+            } else {
+                Ok(response)
+            }
         })
         .await;
-        if answer.result() != Code::Transferred {
-            return Err(format!("{answer:?}"));
+        if response.result() != Code::Transferred {
+            return Err(format!("{response:?}"));
         }
         cluster.client().put("k", "v", None).await.unwrap();
         let leaders = leaders(&cluster.topology().await);
@@ -92,8 +96,8 @@ async fn a_stopping_broker_prefers_a_nearby_successor() {
         if leader == 1 {
             return Ok(());
         }
-        // If the writer gets no processor for long enough, there is no load, and the best broker is not too
-        // far away.
+        // If the writer gets no CPU for long enough, there is no load, and the best broker is not too far
+        // away.
         cluster.restart(0);
         cluster.wait_until_caught_up(0).await;
         Err(format!("broker {leader} leads"))
@@ -106,7 +110,8 @@ async fn a_leader_without_quorum_steps_down_for_its_follower() {
     let mut spec = Spec::new(5, 1);
     spec.replication_factor = 5;
     let mut cluster = Cluster::start(spec).await;
-    let ((to_leader, way), (from_leader, way_back)) = (way_to(&cluster, 0).await, way_to(&cluster, 2).await);
+    let ((to_leader, way), (from_leader, way_back)) =
+        (proxy_to(&cluster, 0).await, proxy_to(&cluster, 2).await);
     let near = near_brokers(&cluster);
     let seen_by = |node| {
         let mut brokers = near.clone();
@@ -131,7 +136,7 @@ async fn a_leader_without_quorum_steps_down_for_its_follower() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_without_inbound_connections_leads_nothing() {
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;
-    let (address, way) = way_to(&cluster, 0).await;
+    let (address, way) = proxy_to(&cluster, 0).await;
     let near = near_brokers(&cluster);
     let seen_by =
         |node| if node == 0 { near.clone() } else { [std::slice::from_ref(&address), &near[1..]].concat() };
@@ -139,8 +144,8 @@ async fn a_broker_without_inbound_connections_leads_nothing() {
     for node in [1, 2] {
         wait_until("a broker to be drained", async || {
             let drained = cluster.api(&format!("/cluster/v2/brokers/{node}/drain"));
-            let answer = http(Method::PUT, &drained).await?;
-            if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
+            let response = http(Method::PUT, &drained).await?;
+            if response.status == 200 { Ok(()) } else { Err(response.text()) }
         })
         .await;
     }
@@ -151,8 +156,8 @@ async fn a_broker_without_inbound_connections_leads_nothing() {
     let address = address.trim_start_matches("0=");
     wait_until("broker 1 to tell which address it cannot reach", async || {
         let log = cluster.brokers[1].log();
-        let told = log.lines().any(|line| line.contains("peer not reachable") && line.contains(address));
-        if told { Ok(()) } else { Err(log) }
+        let reported = log.lines().any(|line| line.contains("peer not reachable") && line.contains(address));
+        if reported { Ok(()) } else { Err(log) }
     })
     .await;
     cluster

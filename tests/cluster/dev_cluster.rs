@@ -33,16 +33,16 @@ async fn dev_starts_and_stops_a_cluster_without_restarting_brokers() {
     let args = ["dev", "--ports", "auto", "--output", "json", "--partitions", "4", "--data-dir"];
     let args = args.into_iter().map(Into::into).chain([data.clone().into_os_string()]);
     let mut dev = Process::start("dev", args, &folder.path().join("dev.log"));
-    let told = announcement(&mut dev).await;
+    let reported = announcement(&mut dev).await;
     for file in ["gateway.toml", "broker-0.toml", "broker-1.toml", "broker-2.toml"] {
         let config = std::fs::read_to_string(data.join(file)).unwrap();
         toml::from_str::<toml::Table>(&config).unwrap();
     }
-    assert_eq!(Path::new(told["dataDir"].as_str().unwrap()), data.canonicalize().unwrap());
-    let client = Client::new(Options::new([told["gateway"]["grpc"].as_str().unwrap()])).unwrap();
+    assert_eq!(Path::new(reported["dataDir"].as_str().unwrap()), data.canonicalize().unwrap());
+    let client = Client::new(Options::new([reported["gateway"]["grpc"].as_str().unwrap()])).unwrap();
     client.put("k", "v", None).await.unwrap();
 
-    let broker = &told["brokers"][0];
+    let broker = &reported["brokers"][0];
     assert_eq!(broker["nodeId"], 0);
     kill_process(pid(broker), Signal::KILL).unwrap();
     wait_until("dev to tell how the broker is started again", async || {
@@ -79,10 +79,10 @@ async fn dev_starts_and_stops_a_cluster_without_restarting_brokers() {
     assert!(refusal.contains("has a running cluster: gateway (process "), "{refusal}");
     assert_eq!(configuration(), before);
 
-    let gateway = pid(&told["gateway"]);
+    let gateway = pid(&reported["gateway"]);
     dev.signal(Signal::TERM);
     assert_eq!(dev.ended().await.code(), Some(0));
-    for member in [gateway, pid(&told["brokers"][1]), pid(&told["brokers"][2])] {
+    for member in [gateway, pid(&reported["brokers"][1]), pid(&reported["brokers"][2])] {
         assert!(test_kill_process(member).is_err(), "process {member:?} was left behind");
     }
     assert!(again.is_running(), "what dev did not start is not dev's to stop");

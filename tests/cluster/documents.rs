@@ -17,7 +17,7 @@ use tokio::sync::SemaphorePermit;
 
 use crate::dev_cluster::announcement;
 use crate::harness::{
-    PATIENCE, PATIENT_LEASE, PATIENT_STAGGER, Process, begin_again, require, shell, slot, wait_until,
+    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, require, retry_scenario, shell, slot, wait_until,
 };
 use crate::readme::{manual_paths, page_paths, page_text, parts};
 
@@ -73,7 +73,7 @@ impl DevCluster {
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path().join("data");
         // The machine may be busy, so use a long lease and stagger to keep elections predictable.
-        let timeouts = [("EVENKEEL_RAFT_LEASE", PATIENT_LEASE), ("EVENKEEL_RAFT_STAGGER", PATIENT_STAGGER)];
+        let timeouts = [("EVENKEEL_RAFT_LEASE", RELAXED_LEASE), ("EVENKEEL_RAFT_STAGGER", RELAXED_STAGGER)];
         let args = ["dev", "--ports", "auto", "--output", "json", "--data-dir"].map(OsString::from);
         let args = args.into_iter().chain([data.clone().into_os_string()]);
         let settings = timeouts.iter().map(|(name, value)| format!("{name}={value}").into());
@@ -114,8 +114,9 @@ impl DevCluster {
         let mut shell = shell(&command);
         shell.current_dir(self.folder.path().join("data"));
         shell.envs(self.variables.iter().map(|(name, value)| (name, value)));
-        let output = tokio::time::timeout(PATIENCE, shell.output()).await;
-        let output = output.unwrap_or_else(|_| panic!("{command} still runs after {PATIENCE:?}")).unwrap();
+        let output = tokio::time::timeout(WAIT_TIMEOUT, shell.output()).await;
+        let output =
+            output.unwrap_or_else(|_| panic!("{command} still runs after {WAIT_TIMEOUT:?}")).unwrap();
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
@@ -178,7 +179,7 @@ impl DevCluster {
 
 /// Runs a scenario on its own cluster, and retries it on a new one if it fails.
 async fn run_scenario(scenario: impl AsyncFn(&DevCluster) -> Result<(), String>) {
-    begin_again(async || {
+    retry_scenario(async || {
         let cluster = DevCluster::start().await;
         scenario(&cluster).await
     })
@@ -484,7 +485,7 @@ async fn security_page_creates_certificates_and_tokens() {
         if !makes.iter().any(|begin| command.starts_with(begin)) {
             continue;
         }
-        let output = tokio::time::timeout(PATIENCE, shell(&command).current_dir(&folder).output()).await;
+        let output = tokio::time::timeout(WAIT_TIMEOUT, shell(&command).current_dir(&folder).output()).await;
         let output = output.unwrap().unwrap();
         assert!(output.status.success(), "{command}: {output:?}");
         made += 1;

@@ -13,8 +13,8 @@ async fn drain(cluster: &Cluster, method: Method, node: u64) -> HttpResponse {
 }
 
 async fn broker(cluster: &Cluster, node: usize) -> Result<Value, String> {
-    let answer = http(Method::GET, &cluster.api("/cluster/v2/brokers")).await?;
-    Ok(answer.json()["brokers"][node].clone())
+    let response = http(Method::GET, &cluster.api("/cluster/v2/brokers")).await?;
+    Ok(response.json()["brokers"][node].clone())
 }
 
 async fn until_drained(cluster: &Cluster, node: usize) {
@@ -30,8 +30,8 @@ async fn until_explained(cluster: &Cluster, run: &Value) {
     wait_until("the drain in the history and in the audit", async || {
         let history = http(Method::GET, &cluster.api("/cluster/v2/rebalance/history")).await?.json();
         let audit = http(Method::GET, &cluster.api("/cluster/v2/audit")).await?.json();
-        let has = |told: &Value, list: &str, field: &str| {
-            let mut all = told[list].as_array().into_iter().flatten();
+        let has = |reported: &Value, list: &str, field: &str| {
+            let mut all = reported[list].as_array().into_iter().flatten();
             all.any(|one| one["rebalanceId"] == *run && one[field] == "drain")
         };
         let is_explained = has(&history, "rebalances", "policy") && has(&audit, "entries", "action");
@@ -53,10 +53,10 @@ async fn a_drain_survives_failures_and_restarts() {
     let load = Load::without_retries(cluster.records(), 4);
     load.progress(100).await;
 
-    let answer = drain(&cluster, Method::PUT, 1).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    let run = answer.json()["rebalanceId"].clone();
-    assert!(run.is_u64(), "{}", answer.text());
+    let response = drain(&cluster, Method::PUT, 1).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    let run = response.json()["rebalanceId"].clone();
+    assert!(run.is_u64(), "{}", response.text());
     until_drained(&cluster, 1).await;
     load.progress(100).await;
     let ledger = load.stop().await;
@@ -79,8 +79,8 @@ async fn a_drain_survives_failures_and_restarts() {
     cluster.restart(0);
     cluster.wait_until_caught_up(0).await;
 
-    // Another broker stops in an orderly way. It gives nothing to the drained one, although by priority that
-    // is next.
+    // Another broker stops gracefully. It gives nothing to the drained one, although by priority that is
+    // next.
     let came_to_lead = |cluster: &Cluster| cluster.brokers[1].log().matches(" loaded").count();
     let before = came_to_lead(&cluster);
     cluster.stop(2).await;
@@ -90,8 +90,8 @@ async fn a_drain_survives_failures_and_restarts() {
     cluster.restart(2);
     cluster.wait_until_caught_up(2).await;
 
-    let answer = drain(&cluster, Method::DELETE, 1).await;
-    assert_eq!((answer.status.as_u16(), &answer.json()["wasDrained"]), (200, &true.into()));
+    let response = drain(&cluster, Method::DELETE, 1).await;
+    assert_eq!((response.status.as_u16(), &response.json()["wasDrained"]), (200, &true.into()));
     assert_eq!(leads_per_broker(&cluster.topology().await)[1], 0, "nothing moves back by itself");
     assert_eq!(cluster.rebalance().await.header("rebalance-status"), Some("started"));
     let topology = cluster.rebalance_until_balanced().await;
@@ -104,8 +104,8 @@ async fn a_drained_broker_leads_if_nobody_else_can() {
     spec.replication_factor = 1;
     let cluster = Cluster::start(spec).await;
     // Each partition has one replica, so nobody can take over.
-    let answer = drain(&cluster, Method::PUT, 1).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
+    let response = drain(&cluster, Method::PUT, 1).await;
+    assert_eq!(response.status, 200, "{}", response.text());
     let shown = broker(&cluster, 1).await.unwrap();
     assert_eq!((&shown["drained"], &shown["leaders"]), (&true.into(), &1.into()), "{shown}");
     cluster.client().put("k", "still served", None).await.unwrap();

@@ -6,57 +6,58 @@ use evenkeel_protocol::partition_of;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RebalanceApi, Spec, partition_of as told_of, pending,
+    Cluster, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RebalanceApi, Spec, partition_of as reported_for, pending,
     retry_scenario, wait_until,
 };
 
 /// Results that a busy machine alone may cause: a leader that is silent for a moment, or a transfer that
 /// takes longer than writes may wait.
-const BY_CHANCE: [&str; 4] =
+const SPURIOUS_RESULTS: [&str; 4] =
     ["NO_RESPONSE", "PAUSE_FAILED", "REPLICATION_TIMED_OUT", "TIMEOUT_NOW_EXHAUSTED"];
 
 /// For each partition: the result, who should lead, from whom to whom, the reason, and the lag that the plan
 /// saw.
-type Told = BTreeMap<u64, [Value; 7]>;
+type Report = BTreeMap<u64, [Value; 7]>;
 
 /// What `shown` says about every partition of `run`. A planned move counts as one that was made.
-fn told(shown: &Value, run: &Value) -> Told {
+fn reported(shown: &Value, run: &Value) -> Report {
     let partitions = run["partitions"].as_array().unwrap().iter();
-    let told = |partition: &Value| {
+    let reported = |partition: &Value| {
         let id = partition["partitionId"].as_u64().unwrap();
-        let told = told_of(shown, u32::try_from(id).unwrap());
-        let result = if told["result"].is_null() { json!("TRANSFERRED") } else { told["result"].clone() };
+        let reported = reported_for(shown, u32::try_from(id).unwrap());
+        let result =
+            if reported["result"].is_null() { json!("TRANSFERRED") } else { reported["result"].clone() };
         let rest = ["desiredLeader", "from", "to", "reason", "lagEntries", "lagBytes"];
-        let [desired, from, to, reason, entries, bytes] = rest.map(|field| told[field].clone());
+        let [desired, from, to, reason, entries, bytes] = rest.map(|field| reported[field].clone());
         (id, [result, desired, from, to, reason, entries, bytes])
     };
-    partitions.map(told).collect()
+    partitions.map(reported).collect()
 }
 
 /// Makes a dry run and then a run of the same request, and returns what both report. Transfers are attempted
-/// only once. Returns an error if chance got in the way of either.
-async fn planned_and_run(api: &RebalanceApi, body: &Value) -> Result<(Told, Told, Value), String> {
+/// only once. Returns an error if either had a spurious result.
+async fn planned_and_run(api: &RebalanceApi, body: &Value) -> Result<(Report, Report, Value), String> {
     let mut body = body.clone();
     body["maxTransferAttempts"] = json!(1);
     let planned = api.dry_run(&body).await;
     let run = api.run_to_the_end(&body).await;
-    let (planned, done) = (told(&planned, &run), told(&run, &run));
-    let by_chance = |told: &[Value; 7]| BY_CHANCE.iter().any(|result| told[0] == *result);
-    if planned.values().chain(done.values()).any(by_chance) {
+    let (planned, done) = (reported(&planned, &run), reported(&run, &run));
+    let spurious = |reported: &[Value; 7]| SPURIOUS_RESULTS.iter().any(|result| reported[0] == *result);
+    if planned.values().chain(done.values()).any(spurious) {
         return Err(format!("{planned:?}\n{run}"));
     }
     Ok((planned, done, run))
 }
 
-/// The results of the partitions that were not already led as wanted.
-fn results(told: &Told) -> Vec<(u64, &str)> {
-    let results = told.iter().map(|(partition, told)| (*partition, told[0].as_str().unwrap()));
+/// The results of the partitions that were not already balanced.
+fn results(reported: &Report) -> Vec<(u64, &str)> {
+    let results = reported.iter().map(|(partition, reported)| (*partition, reported[0].as_str().unwrap()));
     results.filter(|(_, result)| *result != "ALREADY_LEADER").collect()
 }
 
 /// What kept each partition from moving, or why it moved.
-fn reasons(told: &Told) -> Vec<&Value> {
-    told.values().map(|told| &told[4]).collect()
+fn reasons(reported: &Report) -> Vec<&Value> {
+    reported.values().map(|reported| &reported[4]).collect()
 }
 
 /// Writes this many values of 1 KiB to a partition.
@@ -69,7 +70,7 @@ async fn write_to(cluster: &Cluster, partition: u32, values: usize) {
     futures::future::try_join_all(writes).await.unwrap();
 }
 
-/// The primaries of partitions 1 to 8 are brokers 0, 1, 2, 3, 0, 1, 2, 3. Broker 3 is away.
+/// The preferred leaders of partitions 1 to 8 are brokers 0, 1, 2, 3, 0, 1, 2, 3. Broker 3 is down.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_matches_the_run_with_a_broker_down() {
     let spec = Spec::new(4, 8)
@@ -98,7 +99,7 @@ async fn a_dry_run_matches_the_run_with_a_broker_down() {
     assert_eq!(planned, done, "{run}");
     let expected = [(1, "TRANSFERRED"), (4, "UNREACHABLE"), (8, "TRANSFERRED")];
     assert_eq!((done.len(), results(&done)), (8, expected.to_vec()), "{run}");
-    assert_eq!(told_of(&run, 8)["to"], "1", "the next best: {run}");
+    assert_eq!(reported_for(&run, 8)["to"], "1", "the next best: {run}");
 
     // Once more: only what cannot be done is left.
     let again = async |body: Value| retry_scenario(async || planned_and_run(&api, &body).await).await;
@@ -115,7 +116,8 @@ async fn a_dry_run_matches_the_run_with_a_broker_down() {
     assert_eq!((done.len(), &done[&7][0]), (4, &json!("ALREADY_LEADER")), "{run}");
 }
 
-/// The leader finds out that the primary hangs, unless the pause is noticed before the run is planned.
+/// The leader finds out that the preferred leader hangs, unless the pause is noticed before the run is
+/// planned.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_run_reports_the_next_best_when_its_target_hangs() {
     // Broker 0 leads the system group, and is never paused.
@@ -131,9 +133,10 @@ async fn a_run_reports_the_next_best_when_its_target_hangs() {
     cluster.pause(1);
     let run = api.run_to_the_end(&json!({})).await;
     cluster.resume(1);
-    let partition = told_of(&run, 1);
-    let told = ["result", "reason", "currentLeader", "desiredLeader"].map(|field| partition[field].as_str());
-    assert_eq!(told, ["TRANSFERRED", "PRIMARY_UNREACHABLE", "2", "2"].map(Some), "{run}");
+    let partition = reported_for(&run, 1);
+    let reported =
+        ["result", "reason", "currentLeader", "desiredLeader"].map(|field| partition[field].as_str());
+    assert_eq!(reported, ["TRANSFERRED", "PRIMARY_UNREACHABLE", "2", "2"].map(Some), "{run}");
     assert_eq!(run["result"], "COMPLETED", "{run}");
 }
 
@@ -164,8 +167,8 @@ async fn a_dry_run_detects_lagging_and_hung_targets() {
         cluster.wait_until_caught_up(2).await;
 
         let (planned, done, run) = hanging?;
-        // Broker 0 is well, but on a busy machine a single attempt may not be enough.
-        if [&planned, &done].iter().any(|told| told[&2][0] != "TRANSFERRED") {
+        // Broker 0 is healthy, but on a busy machine a single attempt may not be enough.
+        if [&planned, &done].iter().any(|reported| reported[&2][0] != "TRANSFERRED") {
             return Err(format!("partition 2 was not moved at once: {planned:?}\n{run}"));
         }
         assert_eq!(results(&planned), results(&done), "{planned:?}\n{run}");

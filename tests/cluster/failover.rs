@@ -102,14 +102,14 @@ async fn a_restart_within_the_lease_grants_no_vote() {
         leadership_transfer,
         pre_vote: true,
     };
-    let answer = async |leadership_transfer| {
+    let response = async |leadership_transfer| {
         let mut broker =
             RaftClient::connect(format!("http://127.0.0.1:{port}")).await.map_err(|e| e.to_string())?;
-        let answer = broker.vote(asks(leadership_transfer)).await.map_err(|e| e.to_string())?;
-        Ok::<bool, String>(answer.into_inner().granted)
+        let response = broker.vote(asks(leadership_transfer)).await.map_err(|e| e.to_string())?;
+        Ok::<bool, String>(response.into_inner().granted)
     };
-    let granted = wait_until("the broker to answer", async || answer(false).await).await;
+    let granted = wait_until("the broker to answer", async || response(false).await).await;
     assert!(!granted, "its leader may be reading by lease");
-    assert!(answer(true).await.unwrap(), "a leader that hands over reads no more");
+    assert!(response(true).await.unwrap(), "a leader that hands over reads no more");
     cluster.resume(0);
 }

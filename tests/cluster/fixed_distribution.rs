@@ -30,9 +30,9 @@ async fn no_rebalance_without_preferred_leaders() {
     let first = leaders(&topology)[&1];
     cluster.stop(usize::try_from(first).unwrap()).await;
     let before = leaders(&cluster.wait_until_failed_over(first).await);
-    let answer = cluster.rebalance().await;
-    assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0));
-    assert_eq!(answer.header("rebalance-status"), Some("refused"));
+    let response = cluster.rebalance().await;
+    assert_eq!((response.status.as_u16(), response.body.len()), (200, 0));
+    assert_eq!(response.header("rebalance-status"), Some("refused"));
     assert!(cluster.gateways[0].log().contains("rebalance refused"));
     cluster.client().put("k", "v", None).await.unwrap();
     assert_eq!(leaders(&cluster.topology().await), before);

@@ -1,6 +1,6 @@
-//! A disk whose syncs fail, with real processes: a library that is loaded before all others makes fsync and
-//! fdatasync fail once a certain file exists. The broker stops, and acknowledges nothing afterwards. While
-//! another file exists, syncs do not return, and other brokers take over.
+//! A disk whose syncs fail, with real processes: a preloaded library makes fsync and fdatasync fail once a
+//! certain file exists. The broker stops, and acknowledges nothing afterwards. While another file exists,
+//! syncs do not return, and other brokers take over.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -70,7 +70,7 @@ async fn with_hanging_syncs(cluster: &mut Cluster, node: usize, folder: &Path) -
     flag
 }
 
-/// Checks that the broker has ended by itself and says why.
+/// Checks that the broker has exited on its own and says why.
 async fn assert_stopped(broker: &mut Process) {
     let status = broker.ended().await;
     let log = broker.log();
@@ -84,7 +84,7 @@ async fn assert_stopped(broker: &mut Process) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_fsync_stops_the_broker() {
     let folder = tempfile::tempdir().unwrap();
-    // The write that fails gets no answer for as long as that.
+    // The write that fails gets no response for as long as that.
     let spec = Spec::new(1, 1).gateway("routing.park_timeout", "1s");
     let mut cluster = Cluster::start(spec).await;
     let flag = with_failing_syncs(&mut cluster, folder.path()).await;
@@ -170,7 +170,7 @@ async fn a_hung_fsync_moves_active_and_quiesced_leaders() {
     let folder = tempfile::tempdir().unwrap();
     let (cluster, flag) = led_by_one_whose_syncs_may_hang(6, folder.path()).await;
     std::fs::write(&flag, "").unwrap();
-    // More than may wait in memory for a disk. It all goes to one partition, so that the others rest.
+    // More than may wait in memory for a disk. It all goes to one partition, so that the others quiesce.
     let client = cluster.client();
     let writes = (0..40).map(|_| client.put("large", vec![b'x'; 900_000], None));
     futures::future::try_join_all(writes).await.unwrap();

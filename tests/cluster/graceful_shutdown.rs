@@ -40,8 +40,8 @@ async fn a_stopping_broker_transfers_its_leaders_first() {
     cluster.rebalance_until_balanced().await;
 }
 
-/// A rebalance may give the primary time to catch up. A leader that is asked to stop meanwhile has no such
-/// time.
+/// A rebalance may give the preferred leader time to catch up. A leader that is asked to stop meanwhile has
+/// no such time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_broker_abandons_a_slow_successor() {
     let spec = Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", ENDLESS_LEASE);
@@ -66,17 +66,17 @@ async fn a_stopping_broker_abandons_a_slow_successor() {
         };
         async move { leader.step_down(request).await.map(tonic::Response::into_inner) }
     };
-    let until_told = async |what: &str, to: u64, expected: StepDown| {
+    let until_reported = async |what: &str, to: u64, expected: StepDown| {
         wait_until(what, async || {
-            let answer = step_down(to, 1).await.map_err(|status| status.to_string())?;
-            if answer.result() == expected { Ok(()) } else { Err(format!("{answer:?}")) }
+            let response = step_down(to, 1).await.map_err(|status| status.to_string())?;
+            if response.result() == expected { Ok(()) } else { Err(format!("{response:?}")) }
         })
         .await;
     };
-    until_told("broker 2 to be waited for", 2, StepDown::ReplicationTimedOut).await;
+    until_reported("broker 2 to be waited for", 2, StepDown::ReplicationTimedOut).await;
     tokio::spawn(step_down(2, 60_000));
     // To a broker that does not exist: all that matters is whether the transfer could begin.
-    until_told("a transfer to be under way", 99, StepDown::TransferInProgress).await;
+    until_reported("a transfer to be under way", 99, StepDown::TransferInProgress).await;
 
     cluster.brokers[1].signal(Signal::TERM);
     assert_eq!(cluster.brokers[1].ended().await.code(), Some(0));
@@ -88,8 +88,8 @@ async fn a_stopping_gateway_turns_unready_and_keeps_serving() {
     let mut cluster = Cluster::start_balanced(Spec::new(1, 1).gateway("network.leave_delay", "5s")).await;
     cluster.gateways[0].signal(Signal::TERM);
     wait_until("the gateway not to be ready", async || {
-        let answer = http(Method::GET, &cluster.monitoring("/actuator/health/readiness")).await?;
-        if answer.status == 503 { Ok(()) } else { Err(answer.text()) }
+        let response = http(Method::GET, &cluster.monitoring("/actuator/health/readiness")).await?;
+        if response.status == 503 { Ok(()) } else { Err(response.text()) }
     })
     .await;
     // On a new connection.
@@ -158,8 +158,8 @@ async fn broker_that_logs_to(file: &str, folder: &Path) -> Process {
     let started = format!("http://127.0.0.1:{}/actuator/health/startup", ports.brokers[0].1);
     wait_until("the broker to have started", async || {
         assert!(broker.is_running());
-        let answer = http(Method::GET, &started).await?;
-        if answer.status.is_success() { Ok(()) } else { Err(answer.text()) }
+        let response = http(Method::GET, &started).await?;
+        if response.status.is_success() { Ok(()) } else { Err(response.text()) }
     })
     .await;
     broker

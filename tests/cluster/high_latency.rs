@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::connectivity::near_brokers;
 use crate::harness::{Cluster, HeldRun, Spec, all_led, retry_scenario, set, wait_until};
-use crate::quiescence::{appends, wait_until_all_rest};
-use crate::run_takeover::carried_on;
+use crate::quiescence::{appends, wait_until_quiesced};
+use crate::run_takeover::wait_for_takeover;
 
 /// Delay from one broker to another.
-pub const WAY: Duration = Duration::from_millis(60);
+pub const BROKER_DELAY: Duration = Duration::from_millis(60);
 /// Delay from a gateway to any broker.
-const WAY_FROM_GATEWAY: Duration = Duration::from_millis(150);
-/// How many pieces of a connection's data may be under way.
+const GATEWAY_DELAY: Duration = Duration::from_millis(150);
+/// How many pieces of a connection's data may be in flight.
 const PIECES_MAX: usize = 4_096;
 /// What a slow link carries: 8 Mbit/s.
 const NARROW_BYTES_PER_S: f64 = 1e6;
@@ -39,7 +39,7 @@ async fn brokers_behind(cluster: &Cluster, way: Duration, bytes_per_s: f64) -> V
         far.push(format!("{node}={}", listener.local_addr().unwrap()));
         tokio::spawn(async move {
             while let Ok((from, _)) = listener.accept().await {
-                // A broker that is away refuses the connection.
+                // A broker that is down refuses the connection.
                 let Ok(to) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else { continue };
                 from.set_nodelay(true).unwrap();
                 to.set_nodelay(true).unwrap();
@@ -61,7 +61,7 @@ fn reaches(config_file: &Path, brokers: &[String]) {
 
 /// Puts long distances between the brokers, but not between them and the gateways.
 async fn move_apart(cluster: &mut Cluster) {
-    let far = far_brokers(cluster, WAY).await;
+    let far = far_brokers(cluster, BROKER_DELAY).await;
     reroute(cluster, |_| far.clone()).await;
 }
 
@@ -103,7 +103,8 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Duration, b
 
 #[tokio::test(flavor = "multi_thread")]
 async fn distant_brokers_serve_after_idling() {
-    // A busy machine sends heartbeats so late that the last one has been answered, and partitions might rest.
+    // A busy machine sends heartbeats so late that the last one has been answered, and partitions might
+    // quiesce.
     let mut cluster = Cluster::start(Spec::new(3, 3).broker("raft.rest_after", "0s")).await;
     move_apart(&mut cluster).await;
     let client = cluster.client();
@@ -124,7 +125,7 @@ async fn distant_brokers_serve_after_idling() {
 async fn distant_brokers_quiesce() {
     let mut cluster = Cluster::start(Spec::new(3, 12).broker("raft.heartbeat_interval", "200ms")).await;
     move_apart(&mut cluster).await;
-    wait_until_all_rest(&cluster, &[0, 1, 2]).await;
+    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,7 +138,7 @@ async fn a_broker_catches_up_over_a_slow_link() {
     let client = cluster.client();
     cluster.kill(2);
     // One request for each partition: together they take longer than a silent broker is believed to be alive,
-    // and longer than an answer is waited for.
+    // and longer than a response is waited for.
     let put = |i| client.put(format!("k{i}"), vec![b'v'; 64 << 10], None);
     futures::stream::iter(0..PARTITIONS * 4)
         .map(put)
@@ -153,7 +154,7 @@ async fn a_broker_catches_up_over_a_slow_link() {
 async fn a_distant_gateway_runs_cancels_and_takes_over() {
     const FAR: usize = 1;
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
-    let far = far_brokers(&cluster, WAY_FROM_GATEWAY).await;
+    let far = far_brokers(&cluster, GATEWAY_DELAY).await;
     cluster.gateways[FAR].kill();
     reaches(&cluster.config_file(0).with_file_name("gateway-1.toml"), &far);
     cluster.gateways[FAR].restart();
@@ -162,7 +163,7 @@ async fn a_distant_gateway_runs_cancels_and_takes_over() {
 
     retry_scenario(async || {
         cluster.give(1, 1).await;
-        // A new leader that has not heard from its followers yet hands over to nobody.
+        // A new leader that has not heard from its followers yet transfers leadership to nobody.
         cluster.wait_until_caught_up(0).await;
         let run = api.run_to_the_end(&json!({})).await;
         if run["result"] == "COMPLETED" { Ok(()) } else { Err(run.to_string()) }
@@ -170,17 +171,17 @@ async fn a_distant_gateway_runs_cancels_and_takes_over() {
     .await;
     cluster.wait_until_balanced().await;
 
-    // The record of the run under way changes more often than this gateway can read and write it.
+    // The record of the run in progress changes more often than this gateway can read and write it.
     let held = HeldRun::start(&mut cluster, 0).await;
     assert!(api.cancel().await);
     let run = api.finished(held.id).await;
     assert_eq!((&run["result"], &run["cancelRequested"]), (&json!("CANCELLED"), &json!(true)), "{run}");
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
 
     let held = HeldRun::start(&mut cluster, 0).await;
     cluster.gateways[0].kill();
-    carried_on(&cluster, FAR).await;
-    HeldRun::let_go(&mut cluster);
+    wait_for_takeover(&cluster, FAR).await;
+    HeldRun::release(&mut cluster);
     let run = api.finished(held.id).await;
     assert_eq!(run["result"], "COMPLETED", "{run}");
 }

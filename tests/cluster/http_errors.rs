@@ -9,10 +9,10 @@ use crate::harness::{Cluster, HttpResponse, Spec, send};
 const TOO_LARGE_BYTES: usize = (2 << 20) + 1;
 
 /// Checks for an RFC 9457 problem.
-fn assert_problem(answer: &HttpResponse, status: u16, what: &str) {
-    assert_eq!(answer.status, status, "{what}: {}", answer.text());
-    assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{what}");
-    let body = answer.json();
+fn assert_problem(response: &HttpResponse, status: u16, what: &str) {
+    assert_eq!(response.status, status, "{what}: {}", response.text());
+    assert_eq!(response.header("content-type"), Some("application/problem+json"), "{what}");
+    let body = response.json();
     assert_eq!(body["status"], status, "{what}: {body}");
     for member in ["type", "title", "detail", "instance"] {
         assert!(body[member].as_str().is_some_and(|text| !text.is_empty()), "{what}: {member} in {body}");
@@ -23,9 +23,9 @@ fn assert_problem(answer: &HttpResponse, status: u16, what: &str) {
 }
 
 /// Checks for an error in ESC's format.
-fn assert_esc_error(answer: &HttpResponse, status: u16, what: &str) {
-    assert_eq!(answer.status, status, "{what}: {}", answer.text());
-    let body = answer.json();
+fn assert_esc_error(response: &HttpResponse, status: u16, what: &str) {
+    assert_eq!(response.status, status, "{what}: {}", response.text());
+    let body = response.json();
     assert_eq!(body.as_object().unwrap().len(), 1, "{what}: {body}");
     assert_eq!(body["error"]["error_code"], status, "{what}: {body}");
     assert!(
@@ -62,10 +62,10 @@ async fn errors_have_the_shape_of_their_port() {
         (Method::POST, format!("{broker}/actuator/health"), "", 405),
     ];
     for (method, url, body, status) in cases {
-        let answer = send(method.clone(), &url, &[], body.to_owned()).await.unwrap();
-        assert_problem(&answer, status, &format!("{method} {url}"));
+        let response = send(method.clone(), &url, &[], body.to_owned()).await.unwrap();
+        assert_problem(&response, status, &format!("{method} {url}"));
         if status == 405 {
-            assert!(answer.header("allow").is_some(), "{method} {url}: {:?}", answer.headers);
+            assert!(response.header("allow").is_some(), "{method} {url}: {:?}", response.headers);
         }
     }
     let esc = [
@@ -74,15 +74,15 @@ async fn errors_have_the_shape_of_their_port() {
         (Method::GET, "/ESCManager/internal/ownership/pause", 405),
     ];
     for (method, path, status) in esc {
-        let answer = send(method.clone(), &api(path), &[], String::new()).await.unwrap();
-        assert_esc_error(&answer, status, &format!("{method} {path}"));
+        let response = send(method.clone(), &api(path), &[], String::new()).await.unwrap();
+        assert_esc_error(&response, status, &format!("{method} {path}"));
         if status == 405 {
-            assert!(answer.header("allow").is_some(), "{method} {path}: {:?}", answer.headers);
+            assert!(response.header("allow").is_some(), "{method} {path}: {:?}", response.headers);
         }
     }
     // Zeebe's contract defines no errors.
-    let answer = send(Method::POST, &monitoring("/actuator/rebalance"), &[], "{".to_owned()).await.unwrap();
-    assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0));
+    let response = send(Method::POST, &monitoring("/actuator/rebalance"), &[], "{".to_owned()).await.unwrap();
+    assert_eq!((response.status.as_u16(), response.body.len()), (200, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::harness::{Cluster, Spec, all_led, evenkeel_with, set, wait_until};
 
-/// Waits until the cluster has a UUID and every data folder has it, at this version.
+/// Waits until the cluster has a UUID and every data directory has it, at this version.
 pub async fn identified(cluster: &Cluster, version: &str) -> String {
     let has_uuid = |seen: &TopologyResponse| !seen.cluster_uuid.is_empty() && seen.cluster_version == version;
     let uuid = cluster.wait_for("a cluster UUID", has_uuid).await.cluster_uuid;
@@ -53,7 +53,7 @@ pub fn configure(cluster: &Cluster, node: usize, key: &str, value: impl Into<tom
     std::fs::write(file, table.to_string()).unwrap();
 }
 
-/// Puts a copy of one folder in the place of another.
+/// Puts a copy of one directory in the place of another.
 pub fn copy_over(from: &Path, to: &Path) {
     if to.exists() {
         std::fs::remove_dir_all(to).unwrap();
@@ -82,7 +82,7 @@ async fn count(cluster: &Cluster, prefix: &str) -> usize {
     found
 }
 
-/// The last broker's folder from another cluster of the same name and shape, and that cluster's UUID.
+/// The last broker's directory from another cluster of the same name and shape, and that cluster's UUID.
 async fn foreign_volume(spec: &Spec) -> (tempfile::TempDir, String) {
     let mut cluster = Cluster::start(spec.clone()).await;
     let uuid = identified(&cluster, "0.2").await;

@@ -1,5 +1,4 @@
-//! Leadership moves: the old owner ends what it did as leader, the new one begins, and watchers are told at
-//! once.
+//! Leader changes: the old leader's scope ends, the new one's begins, and watchers are notified at once.
 
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::internal::v1::{
@@ -47,27 +46,27 @@ async fn a_transfer_ends_the_leader_scope_and_raises_the_epoch() {
     assert!(matches!(&first, Event::Snapshot(view) if view.partitions == [before]), "{first:?}");
     let watch = watch_at(&cluster, 0).await;
 
-    let answer = wait_until("broker 1 to take over", async || {
+    let response = wait_until("broker 1 to take over", async || {
         // It may have done so after the last attempt was given up.
         cluster.give(1, 0).await;
         let request = StepDownRequest { partition_id: 1, candidates: vec![1], ..Default::default() };
-        let answer = cluster.broker_service(0).step_down(request).await.unwrap().into_inner();
-        if answer.result() == Code::Transferred { Ok(answer) } else { Err(format!("{answer:?}")) }
+        let response = cluster.broker_service(0).step_down(request).await.unwrap().into_inner();
+        if response.result() == Code::Transferred { Ok(response) } else { Err(format!("{response:?}")) }
     })
     .await;
-    let phases = answer.phases.unwrap();
-    assert!(phases.probe_us > 0 && phases.election_us > 0, "{answer:?}");
+    let phases = response.phases.unwrap();
+    assert!(phases.probe_us > 0 && phases.election_us > 0, "{response:?}");
     let gap = phases.freeze_us..=phases.freeze_us + phases.election_us + 1;
-    assert!(gap.contains(&answer.frozen_us), "the gap lies within freeze and election: {answer:?}");
-    println!("phases of a transfer without load: {phases:?}, gap {} µs", answer.frozen_us);
+    assert!(gap.contains(&response.frozen_us), "the gap lies within freeze and election: {response:?}");
+    println!("phases of a transfer without load: {phases:?}, gap {} µs", response.frozen_us);
 
     end_of(watch).await;
     let changed = loop {
         match tokio::time::timeout(WAIT_TIMEOUT, topology.next()).await.unwrap().unwrap() {
             Event::LeaderChanged(changed @ LeaderChanged { leader: Some(1), .. }) => break changed,
-            // A target that stood for election and did not win has cost the old leader its term.
+            // A target that campaigned and did not win has cost the old leader its term.
             Event::LeaderChanged(LeaderChanged { leader: None | Some(0), .. }) => {}
-            // A broker that was held up for seconds counted as away.
+            // A broker that was held up for seconds counted as down.
             Event::BrokerChanged(_) => {}
             other => panic!("{other:?}"),
         }
@@ -111,7 +110,7 @@ async fn a_deposed_leader_ends_its_watches_on_resuming() {
     let after = cluster.wait_until_failed_over(0).await.partitions[0];
     assert!(after.epoch.unwrap().term > before.term);
     cluster.resume(0);
-    let told = end_of(watch).await;
-    assert!(told.term > before.term, "{told:?}");
-    assert_ne!(told.leader, Some(0));
+    let reported = end_of(watch).await;
+    assert!(reported.term > before.term, "{reported:?}");
+    assert_ne!(reported.leader, Some(0));
 }

@@ -13,13 +13,13 @@ use crate::harness::{Cluster, Spec, leaders, set};
 use crate::high_latency::reroute;
 
 /// A link to a broker. While it is closed nothing moves on it, although no connection ends.
-async fn way_to(cluster: &Cluster, node: usize, open: &watch::Receiver<bool>) -> String {
+async fn proxy_to(cluster: &Cluster, node: usize, open: &watch::Receiver<bool>) -> String {
     let (port, open) = (cluster.ports.brokers[node].0, open.clone());
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = format!("{node}={}", listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((from, _)) = listener.accept().await {
-            // A broker that is away refuses the connection.
+            // A broker that is down refuses the connection.
             let Ok(to) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else { continue };
             from.set_nodelay(true).unwrap();
             to.set_nodelay(true).unwrap();
@@ -45,7 +45,7 @@ async fn lease_reads_use_the_followers_shorter_lease() {
     let (open, is_open) = watch::channel(true);
     let mut ways = Vec::new();
     for node in 0..3 {
-        ways.push(way_to(&cluster, node, &is_open).await);
+        ways.push(proxy_to(&cluster, node, &is_open).await);
     }
     let near: Vec<_> =
         (0..3).map(|node| format!("{node}=127.0.0.1:{}", cluster.ports.brokers[node].0)).collect();
@@ -67,6 +67,6 @@ async fn lease_reads_use_the_followers_shorter_lease() {
     cluster.wait_for("another leader", |seen| leaders(seen).get(&1).is_some_and(|node| *node != 0)).await;
     client.put("k", "new", None).await.unwrap();
     let get = BrokerGetRequest { partition_id: 1, key: "k".into(), stale: false };
-    let answer = cluster.broker_service(0).get(get).await.unwrap().into_inner().result;
-    assert!(matches!(answer, Some(HttpResponse::NotLeader(_))), "{answer:?}");
+    let response = cluster.broker_service(0).get(get).await.unwrap().into_inner().result;
+    assert!(matches!(response, Some(HttpResponse::NotLeader(_))), "{response:?}");
 }

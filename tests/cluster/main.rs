@@ -1,7 +1,7 @@
 //! Evenkeel as its users see it: real broker and gateway processes, real disks, real signals.
 //!
-//! Each module tells one story. `harness` starts clusters on their own ports and limits how many run at once.
-//! Every wait is for a condition, with a deadline that reports what was last seen.
+//! Each module covers one topic. `harness` starts clusters on their own ports and limits how many run at
+//! once. Every wait is for a condition, with a deadline that reports what was last seen.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod automatic;

@@ -39,7 +39,7 @@ async fn zeebes_dashboard_metrics_are_exported() {
     let spec = Spec::new(3, 1).broker("raft.snapshot_after_entries", 20).broker("raft.log_entries_kept", 5);
     let mut cluster = Cluster::start_balanced(spec).await;
     let client = cluster.client();
-    // A snapshot to a broker that was away, and an election after a timeout: some metrics report nothing
+    // A snapshot to a broker that was down, and an election after a timeout: some metrics report nothing
     // else.
     cluster.kill(2);
     let writes = (0..LOG_ENTRIES_LOST).map(|i| client.put(format!("k{i}"), "v", None));

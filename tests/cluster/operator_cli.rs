@@ -27,7 +27,7 @@ impl Operator {
         evenkeel(words.iter().map(|word| (*word).to_owned()).chain(self.place.iter().cloned())).await
     }
 
-    /// Runs a command that must end with this exit code, and returns what it prints.
+    /// Runs a command that must exit with this exit code, and returns what it prints.
     async fn ends(&self, words: &[&str], code: i32) -> (String, String) {
         let output = self.run(words).await;
         assert_eq!(output.status.code(), Some(code), "{words:?}: {output:?}");
@@ -67,22 +67,22 @@ async fn failures_have_exit_codes_and_remedies() {
 
     cluster.stop(0).await;
     cluster.wait_until_failed_over(0).await;
-    let (_, told) = operator.ends(&["health"], 10).await;
+    let (_, reported) = operator.ends(&["health"], 10).await;
     assert!(
-        told.contains("degraded: broker 0 does not answer") && told.contains("next: `evenkeel"),
-        "{told}"
+        reported.contains("degraded: broker 0 does not answer") && reported.contains("next: `evenkeel"),
+        "{reported}"
     );
     operator.ends(&["health", "--wait-healthy", "--for", "100ms"], 5).await;
     operator.ends(&["check"], 1).await;
     operator.ends(&["check", "--format", "json"], 10).await;
-    let (text, told) = operator.ends(&["probe", "restart", "1"], 10).await;
-    assert!(text.contains("start broker 0 first") && told.contains("--wait"), "{text}{told}");
+    let (text, reported) = operator.ends(&["probe", "restart", "1"], 10).await;
+    assert!(text.contains("start broker 0 first") && reported.contains("--wait"), "{text}{reported}");
 
     cluster.restart(0);
     cluster.wait_until_caught_up(0).await;
     operator.ends(&["health", "--wait-healthy"], 0).await;
-    let (_, told) = operator.ends(&["health", "--balanced"], 11).await;
-    assert!(told.contains("`evenkeel rebalance`"), "{told}");
+    let (_, reported) = operator.ends(&["health", "--balanced"], 11).await;
+    assert!(reported.contains("`evenkeel rebalance`"), "{reported}");
     let (gauges, _) = operator.ends(&["check", "--format", "prometheus"], 11).await;
     assert!(gauges.contains("\nevenkeel_check_balanced 0\n"), "{gauges}");
 
@@ -101,8 +101,8 @@ async fn failures_have_exit_codes_and_remedies() {
     let misplaced = operator.json(&["partitions", "list", "--misplaced"]).await;
     assert_eq!(misplaced.as_array().map(Vec::len), Some(1), "{misplaced}");
 
-    let (_, told) = operator.ends(&["partitions", "transfer", &partition, "--to", "7"], 2).await;
-    assert!(!told.is_empty());
+    let (_, reported) = operator.ends(&["partitions", "transfer", &partition, "--to", "7"], 2).await;
+    assert!(!reported.is_empty());
     operator.ends(&["partitions", "transfer", &partition, "--to", "0"], 0).await;
     operator.ends(&["health", "--balanced", "--wait-healthy"], 0).await;
     let (text, _) = operator.ends(&["rebalance", "status"], 0).await;
@@ -111,8 +111,8 @@ async fn failures_have_exit_codes_and_remedies() {
     assert_eq!(history[0]["results"]["TRANSFERRED"], 1, "{history}");
     let (text, _) = operator.ends(&["rebalance", "cancel"], 0).await;
     assert!(text.contains("no rebalance was under way"), "{text}");
-    let (_, told) = operator.ends(&["partitions", "describe", "9"], 1).await;
-    assert!(told.contains("evenkeel partitions list"), "{told}");
+    let (_, reported) = operator.ends(&["partitions", "describe", "9"], 1).await;
+    assert!(reported.contains("evenkeel partitions list"), "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,12 +165,12 @@ async fn doctor_finds_the_failure_and_bundles_no_secret() {
     std::fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     let bundle = folder.path().join("bundle.tar.gz");
     let words = ["doctor", "--bundle", bundle.to_str().unwrap(), "--token-file", token.to_str().unwrap()];
-    // A broker that is silent for a second counts as away.
+    // A broker that is silent for a second counts as down.
     let text = wait_until("nothing to be wrong", async || {
         let output = operator.run(&words).await;
         let text = String::from_utf8(output.stdout).unwrap();
-        let is_well = output.status.success() && text.contains("broker 2 is safe to restart");
-        if is_well { Ok(text) } else { Err(text) }
+        let is_healthy = output.status.success() && text.contains("broker 2 is safe to restart");
+        if is_healthy { Ok(text) } else { Err(text) }
     })
     .await;
     assert_lines_up(&text);
@@ -197,8 +197,8 @@ async fn doctor_finds_the_failure_and_bundles_no_secret() {
     assert!(text.contains("WRONG") && text.contains("--gateway") && text.contains("--api"), "{text}");
 }
 
-/// Runs a command with its own configuration folder.
-async fn at_home(home: &std::path::Path, words: &[&str]) -> Output {
+/// Runs a command with its own configuration directory.
+async fn run_with_home(home: &std::path::Path, words: &[&str]) -> Output {
     evenkeel_with(&[("XDG_CONFIG_HOME", home.display().to_string())], words).await
 }
 
@@ -222,10 +222,10 @@ async fn a_context_supplies_addresses() {
         ([&["status", "--context", "away"][..], &place].concat(), 0, "balanced"),
     ];
     for (words, code, expected) in table {
-        let output = at_home(home.path(), &words).await;
-        let told = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{words:?}: {told}");
-        assert!(told.contains(expected), "{words:?}: {told}");
+        let output = run_with_home(home.path(), &words).await;
+        let reported = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{words:?}: {reported}");
+        assert!(reported.contains(expected), "{words:?}: {reported}");
     }
 
     // A variable takes precedence over the current context, but not over one that is named.
@@ -236,8 +236,8 @@ async fn a_context_supplies_addresses() {
     assert!(output.status.success(), "{output:?}");
     variables.push(("EVENKEEL_TOKEN_FILE", "token".to_owned()));
     let output = evenkeel_with(&variables, ["context", "use", "here"]).await;
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(told.contains("`unset EVENKEEL_GATEWAY EVENKEEL_TOKEN_FILE`"), "{told}");
+    let reported = String::from_utf8(output.stderr).unwrap();
+    assert!(reported.contains("`unset EVENKEEL_GATEWAY EVENKEEL_TOKEN_FILE`"), "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -264,18 +264,18 @@ async fn the_binary_prints_its_assets_and_explanations() {
         (&["--help"], 0, "EVENKEEL_CLI_REBALANCE_POLICY"),
     ];
     for (words, code, expected) in table {
-        let output = at_home(home.path(), words).await;
-        let told = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{words:?}: {told}");
-        assert!(told.contains(expected), "{words:?}: {told}");
+        let output = run_with_home(home.path(), words).await;
+        let reported = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{words:?}: {reported}");
+        assert!(reported.contains(expected), "{words:?}: {reported}");
     }
     assert!(pages.join("evenkeel-rebalance-explain.1").is_file());
     for kind in ["broker", "gateway"] {
-        let printed = at_home(home.path(), &["config", "print", kind]).await;
+        let printed = run_with_home(home.path(), &["config", "print", kind]).await;
         let file = home.path().join(kind);
         std::fs::write(&file, printed.stdout).unwrap();
         let again =
-            at_home(home.path(), &["config", "print", kind, "--config", file.to_str().unwrap()]).await;
+            run_with_home(home.path(), &["config", "print", kind, "--config", file.to_str().unwrap()]).await;
         assert_eq!(std::fs::read(&file).unwrap(), again.stdout, "{again:?}");
     }
 }

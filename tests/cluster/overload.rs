@@ -1,5 +1,4 @@
-//! More requests than there is room for: they are refused in words that a client understands, and nothing
-//! piles up.
+//! Overload: excess requests are refused with typed errors, and memory stays bounded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,24 +37,24 @@ fn most_mib(process: &Process) -> f64 {
     most.trim().parse::<f64>().unwrap() / 1024.0
 }
 
-/// A cluster in which writes fail only for lack of room, however slow the disks are.
-fn patient(partitions: u32) -> Spec {
+/// A cluster in which writes fail only from overload, however slow the disks are.
+fn relaxed_spec(partitions: u32) -> Spec {
     let spec = Spec::new(3, partitions).broker("raft.lease", RELAXED_LEASE);
     spec.gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)
 }
 
 /// Checks that every write is either acknowledged or refused as overload, with a time after which to retry.
 /// Returns how many were acknowledged, and how many were refused for each reason.
-async fn crowd(cluster: &Cluster, writes: usize, value_bytes: usize) -> BTreeMap<String, usize> {
-    let mut under_way = JoinSet::new();
+async fn write_burst(cluster: &Cluster, writes: usize, value_bytes: usize) -> BTreeMap<String, usize> {
+    let mut in_flight = JoinSet::new();
     let records = RecordsClient::new(cluster.channel(0));
     for number in 0..writes {
         let mut records = records.clone();
-        under_way.spawn(async move { records.put(put(format!("k{number}"), vec![b'x'; value_bytes])).await });
+        in_flight.spawn(async move { records.put(put(format!("k{number}"), vec![b'x'; value_bytes])).await });
     }
     let mut outcomes = BTreeMap::new();
-    while let Some(answer) = under_way.join_next().await {
-        let outcome = match answer.unwrap() {
+    while let Some(response) = in_flight.join_next().await {
+        let outcome = match response.unwrap() {
             Ok(_) => "acknowledged".to_owned(),
             Err(status) => {
                 assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
@@ -74,8 +73,8 @@ fn reason_of(status: &Status) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_gateway_sheds_and_retries_succeed() {
-    let cluster = Cluster::start(patient(3).gateway("routing.in_flight_max", 8)).await;
-    let outcomes = crowd(&cluster, 500, 1000).await;
+    let cluster = Cluster::start(relaxed_spec(3).gateway("routing.in_flight_max", 8)).await;
+    let outcomes = write_burst(&cluster, 500, 1000).await;
     assert!(outcomes["TOO_MANY_IN_FLIGHT"] > 0 && outcomes["acknowledged"] >= 8, "{outcomes:?}");
     assert_eq!(outcomes.len(), 2, "{outcomes:?}");
     let client = cluster.client();
@@ -88,8 +87,8 @@ async fn an_overloaded_gateway_sheds_and_retries_succeed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_broker_sheds_and_retries_succeed() {
-    let cluster = Cluster::start(patient(1).broker("limits.in_flight_writes_max", 4)).await;
-    let outcomes = crowd(&cluster, 500, 1000).await;
+    let cluster = Cluster::start(relaxed_spec(1).broker("limits.in_flight_writes_max", 4)).await;
+    let outcomes = write_burst(&cluster, 500, 1000).await;
     assert!(outcomes["BROKER_OVERLOADED"] > 0 && outcomes["acknowledged"] >= 4, "{outcomes:?}");
     assert_eq!(outcomes.len(), 2, "{outcomes:?}");
     let client = cluster.client();
@@ -126,7 +125,7 @@ async fn a_partition_without_quorum_starves_no_others() {
         if written >= 100 { Ok(()) } else { Err(written.to_string()) }
     })
     .await;
-    // What is under way now will not be answered, and takes up all the room there is.
+    // What is in flight now will not be answered, and uses up the whole budget.
     cluster.kill(3);
     cluster.kill(4);
     wait_until("the other partition to take writes", async || {
@@ -143,16 +142,16 @@ async fn large_writes_keep_memory_bounded() {
     for node in 0..3 {
         rustix::process::kill_process(cluster.brokers[node].pid(), rustix::process::Signal::STOP).unwrap();
     }
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     let value = Bytes::from(vec![b'x'; 900_000]);
     for number in 0..1_500 {
         let mut records = RecordsClient::new(cluster.channel(0));
         let write = put(format!("k{number}"), value.clone());
-        under_way.spawn(async move { records.put(write).await });
+        in_flight.spawn(async move { records.put(write).await });
     }
     let mut refused = 0;
     wait_until("many writes to be refused for their bytes", async || {
-        while let Some(joined) = under_way.try_join_next() {
+        while let Some(joined) = in_flight.try_join_next() {
             let code = joined.unwrap().map_err(|status| status.code());
             refused += usize::from(code.is_err_and(|code| code == Code::ResourceExhausted));
         }
@@ -166,7 +165,7 @@ async fn large_writes_keep_memory_bounded() {
         rustix::process::kill_process(cluster.brokers[node].pid(), rustix::process::Signal::CONT).unwrap();
     }
     assert!(most * MIB < MEMORY_BYTES_MAX as f64, "{most} MiB at most");
-    under_way.abort_all();
+    in_flight.abort_all();
     let client = cluster.client();
     wait_until("writes to be acknowledged again", async || {
         client.put("k", "v", None).await.map_err(|error| error.to_string())
@@ -176,8 +175,8 @@ async fn large_writes_keep_memory_bounded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_watchers_of_a_large_change_keep_memory_bounded() {
-    // A gigabyte for all of them, where gateway and leader have room for 256 MiB. The change is larger than any
-    // usual message: those have a room of their own, and the last watchers would get it as one.
+    // A gigabyte for all of them, where gateway and leader have a budget of 256 MiB. The change is larger
+    // than any usual message: those have their own budget, and the last watchers would get it as one.
     const WATCHES: usize = 250;
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let mut watches = Vec::new();
@@ -263,7 +262,7 @@ fn puts(partition: u32, partitions: u32, value_bytes: usize) -> Vec<BatchOperati
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_watchers_do_not_block_another_gateway() {
     const PARTITIONS: u32 = 5;
-    // These watchers do not read. Their gateway has room for about one large change for each of them.
+    // These watchers do not read. Their gateway has a budget for about one large change for each of them.
     const HANGING: usize = 30;
     let spec = Spec::new(1, PARTITIONS).gateways(2).gateway("limits.memory_bytes_max", 2i64 << 30);
     let cluster = Cluster::start(spec.gateway("limits.slow_watcher_timeout", "10m")).await;

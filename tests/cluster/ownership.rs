@@ -10,7 +10,7 @@ use crate::harness::{
     Cluster, ENDLESS_LEASE, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders,
     retry_scenario, wait_until,
 };
-use crate::rare_outcomes::{give_system_group, have_stand, last_entry};
+use crate::rare_outcomes::{give_system_group, last_entry, send_timeout_now};
 
 const OWNERSHIP: &str = "/ESCManager/internal/ownership";
 const RECORDS: usize = 360;
@@ -20,7 +20,7 @@ async fn put(cluster: &Cluster, what: &str) -> HttpResponse {
 }
 
 async fn ownership(cluster: &Cluster) -> Result<Value, String> {
-    http(Method::GET, &cluster.api(OWNERSHIP)).await.map(|answer| answer.json())
+    http(Method::GET, &cluster.api(OWNERSHIP)).await.map(|response| response.json())
 }
 
 /// The number of records that each broker owns, by UUID.
@@ -39,31 +39,31 @@ async fn all_counted(cluster: &Cluster) -> BTreeMap<String, u64> {
     .await
 }
 
-/// Asks for a rebalance that must be refused, and returns what ESC is told. How long that took is printed but
-/// not judged: this machine may have more to do than it has cores for.
+/// Asks for a rebalance that must be refused, and returns ESC's error. How long that took is printed but not
+/// checked: the machine may be overloaded.
 async fn refusal(cluster: &Cluster, code: u16) -> String {
     let asked = Instant::now();
-    let answer = put(cluster, "rebalance").await;
+    let response = put(cluster, "rebalance").await;
     println!("refused with {code} after {:?}", asked.elapsed());
-    assert_refused(&answer, code);
-    answer.json()["error"]["error_message"].as_str().unwrap().to_owned()
+    assert_refused(&response, code);
+    response.json()["error"]["error_message"].as_str().unwrap().to_owned()
 }
 
-/// The same where brokers that seem to hang would be another reason, which is told first: on such a machine,
-/// they may be well.
+/// The same where brokers that seem to hang would be another reason, which is reported first: on such a
+/// machine, they may be healthy.
 async fn refused_for(cluster: &Cluster, code: u16, because: &str) {
     wait_until(&format!("a rebalance to be refused for {because:?}"), async || {
-        let answer = put(cluster, "rebalance").await;
-        assert_refused(&answer, answer.status.as_u16());
-        let is_right = answer.status == code && answer.text().contains(because);
-        if is_right { Ok(()) } else { Err(answer.text()) }
+        let response = put(cluster, "rebalance").await;
+        assert_refused(&response, response.status.as_u16());
+        let is_right = response.status == code && response.text().contains(because);
+        if is_right { Ok(()) } else { Err(response.text()) }
     })
     .await;
 }
 
-fn assert_refused(answer: &HttpResponse, code: u16) {
-    let body = answer.json();
-    assert_eq!((answer.status.as_u16(), &body["error"]["error_code"]), (code, &json!(code)), "{body}");
+fn assert_refused(response: &HttpResponse, code: u16) {
+    let body = response.json();
+    assert_eq!((response.status.as_u16(), &body["error"]["error_code"]), (code, &json!(code)), "{body}");
     assert!(body["error"]["error_message"].is_string(), "{body}");
 }
 
@@ -88,12 +88,12 @@ fn account_of(body: &Value) -> Account {
 async fn rebalance_until_nothing_is_left(cluster: &Cluster) -> Vec<Account> {
     let mut accounts = Vec::new();
     wait_until("nothing to be left to rebalance", async || {
-        let answer = put(cluster, "rebalance").await;
-        let body = answer.json();
-        if [409, 503].contains(&answer.status.as_u16()) {
+        let response = put(cluster, "rebalance").await;
+        let body = response.json();
+        if [409, 503].contains(&response.status.as_u16()) {
             return Err(body.to_string());
         }
-        assert_eq!(answer.status, 200, "{body}");
+        assert_eq!(response.status, 200, "{body}");
         if body.get("message").is_none() {
             accounts.push(account_of(&body));
             Err(body.to_string())
@@ -236,7 +236,7 @@ async fn an_empty_broker_gets_an_even_share() {
 
     retry_scenario(async || {
         leave_the_third_without_any(&cluster).await;
-        // A new leader that has not heard from its followers yet hands over to nobody, and says so.
+        // A new leader that has not heard from its followers yet transfers leadership to nobody, and says so.
         cluster.wait_until_caught_up(2).await;
         let body = put(&cluster, "rebalance").await.json();
         if body == expected { Ok(()) } else { Err(body.to_string()) }
@@ -253,11 +253,11 @@ async fn an_empty_broker_gets_an_even_share() {
     let runs = cluster.rebalance_api(0).history().await.len();
     cluster.pause(2);
     wait_until("the other two to be even", async || {
-        let answer = put(&cluster, "rebalance").await;
-        if answer.status != 200 {
-            return Err(answer.text());
+        let response = put(&cluster, "rebalance").await;
+        if response.status != 200 {
+            return Err(response.text());
         }
-        assert_eq!(answer.json(), nothing);
+        assert_eq!(response.json(), nothing);
         Ok(())
     })
     .await;
@@ -276,11 +276,11 @@ async fn a_rebalance_is_refused_during_a_failover() {
     cluster.wait_for("partition 1 to have no leader", |view| !leaders(view).contains_key(&1)).await;
     refused_for(&cluster, 409, "failover").await;
     // No broker does so by itself before the lease has run out.
-    have_stand(&cluster, 1, 0, term, last).await;
+    send_timeout_now(&cluster, 1, 0, term, last).await;
     cluster.wait_until_failed_over(0).await;
     wait_until("the new owner to know what it owns", async || {
-        let answer = put(&cluster, "rebalance").await;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
+        let response = put(&cluster, "rebalance").await;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
     })
     .await;
 }
@@ -288,7 +288,7 @@ async fn a_rebalance_is_refused_during_a_failover() {
 #[tokio::test(flavor = "multi_thread")]
 async fn indistinguishable_brokers_are_an_internal_error() {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
-    // Somebody has copied a data folder's identity.
+    // Somebody has copied a data directory's identity.
     let identity = |node: usize| cluster.data_directory(node).join("identity.json");
     let read =
         |node: usize| -> Value { serde_json::from_slice(&std::fs::read(identity(node)).unwrap()).unwrap() };

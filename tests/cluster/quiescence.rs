@@ -1,4 +1,4 @@
-//! Partitions with nothing to say fall silent, and are still led.
+//! Idle partitions quiesce and keep their leaders.
 
 use evenkeel_protocol::v1::Consistency;
 
@@ -10,22 +10,22 @@ fn spec() -> Spec {
     Spec::new(3, 12).broker("raft.rest_after", "300ms")
 }
 
-async fn resting_cluster(spec: Spec) -> Cluster {
+async fn quiesced_cluster(spec: Spec) -> Cluster {
     let cluster = Cluster::start_balanced(spec).await;
-    wait_until_all_rest(&cluster, &[0, 1, 2]).await;
+    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
     cluster
 }
 
-/// Waits until all twelve partitions rest.
-pub async fn wait_until_all_rest(cluster: &Cluster, brokers: &[usize]) {
-    wait_until("every partition to rest", async || match resting(cluster, brokers).await? {
+/// Waits until all twelve partitions are quiesced.
+pub async fn wait_until_quiesced(cluster: &Cluster, brokers: &[usize]) {
+    wait_until("every partition to rest", async || match quiesced(cluster, brokers).await? {
         12.0 => Ok(()),
-        resting => Err(format!("{resting} do")),
+        quiesced => Err(format!("{quiesced} do")),
     })
     .await;
 }
 
-async fn resting(cluster: &Cluster, brokers: &[usize]) -> Result<f64, String> {
+async fn quiesced(cluster: &Cluster, brokers: &[usize]) -> Result<f64, String> {
     let scrapes = brokers.iter().map(|node| cluster.scrape_broker(*node));
     let scrapes = futures::future::try_join_all(scrapes).await?;
     Ok(scrapes.iter().map(|scrape| scrape.sum("evenkeel_partition_resting", &PARTITIONS)).sum())
@@ -43,7 +43,7 @@ pub async fn appends(cluster: &Cluster) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quiesced_partition_serves_at_once() {
-    let cluster = resting_cluster(spec().broker("raft.lease", RELAXED_LEASE)).await;
+    let cluster = quiesced_cluster(spec().broker("raft.lease", RELAXED_LEASE)).await;
     let (client, before) = (cluster.client(), terms(&cluster.topology().await));
     for key in 0..40 {
         client.put(format!("k{key}"), "v", None).await.unwrap();
@@ -52,27 +52,28 @@ async fn a_quiesced_partition_serves_at_once() {
         assert!(client.get(format!("k{key}"), Consistency::Linearizable).await.unwrap().is_some());
     }
     assert_eq!(terms(&cluster.topology().await), before, "no election was needed");
-    wait_until_all_rest(&cluster, &[0, 1, 2]).await;
+    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_broker_unquiesces_its_partitions() {
-    let mut cluster = resting_cluster(spec()).await;
+    let mut cluster = quiesced_cluster(spec()).await;
     cluster.kill(1);
     let topology = cluster.wait_until_failed_over(1).await;
     assert_eq!(leads_per_broker(&topology)[1], 0);
     assert_eq!(leaders(&topology).len(), 12);
-    // No partition rests while one of its replicas is away: that replica would hear nothing when it returns.
-    assert_eq!(resting(&cluster, &[0, 2]).await, Ok(0.0));
+    // No partition quiesces while one of its replicas is down: that replica would hear nothing when it
+    // returns.
+    assert_eq!(quiesced(&cluster, &[0, 2]).await, Ok(0.0));
     cluster.client().put("k", "v", None).await.unwrap();
     cluster.restart(1);
     cluster.wait_until_caught_up(1).await;
-    wait_until_all_rest(&cluster, &[0, 1, 2]).await;
+    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_broker_loses_its_quiesced_partitions() {
-    let mut cluster = resting_cluster(spec().broker("raft.lease", RELAXED_LEASE)).await;
+    let mut cluster = quiesced_cluster(spec().broker("raft.lease", RELAXED_LEASE)).await;
     cluster.pause(2);
     let topology = cluster.wait_until_failed_over(2).await;
     assert_eq!(leaders(&topology).len(), 12);
@@ -80,17 +81,17 @@ async fn a_paused_broker_loses_its_quiesced_partitions() {
     cluster.resume(2);
     cluster.wait_until_caught_up(2).await;
     assert_eq!(leads_per_broker(&cluster.topology().await)[2], 0);
-    wait_until_all_rest(&cluster, &[0, 1, 2]).await;
+    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn quiesced_partitions_are_rebalanced() {
-    let mut cluster = resting_cluster(spec()).await;
+    let mut cluster = quiesced_cluster(spec()).await;
     cluster.lose_and_return(0).await;
-    wait_until_all_rest(&cluster, &[0, 1, 2]).await;
-    let answer = cluster.rebalance().await;
-    assert_eq!(answer.header("rebalance-status"), Some("started"));
+    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
+    let response = cluster.rebalance().await;
+    assert_eq!(response.header("rebalance-status"), Some("started"));
     let topology = cluster.rebalance_until_balanced().await;
     assert_eq!(leads_per_broker(&topology), [4, 4, 4]);
-    wait_until_all_rest(&cluster, &[0, 1, 2]).await;
+    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
 }

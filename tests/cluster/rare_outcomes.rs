@@ -2,7 +2,7 @@
 //! too new; targets that do not catch up, do not win or have not answered yet; writes that nobody answers.
 //!
 //! Brokers are paused and resumed at certain moments. A connection to a paused process is given up after a
-//! second or two. If that happens first, the story starts again.
+//! second or two. If that happens first, the test starts again.
 
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::internal::v1::raft_server::{Raft, RaftServer};
@@ -24,13 +24,13 @@ use crate::harness::{
 };
 
 /// The result of partition 1, and that of the run.
-fn told(run: &Value) -> [&str; 2] {
+fn reported(run: &Value) -> [&str; 2] {
     [&partition_of(run, 1)["result"], &run["result"]].map(|value| value.as_str().unwrap())
 }
 
 /// For a run that must succeed: a target may be silent for longer than the usual attempts take. A longer
 /// probe timeout would not do, because dry runs would then last until a pause is noticed.
-fn patient() -> Value {
+fn relaxed_request() -> Value {
     json!({"maxTransferAttempts": 20})
 }
 
@@ -44,14 +44,14 @@ async fn until_movable(cluster: &Cluster) {
     .await;
 }
 
-/// One partition whose primary is broker 2, followed by brokers 1 and 0. Broker 0 leads the system group, and
-/// is never paused.
+/// One partition whose preferred leader is broker 2, followed by brokers 1 and 0. Broker 0 leads the system
+/// group, and is never paused.
 fn spec() -> Spec {
     Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", RELAXED_LEASE)
 }
 
 /// One partition with a replica on each of four brokers, so that a majority is three. Broker 1 is its
-/// primary. The system group is on brokers 0 to 2.
+/// preferred leader. The system group is on brokers 0 to 2.
 async fn four_replicas_led_by_broker_0() -> Cluster {
     let layout: [&[&str]; 1] = [&["1=4", "0=3", "2=2", "3=1"]];
     let spec = Spec::new(4, 1)
@@ -73,12 +73,12 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
         json!({"maxTransferAttempts": 1, "leaderWaitTimeout": "PT0.2S", "replicationTimeout": "PT0.5S"});
     let before = terms(&cluster.topology().await);
     // A target that has noticed whom it no longer reaches accepts nothing.
-    let noticed = |run: &Value| match told(run) {
+    let noticed = |run: &Value| match reported(run) {
         ["UNREACHABLE", _] => Err(run.to_string()),
         _ => Ok(()),
     };
 
-    // The leader and the target are well, but there is no majority: what is proposed now stays unanswered.
+    // The leader and the target are healthy, but there is no majority: what is proposed now stays unanswered.
     wait_until("a run with a write that nobody answers", async || {
         cluster.pause(2);
         cluster.pause(3);
@@ -101,14 +101,14 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
         cluster.wait_until_caught_up(2).await;
         cluster.wait_until_caught_up(3).await;
         noticed(&run)?;
-        assert_eq!(told(&run), ["PAUSE_FAILED", "FAILED"], "{run}");
+        assert_eq!(reported(&run), ["PAUSE_FAILED", "FAILED"], "{run}");
         let partition = partition_of(&run, 1);
         assert_eq!((&partition["currentLeader"], &partition["gapMs"]), (&json!("0"), &json!(null)), "{run}");
         Ok(())
     })
     .await;
 
-    // Nothing is under way, so the gate closes. But two votes out of four are no majority.
+    // Nothing is in flight, so the gate closes. But two votes out of four are no majority.
     wait_until("a run without a majority", async || {
         cluster.pause(2);
         cluster.pause(3);
@@ -116,12 +116,12 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
         cluster.resume(2);
         cluster.resume(3);
         noticed(&run)?;
-        assert_eq!(told(&run), ["TIMEOUT_NOW_EXHAUSTED", "FAILED"], "{run}");
+        assert_eq!(reported(&run), ["TIMEOUT_NOW_EXHAUSTED", "FAILED"], "{run}");
         assert!(partition_of(&run, 1)["phases"]["electionMs"].as_f64().is_some_and(|ms| ms > 0.0), "{run}");
         Ok(())
     })
     .await;
-    // Served by the old leader or by the target: both stand for election as soon as there is a majority.
+    // Served by the old leader or by the target: both campaign as soon as there is a majority.
     client.put("k", "served again", None).await.unwrap();
     cluster.give(1, 1).await;
 }
@@ -139,7 +139,7 @@ async fn a_target_unheard_by_a_new_leader_is_not_replicating() {
         let run = api.run_to_the_end(&json!({"maxTransferAttempts": 1, "targets": {"1": 2}})).await;
         cluster.resume(2);
         cluster.wait_until_caught_up(2).await;
-        match told(&run) {
+        match reported(&run) {
             ["NOT_REPLICATING", "FAILED"] => {}
             ["UNREACHABLE", _] => return Err(run.to_string()),
             _ => panic!("{run}"),
@@ -174,14 +174,14 @@ async fn a_slow_catch_up_times_out() {
         cluster.resume(2);
         // Until it has reconnected it cannot be reached.
         let run = wait_until("broker 2 to be asked", async || {
-            let answer = api.post(&hurried).await;
-            let Some(id) = run_of(&answer) else { return Err(answer.text()) };
+            let response = api.post(&hurried).await;
+            let Some(id) = run_of(&response) else { return Err(response.text()) };
             let run = api.finished(id).await;
-            if told(&run)[0] == "UNREACHABLE" { Err(run.to_string()) } else { Ok(run) }
+            if reported(&run)[0] == "UNREACHABLE" { Err(run.to_string()) } else { Ok(run) }
         })
         .await;
         cluster.wait_until_caught_up(2).await;
-        match told(&run) {
+        match reported(&run) {
             ["REPLICATION_TIMED_OUT", "FAILED"] => {}
             // It caught up in time, whether or not it then won.
             ["TRANSFERRED" | "TIMEOUT_NOW_EXHAUSTED", _] => return Err(run.to_string()),
@@ -192,8 +192,8 @@ async fn a_slow_catch_up_times_out() {
         Ok(())
     })
     .await;
-    let run = api.run_to_the_end(&patient()).await;
-    assert_eq!(told(&run), ["TRANSFERRED", "COMPLETED"], "{run}");
+    let run = api.run_to_the_end(&relaxed_request()).await;
+    assert_eq!(reported(&run), ["TRANSFERRED", "COMPLETED"], "{run}");
 }
 
 /// The term and the last log index of partition 1, as its leader knows them.
@@ -207,8 +207,8 @@ pub async fn last_entry(cluster: &Cluster, leader: usize) -> (u64, u64) {
     (replica.term, replica.last_log_index)
 }
 
-/// Makes broker `to` stand for election as if `leader` handed over to it.
-pub async fn have_stand(cluster: &Cluster, to: u64, leader: u64, term: u64, last_index: u64) {
+/// Makes broker `to` campaign as if `leader` handed over to it.
+pub async fn send_timeout_now(cluster: &Cluster, to: u64, leader: u64, term: u64, last_index: u64) {
     let url = format!("http://127.0.0.1:{}", cluster.ports.brokers[usize::try_from(to).unwrap()].0);
     let mut broker = RaftClient::connect(url).await.unwrap();
     let request = TransferLeaderRequest {
@@ -217,8 +217,8 @@ pub async fn have_stand(cluster: &Cluster, to: u64, leader: u64, term: u64, last
         to_node_id: to,
         last_log_id: Some(LogId { term, node_id: leader, index: last_index }),
     };
-    let answer = broker.transfer_leader(request).await.unwrap().into_inner();
-    assert_eq!(answer.rejection, None);
+    let response = broker.transfer_leader(request).await.unwrap().into_inner();
+    assert_eq!(response.rejection, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -228,18 +228,18 @@ async fn a_leader_deposed_mid_transfer_is_reported_as_changed() {
     wait_until("a transfer to be held up for long enough", async || {
         cluster.give(1, 1).await;
         until_movable(&cluster).await;
-        // Broker 1 waits for the answer to its probe.
+        // Broker 1 waits for the response to its probe.
         cluster.pause(2);
         let id = api.start(&json!({"maxTransferAttempts": 1})).await;
         // Or already over, if the pause was noticed first.
         let begun = |run: &Value| transferring(run) == [1] || run["finishedAt"].is_string();
         api.wait_for(id, "to be under way", begun).await;
         let (term, last) = last_entry(&cluster, 1).await;
-        have_stand(&cluster, 0, 1, term, last).await;
+        send_timeout_now(&cluster, 0, 1, term, last).await;
         let run = api.finished(id).await;
         cluster.resume(2);
         cluster.wait_until_caught_up(2).await;
-        match told(&run) {
+        match reported(&run) {
             ["LEADER_CHANGED", "FAILED"] => {}
             ["UNREACHABLE", _] => return Err(run.to_string()),
             _ => panic!("{run}"),
@@ -250,10 +250,10 @@ async fn a_leader_deposed_mid_transfer_is_reported_as_changed() {
     })
     .await;
     let run = api.run_to_the_end(&json!({})).await;
-    assert_eq!(told(&run), ["TRANSFERRED", "COMPLETED"], "{run}");
+    assert_eq!(reported(&run), ["TRANSFERRED", "COMPLETED"], "{run}");
 }
 
-/// Plays a broker that votes for anybody who asks, is willing to lead, and accepts no entries.
+/// A fake broker that votes for anybody who asks, is willing to lead, and accepts no entries.
 pub struct VotesOnly;
 
 impl VotesOnly {
@@ -266,7 +266,7 @@ impl VotesOnly {
     }
 }
 
-fn not_played<T>() -> Result<Response<T>, Status> {
+fn unsupported<T>() -> Result<Response<T>, Status> {
     Err(Status::unavailable("it only votes"))
 }
 
@@ -290,14 +290,14 @@ impl Raft for VotesOnly {
         &self,
         _: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
-        not_played()
+        unsupported()
     }
 
     async fn install_snapshot(
         &self,
         _: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotResult>, Status> {
-        not_played()
+        unsupported()
     }
 
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
@@ -305,17 +305,17 @@ impl Raft for VotesOnly {
     }
 
     async fn standing(&self, _: Request<StandingRequest>) -> Result<Response<StandingResponse>, Status> {
-        not_played()
+        unsupported()
     }
 
     async fn introduce(&self, _: Request<Introduction>) -> Result<Response<Introduction>, Status> {
-        not_played()
+        unsupported()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_is_initializing_until_it_commits() {
-    // Broker 1 is the primary of the only partition, which has four replicas: three are a majority.
+    // Broker 1 is the preferred leader of the only partition, which has four replicas: three are a majority.
     let layout: [&[&str]; 1] = [&["1=4", "0=3", "2=2", "3=1"]];
     let spec = Spec::new(4, 1).fixed(&layout).broker("raft.lease", ENDLESS_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
@@ -325,30 +325,30 @@ async fn a_new_leader_is_initializing_until_it_commits() {
     VotesOnly::play(&cluster, 3).await;
     let (term, last) = last_entry(&cluster, 1).await;
     cluster.pause(2);
-    have_stand(&cluster, 0, 1, term, last).await;
+    send_timeout_now(&cluster, 0, 1, term, last).await;
     cluster.wait_for("broker 0 to have won", |view| leaders(view).get(&1) == Some(&0)).await;
     until_movable(&cluster).await;
     let run = api.run_to_the_end(&json!({"maxTransferAttempts": 2})).await;
-    assert_eq!(told(&run), ["LEADER_INITIALIZING", "FAILED"], "{run}");
+    assert_eq!(reported(&run), ["LEADER_INITIALIZING", "FAILED"], "{run}");
     assert_eq!(partition_of(&run, 1)["currentLeader"], "0", "{run}");
 
     cluster.resume(2);
     cluster.client().put("k", "committed", None).await.unwrap();
-    let run = api.run_to_the_end(&patient()).await;
-    assert_eq!(told(&run), ["TRANSFERRED", "COMPLETED"], "{run}");
+    let run = api.run_to_the_end(&relaxed_request()).await;
+    assert_eq!(reported(&run), ["TRANSFERRED", "COMPLETED"], "{run}");
 }
 
 /// Makes this broker lead the system group.
 pub async fn give_system_group(cluster: &Cluster, to: u64) {
     wait_until("the system group to be led where it shall be", async || {
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for node in 0..cluster.brokers.len() {
             let ask = StepDownRequest { partition_id: 0, candidates: vec![to], ..Default::default() };
-            let answer =
+            let response =
                 cluster.broker_service(node).step_down(ask).await.map_err(|status| status.to_string())?;
-            told.push(answer.into_inner().result());
+            reported.push(response.into_inner().result());
         }
-        if told.contains(&StepDown::AlreadyLeader) { Ok(()) } else { Err(format!("{told:?}")) }
+        if reported.contains(&StepDown::AlreadyLeader) { Ok(()) } else { Err(format!("{reported:?}")) }
     })
     .await;
 }
@@ -369,17 +369,17 @@ async fn a_leader_that_hangs_gives_no_response() {
         cluster.pause(1);
         let run = api.run_to_the_end(&json!({"leaderWaitTimeout": "PT0.2S"})).await;
         cluster.resume(1);
-        if told(&run)[0] == "NO_LEADER" { Err(run.to_string()) } else { Ok(run) }
+        if reported(&run)[0] == "NO_LEADER" { Err(run.to_string()) } else { Ok(run) }
     })
     .await;
-    assert_eq!(told(&run), ["NO_RESPONSE", "FAILED"], "{run}");
+    assert_eq!(reported(&run), ["NO_RESPONSE", "FAILED"], "{run}");
     let partition = partition_of(&run, 1);
     assert!(partition["detail"].as_str().unwrap().contains("does not answer"), "{run}");
 
     wait_until("the primary to lead", async || {
-        let answer = api.post(&json!({})).await;
+        let response = api.post(&json!({})).await;
         let balance = api.balance().await;
-        if balance["state"] == "BALANCED" { Ok(()) } else { Err(format!("{}: {balance}", answer.status)) }
+        if balance["state"] == "BALANCED" { Ok(()) } else { Err(format!("{}: {balance}", response.status)) }
     })
     .await;
 }

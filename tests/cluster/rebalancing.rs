@@ -15,14 +15,14 @@ use crate::harness::{
 const LAGGING_VALUES: usize = 9;
 
 /// Checks what the contract promises whatever the outcome, and returns the `Rebalance-Status`.
-fn status_of(answer: &HttpResponse) -> &str {
-    assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0), "always 200 without a body");
-    answer.header("rebalance-status").unwrap()
+fn status_of(response: &HttpResponse) -> &str {
+    assert_eq!((response.status.as_u16(), response.body.len()), (200, 0), "always 200 without a body");
+    response.header("rebalance-status").unwrap()
 }
 
 /// Follows a started run to its end.
-async fn run_of(cluster: &Cluster, answer: &HttpResponse) -> Value {
-    let location = cluster.api(answer.header("location").unwrap());
+async fn run_of(cluster: &Cluster, response: &HttpResponse) -> Value {
+    let location = cluster.api(response.header("location").unwrap());
     wait_until("the run to end", async || {
         let run = http(Method::GET, &location).await?.json();
         if run["finishedAt"].is_string() { Ok(run) } else { Err(run.to_string()) }
@@ -58,9 +58,9 @@ async fn a_rebalance_under_load_fails_no_request() {
     let load = Load::without_retries(cluster.records(), 4);
     load.progress(100).await;
 
-    let answer = cluster.rebalance().await;
-    assert_eq!(status_of(&answer), "started");
-    let first = run_of(&cluster, &answer).await;
+    let response = cluster.rebalance().await;
+    assert_eq!(status_of(&response), "started");
+    let first = run_of(&cluster, &response).await;
     let topology = cluster.rebalance_until_balanced().await;
     load.progress(200).await;
 
@@ -70,8 +70,8 @@ async fn a_rebalance_under_load_fails_no_request() {
     // If writes are answered late, a run may leave some partitions to the next one.
     let api = cluster.rebalance_api(0);
     let mut moved = Vec::new();
-    for told in api.history().await {
-        let run = api.run(told["rebalanceId"].as_u64().unwrap()).await;
+    for reported in api.history().await {
+        let run = api.run(reported["rebalanceId"].as_u64().unwrap()).await;
         let open =
             partitions_where(&run, |p| p["result"] != "ALREADY_LEADER" && p["result"] != "TRANSFERRED");
         assert_eq!(run["result"] == "COMPLETED", open.is_empty(), "{run}");
@@ -91,10 +91,10 @@ async fn rebalancing_a_balanced_cluster_is_a_noop() {
     let before = terms(&cluster.topology().await);
     for _ in 0..3 {
         wait_until("nothing to be to do", async || {
-            let answer = cluster.rebalance().await;
-            match (status_of(&answer), answer.header("location")) {
+            let response = cluster.rebalance().await;
+            match (status_of(&response), response.header("location")) {
                 ("noop", None) => Ok(()),
-                // A broker that is silent for a moment may be hanging, and then a run looks again.
+                // A broker that is silent for a moment may be hanging, and then a run plans again.
                 (status @ ("started" | "running"), Some(_)) => Err(status.to_owned()),
                 other => panic!("{other:?}"),
             }
@@ -120,7 +120,7 @@ async fn the_best_of_two_live_brokers_leads() {
         {
             return Ok(());
         }
-        // A run that is under way continues. If one has failed, the next begins.
+        // A run that is in progress continues. If one has failed, the next begins.
         cluster.rebalance().await;
         Err(format!("{:?}", terms(&topology)))
     })
@@ -171,9 +171,9 @@ async fn a_lagging_target_is_skipped_until_caught_up() {
         cluster.pause(2);
         let writes = (0..LAGGING_VALUES).map(|i| client.put(format!("k{i}"), "v".repeat(1 << 20), None));
         futures::future::try_join_all(writes).await.unwrap();
-        let answer = cluster.rebalance().await;
-        assert_eq!(status_of(&answer), "started");
-        let run = run_of(&cluster, &answer).await;
+        let response = cluster.rebalance().await;
+        assert_eq!(status_of(&response), "started");
+        let run = run_of(&cluster, &response).await;
         assert_eq!(run["result"], "FAILED");
         assert_eq!(leader(&cluster.topology().await, 1), Some(1), "who led before leads on");
         cluster.resume(2);
@@ -194,8 +194,8 @@ async fn no_rebalance_without_priority_election() {
     let spec = Spec::new(3, 6).broker("raft.priority_election", false).broker("raft.lease", RELAXED_LEASE);
     let cluster = Cluster::start(spec).await;
     let before = terms(&cluster.topology().await);
-    let answer = cluster.rebalance().await;
-    assert_eq!((status_of(&answer), answer.header("location")), ("refused", None));
+    let response = cluster.rebalance().await;
+    assert_eq!((status_of(&response), response.header("location")), ("refused", None));
     let log = cluster.gateways[0].log();
     assert!(log.contains("rebalance refused") && log.contains("raft.priority_election"), "{log}");
     cluster.client().put("k", "still served", None).await.unwrap();

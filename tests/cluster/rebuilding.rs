@@ -1,5 +1,5 @@
 //! A replica whose files are damaged is refused at the start, or soon after it, and fetched from its peers.
-//! Nothing acknowledged is lost while it has forgotten what it promised.
+//! Nothing acknowledged is lost while it is recovering.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use crate::harness::{Cluster, Load, Spec, evenkeel, leads_per_broker, terms, wait_until};
 
 const PARTITIONS: u32 = 3;
-const HURT: usize = 2;
+const DAMAGED: usize = 2;
 
 fn spec() -> Spec {
     Spec::new(3, PARTITIONS)
@@ -22,7 +22,7 @@ fn spec() -> Spec {
         .broker("raft.log_entries_kept", 100)
 }
 
-/// The broker's log segments, oldest first.
+/// The broker's WAL segments, oldest first.
 fn segments(cluster: &Cluster, node: usize) -> Vec<PathBuf> {
     let mut segments: Vec<PathBuf> = files_below(&cluster.data_directory(node).join("log"));
     segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
@@ -56,7 +56,7 @@ fn first_of_load(segment: &Path) -> Option<usize> {
     bytes[..last_write].windows(5).position(|window| window == b"load-")
 }
 
-/// Starts the damaged broker, which must end at once, and returns its one line of error.
+/// Starts the damaged broker, which must exit at once, and returns its one line of error.
 async fn refusal(cluster: &mut Cluster, node: usize) -> String {
     cluster.restart(node);
     let status = cluster.brokers[node].ended().await;
@@ -77,13 +77,13 @@ async fn run(cluster: &Cluster, node: usize, command: &str) -> String {
     let file = cluster.config_file(node).display().to_string();
     let args = command.split(' ').map(|word| if word == "FILE" { file.clone() } else { word.to_owned() });
     let output = evenkeel(args).await;
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(0), "{command}: {told}");
-    told
+    let reported = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(0), "{command}: {reported}");
+    reported
 }
 
 /// Waits until none of the broker's replicas is being rebuilt any more.
-async fn wait_until_whole(cluster: &Cluster, node: usize, at_least: usize) {
+async fn wait_until_recovered(cluster: &Cluster, node: usize, at_least: usize) {
     wait_until("every replica to be rebuilt", async || {
         let rebuilding = cluster.scrape_broker(node).await?.values("evenkeel_replica_rebuilding", &[]);
         match rebuilding.len() >= at_least && rebuilding.iter().all(|value| *value == 0.0) {
@@ -107,8 +107,9 @@ async fn records_on(cluster: &Cluster, node: usize, partition: u32) -> Result<Ve
             bytes_max: 2 << 20,
             ..Default::default()
         };
-        let answer = cluster.broker_service(node).list(request).await.map_err(|status| status.to_string())?;
-        match answer.into_inner().result {
+        let response =
+            cluster.broker_service(node).list(request).await.map_err(|status| status.to_string())?;
+        match response.into_inner().result {
             Some(broker_list_response::Result::Page(page)) => {
                 records.extend(page.records);
                 if !page.more {
@@ -150,9 +151,9 @@ async fn a_corrupt_wal_segment_is_refused_and_rebuilt() {
     for sealed in [true, false] {
         let (path, offset) = loop {
             write_some(&client, if sealed { "sealed" } else { "active" }, 40).await;
-            cluster.wait_until_caught_up(HURT).await;
-            cluster.kill(HURT);
-            let mut latest = segments(&cluster, HURT).into_iter().rev();
+            cluster.wait_until_caught_up(DAMAGED).await;
+            cluster.kill(DAMAGED);
+            let mut latest = segments(&cluster, DAMAGED).into_iter().rev();
             let [active, older] = [latest.next(), latest.next()].map(|path| {
                 let path = path?;
                 first_of_load(&path).map(|offset| (path, offset))
@@ -161,11 +162,11 @@ async fn a_corrupt_wal_segment_is_refused_and_rebuilt() {
             if let (Some(active), Some(older)) = (active, older) {
                 break if sealed { older } else { active };
             }
-            cluster.restart(HURT);
+            cluster.restart(DAMAGED);
         };
         flip_bit(&path, offset);
 
-        let refusal = refusal(&mut cluster, HURT).await;
+        let refusal = refusal(&mut cluster, DAMAGED).await;
         assert!(refusal.contains(&path.display().to_string()), "{refusal}");
         assert!(refusal.contains("is corrupt at byte "), "{refusal}");
         assert!(refusal.contains("`evenkeel broker rebuild --config FILE --partition "), "{refusal}");
@@ -174,13 +175,13 @@ async fn a_corrupt_wal_segment_is_refused_and_rebuilt() {
             1,
             "a bit of an entry is one partition's: {refusal}"
         );
-        let told = follow(&cluster, HURT, &refusal).await;
-        assert!(told.contains("log.replaced-"), "{told}");
+        let reported = follow(&cluster, DAMAGED, &refusal).await;
+        assert!(reported.contains("log.replaced-"), "{reported}");
 
         // The other brokers have served all the time.
         load.progress(50).await;
-        cluster.restart(HURT);
-        wait_until_whole(&cluster, HURT, 1).await;
+        cluster.restart(DAMAGED);
+        wait_until_recovered(&cluster, DAMAGED, 1).await;
     }
     let ledger = load.stop().await;
     ledger.assert_no_failures();
@@ -197,8 +198,8 @@ async fn write_large(client: &Client) {
     }
 }
 
-/// Stops a broker once the largest file in this folder of its state database exceeds `bytes_min`, and returns
-/// that file.
+/// Stops a broker once the largest file in this directory of its state database exceeds `bytes_min`, and
+/// returns that file.
 async fn stop_with_large_file(cluster: &mut Cluster, node: usize, folder: &str, bytes_min: u64) -> PathBuf {
     let state = cluster.data_directory(node).join("state");
     let largest = || {
@@ -212,7 +213,7 @@ async fn stop_with_large_file(cluster: &mut Cluster, node: usize, folder: &str, 
         other => Err(format!("{other:?}")),
     })
     .await;
-    // An orderly stop, so that no file is half written.
+    // A graceful stop, so that no file is half written.
     cluster.brokers[node].signal(Signal::TERM);
     cluster.brokers[node].ended().await;
     largest().unwrap()
@@ -224,35 +225,35 @@ async fn a_corrupt_table_is_detected_and_rebuilt() {
     let client = cluster.client();
     write_large(&client).await;
     write_some(&client, "small", 50).await;
-    cluster.wait_until_caught_up(HURT).await;
-    let damaged = stop_with_large_file(&mut cluster, HURT, "tables", 512).await;
+    cluster.wait_until_caught_up(DAMAGED).await;
+    let damaged = stop_with_large_file(&mut cluster, DAMAGED, "tables", 512).await;
     // Within the first block, which holds rows.
     flip_bit(&damaged, 64);
 
-    // The start does not look for the damage. Whatever meets it first, the check or something that needs the
-    // row, makes the next start look. Another story waits for a broker that goes on until it is safe to stop.
-    cluster.restart(HURT);
-    let broker = &mut cluster.brokers[HURT];
+    // Startup does not scan for damage. Whatever hits it first, the background check or a read, makes the
+    // next start scan. Another test waits for a broker that goes on until it is safe to stop.
+    cluster.restart(DAMAGED);
+    let broker = &mut cluster.brokers[DAMAGED];
     wait_until("the damage to be found", async || {
         let is_found = !broker.is_running() || broker.log().contains("damage was found");
         if is_found { Ok(()) } else { Err(broker.log_tail()) }
     })
     .await;
-    cluster.kill(HURT);
-    let refusal = refusal(&mut cluster, HURT).await;
+    cluster.kill(DAMAGED);
+    let refusal = refusal(&mut cluster, DAMAGED).await;
     assert!(refusal.contains(&damaged.display().to_string()), "{refusal}");
     assert!(refusal.contains("is corrupt: its checksum is wrong"), "{refusal}");
-    let file = cluster.config_file(HURT).display().to_string();
+    let file = cluster.config_file(DAMAGED).display().to_string();
     let too_few = evenkeel(["broker", "rebuild", "--config", &file, "--partition", "1"]).await;
-    let told = String::from_utf8(too_few.stderr).unwrap();
+    let reported = String::from_utf8(too_few.stderr).unwrap();
     assert!(
-        !too_few.status.success() && told.contains("more is damaged") && told.contains("--all"),
-        "{told}"
+        !too_few.status.success() && reported.contains("more is damaged") && reported.contains("--all"),
+        "{reported}"
     );
-    follow(&cluster, HURT, &refusal).await;
+    follow(&cluster, DAMAGED, &refusal).await;
     write_some(&client, "meanwhile", 20).await;
-    cluster.restart(HURT);
-    wait_until_whole(&cluster, HURT, 1 + PARTITIONS as usize).await;
+    cluster.restart(DAMAGED);
+    wait_until_recovered(&cluster, DAMAGED, 1 + PARTITIONS as usize).await;
     wait_until_equal(&cluster).await;
     let listed = client.list(ListQuery { page_size: 1000, prefix: "s".into(), ..Default::default() });
     assert_eq!(listed.await.unwrap().records.len(), 50);
@@ -287,17 +288,17 @@ async fn a_damaged_replica_of_two_does_not_lead() {
     write_large(&cluster.client()).await;
     damage_large_values(&mut cluster, 0).await;
     cluster.restart(0);
-    let led_by_the_whole = |topology: &TopologyResponse| {
+    let led_by_intact = |topology: &TopologyResponse| {
         topology.brokers[0].state_damaged && leads_per_broker(topology) == [0, 2]
     };
-    cluster.wait_for("broker 1 to lead everything", led_by_the_whole).await;
+    cluster.wait_for("broker 1 to lead everything", led_by_intact).await;
     wait_until("a rebalance to find nothing to do", async || {
-        let answer = cluster.rebalance().await;
-        // A broker that is silent for a moment may be hanging, and then a run looks again.
-        if answer.header("rebalance-status") == Some("noop") { Ok(()) } else { Err(answer.text()) }
+        let response = cluster.rebalance().await;
+        // A broker that is silent for a moment may be hanging, and then a run plans again.
+        if response.header("rebalance-status") == Some("noop") { Ok(()) } else { Err(response.text()) }
     })
     .await;
-    cluster.wait_for("broker 1 to lead everything still", led_by_the_whole).await;
+    cluster.wait_for("broker 1 to lead everything still", led_by_intact).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -320,10 +321,10 @@ async fn two_damaged_brokers_exit_one_at_a_time() {
     cluster.wait_until_caught_up(0).await;
     wait_until("broker 0 to be given a leadership", async || {
         let ask = StepDownRequest { partition_id: 1, candidates: vec![0], ..Default::default() };
-        let answer = cluster.broker_service(2).step_down(ask).await.map_err(|status| status.to_string())?;
-        match answer.into_inner() {
-            told if told.result() == step_down_response::Result::Transferred => Ok(()),
-            told => Err(told.detail),
+        let response = cluster.broker_service(2).step_down(ask).await.map_err(|status| status.to_string())?;
+        match response.into_inner() {
+            reported if reported.result() == step_down_response::Result::Transferred => Ok(()),
+            reported => Err(reported.detail),
         }
     })
     .await;
@@ -339,25 +340,25 @@ async fn two_damaged_brokers_exit_one_at_a_time() {
     for node in [first, 1 - first] {
         if node != first {
             assert!(cluster.brokers[node].is_running(), "it stays until the other one is mended");
-            // By itself it would end in half a minute.
+            // It would exit on its own in half a minute.
             cluster.kill(node);
         }
         let log = cluster.brokers[node].log();
         assert!(log.contains("damage was found"), "{log}");
         let refusal = refusal(&mut cluster, node).await;
         assert!(refusal.contains("/blobs/") && refusal.contains("its checksum is wrong"), "{refusal}");
-        // Refused unless both other brokers are whole.
+        // Refused unless both other brokers are intact.
         follow(&cluster, node, &refusal).await;
         cluster.restart(node);
-        wait_until_whole(&cluster, node, 1 + PARTITIONS as usize).await;
+        wait_until_recovered(&cluster, node, 1 + PARTITIONS as usize).await;
     }
     wait_until_equal(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovering_replica_elects_no_stale_leader() {
-    // Only brokers 0 and 2 have the write, and broker 2 forgets it. Together with broker 1, which never had
-    // it, it is a majority.
+    // Only brokers 0 and 2 have the write, and broker 2 loses it. Together with broker 1, which never had it,
+    // it is a majority.
     let mut cluster = Cluster::start_balanced(Spec::new(3, 1)).await;
     cluster.give(1, 0).await;
     let client = cluster.client();
@@ -369,14 +370,14 @@ async fn a_recovering_replica_elects_no_stale_leader() {
     cluster.kill(0);
     let file = cluster.config_file(2).display().to_string();
     let refused = evenkeel(["broker", "rebuild", "--config", &file, "--all"]).await;
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(2) && told.contains("broker 0, 1 does not say"), "{told}");
-    let told = run(&cluster, 2, "broker rebuild --config FILE --all --others-are-whole").await;
-    assert!(told.contains("no vote"), "{told}");
+    let reported = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(2) && reported.contains("broker 0, 1 does not say"), "{reported}");
+    let reported = run(&cluster, 2, "broker rebuild --config FILE --all --others-are-whole").await;
+    assert!(reported.contains("no vote"), "{reported}");
     cluster.restart(1);
     cluster.restart(2);
 
-    // Broker 1 stands for election again and again. A peer is within reach, but there is no vote to be had.
+    // Broker 1 campaigns again and again. A peer is within reach, but there is no vote to be had.
     let missed = async || -> Result<f64, String> {
         Ok(cluster.scrape_broker(1).await?.sum("atomix_heartbeat_miss_count_total", &[]))
     };
@@ -392,10 +393,10 @@ async fn a_recovering_replica_elects_no_stale_leader() {
 
     // With the broker that has the write, everything comes back.
     cluster.restart(0);
-    wait_until_whole(&cluster, 2, 2).await;
+    wait_until_recovered(&cluster, 2, 2).await;
     let record = client.get("acknowledged", Consistency::Linearizable).await.unwrap().unwrap();
     assert_eq!(&*record.value, b"by 0 and 2");
-    // Now broker 2 counts: together with broker 1 it is a majority that has the write.
+    // Now broker 2 is a voter: together with broker 1 it is a majority that has the write.
     cluster.wait_until_caught_up(1).await;
     cluster.kill(0);
     cluster.wait_until_failed_over(0).await;
@@ -445,27 +446,33 @@ async fn a_lost_disk_is_rebuilt_only_when_safe() {
     let mut cluster = Cluster::start(spec()).await;
     let client = cluster.client();
     write_some(&client, "kept", 400).await;
-    cluster.wait_until_caught_up(HURT).await;
-    cluster.kill(HURT);
-    std::fs::remove_dir_all(cluster.data_directory(HURT)).unwrap();
-    run(&cluster, HURT, "broker rebuild --config FILE --all").await;
+    cluster.wait_until_caught_up(DAMAGED).await;
+    cluster.kill(DAMAGED);
+    std::fs::remove_dir_all(cluster.data_directory(DAMAGED)).unwrap();
+    run(&cluster, DAMAGED, "broker rebuild --config FILE --all").await;
     write_some(&client, "meanwhile", 50).await;
-    cluster.restart(HURT);
-    wait_until_whole(&cluster, HURT, 1 + PARTITIONS as usize).await;
+    cluster.restart(DAMAGED);
+    wait_until_recovered(&cluster, DAMAGED, 1 + PARTITIONS as usize).await;
     wait_until_equal(&cluster).await;
 
     // Refused while the broker runs, and if there is no other replica.
-    let file = cluster.config_file(HURT).display().to_string();
+    let file = cluster.config_file(DAMAGED).display().to_string();
     let running = evenkeel(["broker", "rebuild", "--config", &file, "--all"]).await;
-    let told = String::from_utf8(running.stderr).unwrap();
-    assert!(running.status.code() == Some(1) && told.contains("locked by a running broker"), "{told}");
+    let reported = String::from_utf8(running.stderr).unwrap();
+    assert!(
+        running.status.code() == Some(1) && reported.contains("locked by a running broker"),
+        "{reported}"
+    );
     drop(cluster);
     let mut single = Cluster::start(Spec::new(1, 1)).await;
     single.kill(0);
     let file = single.config_file(0).display().to_string();
     let refused = evenkeel(["broker", "rebuild", "--config", &file, "--partition", "1"]).await;
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(2) && told.contains("partition 1 has no other replica"), "{told}");
+    let reported = String::from_utf8(refused.stderr).unwrap();
+    assert!(
+        refused.status.code() == Some(2) && reported.contains("partition 1 has no other replica"),
+        "{reported}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -482,7 +489,7 @@ async fn one_surviving_disk_of_three_restores_the_cluster() {
     run(&cluster, 0, "broker rebuild --config FILE --all --rely-on 2").await;
     (0..3).for_each(|node| cluster.restart(node));
     for node in [0, 1] {
-        wait_until_whole(&cluster, node, 2).await;
+        wait_until_recovered(&cluster, node, 2).await;
     }
     let listed = client.list(ListQuery { page_size: 1000, ..Default::default() });
     assert_eq!(listed.await.unwrap().records.len(), 20);
@@ -494,11 +501,11 @@ async fn one_of_two_replicas_recovers_from_the_other() {
     let client = pair.client();
     write_some(&client, "kept", 20).await;
     for node in [0, 1] {
-        // So nobody leads, and nobody could without the broker that forgot.
+        // So nobody leads, and nobody could without the recovering broker.
         (0..2).for_each(|node| pair.kill(node));
         std::fs::remove_dir_all(pair.data_directory(node)).unwrap();
         (0..2).for_each(|node| pair.restart(node));
-        wait_until_whole(&pair, node, 1).await;
+        wait_until_recovered(&pair, node, 1).await;
     }
     let listed = client.list(ListQuery { page_size: 1000, ..Default::default() });
     assert_eq!(listed.await.unwrap().records.len(), 20);

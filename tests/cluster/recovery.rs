@@ -1,4 +1,4 @@
-//! Logs are cut, and a broker that was away for longer than they go back catches up from snapshots.
+//! Logs are purged, and a broker that is behind their start catches up from snapshots.
 
 use evenkeel_client::ListQuery;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, broker_list_response};
@@ -44,8 +44,8 @@ async fn a_broker_behind_the_purged_log_gets_a_snapshot() {
             bytes_max: 1 << 24,
             ..Default::default()
         };
-        let answer = cluster.broker_service(2).list(request).await.map_err(|status| status.to_string())?;
-        match answer.into_inner().result {
+        let response = cluster.broker_service(2).list(request).await.map_err(|status| status.to_string())?;
+        match response.into_inner().result {
             Some(broker_list_response::Result::Page(page)) if page.records == expected => Ok(()),
             Some(broker_list_response::Result::Page(page)) => Err(format!("{} records", page.records.len())),
             other => Err(format!("{other:?}")),

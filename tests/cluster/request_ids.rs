@@ -16,8 +16,8 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(answer: Result<T, Status>) {
-    let status = answer.unwrap_err();
+fn assert_refused<T: std::fmt::Debug>(response: Result<T, Status>) {
+    let status = response.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
     assert_eq!(status.get_details_error_info().unwrap().reason, "REQUEST_ID_REUSED");
 }

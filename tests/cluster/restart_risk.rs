@@ -1,4 +1,5 @@
-//! Whether a broker may be restarted: brokers and gateways agree, and their answer changes with the cluster.
+//! Whether a broker may be restarted: brokers and gateways agree, and their verdict changes with the
+//! cluster.
 
 use std::path::Path;
 
@@ -17,9 +18,13 @@ fn of_gateway(cluster: &Cluster, node: u64) -> String {
 
 async fn until(url: &str, member: &str, expected: bool) -> Value {
     wait_until(&format!("{member} = {expected} at {url}"), async || {
-        let answer = http(Method::GET, url).await?;
-        let told = answer.json();
-        if answer.status == 200 && told[member] == expected { Ok(told) } else { Err(told.to_string()) }
+        let response = http(Method::GET, url).await?;
+        let reported = response.json();
+        if response.status == 200 && reported[member] == expected {
+            Ok(reported)
+        } else {
+            Err(reported.to_string())
+        }
     })
     .await
 }
@@ -31,34 +36,38 @@ async fn no_restart_is_safe_while_a_broker_is_down() {
         let by_broker = until(&of_broker(&cluster, node), "safe", true).await;
         let by_gateway = until(&of_gateway(&cluster, node as u64), "safe", true).await;
         assert_eq!(by_broker["nodeId"], node);
-        for told in [&by_broker, &by_gateway] {
+        for reported in [&by_broker, &by_gateway] {
             // Three partitions and the system group.
-            assert_eq!(told["partitions"].as_array().map(Vec::len), Some(4), "{told}");
+            assert_eq!(reported["partitions"].as_array().map(Vec::len), Some(4), "{reported}");
             let pauses = |group: &&Value| group["pauses"] == true && group["partitionId"] != 0;
-            assert_eq!(told["partitions"].as_array().unwrap().iter().filter(pauses).count(), 1, "{told}");
+            assert_eq!(
+                reported["partitions"].as_array().unwrap().iter().filter(pauses).count(),
+                1,
+                "{reported}"
+            );
         }
     }
 
     cluster.stop(2).await;
     for url in [of_broker(&cluster, 0), of_gateway(&cluster, 0)] {
-        let told = wait_until("broker 2 alone to be missed", async || {
-            let told = until(&url, "safe", false).await;
-            // A broker that takes long to answer counts as away, too.
-            let verdict = told["verdict"].as_str().unwrap();
-            if verdict.contains("start broker 2 first") { Ok(told) } else { Err(told.to_string()) }
+        let reported = wait_until("broker 2 alone to be missed", async || {
+            let reported = until(&url, "safe", false).await;
+            // A broker that takes long to answer counts as down, too.
+            let verdict = reported["verdict"].as_str().unwrap();
+            if verdict.contains("start broker 2 first") { Ok(reported) } else { Err(reported.to_string()) }
         })
         .await;
-        for group in told["partitions"].as_array().unwrap() {
+        for group in reported["partitions"].as_array().unwrap() {
             assert_eq!(
                 (&group["reason"], &group["losesAvailability"]),
                 (&"NO_MAJORITY".into(), &true.into())
             );
         }
     }
-    // The broker that is away may be restarted once what it led has new leaders. It does not count as
+    // The broker that is down may be restarted once what it led has new leaders. It does not count as
     // recovered.
-    let away = until(&of_gateway(&cluster, 2), "safe", true).await;
-    assert_eq!((&away["safe"], &away["recovered"]), (&true.into(), &false.into()), "{away}");
+    let down = until(&of_gateway(&cluster, 2), "safe", true).await;
+    assert_eq!((&down["safe"], &down["recovered"]), (&true.into(), &false.into()), "{down}");
 
     cluster.restart(2);
     until(&of_gateway(&cluster, 2), "recovered", true).await;
@@ -108,7 +117,7 @@ async fn only_one_of_two_simultaneous_stops_proceeds() {
     let [one, other] = [0, 1].map(|node| of_gateway(&cluster, node));
     wait_until("one of them to be given its turn", async || {
         let (one, other) = tokio::join!(http(Method::POST, &one), http(Method::POST, &other));
-        let may = [one?.json(), other?.json()].map(|told| told["safe"] == true);
+        let may = [one?.json(), other?.json()].map(|reported| reported["safe"] == true);
         assert_ne!(may, [true; 2], "nothing would have a majority");
         if may == [false; 2] { Err("neither may".to_owned()) } else { Ok(()) }
     })
@@ -120,18 +129,18 @@ async fn unknown_state_is_a_risk() {
     let cluster = Cluster::start_balanced(Spec::new(3, 1)).await;
     for node in ["7", "one"] {
         let url = cluster.api(&format!("/cluster/v2/brokers/{node}/restart-risk"));
-        let answer = http(Method::GET, &url).await.unwrap();
-        assert_eq!((answer.status.as_u16(), &answer.json()["reason"]), (404, &"UNKNOWN_BROKER".into()));
-        assert_eq!(answer.header("content-type"), Some("application/problem+json"));
+        let response = http(Method::GET, &url).await.unwrap();
+        assert_eq!((response.status.as_u16(), &response.json()["reason"]), (404, &"UNKNOWN_BROKER".into()));
+        assert_eq!(response.header("content-type"), Some("application/problem+json"));
     }
     let mut cluster = cluster;
     (0..3).for_each(|node| cluster.kill(node));
     let url = of_gateway(&cluster, 0);
     wait_until("the gateway to know nothing", async || {
-        let answer = http(Method::GET, &url).await?;
-        match answer.status.as_u16() {
-            503 if answer.json()["reason"] == "NOT_KNOWN" => Ok(()),
-            _ => Err(answer.text()),
+        let response = http(Method::GET, &url).await?;
+        match response.status.as_u16() {
+            503 if response.json()["reason"] == "NOT_KNOWN" => Ok(()),
+            _ => Err(response.text()),
         }
     })
     .await;

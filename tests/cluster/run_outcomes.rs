@@ -13,7 +13,7 @@ use crate::harness::{
 };
 
 /// The result and the reason of one partition, and the result of the run.
-fn told(run: &Value, partition: u32) -> [&str; 3] {
+fn reported(run: &Value, partition: u32) -> [&str; 3] {
     let partition = partition_of(run, partition);
     [&partition["result"], &partition["reason"], &run["result"]].map(|value| value.as_str().unwrap())
 }
@@ -40,7 +40,7 @@ async fn a_paused_target_is_lagging_or_unreachable() {
         let writes = (0..40).map(|i| client.put(format!("k{i}"), "v".repeat(1024), None));
         futures::future::try_join_all(writes).await.unwrap();
         let run = api.run_to_the_end(&json!({"replicationLagThreshold": 1024})).await;
-        if told(&run, 1)[0] != "UNREACHABLE" {
+        if reported(&run, 1)[0] != "UNREACHABLE" {
             return Ok((before, run));
         }
         cluster.resume(2);
@@ -48,12 +48,12 @@ async fn a_paused_target_is_lagging_or_unreachable() {
         Err(run.to_string())
     })
     .await;
-    assert_eq!(told(&run, 1), ["LAG_TOO_HIGH", "PRIMARY_LAGGING", "FAILED"], "{run}");
+    assert_eq!(reported(&run, 1), ["LAG_TOO_HIGH", "PRIMARY_LAGGING", "FAILED"], "{run}");
     assert!(partition_of(&run, 1)["lagBytes"].as_u64().is_some_and(|bytes| bytes > 1024), "{run}");
     assert!(partition_of(&run, 1)["lagEntries"].as_u64().is_some_and(|entries| entries > 0), "{run}");
     // It lags by less than the default allows, but nothing comes back from it.
     let run = api.run_to_the_end(&json!({"maxTransferAttempts": 1})).await;
-    assert_eq!((told(&run, 1)[0], told(&run, 1)[2]), ("UNREACHABLE", "FAILED"), "{run}");
+    assert_eq!((reported(&run, 1)[0], reported(&run, 1)[2]), ("UNREACHABLE", "FAILED"), "{run}");
     assert_eq!(partition_of(&run, 1)["currentLeader"], "1", "{run}");
     assert_eq!(terms(&cluster.topology().await), terms(&before), "who led before leads on");
     client.put("k", "still served", None).await.unwrap();
@@ -61,7 +61,7 @@ async fn a_paused_target_is_lagging_or_unreachable() {
     cluster.resume(2);
     cluster.wait_until_caught_up(2).await;
     let run = api.run_to_the_end(&json!({"replicationLagThreshold": 1024})).await;
-    assert_eq!(told(&run, 1), ["TRANSFERRED", "MISPLACED", "COMPLETED"], "{run}");
+    assert_eq!(reported(&run, 1), ["TRANSFERRED", "MISPLACED", "COMPLETED"], "{run}");
     cluster.wait_until_balanced().await;
 }
 
@@ -85,14 +85,15 @@ async fn brokers_down_yield_the_next_best_or_no_leader() {
     let mut cluster = Cluster::start_balanced(spec).await;
     let api = cluster.rebalance_api(0);
     let run = api.run_to_the_end(&json!({"targets": {"1": 4}})).await;
-    assert_eq!(told(&run, 1), ["NOT_MEMBER", "NOT_MEMBER", "FAILED"], "{run}");
+    assert_eq!(reported(&run, 1), ["NOT_MEMBER", "NOT_MEMBER", "FAILED"], "{run}");
 
     cluster.stop(0).await;
     cluster.wait_until_failed_over(0).await;
     let run = api.run_to_the_end(&json!({"targets": {"2": 2, "4": 0}})).await;
-    assert_eq!(told(&run, 4), ["UNREACHABLE", "TARGET_UNREACHABLE", "FAILED"], "{run}");
-    assert_eq!(told(&run, 2), ["TRANSFERRED", "OVERRIDE", "FAILED"], "what could be moved was: {run}");
-    // The primary of partition 1 is away, so the next best broker leads it. It could not be led better.
+    assert_eq!(reported(&run, 4), ["UNREACHABLE", "TARGET_UNREACHABLE", "FAILED"], "{run}");
+    assert_eq!(reported(&run, 2), ["TRANSFERRED", "OVERRIDE", "FAILED"], "what could be moved was: {run}");
+    // The preferred leader of partition 1 is down, so the next best broker leads it. It could not be led
+    // better.
     cluster.give(1, 2).await;
     wait_until("partition 1 to be planned", async || {
         let planned = api.dry_run(&json!({})).await;
@@ -100,24 +101,24 @@ async fn brokers_down_yield_the_next_best_or_no_leader() {
     })
     .await;
     let run = api.run_to_the_end(&json!({})).await;
-    assert_eq!(told(&run, 1), ["TRANSFERRED", "PRIMARY_UNREACHABLE", "COMPLETED"], "{run}");
+    assert_eq!(reported(&run, 1), ["TRANSFERRED", "PRIMARY_UNREACHABLE", "COMPLETED"], "{run}");
     assert_eq!(partition_of(&run, 1)["to"], "1", "{run}");
     let run = api.run_to_the_end(&json!({})).await;
-    assert_eq!(told(&run, 1), ["UNREACHABLE", "PRIMARY_UNREACHABLE", "FAILED"], "{run}");
+    assert_eq!(reported(&run, 1), ["UNREACHABLE", "PRIMARY_UNREACHABLE", "FAILED"], "{run}");
 
-    // Two of the three replicas of partitions 1 and 5 are away now, but most of the cluster runs.
+    // Two of the three replicas of partitions 1 and 5 are down now, but most of the cluster runs.
     cluster.kill(1);
-    // It leads that already, unless it was busy when the primary died.
+    // It leads that already, unless it was busy when the preferred leader died.
     cluster.give(2, 2).await;
     let topology = until_only_the_first_and_fifth_have_no_leader(&cluster).await;
     let run = api.run_to_the_end(&json!({"leaderWaitTimeout": "PT0.5S"})).await;
     assert_eq!(
-        (told(&run, 1)[0], told(&run, 5)[0], told(&run, 1)[2]),
+        (reported(&run, 1)[0], reported(&run, 5)[0], reported(&run, 1)[2]),
         ("NO_LEADER", "NO_LEADER", "FAILED"),
         "{run}"
     );
     assert_eq!(partitions_where(&run, |p| p["currentLeader"].is_null()), [1, 5], "{run}");
-    assert_eq!(told(&run, 2)[..2], ["UNREACHABLE", "PRIMARY_UNREACHABLE"], "{run}");
+    assert_eq!(reported(&run, 2)[..2], ["UNREACHABLE", "PRIMARY_UNREACHABLE"], "{run}");
     assert_eq!(leaders(&cluster.topology().await), leaders(&topology));
 
     cluster.restart(0);
@@ -126,9 +127,9 @@ async fn brokers_down_yield_the_next_best_or_no_leader() {
     cluster.wait_until_caught_up(1).await;
     wait_until("every primary to lead", async || {
         // Brokers may need a moment to catch up, so ask again, as an operator would.
-        let answer = api.post(&json!({})).await;
+        let response = api.post(&json!({})).await;
         let balance = api.balance().await;
-        if balance["state"] == "BALANCED" { Ok(()) } else { Err(format!("{}: {balance}", answer.status)) }
+        if balance["state"] == "BALANCED" { Ok(()) } else { Err(format!("{}: {balance}", response.status)) }
     })
     .await;
 }
@@ -153,9 +154,9 @@ async fn a_run_waits_for_leaderless_partitions() {
     let run = api.finished(id).await;
     let topology = cluster.topology().await;
     for (partition, primary) in [(1, 0), (5, 4)] {
-        let told = partition_of(&run, partition);
-        assert!(["TRANSFERRED", "ALREADY_LEADER"].contains(&told["result"].as_str().unwrap()), "{run}");
-        assert_eq!(told["currentLeader"], primary.to_string(), "{run}");
+        let reported = partition_of(&run, partition);
+        assert!(["TRANSFERRED", "ALREADY_LEADER"].contains(&reported["result"].as_str().unwrap()), "{run}");
+        assert_eq!(reported["currentLeader"], primary.to_string(), "{run}");
         assert_eq!(leaders(&topology).get(&partition), Some(&primary), "what was told holds: {run}");
     }
 }
@@ -178,10 +179,10 @@ async fn no_run_starts_without_a_quorum() {
     let url = cluster.api("/cluster/v2/rebalance");
     let ways = [(Method::POST, ""), (Method::POST, "?dryRun=true"), (Method::GET, ""), (Method::DELETE, "")];
     let asked = ways.map(async |(method, path)| {
-        let answer = http(method.clone(), &format!("{url}{path}")).await.unwrap();
-        let unavailable = [503, 504].contains(&answer.status.as_u16());
-        assert!(unavailable, "{method} {path}: {} {}", answer.status, answer.text());
-        assert_eq!(answer.header("content-type"), Some("application/problem+json"));
+        let response = http(method.clone(), &format!("{url}{path}")).await.unwrap();
+        let unavailable = [503, 504].contains(&response.status.as_u16());
+        assert!(unavailable, "{method} {path}: {} {}", response.status, response.text());
+        assert_eq!(response.header("content-type"), Some("application/problem+json"));
     });
     let (_, actuator) = tokio::join!(futures::future::join_all(asked), cluster.rebalance());
     assert_eq!(actuator.header("rebalance-status"), Some("refused"));
@@ -196,17 +197,17 @@ async fn no_run_starts_without_a_quorum() {
     assert!(cluster.rebalance_api(0).history().await.is_empty(), "nothing was started");
 }
 
-/// The leader of the partition under way dies, and with it the request that it was about to carry out.
+/// The leader of the partition in flight dies, and with it the request that it was about to carry out.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_run_survives_the_leader_dying_mid_transfer() {
-    // A lease is longer than gateways otherwise wait for news. Here they wait as long as the request says: a
-    // minute.
+    // A lease is longer than gateways otherwise wait for an update. Here they wait as long as the request
+    // says: a minute.
     let mut cluster = Cluster::start_balanced(HeldRun::spec(1)).await;
     let held = HeldRun::start(&mut cluster, 0).await;
     let dying = leaders(&cluster.topology().await)[&held.first];
 
     cluster.kill(usize::try_from(dying).unwrap());
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     let run = cluster.rebalance_api(0).finished(held.id).await;
     // The broker that was elected meanwhile may already have been the right one.
     let at_home = partitions_where(&run, |p| p["desiredLeader"] == "2" && p["currentLeader"] == "2");
@@ -242,9 +243,9 @@ async fn a_competing_transfer_is_reported() {
         });
         wait_until("it to be under way", async || {
             // To a broker that does not exist: all that matters is whether the transfer could begin.
-            let answer = broker.step_down(ask(99)).await.map_err(|status| status.to_string())?.into_inner();
-            let in_progress = answer.result() == StepDown::TransferInProgress;
-            if in_progress || elsewhere.is_finished() { Ok(()) } else { Err(answer.detail) }
+            let response = broker.step_down(ask(99)).await.map_err(|status| status.to_string())?.into_inner();
+            let in_progress = response.result() == StepDown::TransferInProgress;
+            if in_progress || elsewhere.is_finished() { Ok(()) } else { Err(response.detail) }
         })
         .await;
         let hurried =
@@ -254,10 +255,10 @@ async fn a_competing_transfer_is_reported() {
         cluster.resume(0);
         let ended = elsewhere.await.unwrap();
         // Or the leader was so busy that the run took it for hanging.
-        if !held_up || told(&run, 1)[0] == "NO_RESPONSE" {
+        if !held_up || reported(&run, 1)[0] == "NO_RESPONSE" {
             return Err(format!("{ended:?}: {run}"));
         }
-        assert_eq!((told(&run, 1)[0], told(&run, 1)[2]), ("TRANSFER_IN_PROGRESS", "FAILED"), "{run}");
+        assert_eq!((reported(&run, 1)[0], reported(&run, 1)[2]), ("TRANSFER_IN_PROGRESS", "FAILED"), "{run}");
         Ok(())
     })
     .await;

@@ -51,9 +51,9 @@ fn arrivals(cluster: &Cluster) -> BTreeMap<u32, usize> {
     arrivals
 }
 
-/// Waits until this gateway has taken over the run, with the partition that was under way, according to its
+/// Waits until this gateway has taken over the run, with the partition that was in flight, according to its
 /// log.
-pub async fn carried_on(cluster: &Cluster, gateway: usize) {
+pub async fn wait_for_takeover(cluster: &Cluster, gateway: usize) {
     wait_until("another gateway to carry the run on", async || {
         let log = cluster.gateways[gateway].log();
         if log.contains("carrying it on") { Ok(()) } else { Err("its log does not say so".to_owned()) }
@@ -79,12 +79,12 @@ async fn another_gateway_takes_over_a_run() {
     let api = cluster.rebalance_api(1);
 
     cluster.gateways[0].kill();
-    carried_on(&cluster, 1).await;
+    wait_for_takeover(&cluster, 1).await;
     let run = api.run(held.id).await;
     assert!(transferring(&run).contains(&held.first) && run["result"].is_null(), "{run}");
     assert_eq!(api.balance().await["runningRebalance"]["rebalanceId"], held.id);
 
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     let run = api.finished(held.id).await;
     cluster.gateways[0].restart();
     before.assert_moved_once(&cluster, &HELD, &run).await;
@@ -98,9 +98,9 @@ async fn a_cancelled_orphaned_run_starts_no_transfer() {
     let api = cluster.rebalance_api(1);
 
     cluster.gateways[0].kill();
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     assert!(api.cancel().await);
-    carried_on(&cluster, 1).await;
+    wait_for_takeover(&cluster, 1).await;
     let run = api.finished(held.id).await;
     // To see a transfer through means to make one more attempt, which may fail.
     let words = "not tried again, for the run was cancelled";
@@ -117,7 +117,7 @@ async fn a_restarted_gateway_resumes_its_run() {
     let before = Before::of(&cluster).await;
 
     cluster.gateways[0].kill();
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     cluster.gateways[0].restart();
     let api = cluster.rebalance_api(0);
     let run = api.finished(held.id).await;
@@ -136,7 +136,7 @@ async fn a_stopping_gateway_hands_over_its_run() {
         if log.contains("stopping") { Ok(()) } else { Err("its log does not say so".to_owned()) }
     })
     .await;
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     assert!(cluster.gateways[0].ended().await.success());
     let log = cluster.gateways[0].log();
     assert!(log.contains("another one carries the rebalance on"), "{log}");
@@ -155,8 +155,8 @@ async fn a_superseded_gateway_moves_nothing() {
     let before = Before::of(&cluster).await;
 
     cluster.gateways[0].signal(Signal::STOP);
-    carried_on(&cluster, 1).await;
-    HeldRun::let_go(&mut cluster);
+    wait_for_takeover(&cluster, 1).await;
+    HeldRun::release(&mut cluster);
     cluster.gateways[0].signal(Signal::CONT);
     let run = cluster.rebalance_api(1).finished(held.id).await;
     until_replaced(&cluster, 0).await;
@@ -164,7 +164,7 @@ async fn a_superseded_gateway_moves_nothing() {
     assert_eq!(cluster.rebalance_api(0).run(held.id).await, run, "both show the same");
 }
 
-/// All partitions are led as they were when the gateway fell asleep, so leaders would still do as it says.
+/// All partitions are led as they were when the gateway was paused, so leaders would still do as it says.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resumed_gateway_honours_a_cancellation() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
@@ -172,11 +172,11 @@ async fn a_resumed_gateway_honours_a_cancellation() {
     let api = cluster.rebalance_api(1);
 
     cluster.gateways[0].signal(Signal::STOP);
-    carried_on(&cluster, 1).await;
+    wait_for_takeover(&cluster, 1).await;
     assert!(api.cancel().await);
     let run = api.finished(held.id).await;
     assert_eq!(partitions_where(&run, |p| p["result"] == "CANCELLED"), HELD, "{run}");
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     wait_until("transfers to be possible", async || {
         let planned = api.dry_run(&json!({})).await;
         if pending(&planned) == HELD { Ok(()) } else { Err(planned.to_string()) }
@@ -189,7 +189,7 @@ async fn a_resumed_gateway_honours_a_cancellation() {
     assert_eq!(terms(&gateway.topology().await.unwrap()), before);
 }
 
-/// Killed between two requests to leaders, during one, or after one whose answer nobody heard: wherever it
+/// Killed between two requests to leaders, during one, or after one whose response nobody heard: wherever it
 /// happens to hit.
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_takeovers_move_each_partition_once() {
@@ -234,19 +234,19 @@ async fn concurrent_requests_start_one_run() {
     };
     let answers = futures::future::join_all(apis.iter().map(ask)).await;
 
-    let mut statuses: Vec<u16> = answers.iter().map(|answer| answer.status.as_u16()).collect();
+    let mut statuses: Vec<u16> = answers.iter().map(|response| response.status.as_u16()).collect();
     statuses.sort_unstable();
-    let told: Vec<String> = answers.iter().map(super::harness::HttpResponse::text).collect();
-    assert_eq!(statuses, [202, 409], "{told:?}");
+    let reported: Vec<String> = answers.iter().map(super::harness::HttpResponse::text).collect();
+    assert_eq!(statuses, [202, 409], "{reported:?}");
     let ids: Vec<Option<u64>> = answers.iter().map(run_of).collect();
     assert_eq!(ids[0], ids[1], "both name the one run");
-    let refusal = answers.iter().find(|answer| answer.status == 409).unwrap().json();
+    let refusal = answers.iter().find(|response| response.status == 409).unwrap().json();
     assert_eq!(
         (refusal["rebalanceId"].as_u64(), &refusal["reason"]),
         (ids[0], &json!("ACTIVE")),
         "{refusal}"
     );
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     for api in &apis {
         assert_eq!(api.finished(ids[0].unwrap()).await["result"], "COMPLETED");
         assert_eq!(api.history().await.len(), 1, "there was one run");

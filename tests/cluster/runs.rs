@@ -19,22 +19,22 @@ fn spec(partitions: u32) -> Spec {
         .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
 
-/// Waits until a dry run plans to move exactly these partitions, to brokers that lack nothing: a new leader
-/// writes an entry, which its followers may still have to sync.
+/// Waits until a dry run plans to move exactly these partitions, to brokers without lag: a new leader writes
+/// an entry, which its followers may still have to sync.
 async fn until_planned(api: &RebalanceApi, body: &Value, partitions: &[u32]) -> Value {
     wait_until(&format!("{partitions:?} to be planned"), async || {
         let planned = api.dry_run(body).await;
-        let lacks_nothing = pending(&planned).iter().all(|id| partition_of(&planned, *id)["lagEntries"] == 0);
-        if pending(&planned) == partitions && lacks_nothing { Ok(planned) } else { Err(planned.to_string()) }
+        let is_caught_up = pending(&planned).iter().all(|id| partition_of(&planned, *id)["lagEntries"] == 0);
+        if pending(&planned) == partitions && is_caught_up { Ok(planned) } else { Err(planned.to_string()) }
     })
     .await
 }
 
-/// Checks that the answer is a problem with this status, and returns its body.
-fn problem(answer: &HttpResponse, status: u16) -> Value {
-    assert_eq!(answer.status, status, "{}", answer.text());
-    assert_eq!(answer.header("content-type"), Some("application/problem+json"));
-    let body = answer.json();
+/// Checks that the response is a problem with this status, and returns its body.
+fn problem(response: &HttpResponse, status: u16) -> Value {
+    assert_eq!(response.status, status, "{}", response.text());
+    assert_eq!(response.header("content-type"), Some("application/problem+json"));
+    let body = response.json();
     assert_eq!((&body["status"], &body["type"]), (&json!(status), &json!("about:blank")), "{body}");
     assert_eq!(body["instance"], "/cluster/v2/rebalance", "{body}");
     assert!(body["title"].is_string() && body["detail"].is_string(), "{body}");
@@ -54,7 +54,7 @@ fn moves(run: &Value) -> Vec<(u64, String, String)> {
 }
 
 /// Checks that the leaders reported by a finished run are those that the cluster has.
-async fn assert_tells_the_truth(cluster: &Cluster, run: &Value) {
+async fn assert_matches_topology(cluster: &Cluster, run: &Value) {
     let leaders = leaders(&cluster.topology().await);
     for partition in run["partitions"].as_array().unwrap() {
         let id = u32::try_from(partition["partitionId"].as_u64().unwrap()).unwrap();
@@ -93,10 +93,10 @@ async fn a_run_is_reported_in_zeebes_shape() {
         assert_eq!(partitions_where(&unbalanced, |p| p["state"] == "UNBALANCED"), [3, 6], "{unbalanced}");
         until_planned(&api, &json!({}), &[3, 6]).await;
 
-        let answer = api.post_as("", headers, body).await;
-        assert_eq!(answer.status, 202, "{body:?}: {}", answer.text());
-        assert_eq!(keys(&answer.json()), expected.into(), "the answer is the balance");
-        let id = run_of(&answer).unwrap();
+        let response = api.post_as("", headers, body).await;
+        assert_eq!(response.status, 202, "{body:?}: {}", response.text());
+        assert_eq!(keys(&response.json()), expected.into(), "the answer is the balance");
+        let id = run_of(&response).unwrap();
         assert_eq!(id, number, "ids count runs");
         let run = api.finished(id).await;
         assert_eq!(
@@ -105,7 +105,7 @@ async fn a_run_is_reported_in_zeebes_shape() {
             "{run}"
         );
         assert_eq!(moves(&run), [(3, "0".into(), "2".into()), (6, "1".into(), "2".into())]);
-        assert_tells_the_truth(&cluster, &run).await;
+        assert_matches_topology(&cluster, &run).await;
 
         let balance = api.balance().await;
         assert_eq!((&balance["state"], &balance["lastCompletedRebalance"]), (&json!("BALANCED"), &run));
@@ -116,20 +116,20 @@ async fn a_run_is_reported_in_zeebes_shape() {
     let history = api.history().await;
     assert_eq!(history.len(), 4);
     let (newest, run) = (&history[0], api.run(4).await);
-    for told_by_both in ["startedAt", "finishedAt", "result", "cancelRequested", "policy", "plan"] {
-        assert_eq!(newest[told_by_both], run[told_by_both], "{told_by_both}");
+    for reported_by_both in ["startedAt", "finishedAt", "result", "cancelRequested", "policy", "plan"] {
+        assert_eq!(newest[reported_by_both], run[reported_by_both], "{reported_by_both}");
     }
     assert_eq!(newest["results"], json!({"TRANSFERRED": 2, "ALREADY_LEADER": 4}));
     let unknown = http(Method::GET, &cluster.api("/cluster/v2/rebalance/5")).await.unwrap();
     assert_eq!(unknown.status, 404, "{}", unknown.text());
 }
 
-/// Does what Zeebe's own tools do: takes the run's id from the answer, and asks until that run is the last
+/// Does what Zeebe's own tools do: takes the run's id from the response, and asks until that run is the last
 /// one that ended.
 async fn as_zeebes_clients_do(api: &RebalanceApi) -> Value {
-    let answer = api.post_as("", &[("accept", "application/json")], "").await;
-    let run = answer.json()["runningRebalance"].take();
-    assert_eq!((answer.status.as_u16(), &run["dryRun"]), (202, &json!(false)), "{}", answer.text());
+    let response = api.post_as("", &[("accept", "application/json")], "").await;
+    let run = response.json()["runningRebalance"].take();
+    assert_eq!((response.status.as_u16(), &run["dryRun"]), (202, &json!(false)), "{}", response.text());
     wait_until("the run to be the last one that ended", async || {
         let balance = api.balance().await;
         let [running, last] = ["runningRebalance", "lastCompletedRebalance"].map(|name| &balance[name]);
@@ -171,9 +171,9 @@ async fn a_zeebe_client_finds_its_run_even_if_empty() {
     );
 
     let quiet = wait_until("nothing to be to do", async || {
-        let answer = api.post(&json!({})).await;
-        // A broker that is silent for a moment may be hanging, and then a run looks again.
-        if answer.header("rebalance-status") == Some("noop") { Ok(answer) } else { Err(answer.text()) }
+        let response = api.post(&json!({})).await;
+        // A broker that is silent for a moment may be hanging, and then a run plans again.
+        if response.header("rebalance-status") == Some("noop") { Ok(response) } else { Err(response.text()) }
     })
     .await;
     assert_eq!(quiet.json()["state"], "BALANCED");
@@ -267,17 +267,17 @@ async fn a_dry_run_matches_the_run_until_the_topology_changes() {
 
     let (planned, run) = wait_until("a plan that holds until it is run", async || {
         let planned = until_planned(&api, &json!({}), &[1, 2, 4, 5, 9]).await;
-        let answer = api.post(&json!({"plan": planned["plan"]})).await;
-        let Some(id) = run_of(&answer) else {
-            assert_eq!(problem(&answer, 409)["reason"], "PLAN_CHANGED");
-            return Err(answer.text());
+        let response = api.post(&json!({"plan": planned["plan"]})).await;
+        let Some(id) = run_of(&response) else {
+            assert_eq!(problem(&response, 409)["reason"], "PLAN_CHANGED");
+            return Err(response.text());
         };
         Ok((planned, api.finished(id).await))
     })
     .await;
     assert_eq!((&run["result"], &run["plan"]), (&json!("COMPLETED"), &planned["plan"]), "{run}");
     assert_eq!(moves(&run), moves(&planned), "what was planned was done");
-    assert_tells_the_truth(&cluster, &run).await;
+    assert_matches_topology(&cluster, &run).await;
     let after = cluster.wait_until_balanced().await;
     assert_eq!(pending(&api.dry_run(&json!({})).await), [0; 0]);
     assert_eq!(problem(&api.post(&json!({"plan": planned["plan"]})).await, 409)["reason"], "PLAN_CHANGED");
@@ -313,14 +313,14 @@ async fn a_malformed_request_starts_nothing() {
         ("?dryRun=true", r#"{"partitions": [4]}"#, "partition 4"),
     ];
     for (query, body, named) in table {
-        let answer = api.post_as(query, &[JSON], body).await;
-        let told = problem(&answer, 400);
-        assert!(told["detail"].as_str().unwrap().contains(named), "{query} {body}: {told}");
+        let response = api.post_as(query, &[JSON], body).await;
+        let reported = problem(&response, 400);
+        assert!(reported["detail"].as_str().unwrap().contains(named), "{query} {body}: {reported}");
     }
     let long = "k".repeat(257);
     for key in ["", &long] {
-        let told = problem(&api.post_as("", &[("idempotency-key", key)], "").await, 400);
-        assert!(told["detail"].as_str().unwrap().contains("Idempotency-Key"), "{told}");
+        let reported = problem(&api.post_as("", &[("idempotency-key", key)], "").await, 400);
+        assert!(reported["detail"].as_str().unwrap().contains("Idempotency-Key"), "{reported}");
     }
     let balance = api.balance().await;
     assert_eq!((&balance["state"], &balance["runningRebalance"]), (&json!("UNBALANCED"), &json!(null)));
@@ -341,8 +341,8 @@ async fn a_second_run_is_refused_while_one_is_active() {
         assert_eq!(refused.header("location"), Some(&*location));
         let balance = api.balance().await;
         assert_eq!(balance["state"], "BALANCING");
-        let under_way = partitions_where(&balance, |p| p["state"] == "TRANSFERRING");
-        assert!(under_way.contains(&held.first), "{balance}");
+        let in_flight = partitions_where(&balance, |p| p["state"] == "TRANSFERRING");
+        assert!(in_flight.contains(&held.first), "{balance}");
         assert_eq!(balance["runningRebalance"]["rebalanceId"], held.id, "{balance}");
         let unfinished = &balance["runningRebalance"];
         assert!(unfinished.get("finishedAt").is_none() && unfinished.get("result").is_none(), "{balance}");
@@ -365,8 +365,8 @@ async fn a_second_run_is_refused_while_one_is_active() {
     let run = api.finished(held.id).await;
     assert_eq!((&run["result"], &run["cancelRequested"]), (&json!("CANCELLED"), &json!(true)), "{run}");
     assert_eq!(partitions_where(&run, |p| p["result"] == "CANCELLED"), HELD, "{run}");
-    HeldRun::let_go(&mut cluster);
-    assert_tells_the_truth(&cluster, &run).await;
+    HeldRun::release(&mut cluster);
+    assert_matches_topology(&cluster, &run).await;
     assert!(!api.cancel().await, "there is none any more");
     assert_eq!(api.run(held.id).await, run, "and nothing happened to it");
 
@@ -392,9 +392,9 @@ async fn a_pause_applies_to_every_gateway() {
             let planned = api.dry_run(&json!({})).await;
             let partition = partition_of(&planned, 1);
             // Unless its leader takes too long to answer.
-            let is_told =
+            let is_reported =
                 (&partition["reason"], &partition["result"]) == (&json!("PAUSED"), &json!("CANCELLED"));
-            if is_told { Ok(()) } else { Err(planned.to_string()) }
+            if is_reported { Ok(()) } else { Err(planned.to_string()) }
         })
         .await;
     }
@@ -418,19 +418,23 @@ async fn an_idempotency_key_returns_the_same_run() {
         let key = format!("round {round}");
         let ask = |api: &RebalanceApi| {
             let (api, key) = (api.clone(), key.clone());
-            // This is what a key is for: a client that got no answer in time asks again.
+            // This is what a key is for: a client that got no response in time asks again.
             async move {
                 wait_until("an answer", async || {
-                    let answer = api.post_as("", &[("idempotency-key", &key)], "").await;
-                    if [503, 504].contains(&answer.status.as_u16()) { Err(answer.text()) } else { Ok(answer) }
+                    let response = api.post_as("", &[("idempotency-key", &key)], "").await;
+                    if [503, 504].contains(&response.status.as_u16()) {
+                        Err(response.text())
+                    } else {
+                        Ok(response)
+                    }
                 })
                 .await
             }
         };
         let at_once = futures::future::join_all(apis.iter().chain(&apis).map(ask)).await;
         let id = run_of(&at_once[0]);
-        for answer in &at_once {
-            assert_eq!((answer.status.as_u16(), run_of(answer)), (202, id), "{}", answer.text());
+        for response in &at_once {
+            assert_eq!((response.status.as_u16(), run_of(response)), (202, id), "{}", response.text());
         }
         assert_eq!(apis[1].finished(id.unwrap()).await["result"], "COMPLETED");
         // The cluster is balanced now, but the key still names the run that did it.
@@ -463,7 +467,7 @@ async fn a_run_stops_when_its_pause_budget_is_spent() {
     .await;
     let left = partitions_where(&run, |p| p["result"] == "CANCELLED" && p["reason"] == "BUDGET_SPENT");
     assert_eq!(left.len(), HELD.len() - 1, "{run}");
-    assert_tells_the_truth(&cluster, &run).await;
+    assert_matches_topology(&cluster, &run).await;
 
     let run = api.run_to_the_end(&json!({"pauseBudget": "PT1M"})).await;
     let moved = partitions_where(&run, |p| p["result"] == "TRANSFERRED");
@@ -497,13 +501,13 @@ async fn every_policy_balances_with_the_fewest_moves() {
     assert_eq!((&run["result"], &run["policy"]), (&json!("COMPLETED"), &json!("even-count")), "{run}");
     let reasons = ["UNEVEN", "EVEN_ALREADY"].map(|reason| partitions_where(&run, |p| p["reason"] == reason));
     assert_eq!((moves(&run).len(), reasons.map(|those| those.len())), (3, [3, 3]), "{run}");
-    assert_tells_the_truth(&cluster, &run).await;
+    assert_matches_topology(&cluster, &run).await;
     assert_eq!(leads_per_broker(&cluster.topology().await), [2, 2, 2]);
 
     // The broker that leads partition 1 has enough.
     let owned = async || {
-        let answer = http(Method::GET, &cluster.api("/ESCManager/internal/ownership")).await?.json();
-        let brokers = answer["brokers"].as_array().unwrap().iter();
+        let response = http(Method::GET, &cluster.api("/ESCManager/internal/ownership")).await?.json();
+        let brokers = response["brokers"].as_array().unwrap().iter();
         let mut records: Vec<u64> = brokers.map(|broker| broker["records"].as_u64().unwrap()).collect();
         records.sort_unstable();
         Ok::<_, String>(records)
@@ -522,7 +526,7 @@ async fn every_policy_balances_with_the_fewest_moves() {
     let run = api.run_to_the_end(&by_records).await;
     assert_eq!((&run["result"], &run["policy"]), (&json!("COMPLETED"), &json!("records")), "{run}");
     assert_eq!(moves(&run).len(), 1, "{run}");
-    assert_tells_the_truth(&cluster, &run).await;
+    assert_matches_topology(&cluster, &run).await;
     wait_until("records to be spread as evenly as partitions allow", async || match owned().await? {
         records if records == [20, 30, 50] => Ok(()),
         records => Err(format!("{records:?}")),

@@ -1,4 +1,4 @@
-//! A data folder that disappears counts as a failed disk.
+//! A data directory that disappears counts as a failed disk.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ async fn ends_the_broker_and_loses_nothing(accident: fn(&Path)) {
 
 #[tokio::test]
 async fn a_deleted_data_directory_stops_the_broker() {
-    // The broker may add a file meanwhile, and then the folder itself stays.
+    // The broker may add a file meanwhile, and then the directory itself stays.
     ends_the_broker_and_loses_nothing(|data| drop(fs::remove_dir_all(data))).await;
 }
 

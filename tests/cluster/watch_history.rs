@@ -92,7 +92,7 @@ async fn a_held_back_cluster_sends_no_history() {
     assert_eq!(refused.code(), Code::OutOfRange, "{refused:?}");
 }
 
-/// Every complete line in the files below a folder.
+/// Every complete line in the files below a directory.
 fn exported_lines(folder: &Path) -> Vec<Value> {
     let mut lines = Vec::new();
     for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {

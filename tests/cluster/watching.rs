@@ -135,10 +135,10 @@ async fn a_new_watch_replays_nothing_after_a_restart() {
     let writes = (0..500).map(|i| client.put(format!("old-{i}"), "v", None));
     let written = futures::future::try_join_all(writes).await.unwrap();
     let last = written.iter().map(|written| written.position).max().unwrap();
-    // The broker applies again what it had not yet brought to its state database.
+    // The broker reapplies what it had not flushed to its state database.
     cluster.kill(0);
     cluster.restart(0);
-    // A watch that resumes where it was is not told that there is no such position either.
+    // A watch that resumes where it was gets no error about its position either.
     let resumed = vec![PartitionPosition { partition_id: 1, position: last }];
     let watch = async |after: Vec<PartitionPosition>| {
         let request = WatchRequest { after, ..Default::default() };

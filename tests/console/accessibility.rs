@@ -127,8 +127,8 @@ async fn pages_have_labels_contrast_and_fit_a_phone() {
 
 /// The element that has the focus, in words.
 async fn focused(page: &Page) -> String {
-    let told = "(() => { const e = document.activeElement; return `${e.tagName}#${e.id} ${e.textContent.slice(0, 40)}`; })()";
-    page.value(told).await.as_str().unwrap().to_owned()
+    let reported = "(() => { const e = document.activeElement; return `${e.tagName}#${e.id} ${e.textContent.slice(0, 40)}`; })()";
+    page.value(reported).await.as_str().unwrap().to_owned()
 }
 
 /// Presses Tab until this element has the focus, which must be visible.

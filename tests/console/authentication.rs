@@ -46,7 +46,7 @@ async fn a_token_is_kept_per_tab_and_sent_only_to_the_gateway() {
     page.until_contains("main", "expires in").await;
     let kept = page.value("[sessionStorage.length, localStorage.length, document.cookie]").await;
     assert_eq!(kept, serde_json::json!([1, 0, ""]));
-    // Refusals are expected: this story is about them.
+    // Refusals are expected: this test is about them.
     assert_clean(&page, &origin, |url| url.starts_with(&origin));
     assert!(page.requests().iter().all(|url| !url.contains(&secured.token_text(ADMIN))));
 }

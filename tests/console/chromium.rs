@@ -40,13 +40,13 @@ const ARGUMENTS: [&str; 16] = [
     "--mute-audio",
     "--hide-scrollbars",
     "--force-color-profile=srgb",
-    // The gateway's certificate is signed by the test's own authority.
+    // The gateway's certificate is signed by the test's own CA.
     "--ignore-certificate-errors",
     "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
     "about:blank",
 ];
 
-/// The folder for screenshots of the documents' pages, if they are wanted.
+/// The directory for screenshots of the documents' pages, if they are wanted.
 pub fn pictures() -> Option<OsString> {
     std::env::var_os(SCREENSHOTS)
 }

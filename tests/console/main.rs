@@ -8,7 +8,7 @@ mod accessibility;
 mod authentication;
 mod chromium;
 #[path = "../cluster/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the stories in tests/cluster use all of it")]
+#[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]
 mod harness;
 mod rebalancing;
 mod scale;

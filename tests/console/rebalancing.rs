@@ -18,7 +18,7 @@ async fn put_records(cluster: &Cluster) {
     futures::future::try_join_all(writes).await.unwrap();
 }
 
-/// The browser needs the processors that the brokers use.
+/// The browser needs the CPUs that the brokers use.
 pub fn relaxed(spec: Spec) -> Spec {
     spec.broker("raft.lease", RELAXED_LEASE).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
@@ -161,7 +161,7 @@ async fn a_run_is_followed_and_cancelled_on_its_page() {
     page.until_contains("#run-state", "Cancell").await;
     // The run ends while nobody looks.
     page.seen(false).await;
-    HeldRun::let_go(&mut cluster);
+    HeldRun::release(&mut cluster);
     let run = cluster.rebalance_api(0).finished(held.id).await;
     page.seen(true).await;
     page.until("#run-state", "its end", |text| text.starts_with("Cancelled")).await;
@@ -208,8 +208,8 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
     page.until_contains("main .tools", "down").await;
     page.click("#rebalance").await;
     until_planned(&page, "PRIMARY_UNREACHABLE").await;
-    let told = page.until_contains("dialog", "would be skipped").await;
-    assert!(told.contains("Skipped partitions") && told.contains("broker 2"), "{told}");
+    let reported = page.until_contains("dialog", "would be skipped").await;
+    assert!(reported.contains("Skipped partitions") && reported.contains("broker 2"), "{reported}");
     page.picture("console-skips").await;
     page.until_true("document.querySelector('#start').disabled").await;
     assert_clean(&page, &origin, is_retried);

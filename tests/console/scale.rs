@@ -8,9 +8,9 @@ use crate::harness::{Cluster, Spec};
 /// `window.change(partition, leader)` reports a new leader. `window.fill(nodes)` says whose disks are full,
 /// `window.hang(nodes)` whose do not answer. `window.damage(nodes, reachable)` says whose disks have damaged
 /// something, and whether those brokers still run. `window.broker(node, facts)` overrides a broker's fields.
-/// `window.replica(partition, node, facts)` says what is
-/// different about a replica while the primary leads. `window.comment()` says nothing, as a gateway does when
-/// nothing changes. `window.streams` counts the open streams.
+/// `window.replica(partition, node, facts)` says what is different about a replica while the preferred leader
+/// leads. `window.comment()` says nothing, as a gateway does when nothing changes. `window.streams` counts
+/// the open streams.
 pub const LARGE: &str = r#"(() => {
     const partition = (id, leader, term) => ({
         partitionId: id, leader, primary: (id - 1) % 5, term, records: id, balanced: leader === (id - 1) % 5, quorumMargin: 1,

@@ -1,5 +1,5 @@
-//! A gateway that hangs keeps its connections and says nothing, or answers when nobody is waiting any more. A
-//! page that nobody sees keeps no connections.
+//! A hung gateway keeps its connections open and sends nothing, or responds too late. A hidden page keeps no
+//! connections.
 
 use rustix::process::Signal;
 

@@ -1,4 +1,4 @@
-//! The Helm chart is linted, rendered and validated, and the result keeps its promises.
+//! The Helm chart is linted, rendered and validated, and the manifests are checked.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

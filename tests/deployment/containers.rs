@@ -166,8 +166,8 @@ impl Project {
     /// A broker as the API reports it.
     async fn broker(&self, node: usize) -> Result<Value, String> {
         let address = run(&mut self.compose(&["port", "gateway", "8080"]));
-        let answer = http(Method::GET, &format!("http://{}/cluster/v2/brokers", address.trim())).await?;
-        Ok(answer.json()["brokers"][node].clone())
+        let response = http(Method::GET, &format!("http://{}/cluster/v2/brokers", address.trim())).await?;
+        Ok(response.json()["brokers"][node].clone())
     }
 }
 
@@ -214,8 +214,8 @@ async fn the_compose_cluster_survives_a_network_cut_and_a_kill() {
 
     let waiting = ["--api", "http://gateway:8080", "pre-stop", "--broker", "2"];
     let waited = project.evenkeel("broker-2", &waiting);
-    let told = String::from_utf8_lossy(&waited.stderr);
-    assert!(waited.status.success() && told.contains("broker 2 is safe to restart"), "{waited:?}");
+    let reported = String::from_utf8_lossy(&waited.stderr);
+    assert!(waited.status.success() && reported.contains("broker 2 is safe to restart"), "{waited:?}");
     run(&mut project.compose(&["restart", "broker-2"]));
     project.wait_until_healthy(&SERVICES).await;
     // What it led has other leaders, and does not come back by itself.

@@ -8,7 +8,7 @@
 mod chart;
 mod containers;
 #[path = "../cluster/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the stories in tests/cluster use all of it")]
+#[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]
 mod harness;
 mod package;
 mod probes;

@@ -1,4 +1,4 @@
-//! Probes mean different things: started, ready, alive.
+//! Startup, readiness and liveness probes.
 
 use http::Method;
 
@@ -10,10 +10,10 @@ async fn ask(port: u16, group: &str) -> Result<HttpResponse, String> {
 
 async fn wait_for(port: u16, group: &str, status: &str) -> serde_json::Value {
     wait_until(&format!("{group} to be {status}"), async || {
-        let answer = ask(port, group).await?;
-        let body = answer.json();
+        let response = ask(port, group).await?;
+        let body = response.json();
         let code = if body["status"] == "UP" { 200 } else { 503 };
-        assert_eq!(answer.status.as_u16(), code, "{body}");
+        assert_eq!(response.status.as_u16(), code, "{body}");
         if body["status"] == status { Ok(body) } else { Err(body.to_string()) }
     })
     .await
@@ -31,8 +31,8 @@ async fn a_broker_without_quorum_is_alive_and_not_ready() {
     let body = wait_for(port, "/readiness", "DOWN").await;
     assert_ne!(body["components"]["partitions"]["details"]["withoutLeader"], 0);
     for group in ["", "/liveness", "/startup"] {
-        let answer = ask(port, group).await.unwrap();
-        assert_eq!(answer.status, 200, "{group}: {}", answer.text());
+        let response = ask(port, group).await.unwrap();
+        assert_eq!(response.status, 200, "{group}: {}", response.text());
     }
     cluster.restart(1);
     wait_for(port, "/readiness", "UP").await;

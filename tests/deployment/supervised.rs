@@ -1,4 +1,4 @@
-//! The processes tell systemd how they are doing.
+//! The processes' notifications to systemd.
 
 use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Stdio};
@@ -42,14 +42,14 @@ impl Supervised {
             let count = self.socket.recv(&mut buffer).unwrap_or_else(|error| {
                 panic!("{wanted} was not told: {error}");
             });
-            let told = std::str::from_utf8(&buffer[..count]).unwrap();
-            if told.lines().any(|line| line == wanted) {
+            let reported = std::str::from_utf8(&buffer[..count]).unwrap();
+            if reported.lines().any(|line| line == wanted) {
                 return;
             }
         }
     }
 
-    fn tells_its_whole_life(mut self) {
+    fn assert_lifecycle_notifications(mut self) {
         self.wait_for("STATUS=starting: replaying what is on disk");
         self.wait_for("READY=1");
         for _ in 0..3 {
@@ -83,7 +83,7 @@ fn a_gateway_without_brokers_notifies_systemd() {
         "--network-monitoring-port",
         &monitoring,
     ]);
-    gateway.tells_its_whole_life();
+    gateway.assert_lifecycle_notifications();
 }
 
 #[test]
@@ -99,5 +99,5 @@ fn a_broker_without_quorum_notifies_systemd() {
         "--network-monitoring-port",
         &monitoring.to_string(),
     ]);
-    broker.tells_its_whole_life();
+    broker.assert_lifecycle_notifications();
 }

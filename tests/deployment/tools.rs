@@ -30,8 +30,8 @@ pub fn static_binary() -> PathBuf {
 /// Runs a command that must succeed, and returns what it wrote to standard output.
 pub fn run(command: &mut Command) -> String {
     let output = output(command);
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {}\n{told}", output.status);
+    let reported = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {}\n{reported}", output.status);
     String::from_utf8(output.stdout).unwrap()
 }
 

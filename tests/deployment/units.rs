@@ -66,9 +66,9 @@ fn systemd_accepts_the_units() {
     for name in UNITS {
         let copy = write(name, std::fs::read_to_string(unit(name)).unwrap());
         let output = output(command("systemd-analyze", ["verify", "--man=no"]).arg(&copy));
-        let told = String::from_utf8_lossy(&output.stderr);
-        let about_it: Vec<&str> = told.lines().filter(|line| line.contains(name)).collect();
-        assert!(output.status.success() && about_it.is_empty(), "{told}");
+        let reported = String::from_utf8_lossy(&output.stderr);
+        let about_it: Vec<&str> = reported.lines().filter(|line| line.contains(name)).collect();
+        assert!(output.status.success() && about_it.is_empty(), "{reported}");
     }
 }
 
@@ -81,7 +81,7 @@ fn units_use_readiness_and_the_watchdog() {
         assert_eq!(value(name, "RestartPreventExitStatus"), "2");
         assert_eq!(value(name, "StartLimitIntervalSec"), "0", "what is missing may come late");
     }
-    // Replaying a long log takes time.
+    // Replaying a long WAL takes time.
     assert_eq!(value(UNITS[0], "TimeoutStartSec"), "infinity");
 }
 
@@ -130,7 +130,7 @@ fn broker_and_gateway_samples_share_no_key() {
     assert!(broker.iter().all(|line| !gateway.contains(line)), "{broker:?} {gateway:?}");
 }
 
-/// A folder that is only writable also exists, empty, without its disk.
+/// A directory that is only writable also exists, empty, without its disk.
 #[test]
 fn the_data_directory_drop_in_is_writable_and_mounted() {
     let drop_in = drop_in("docs/reference/configuration.md");
@@ -171,10 +171,10 @@ fn a_not_yet_valid_certificate_is_retried() {
             start.arg(flag).arg(file);
         }
         let output = output(start.current_dir(folder.path()));
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && told.contains("not valid yet"), "{process}: {told}");
+        let reported = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && reported.contains("not valid yet"), "{process}: {reported}");
         let code = output.status.code().unwrap();
-        assert_ne!(code.to_string(), value(name, "RestartPreventExitStatus"), "{process}: {told}");
+        assert_ne!(code.to_string(), value(name, "RestartPreventExitStatus"), "{process}: {reported}");
     }
 }
 

@@ -54,7 +54,7 @@ async fn records_support_crud_and_preconditions() {
     let second = put(&cluster, path, &[("if-match", "\"1\"")], "second").await;
     assert_eq!((second.status, second.header("etag")), (StatusCode::OK, Some("\"2\"")));
 
-    // A repeated request with the same key gets the first answer, and takes effect once.
+    // A repeated request with the same key gets the first response, and takes effect once.
     let key = [("idempotency-key", "tuesday")];
     let (once, again) = (put(&cluster, path, &key, "third").await, put(&cluster, path, &key, "third").await);
     assert_eq!((once.json(), once.json()["version"].clone()), (again.json(), json!(3)));
@@ -124,7 +124,7 @@ async fn lists_paginate_and_bad_requests_change_nothing() {
 }
 
 /// One event of a stream: id, name and data.
-type Told = (Option<String>, String, Value);
+type Event = (Option<String>, String, Value);
 
 /// Server-sent events as they arrive.
 struct Events {
@@ -162,7 +162,7 @@ impl Events {
         }
     }
 
-    async fn next(&mut self) -> Told {
+    async fn next(&mut self) -> Event {
         loop {
             let block = self.block().await;
             let field = |name: &str| {

@@ -6,7 +6,7 @@
 
 mod exporting;
 #[path = "../cluster/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the stories in tests/cluster use all of it")]
+#[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]
 mod harness;
 mod http_records;
 mod openapi;

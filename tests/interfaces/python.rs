@@ -1,4 +1,5 @@
-//! Python with the packages that `requirements.txt` names, in a virtual environment below the build folder.
+//! Python with the packages that `requirements.txt` names, in a virtual environment below the build
+//! directory.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -88,8 +88,8 @@ async fn one_write_is_one_trace_to_every_follower() {
     // A caller that does not sample leaves no trace, nor does one that has none.
     let url = cluster.api("/v1/records/a");
     let put = async |headers: &[(&str, &str)]| {
-        let answer = send(Method::PUT, &url, headers, "1".to_owned()).await.unwrap();
-        assert!(answer.status.is_success(), "{}", answer.text());
+        let response = send(Method::PUT, &url, headers, "1".to_owned()).await.unwrap();
+        assert!(response.status.is_success(), "{}", response.text());
     };
     put(&[]).await;
     put(&[("traceparent", traceparent('c', "00").as_str())]).await;

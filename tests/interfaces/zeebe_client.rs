@@ -1,5 +1,5 @@
-//! A Zeebe user's whole story with the client that they have: count leaders per broker; kill a broker, and
-//! count; it returns and leads nothing; rebalance, and count the same as in the beginning.
+//! A Zeebe user's workflow with their existing client: count leaders per broker; kill a broker, and count; it
+//! returns and leads nothing; rebalance, and count the same as in the beginning.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,10 +39,10 @@ impl Pyzeebe {
         self.questions.write_all(format!("{question}\n").as_bytes()).await.unwrap();
         let line =
             tokio::time::timeout(WAIT_TIMEOUT, self.answers.next_line()).await.expect("pyzeebe answers");
-        let answer: Value = serde_json::from_str(&line.unwrap().expect("pyzeebe goes on")).unwrap();
-        match answer.get("error") {
+        let response: Value = serde_json::from_str(&line.unwrap().expect("pyzeebe goes on")).unwrap();
+        match response.get("error") {
             Some(error) => Err(error.to_string()),
-            None => Ok(answer),
+            None => Ok(response),
         }
     }
 }
@@ -114,8 +114,8 @@ async fn zeebes_python_client_sees_leader_changes() {
     counted(&mut pyzeebe, &cluster, "the returned broker leading nothing", &returned).await;
 
     // As in Zeebe: 200 without a body. The topology shows what came of it.
-    let answer = cluster.rebalance().await;
-    assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0));
+    let response = cluster.rebalance().await;
+    assert_eq!((response.status.as_u16(), response.body.len()), (200, 0));
     cluster.rebalance_until_balanced().await;
     counted(&mut pyzeebe, &cluster, "two leaders on each broker again", &balanced).await;
 

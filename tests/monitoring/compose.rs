@@ -49,7 +49,7 @@ fn services_have_health_checks_and_existing_files() {
     for name in ["prometheus", "grafana"] {
         assert!(service(name).contains("healthcheck:"), "{name}");
         assert!(!mounted(name).is_empty(), "{name} is given no file");
-        // Panics if a file does not exist: the engine would create a folder of that name.
+        // Panics if a file does not exist: the engine would create a directory of that name.
         mounted(name).iter().for_each(|(from, _)| drop(at_root(from)));
     }
     for name in PROCESSES {

@@ -265,6 +265,9 @@ fn provisioning_finds_the_dashboard_and_the_data_source() {
     let source = read("dashboards/provisioning/datasources/evenkeel-prometheus.yml");
     assert!(source.contains("type: prometheus") && source.contains("url: "), "{source}");
     assert!(!source.contains("isDefault"), "Grafana does not start with two defaults: {source}");
-    let told = read("dashboards/README.md");
-    assert!(told.contains("/var/lib/grafana/dashboards/evenkeel"), "the same folder is named in the README");
+    let reported = read("dashboards/README.md");
+    assert!(
+        reported.contains("/var/lib/grafana/dashboards/evenkeel"),
+        "the same folder is named in the README"
+    );
 }

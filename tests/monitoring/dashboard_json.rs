@@ -60,7 +60,7 @@ struct Panel {
     size: [u64; 2],
     #[serde(default)]
     kind: Kind,
-    /// Each is a query and the legend for its answer.
+    /// Each is a query and the legend for its response.
     queries: Vec<[String; 2]>,
     /// A number, the words for it, and their colour.
     #[serde(default)]

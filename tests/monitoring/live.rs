@@ -19,8 +19,8 @@ use crate::promql::selectors;
 use crate::rules::EXPORTED_WITH_TLS;
 use crate::runbooks::documented_queries;
 
-/// What Grafana would substitute for its variables. Rates cover everything that happened in the story, some
-/// of it minutes ago.
+/// What Grafana would substitute for its variables. Rates cover everything that happened in the test, some of
+/// it minutes ago.
 const VARIABLES: [(&str, &str); 7] = [
     ("$__rate_interval", "1h"),
     ("$__range", "1h"),
@@ -56,7 +56,7 @@ async fn write_without_broker(cluster: &Cluster) {
     }
 }
 
-/// Makes everything happen that a panel shows: load, a refused request, a failover, a snapshot, a rebalance.
+/// Triggers everything that a panel shows: load, a refused request, a failover, a snapshot, a rebalance.
 async fn live_through_everything(cluster: &mut Cluster, prometheus: &Prometheus) {
     verdict(prometheus, |verdict| verdict < 5.0, "a whole cluster").await;
     let load = Load::with_retries(&cluster.client(), 4);
@@ -104,15 +104,15 @@ async fn verdict(prometheus: &Prometheus, holds: impl Fn(f64) -> bool, what: &st
 async fn paused(cluster: &Cluster, prometheus: &Prometheus, paused: bool) {
     let path = if paused { "pause" } else { "resume" };
     let url = cluster.api(&format!("/ESCManager/internal/ownership/{path}"));
-    let answer = http(Method::PUT, &url).await.unwrap();
-    assert!(answer.status.is_success(), "{}", answer.text());
+    let response = http(Method::PUT, &url).await.unwrap();
+    assert!(response.status.is_success(), "{}", response.text());
     shown(prometheus, "evenkeel_ownership_paused", paused).await;
 }
 
 async fn drained(cluster: &Cluster, prometheus: &Prometheus, method: Method) {
     let drained = method == Method::PUT;
-    let answer = http(method, &cluster.api("/cluster/v2/brokers/2/drain")).await.unwrap();
-    assert!(answer.status.is_success(), "{}", answer.text());
+    let response = http(method, &cluster.api("/cluster/v2/brokers/2/drain")).await.unwrap();
+    assert!(response.status.is_success(), "{}", response.text());
     shown(prometheus, r#"evenkeel_broker_drained{broker="2"}"#, drained).await;
     shown(prometheus, r#"evenkeel_broker_drained{broker="0"}"#, false).await;
 }

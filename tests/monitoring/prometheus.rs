@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::harness::{ClusterPorts, http, require, wait_until};
 use crate::read;
 
-/// Short, so that a story takes only seconds.
+/// Short, so that a test takes only seconds.
 const SCRAPE_INTERVAL: &str = "500ms";
 
 /// Runs promtool with this text on its standard input.
@@ -62,8 +62,8 @@ impl Prometheus {
             .unwrap();
         let prometheus = Self { child, url: format!("http://127.0.0.1:{port}"), log };
         wait_until("Prometheus to be ready", async || {
-            let answer = http(Method::GET, &format!("{}/-/ready", prometheus.url)).await?;
-            if answer.status.is_success() { Ok(()) } else { Err(answer.text()) }
+            let response = http(Method::GET, &format!("{}/-/ready", prometheus.url)).await?;
+            if response.status.is_success() { Ok(()) } else { Err(response.text()) }
         })
         .await;
         prometheus
@@ -71,9 +71,9 @@ impl Prometheus {
 
     /// The result of an instant query: each sample's labels and value.
     pub async fn query(&self, query: &str) -> Result<Vec<(Value, f64)>, String> {
-        let answer = self.get(&format!("/api/v1/query?query={}", percent_encoded(query))).await;
-        let answer = answer.map_err(|error| format!("{query}: {error}"))?;
-        let samples = answer["data"]["result"].as_array().ok_or_else(|| format!("{query}: {answer}"))?;
+        let response = self.get(&format!("/api/v1/query?query={}", percent_encoded(query))).await;
+        let response = response.map_err(|error| format!("{query}: {error}"))?;
+        let samples = response["data"]["result"].as_array().ok_or_else(|| format!("{query}: {response}"))?;
         let value = |sample: &Value| sample["value"][1].as_str().and_then(|value| value.parse().ok());
         let sample = |sample: &Value| Some((sample["metric"].clone(), value(sample)?));
         Ok(samples.iter().filter_map(sample).collect())
@@ -81,14 +81,14 @@ impl Prometheus {
 
     /// Every rule, as Prometheus has understood it.
     pub async fn rules(&self) -> Result<Vec<Value>, String> {
-        let answer = self.get("/api/v1/rules").await?;
-        let groups = answer["data"]["groups"].as_array().cloned().unwrap_or_default();
+        let response = self.get("/api/v1/rules").await?;
+        let groups = response["data"]["groups"].as_array().cloned().unwrap_or_default();
         Ok(groups.iter().flat_map(|group| group["rules"].as_array().cloned().unwrap_or_default()).collect())
     }
 
     async fn get(&self, path: &str) -> Result<Value, String> {
-        let answer = http(Method::GET, &format!("{}{path}", self.url)).await?;
-        let json = answer.json();
+        let response = http(Method::GET, &format!("{}{path}", self.url)).await?;
+        let json = response.json();
         if json["status"] == "success" { Ok(json) } else { Err(json.to_string()) }
     }
 }
@@ -119,7 +119,7 @@ fn installed_configuration(replacements: &[(&str, &str)]) -> String {
     text
 }
 
-/// Writes that configuration, and the credentials that it names, to a folder. Returns its path.
+/// Writes that configuration, and the credentials that it names, to a directory. Returns its path.
 pub fn write_installed_configuration(folder: &Path) -> PathBuf {
     for name in ["ca.crt", "prometheus.token"] {
         std::fs::write(folder.join(name), "").unwrap();

@@ -62,7 +62,7 @@ fn promtool_accepts_rules_and_configuration() {
     succeeds(&["check", "config", write_installed_configuration(folder.path()).to_str().unwrap()]);
 }
 
-/// Without these no target answers, and alerts reach nobody.
+/// Without these no target answers, and alerts are not delivered.
 #[test]
 fn the_readme_installs_what_prometheus_reads() {
     let (configuration, page) = (read("deploy/prometheus.yml"), read("dashboards/README.md"));

@@ -16,7 +16,7 @@ fn pages() -> Vec<(String, String)> {
     pages_in("docs/runbooks")
 }
 
-/// Names and texts of a folder's pages.
+/// Names and texts of a directory's pages.
 fn pages_in(folder: &str) -> Vec<(String, String)> {
     let entries = std::fs::read_dir(at_root(folder)).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -51,7 +51,7 @@ fn alerts_and_runbooks_match_one_to_one() {
     assert_eq!(pages, wanted);
 }
 
-/// Somebody who is called out has only these folders, and the links in a page.
+/// On-call staff have only these directories, and the links in a page.
 const SERVED: [&str; 2] = ["docs", "deploy"];
 
 #[test]

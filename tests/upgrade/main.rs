@@ -187,7 +187,7 @@ impl Upgrade {
         assert!(metrics.sum("atomix_snapshot_replication_count", &PARTITIONS) > 0.0);
     }
 
-    /// Waits for this cluster version, and for every data folder to have this format. Returns the UUID.
+    /// Waits for this cluster version, and for every data directory to have this format. Returns the UUID.
     async fn wait_for_version(&self, version: &str, folder_format: u64) -> String {
         let uuid = self.cluster.wait_for_version(version).await;
         self.cluster.wait_for_data_format(folder_format).await;
@@ -195,7 +195,7 @@ impl Upgrade {
         uuid
     }
 
-    /// The old release refuses the broker's folder, and the cluster refuses it on an empty one.
+    /// The old release refuses the broker's directory, and the cluster refuses it on an empty one.
     async fn assert_no_way_back(&mut self, node: usize) {
         self.stop_broker(node).await;
         self.assert_old_broker_exits(node, "format 2 is newer than 1").await;

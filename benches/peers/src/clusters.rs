@@ -46,10 +46,10 @@ pub enum Fact {
 pub fn of_dev(file: &Path, fact: Fact) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
     let cluster: Value = serde_json::from_str(&text)?;
-    told(&cluster, fact).with_context(|| format!("{fact:?} is not in {text}"))
+    reported(&cluster, fact).with_context(|| format!("{fact:?} is not in {text}"))
 }
 
-fn told(cluster: &Value, fact: Fact) -> Option<String> {
+fn reported(cluster: &Value, fact: Fact) -> Option<String> {
     let gateway = &cluster["gateway"];
     match fact {
         Fact::Gateway => gateway["grpc"].as_str().map(str::to_owned),
@@ -71,14 +71,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clusters_description_is_understood() {
+    fn dev_output_is_parsed() {
         let cluster = serde_json::json!({
             "gateway": {"pid": 3, "grpc": "127.0.0.1:1", "api": "127.0.0.1:2"},
             "brokers": [{"pid": 1}, {"pid": 2}],
         });
-        let facts = [Fact::Gateway, Fact::Api, Fact::Pids].map(|fact| told(&cluster, fact).unwrap());
+        let facts = [Fact::Gateway, Fact::Api, Fact::Pids].map(|fact| reported(&cluster, fact).unwrap());
         assert_eq!(facts, ["127.0.0.1:1", "http://127.0.0.1:2", "1,2,3"]);
-        assert_eq!(told(&Value::Null, Fact::Pids), None);
+        assert_eq!(reported(&Value::Null, Fact::Pids), None);
         assert_eq!(free_ports(3).unwrap().len(), 3);
     }
 }

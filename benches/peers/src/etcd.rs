@@ -65,7 +65,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn the_leader_is_found_in_what_any_version_of_etcdctl_tells() {
+    fn the_leader_is_parsed_from_any_etcdctl_version() {
         // Bash reads this form as an exported function.
         let etcdctl = r#"() { if [ "$3" = endpoint ]; then echo "$STATUS"; else echo "$@"; fi; }"#;
         for before in ["3.5.9, 20 kB", "3.6.0, 3.6.0, 20 kB, 16 kB, 20%, 0 B"] {
@@ -75,8 +75,8 @@ mod tests {
             let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/move-etcd-leader"));
             script.arg("h:1,h:2,h:3").env("BASH_FUNC_etcdctl%%", etcdctl).env("STATUS", status);
             let output = script.output().unwrap();
-            let told = String::from_utf8_lossy(&output.stdout);
-            assert_eq!(told, "--endpoints h:2 move-leader id3\n", "{before}: {output:?}");
+            let reported = String::from_utf8_lossy(&output.stdout);
+            assert_eq!(reported, "--endpoints h:2 move-leader id3\n", "{before}: {output:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A closed loop of writers, each with one write under way (or many, if they are streamed). Half-way through,
+//! A closed loop of writers, each with one write in flight (or many, if they are streamed). Half-way through,
 //! the leaders are moved.
 
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub struct LoadArgs {
     pub endpoints: Vec<String>,
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Writes of each client under way at once, where they are streamed
+    /// Writes of each client in flight at once, where they are streamed
     #[arg(long, default_value_t = 256)]
     pub in_flight: usize,
     #[arg(long, default_value_t = 256)]
@@ -88,9 +88,9 @@ pub struct Measured {
     pub cpu_us_per_write: f64,
     /// For the clients, which run on the same machine.
     pub loader_cpu_us_per_write: f64,
-    /// How many processors servers and clients together kept busy.
+    /// How many CPUs servers and clients together kept busy.
     pub processors_busy: f64,
-    /// Of all processor time, what the host of a virtual machine gave to others.
+    /// Of all CPU time, what the host of a virtual machine gave to others.
     pub stolen_percent: Option<f64>,
     pub bytes_written_per_byte: f64,
     pub moved: Option<Moved>,

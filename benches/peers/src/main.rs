@@ -18,11 +18,11 @@ use clap::{Parser, Subcommand};
 #[derive(Parser, Debug)]
 struct Cli {
     #[command(subcommand)]
-    what: What,
+    what: Command,
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
+enum Command {
     /// Load a cluster and print one line of JSON
     Load(load::LoadArgs),
     /// Move the leaders of NATS streams away
@@ -44,19 +44,19 @@ enum What {
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-// One thread, so that the load generator leaves the processors to whatever it measures.
+// One thread, so that the load generator leaves the CPUs to whatever it measures.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     match Cli::parse().what {
-        What::Load(args) => println!("{}", serde_json::to_string(&load::run(args).await?)?),
-        What::NatsStepDown(args) => nats::step_down(args).await?,
-        What::Answer { port } => answers::serve(port).await?,
-        What::FreePorts { count } => {
+        Command::Load(args) => println!("{}", serde_json::to_string(&load::run(args).await?)?),
+        Command::NatsStepDown(args) => nats::step_down(args).await?,
+        Command::Answer { port } => answers::serve(port).await?,
+        Command::FreePorts { count } => {
             let ports = clusters::free_ports(count)?;
             println!("{}", ports.iter().map(u16::to_string).collect::<Vec<_>>().join(" "));
         }
-        What::OfDev { file, fact } => println!("{}", clusters::of_dev(&file, fact)?),
-        What::Compare { results } => println!("{}", compare::table(&std::fs::read_to_string(results)?)?),
+        Command::OfDev { file, fact } => println!("{}", clusters::of_dev(&file, fact)?),
+        Command::Compare { results } => println!("{}", compare::table(&std::fs::read_to_string(results)?)?),
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use crate::load::Recorder;
 
 /// How long NATS clients wait for an acknowledgement by default.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const API_ATTEMPTS_MAX: u32 = 60;
 const API_PAUSE: Duration = Duration::from_millis(500);
 /// None of our messages is larger.
@@ -27,7 +27,7 @@ pub struct StepDownArgs {
     streams: usize,
 }
 
-/// A connection with its own inbox and one request under way.
+/// A connection with its own inbox and one request in flight.
 struct Connection {
     reader: BufReader<OwnedReadHalf>,
     writer: BufWriter<OwnedWriteHalf>,
@@ -52,7 +52,7 @@ impl Connection {
     }
 
     async fn request(&mut self, subject: &str, payload: &[u8]) -> anyhow::Result<Value> {
-        tokio::time::timeout(ANSWER_TIMEOUT, self.ask(subject, payload)).await.context("no answer")?
+        tokio::time::timeout(RESPONSE_TIMEOUT, self.ask(subject, payload)).await.context("no answer")?
     }
 
     async fn ask(&mut self, subject: &str, payload: &[u8]) -> anyhow::Result<Value> {
@@ -93,11 +93,11 @@ impl Connection {
             if headers > 0 && payload.starts_with(b"NATS/1.0 503") {
                 bail!("nobody responds");
             }
-            let answer: Value = serde_json::from_slice(&payload[headers..total])?;
-            if let Some(error) = answer.get("error") {
+            let response: Value = serde_json::from_slice(&payload[headers..total])?;
+            if let Some(error) = response.get("error") {
                 bail!("{error}");
             }
-            return Ok(answer);
+            return Ok(response);
         }
     }
 }
@@ -111,7 +111,7 @@ async fn api(endpoints: &[String], subject: &str, payload: &Value) -> anyhow::Re
             Connection::open(endpoint).await?.request(subject, payload.to_string().as_bytes()).await
         };
         match asked.await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(error) => last = Some(error),
         }
         tokio::time::sleep(API_PAUSE).await;

@@ -1,4 +1,4 @@
-//! A cluster of real processes in a temporary folder.
+//! A cluster of real processes in a temporary directory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,8 +26,7 @@ use super::secured::ADMIN;
 use super::small_disk::SmallDisk;
 use super::waiting::{WAIT_TIMEOUT, wait_until};
 
-/// Most stories wait for time to pass. On a machine with two cores, more clusters at once would wait for each
-/// other.
+/// Most tests spend their time waiting. More concurrent clusters than this would overload two cores.
 const CLUSTERS_MAX: usize = 4;
 static SLOTS: Semaphore = Semaphore::const_new(CLUSTERS_MAX);
 
@@ -77,8 +76,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the cluster and makes sure that every primary leads: on a busy machine another replica may have
-    /// stood for election first, or may do so soon after.
+    /// Starts the cluster and makes sure that every preferred leader leads: on a busy machine another replica
+    /// may have campaigned first, or may do so soon after.
     pub async fn start_balanced(spec: Spec) -> Self {
         let cluster = Self::start(spec).await;
         let gateways: Vec<Client> = (0..cluster.gateways.len()).map(|at| cluster.client_of(at)).collect();
@@ -137,7 +136,7 @@ impl Cluster {
             .connect_lazy()
     }
 
-    /// The bare service, without a client's retries: every answer is the gateway's own.
+    /// The bare service, without a client's retries: every response is the gateway's own.
     pub fn records(&self) -> RecordsClient<Channel> {
         RecordsClient::new(self.channel(0))
     }
@@ -165,8 +164,8 @@ impl Cluster {
         http(Method::POST, &self.monitoring("/actuator/rebalance")).await.unwrap()
     }
 
-    /// Asks for rebalances until every primary leads, as an operator would: on a busy machine a run may leave
-    /// a partition where it is.
+    /// Asks for rebalances until every preferred leader leads, as an operator would: on a busy machine a run
+    /// may leave a partition where it is.
     pub async fn rebalance_until_balanced(&self) -> TopologyResponse {
         let gateway = self.client_of(0);
         wait_until("the balance to come back on demand", async || {
@@ -195,9 +194,9 @@ impl Cluster {
     /// Waits until the cluster has a UUID and this cluster version, and returns the UUID.
     pub async fn wait_for_version(&self, version: &str) -> String {
         wait_until(&format!("a cluster UUID and cluster version {version}"), async || {
-            let answer = look(&self.spec, self.ports.gateways[0][1], "/cluster/v2/brokers").await?.json();
-            let uuid = answer["clusterUuid"].as_str().filter(|_| answer["clusterVersion"] == version);
-            uuid.map(str::to_owned).ok_or_else(|| answer.to_string())
+            let response = look(&self.spec, self.ports.gateways[0][1], "/cluster/v2/brokers").await?.json();
+            let uuid = response["clusterUuid"].as_str().filter(|_| response["clusterVersion"] == version);
+            uuid.map(str::to_owned).ok_or_else(|| response.to_string())
         })
         .await
     }
@@ -234,8 +233,8 @@ impl Cluster {
         .await
     }
 
-    /// Waits until every primary leads and every follower has heard from it: a replica that has never heard
-    /// from a leader waits longer for one than others do.
+    /// Waits until every preferred leader leads and every follower has heard from it: a replica that has
+    /// never heard from a leader waits longer for one than others do.
     pub async fn wait_until_balanced(&self) -> TopologyResponse {
         let gateway = self.client_of(0);
         wait_until("every leader on its primary", async || self.balance(&gateway).await).await
@@ -260,12 +259,12 @@ impl Cluster {
     }
 
     /// Waits until all partitions are led, none of them by this broker, and the gateway knows that it is
-    /// away.
+    /// down.
     pub async fn wait_until_failed_over(&self, node: u64) -> TopologyResponse {
         self.wait_for(&format!("leaders elsewhere than on broker {node}"), |topology| {
             let led_elsewhere = |leader: Option<u64>| leader.is_some_and(|leader| leader != node);
-            let away = topology.brokers.iter().any(|b| b.node_id == node && !b.reachable);
-            away && topology.partitions_count > 0
+            let down = topology.brokers.iter().any(|b| b.node_id == node && !b.reachable);
+            down && topology.partitions_count > 0
                 && topology.partitions.iter().all(|p| led_elsewhere(p.leader))
         })
         .await
@@ -282,8 +281,8 @@ impl Cluster {
         Ok(lag)
     }
 
-    /// Waits until the logs no longer hold all that a broker lacks, which is away: it will get snapshots. A
-    /// leader that has never heard from it cannot tell, and is not waited for.
+    /// Waits until the leaders have purged entries that a down broker needs, so that it will get snapshots.
+    /// Skips leaders that have never heard from it and so do not know its lag.
     pub async fn wait_until_snapshot_needed(&self, follower: usize) {
         wait_until(&format!("nobody to know how many bytes broker {follower} lacks"), async || {
             let labels = [PARTITIONS[0], ("follower", &*follower.to_string())];
@@ -301,7 +300,7 @@ impl Cluster {
     /// writes may be on their way for as long as somebody writes.
     pub async fn wait_until_caught_up(&self, follower: usize) {
         let node = follower as u64;
-        // Before that, the gateway may not have noticed that the broker was away.
+        // Before that, the gateway may not have noticed that the broker was down.
         wait_until(&format!("broker {follower} to answer"), async || self.scrape_broker(follower).await)
             .await;
         self.wait_for(&format!("broker {follower} to be back"), |topology| {
@@ -334,7 +333,7 @@ impl Cluster {
         self.brokers[node].kill();
     }
 
-    /// Stops a broker in an orderly way: it first hands over what it leads.
+    /// Stops a broker gracefully: it first transfers its leaders.
     pub async fn stop(&mut self, node: usize) {
         self.brokers[node].signal(Signal::TERM);
         let status = self.brokers[node].ended().await;
@@ -361,8 +360,8 @@ impl Cluster {
         self.wait_until_caught_up(node).await;
     }
 
-    /// Makes a partition's leader hand over to this broker, which need not be the primary, and waits until
-    /// all gateways see it.
+    /// Makes a partition's leader transfer leadership to this broker, which need not be the preferred leader,
+    /// and waits until all gateways see it.
     pub async fn give(&self, partition: u32, to: u64) {
         wait_until(&format!("broker {to} to lead partition {partition}"), async || {
             let led = leaders(&self.topology().await).get(&partition).copied();
@@ -371,8 +370,8 @@ impl Cluster {
                 let ask =
                     StepDownRequest { partition_id: partition, candidates: vec![to], ..Default::default() };
                 let mut service = self.broker_service(usize::try_from(leader).unwrap());
-                let answer = service.step_down(ask).await.map_err(|status| status.to_string())?;
-                return Err(answer.into_inner().detail);
+                let response = service.step_down(ask).await.map_err(|status| status.to_string())?;
+                return Err(response.into_inner().detail);
             }
             for gateway in 1..self.gateways.len() {
                 let seen = self.client_of(gateway).topology().await.map_err(|error| error.to_string())?;
@@ -443,7 +442,7 @@ fn in_words(topology: &TopologyResponse) -> String {
     )
 }
 
-/// Unpacks a `.tar.gz` into a folder.
+/// Unpacks a `.tar.gz` into a directory.
 pub fn unpack(archive: &Path, folder: &Path) {
     let file = File::open(archive).unwrap_or_else(|error| panic!("{}: {error}", archive.display()));
     tar::Archive::new(GzDecoder::new(file)).unpack(folder).unwrap();
@@ -501,10 +500,10 @@ async fn lost_a_port(
             if !process.is_running() {
                 return Ok(process.log().contains("port ="));
             }
-            let answer = look(spec, *port, "/actuator/health/startup").await?;
-            match answer.status.is_success() {
+            let response = look(spec, *port, "/actuator/health/startup").await?;
+            match response.status.is_success() {
                 true => Ok(false),
-                false => Err(answer.text()),
+                false => Err(response.text()),
             }
         })
         .await;
@@ -525,9 +524,9 @@ async fn look(spec: &Spec, port: u16, path: &str) -> Result<HttpResponse, String
 }
 
 async fn scrape(spec: &Spec, port: u16) -> Result<Scrape, String> {
-    let answer = look(spec, port, "/actuator/prometheus").await?;
-    if !answer.status.is_success() {
-        return Err(format!("scraping answers {}", answer.status));
+    let response = look(spec, port, "/actuator/prometheus").await?;
+    if !response.status.is_success() {
+        return Err(format!("scraping answers {}", response.status));
     }
-    Ok(Scrape::parse(&answer.text()))
+    Ok(Scrape::parse(&response.text()))
 }

@@ -1,4 +1,4 @@
-//! The clusters that stories ask for, and the configuration files of their processes.
+//! Cluster specifications, and the configuration files of their processes.
 
 use std::path::{Path, PathBuf};
 
@@ -7,28 +7,28 @@ use toml::{Table, Value};
 use super::process::BINARY;
 use super::secured::Secured;
 
-/// `raft.stagger` for stories about who succeeds a dead leader: priorities only give a head start, which is
-/// lost on a machine that has more to do than it has cores for.
+/// `raft.stagger` for tests about who succeeds a dead leader: priorities only give a head start, which is
+/// lost on an overloaded machine.
 pub const RELAXED_STAGGER: &str = "500ms";
 
-/// The same for stories in which a single kill has to show it: as long as in a new group. Not for stories
-/// that need the system group at once, because gateways wait no more than five seconds for its next leader.
+/// The same for tests in which a single kill has to show it: as long as in a new group. Not for tests that
+/// need the system group at once, because gateways wait no more than five seconds for its next leader.
 pub const LONG_STAGGER: &str = "2s";
 
-/// `raft.lease` for stories that count changes of leadership: on such a machine a leader may be silent for
+/// `raft.lease` for tests that count changes of leadership: on such a machine a leader may be silent for
 /// seconds. It is not much longer, because gateways wait no more than five seconds for a new leader of the
 /// system group.
 pub const RELAXED_LEASE: &str = "4s";
 
-/// `raft.lease` for stories in which leadership changes only when it is handed over: longer than a gateway
-/// parks a request, and longer than any of these stories waits.
+/// `raft.lease` for tests in which leadership changes only when it is handed over: longer than a gateway
+/// parks a request, and longer than any of these tests waits.
 pub const ENDLESS_LEASE: &str = "5m";
 
-/// `routing.park_timeout` for stories in which no write may fail: on such a machine a majority of the brokers
+/// `routing.park_timeout` for tests in which no write may fail: on such a machine a majority of the brokers
 /// may wait for one sync for longer than the usual timeout.
 pub const RELAXED_PARK_TIMEOUT: &str = "1m";
 
-/// `transfer.probe_timeout` for stories in which a single attempt has to succeed: on such a machine a healthy
+/// `transfer.probe_timeout` for tests in which a single attempt has to succeed: on such a machine a healthy
 /// target may need longer to answer than is usually allowed.
 pub const RELAXED_PROBE_TIMEOUT: &str = "5s";
 
@@ -39,11 +39,11 @@ pub struct Spec {
     pub partitions: u32,
     pub replication_factor: u32,
     pub gateways: usize,
-    /// The size of each broker's own disk, on which its data folder lies.
+    /// The size of each broker's own disk, on which its data directory lies.
     pub disk_bytes: Option<u64>,
     /// The binary that all processes run at first.
     pub binary: PathBuf,
-    /// A `.tar.gz` with the data folders that the brokers start on: `broker-0` and so on.
+    /// A `.tar.gz` with the data directories that the brokers start on: `broker-0` and so on.
     pub data_folders: Option<PathBuf>,
     broker_settings: Vec<(String, Value)>,
     gateway_settings: Vec<(String, Value)>,

@@ -1,4 +1,4 @@
-//! A run that is held in its first transfer, so that a story can look at it or disturb it in the middle.
+//! A run that is held in its first transfer, so that a test can inspect or interrupt it.
 
 use serde_json::{Value, json};
 
@@ -11,16 +11,16 @@ use super::waiting::wait_until;
 /// therefore hangs for a second or two, until its connections are given up, and is retried for more than a
 /// minute, in turn with the others.
 const TARGET: usize = 2;
-/// The partitions whose primary that broker is, in a cluster of [`HeldRun::spec`].
+/// The partitions whose preferred leader that broker is, in a cluster of [`HeldRun::spec`].
 pub const HELD: [u32; 3] = [3, 6, 9];
 /// The most attempts that a request may ask for.
 const TRANSFER_ATTEMPTS: u32 = 100;
 
-/// A run of the partitions [`HELD`], with one of them under way.
+/// A run of the partitions [`HELD`], with one of them in flight.
 #[derive(Clone, Debug)]
 pub struct HeldRun {
     pub id: u64,
-    /// The partition under way.
+    /// The partition in flight.
     pub first: u32,
     /// The partitions that have not begun.
     pub others: Vec<u32>,
@@ -72,7 +72,7 @@ impl HeldRun {
                 return Ok(Self { id, first, others });
             }
             api.cancel().await;
-            Self::let_go(cluster);
+            Self::release(cluster);
             api.finished(id).await;
             Err(run.to_string())
         })
@@ -80,7 +80,7 @@ impl HeldRun {
     }
 
     /// Lets the target answer again, so that the run goes on.
-    pub fn let_go(cluster: &mut Cluster) {
+    pub fn release(cluster: &mut Cluster) {
         cluster.resume(TARGET);
     }
 }
@@ -90,7 +90,7 @@ pub fn pending(run: &Value) -> Vec<u32> {
     partitions_where(run, |partition| partition["progress"] == "PENDING")
 }
 
-/// The partitions of a run that are under way.
+/// The partitions of a run that are in flight.
 pub fn transferring(run: &Value) -> Vec<u32> {
     partitions_where(run, |partition| partition["progress"] == "TRANSFERRING")
 }

@@ -32,7 +32,7 @@ impl HttpResponse {
     }
 }
 
-/// Sends a request without a body. An error means that the connection failed or that no answer came.
+/// Sends a request without a body. An error means that the connection failed or that no response came.
 pub async fn http(method: Method, url: &str) -> Result<HttpResponse, String> {
     send(method, url, &[], String::new()).await
 }

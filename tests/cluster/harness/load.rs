@@ -1,4 +1,4 @@
-//! Clients that write throughout a story, and the ledger of what was acknowledged to them.
+//! Clients that write throughout a test, and the ledger of what was acknowledged to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ const PAUSE: Duration = Duration::from_millis(4);
 
 /// How writes are sent.
 #[derive(Clone)]
-enum Way {
+enum Sender {
     /// With the client's retries.
     Client(Client),
     /// Each write is sent once: whatever the gateway answers counts.
     Once(RecordsClient<Channel>),
 }
 
-/// Writers at work.
+/// Running writers.
 pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
@@ -58,7 +58,7 @@ pub struct KeyLedger {
 impl Load {
     /// Writers whose client retries.
     pub fn with_retries(client: &Client, writers: u64) -> Self {
-        Self::start(Way::Client(client.clone()), "load", writers)
+        Self::start(Sender::Client(client.clone()), "load", writers)
     }
 
     /// Writers that send every write once, so that nothing hides a failed request.
@@ -68,16 +68,16 @@ impl Load {
 
     /// The same on keys with their own prefix, so that it can run beside another load.
     pub fn without_retries_on(prefix: &str, client: RecordsClient<Channel>, writers: u64) -> Self {
-        Self::start(Way::Once(client), prefix, writers)
+        Self::start(Sender::Once(client), prefix, writers)
     }
 
-    fn start(way: Way, prefix: &str, count: u64) -> Self {
+    fn start(sender: Sender, prefix: &str, count: u64) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let mut writers = JoinSet::new();
         for writer in 0..count {
             writers.spawn(write(
-                way.clone(),
+                sender.clone(),
                 format!("{prefix}-{writer}"),
                 stop.clone(),
                 acknowledged.clone(),
@@ -113,7 +113,12 @@ impl Load {
     }
 }
 
-async fn write(way: Way, prefix: String, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicU64>) -> Ledger {
+async fn write(
+    sender: Sender,
+    prefix: String,
+    stop: Arc<AtomicBool>,
+    acknowledged: Arc<AtomicU64>,
+) -> Ledger {
     let mut ledger = Ledger::default();
     for number in 1.. {
         if stop.load(Ordering::Relaxed) {
@@ -123,11 +128,11 @@ async fn write(way: Way, prefix: String, stop: Arc<AtomicBool>, acknowledged: Ar
         let entry = ledger.keys.entry(key.clone()).or_default();
         entry.sent_last = number;
         entry.sent_count += 1;
-        let result = match &way {
-            Way::Client(client) => {
+        let result = match &sender {
+            Sender::Client(client) => {
                 client.put(key.clone(), number.to_string(), None).await.map_err(|error| error.to_string())
             }
-            Way::Once(client) => {
+            Sender::Once(client) => {
                 let request = PutRequest {
                     key: key.clone().into(),
                     value: number.to_string().into(),
@@ -157,7 +162,7 @@ async fn write(way: Way, prefix: String, stop: Arc<AtomicBool>, acknowledged: Ar
 }
 
 impl Ledger {
-    /// Reads every key. Its value must be the one acknowledged last, or a later one whose answer was lost.
+    /// Reads every key. Its value must be the one acknowledged last, or a later one whose response was lost.
     /// Its version must show that every acknowledged write was applied, and none twice.
     pub async fn check(&self, client: &Client) {
         assert!(self.acknowledged > 0, "no write was acknowledged, so there is nothing to check");

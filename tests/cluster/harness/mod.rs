@@ -1,4 +1,4 @@
-//! What every story needs: clusters of real processes, and ways to observe them and to disturb them.
+//! Starts clusters of real processes, observes them and injects faults.
 
 mod cluster;
 mod config;
@@ -31,5 +31,5 @@ pub use rebalance_api::{RebalanceApi, partition_of, partitions_where, run_of};
 pub use secured::{ADMIN, READER, Secured, WRITER};
 pub use waiting::{WAIT_TIMEOUT, retry_scenario, wait_until};
 
-pub use config::{RELAXED_LEASE as PATIENT_LEASE, RELAXED_STAGGER as PATIENT_STAGGER}; // ALIAS
-pub use waiting::{WAIT_TIMEOUT as PATIENCE, retry_scenario as begin_again}; // ALIAS
+#[allow(unused_imports)] // ALIAS
+pub use waiting::WAIT_TIMEOUT as PATIENCE; // ALIAS

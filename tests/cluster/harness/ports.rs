@@ -15,7 +15,7 @@ const PORTS_MIN: u16 = 4_000;
 const OUTGOING_TO_DEFAULT: u16 = 60_999;
 
 /// All ports given out in this process, so that clusters that run side by side do not collide.
-static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+static RESERVED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 static OUTGOING_TO: LazyLock<u16> = LazyLock::new(|| {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
@@ -25,7 +25,7 @@ static OUTGOING_TO: LazyLock<u16> = LazyLock::new(|| {
 
 /// A port for one listener.
 pub fn reserve_port() -> u16 {
-    let mut given = GIVEN.lock().unwrap();
+    let mut given = RESERVED.lock().unwrap();
     for _ in 0..ATTEMPTS_MAX {
         let port = rand::random_range(*OUTGOING_TO + 1..=u16::MAX);
         if !given.contains(&port) && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {

@@ -170,7 +170,7 @@ impl Process {
         }
     }
 
-    /// For use after a SIGSTOP: a thread that runs on another processor continues for a moment.
+    /// For use after a SIGSTOP: a thread that runs on another CPU continues for a moment.
     pub fn wait_until_stopped(&self) {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let id = self.child.as_ref().map_or(0, Child::id);

@@ -16,7 +16,7 @@ pub struct RebalanceApi {
 }
 
 impl RebalanceApi {
-    /// `POST` with this body, whatever comes of it.
+    /// `POST` with this body. The response is not checked.
     pub async fn post(&self, body: &Value) -> HttpResponse {
         self.post_as("", &[("content-type", "application/json")], &body.to_string()).await
     }
@@ -28,10 +28,10 @@ impl RebalanceApi {
 
     /// Starts a run, which must succeed, and returns its id.
     pub async fn start(&self, body: &Value) -> u64 {
-        let answer = self.post(body).await;
-        let status = (answer.status.as_u16(), answer.header("rebalance-status"));
-        assert_eq!(status, (202, Some("started")), "{}", answer.text());
-        run_of(&answer).unwrap_or_else(|| panic!("no run started: {}", answer.text()))
+        let response = self.post(body).await;
+        let status = (response.status.as_u16(), response.header("rebalance-status"));
+        assert_eq!(status, (202, Some("started")), "{}", response.text());
+        run_of(&response).unwrap_or_else(|| panic!("no run started: {}", response.text()))
     }
 
     /// Starts a run and follows it to its end.
@@ -40,11 +40,16 @@ impl RebalanceApi {
         self.finished(id).await
     }
 
-    /// What a run would do now: the answer's `runningRebalance`.
+    /// What a run would do now: the response's `runningRebalance`.
     pub async fn dry_run(&self, body: &Value) -> Value {
-        let answer = self.post_as("?dryRun=true", &[], &body.to_string()).await;
-        assert_eq!((answer.status.as_u16(), answer.header("location")), (202, None), "{}", answer.text());
-        answer.json()["runningRebalance"].take()
+        let response = self.post_as("?dryRun=true", &[], &body.to_string()).await;
+        assert_eq!(
+            (response.status.as_u16(), response.header("location")),
+            (202, None),
+            "{}",
+            response.text()
+        );
+        response.json()["runningRebalance"].take()
     }
 
     /// `GET` without an id.
@@ -66,15 +71,15 @@ impl RebalanceApi {
     }
 
     async fn get(&self, path: &str) -> Result<Value, String> {
-        let answer = http(Method::GET, &format!("{}{PATH}{path}", self.base)).await?;
-        if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
+        let response = http(Method::GET, &format!("{}{PATH}{path}", self.base)).await?;
+        if response.status == 200 { Ok(response.json()) } else { Err(response.text()) }
     }
 
-    /// `DELETE`; returns whether a run was under way.
+    /// `DELETE`; returns whether a run was in progress.
     pub async fn cancel(&self) -> bool {
-        let answer = http(Method::DELETE, &format!("{}{PATH}", self.base)).await.unwrap();
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        let body = answer.json();
+        let response = http(Method::DELETE, &format!("{}{PATH}", self.base)).await.unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+        let body = response.json();
         let was_running = body["wasRunning"].as_bool().unwrap();
         assert_eq!(body, json!({"wasRunning": was_running}));
         was_running
@@ -95,9 +100,9 @@ impl RebalanceApi {
     }
 }
 
-/// The id of the run that an answer's `Location` names.
-pub fn run_of(answer: &HttpResponse) -> Option<u64> {
-    let location = answer.header("location")?;
+/// The id of the run that a response's `Location` names.
+pub fn run_of(response: &HttpResponse) -> Option<u64> {
+    let location = response.header("location")?;
     let id = location.strip_prefix(PATH)?.strip_prefix('/')?;
     Some(id.parse().unwrap_or_else(|error| panic!("{error}: Location {location}")))
 }

@@ -1,4 +1,4 @@
-//! A disk so small that a story can fill it: a tmpfs, which only root can mount.
+//! A disk so small that a test can fill it: a tmpfs, which only root can mount.
 
 use std::fs::File;
 use std::io::Write;

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 /// Long enough for anything that works, even in a debug build on two busy cores with a disk that takes a
 /// third of a second to sync.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a story is started: on such a machine a leader may move by itself, and some stories cannot
-/// continue after that. Only a few times, so that what fails most of the time cannot pass by chance.
+/// How often a scenario is tried. On a busy machine a spurious election may invalidate it. The number is low
+/// so that a mostly failing test cannot pass by luck.
 const SCENARIO_ATTEMPTS_MAX: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -27,8 +27,8 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T,
     panic!("waited {WAIT_TIMEOUT:?} in vain for {what}; last seen: {last}");
 }
 
-/// Runs a story, and runs it again if chance has spoilt it. Panics with every `Err` after `SCENARIO_ATTEMPTS_MAX`
-/// attempts.
+/// Runs a scenario, and retries it if timing invalidated it. Panics with every `Err` after
+/// `SCENARIO_ATTEMPTS_MAX` attempts.
 pub async fn retry_scenario<T>(mut story: impl AsyncFnMut() -> Result<T, String>) -> T {
     let mut spoilt = Vec::new();
     for _ in 0..SCENARIO_ATTEMPTS_MAX {
