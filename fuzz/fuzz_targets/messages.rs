@@ -3,4 +3,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|bytes: &[u8]| evenkeel_broker::bad_input::messages(bytes));
+fuzz_target!(|bytes: &[u8]| evenkeel_broker::fuzz::messages(bytes));

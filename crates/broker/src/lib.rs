@@ -1,40 +1,44 @@
-//! A broker: the replicas of its partitions, who leads them, and how leadership is handed over.
+//! A broker: it hosts replicas of partitions, elects and transfers their leaders, and serves gateways.
 //!
-//! Pure decisions: [`distribution`], [`election`], [`step_down`], [`transfer`]. Around them: `elector` and
-//! `handover` supply the clock and carry out the effects; `peer`, `exchange`, `network` and `raft_service`
-//! carry replication between brokers; `replica` is one copy of a partition, `leadership` what it does only
-//! while it leads; `broker_service` serves gateways; `status` tells them who leads; `layout` makes sure that
-//! the assignment of replicas to brokers never changes.
+//! The modules are layers. Each imports only from the rows below it.
+//!
+//! | layer | modules |
+//! | --- | --- |
+//! | wiring | `broker` |
+//! | gRPC and HTTP | `service` |
+//! | drivers, which decide and then act on replicas | [`transfer`], `membership`, `integrity`, `export`, `log_trimming`, [`election`] |
+//! | reports | `restart_risk`, `status` |
+//! | replicas | `registry`, `replica`, `change_feed` |
+//! | peers and disk | `replication`, `disk`, `identity` |
+//! | basics | `error`, [`config`], `metric_definitions`, `clock`, `stop` |
 
-pub mod bad_input;
 mod broker;
-mod broker_error;
+mod change_feed;
 mod clock;
-pub mod exporting;
-mod grpc_port;
-mod handshake;
+pub mod config;
+mod disk;
+pub mod election;
+mod error;
+mod export;
+pub mod fuzz;
 mod identity;
 mod integrity;
-pub mod leadership;
+mod log_trimming;
+mod membership;
 mod metric_definitions;
-mod monitoring;
 mod observer;
-pub mod options;
+mod registry;
 mod replica;
-mod replicas;
 mod replication;
-mod requests;
 mod restart_risk;
 mod service;
-mod shared_settings;
-mod starting;
 mod status;
 mod stop;
-mod storage;
+pub mod transfer;
 
 pub use broker::{Surroundings, run, run_on};
-pub use broker_error::BrokerError;
+pub use config::{Options, OptionsError, Validated};
+pub use error::BrokerError;
 pub use evenkeel_raft_storage::{Affected, Forgotten};
+pub use membership::rebuild::{Others, rebuild};
 pub use observer::{Observed, Observer};
-pub use options::{Options, OptionsError, Validated};
-pub use storage::opening::{Others, rebuild};

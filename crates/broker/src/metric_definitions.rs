@@ -15,8 +15,6 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 use parking_lot::Mutex;
 
 use crate::clock;
-use crate::leadership::transfer::Spent;
-use crate::storage::disk_room::Room;
 
 /// The group name on every partition's metrics, as in Zeebe.
 const GROUP_NAME: &str = "raft-partition";
@@ -436,22 +434,17 @@ pub fn disk_hangs(hangs: bool) {
     gauge!("evenkeel_data_disk_hangs").set(f64::from(u8::from(hangs)));
 }
 
-/// 1 while writes are refused for lack of room.
-pub fn disk_room(room: Room) {
-    gauge!("evenkeel_data_disk_full").set(if room == Room::Enough { 0.0 } else { 1.0 });
+/// Whether writes are refused for lack of disk space.
+pub fn disk_full(is_full: bool) {
+    gauge!("evenkeel_data_disk_full").set(f64::from(u8::from(is_full)));
 }
 
-/// `spent` is what the attempts took, if there were any: a refusal has no durations.
-pub fn transfer_ended(result: &'static str, spent: Option<Spent>) {
+pub fn transfer_ended(result: &'static str) {
     counter!("evenkeel_transfers_total", "result" => result).increment(1);
-    let Some(Spent { phases, held_back }) = spent else { return };
+}
+
+pub fn transfer_took(held_back: Duration, phases: [(&'static str, Duration); 4]) {
     histogram!("evenkeel_transfer_frozen_seconds").record(held_back.as_secs_f64());
-    let phases = [
-        ("probe", phases.probe),
-        ("catch_up", phases.catch_up),
-        ("freeze", phases.freeze),
-        ("election", phases.election),
-    ];
     for (phase, took) in phases.into_iter().filter(|(_, took)| !took.is_zero()) {
         histogram!("evenkeel_transfer_phase_seconds", "phase" => phase).record(took.as_secs_f64());
     }

@@ -6,12 +6,12 @@ use evenkeel_raft_storage::PartitionReader;
 use evenkeel_raft_storage::types::raft::LogId;
 use openraft::async_runtime::WatchReceiver;
 
+use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replicas::Replicas;
 
 /// Cheap handle.
 #[derive(Clone)]
-pub struct Observer(Replicas);
+pub struct Observer(Registry);
 
 /// One replica as it is now. Log positions are indexes, 0 for none.
 #[derive(Clone)]
@@ -44,20 +44,20 @@ pub struct Observed {
 }
 
 impl Observer {
-    pub(crate) fn new(replicas: Replicas) -> Self {
-        Self(replicas)
+    pub(crate) fn new(registry: Registry) -> Self {
+        Self(registry)
     }
 
     /// All replicas, by partition.
     pub fn replicas(&self) -> impl Iterator<Item = Observed> {
-        self.0.iter().map(|replica| observe(replica))
+        self.0.iter().map(|replica| observe(&replica))
     }
 }
 
 fn observe(replica: &Replica) -> Observed {
     let leads = replica.leads();
-    let (quarantined, disputed) = (replica.rebuilding.is_quarantined(), replica.is_disputed());
-    let metrics = replica.raft.metrics();
+    let (quarantined, disputed) = (replica.is_quarantined(), replica.is_disputed());
+    let metrics = replica.raft().metrics();
     // Borrowed, not cloned: a simulation looks at every replica a thousand times a second.
     let metrics = metrics.borrow_watched();
     let epoch_of = |id: &LogId| {
@@ -65,7 +65,7 @@ fn observe(replica: &Replica) -> Observed {
         Epoch { term: leader.term, node: NodeId(leader.node_id) }
     };
     Observed {
-        partition: replica.partition,
+        partition: replica.partition(),
         term: metrics.current_term,
         leads,
         follows: metrics.current_leader.map(|node| Epoch { term: metrics.current_term, node: NodeId(node) }),
@@ -77,9 +77,9 @@ fn observe(replica: &Replica) -> Observed {
         applied: metrics.last_applied.as_ref().map_or(0, |id| id.index),
         committed: metrics.local_committed.as_ref().map_or(0, |id| id.index),
         committed_of: metrics.local_committed.as_ref().map(epoch_of),
-        flushed: replica.log.durable().map(|id| (epoch_of(&id), id.index)),
+        flushed: replica.log().durable().map(|id| (epoch_of(&id), id.index)),
         appended: metrics.last_log_index.unwrap_or(0),
         applied_of: metrics.last_applied.as_ref().map(epoch_of),
-        reader: replica.reader.clone(),
+        reader: replica.reader().clone(),
     }
 }

@@ -16,23 +16,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::v1::{Health, Role};
 use evenkeel_protocol::{NodeId, PartitionId};
-use evenkeel_raft_storage::DiskSpace;
+use evenkeel_raft_storage::{DataDirectory, DiskSpace};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
-use openraft::ServerState;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
+use crate::config::{self, Options, Validated};
+use crate::disk::free_space::Headroom;
 use crate::identity::LocalIdentity;
-use crate::leadership::step_down::{SETBACK_MS, TRIES_WHILE_IDLE};
 use crate::metric_definitions::{self as metric, ReplicaGauges};
-use crate::options::Options;
-use crate::replica::{RaftMetrics, Replica};
-use crate::replicas::Replicas;
+use crate::registry::{Registry, ReplicaList};
+use crate::replica::penalties::{PENALTY_DURATION, TRIES_WHILE_IDLE};
+use crate::replica::{RaftMetrics, Replica, role_of};
 use crate::replication::peer::Peers;
 use crate::stop::Stop;
-use crate::storage::disk_room::Room;
 
 /// Lag changes with every write; it is pushed this often.
 const LAG_INTERVAL_MS: u64 = 1_000;
@@ -47,23 +46,50 @@ const PORTION: usize = 32;
 /// requests must not wait for that.
 const PORTIONS_AT_ONCE: usize = 8;
 
-/// How gateways and people know this broker.
+/// How gateways and operators know this broker.
 pub struct Identity {
-    pub host: String,
-    pub port: u32,
-    pub broker_uuid: String,
-    pub security: Security,
-    pub cluster: LocalIdentity,
-    pub settings: Vec<pb::SharedSetting>,
+    /// The parts of the status that never change.
+    base: pb::BrokerStatus,
+    security: Security,
+    cluster: LocalIdentity,
+}
+
+impl Identity {
+    pub fn new(
+        options: &Options,
+        validated: &Validated,
+        data: &DataDirectory,
+        security: Security,
+        cluster: LocalIdentity,
+    ) -> Self {
+        let address = &validated.brokers[&validated.node];
+        let base = pb::BrokerStatus {
+            settings: config::shared::of(options, validated),
+            broker_uuid: data.broker_uuid().to_string(),
+            node_id: options.cluster.node_id,
+            cluster_id: options.cluster.id.clone(),
+            host: address.host.clone(),
+            port: u32::from(address.port),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            partitions_count: options.cluster.partitions,
+            replication_factor: options.cluster.replication_factor,
+            cluster_size: u32::try_from(validated.brokers.len()).unwrap_or(u32::MAX),
+            priority_election: options.raft.priority_election,
+            ..Default::default()
+        };
+        Self { base, security, cluster }
+    }
 }
 
 /// A status as it was published.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Published {
     /// Everything but the replicas.
     pub head: pb::BrokerStatus,
     /// By partition, in portions; unchanged ones are shared with the previous status.
     portions: Vec<Portion>,
+    /// The replicas that the portions describe.
+    described: ReplicaList,
 }
 
 type Portion = Arc<Vec<Arc<pb::ReplicaStatus>>>;
@@ -109,7 +135,7 @@ struct Stale {
 pub struct StatusHub(Arc<Inner>);
 
 struct Inner {
-    replicas: Replicas,
+    registry: Registry,
     peers: Peers,
     base: pb::BrokerStatus,
     changed: Notify,
@@ -118,7 +144,7 @@ struct Inner {
     stale: Mutex<Stale>,
     draining: AtomicBool,
     drained: AtomicBool,
-    disk: Mutex<(Option<DiskSpace>, Room)>,
+    disk: Mutex<(Option<DiskSpace>, Headroom)>,
     state_damaged: AtomicBool,
     security: Security,
     cluster: LocalIdentity,
@@ -126,34 +152,15 @@ struct Inner {
 }
 
 impl StatusHub {
-    pub fn new(
-        options: &Options,
-        identity: Identity,
-        cluster_size: u32,
-        replicas: Replicas,
-        peers: Peers,
-    ) -> Self {
-        let Identity { host, port, broker_uuid, security, cluster, settings } = identity;
-        let mut base = pb::BrokerStatus {
-            settings,
-            broker_uuid,
-            node_id: options.cluster.node_id,
-            cluster_id: options.cluster.id.clone(),
-            host,
-            port,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            partitions_count: options.cluster.partitions,
-            replication_factor: options.cluster.replication_factor,
-            cluster_size,
-            priority_election: options.raft.priority_election,
-            ..Default::default()
-        };
+    pub fn new(identity: Identity, registry: Registry, peers: Peers) -> Self {
+        let Identity { mut base, security, cluster } = identity;
         cluster.describe(&mut base);
-        let (published, _) = watch::channel(Arc::new(Published { head: base.clone(), portions: Vec::new() }));
+        let (published, _) =
+            watch::channel(Arc::new(Published { head: base.clone(), ..Published::default() }));
         let (changed, follower_changed) = Default::default();
         let (draining, drained, disk, state_damaged, stale) = Default::default();
         Self(Arc::new(Inner {
-            replicas,
+            registry,
             peers,
             base,
             changed,
@@ -178,8 +185,8 @@ impl StatusHub {
     }
 
     /// The replicas that it reports on.
-    pub fn replicas(&self) -> &Replicas {
-        &self.0.replicas
+    pub fn registry(&self) -> &Registry {
+        &self.0.registry
     }
 
     /// Publishes that the cluster's UUID or version has changed.
@@ -187,7 +194,7 @@ impl StatusHub {
         self.0.changed.notify_one();
     }
 
-    pub fn set_draining(&self) {
+    pub fn set_stopping(&self) {
         self.0.draining.store(true, Ordering::Relaxed);
         self.0.changed.notify_one();
     }
@@ -203,7 +210,7 @@ impl StatusHub {
     }
 
     /// Sent with the next status; news about a disk is never urgent.
-    pub fn set_disk(&self, space: Option<DiskSpace>, room: Room) {
+    pub fn set_disk(&self, space: Option<DiskSpace>, room: Headroom) {
         *self.0.disk.lock() = (space, room);
     }
 
@@ -272,32 +279,36 @@ impl StatusHub {
 
     /// The groups that this broker leads and of which `node` holds a replica.
     fn led_with(&self, node: NodeId) -> Vec<u32> {
-        let shared = self.0.replicas.iter().filter(|r| r.members.iter().any(|member| member.node == node));
-        shared.filter(|replica| replica.leads().is_some()).map(|replica| replica.partition.0).collect()
+        let shared = self.0.registry.iter().filter(|r| r.replica_set().contains(node));
+        shared.filter(|replica| replica.leads().is_some()).map(|replica| replica.partition().0).collect()
     }
 
     fn build(&self) -> pb::BrokerStatus {
-        let replicas = self.0.replicas.iter().map(|r| self.replica_status(r)).collect();
+        let replicas = self.0.registry.iter().map(|r| self.replica_status(&r)).collect();
         pb::BrokerStatus { replicas, ..self.head() }
     }
 
     /// The previous status, with everything stale in it brought up to date.
     async fn look_again(&self, before: &Published, stale: &Stale) -> Published {
-        let mut portions = Vec::with_capacity(before.portions.len());
-        for (at, replicas) in self.0.replicas.as_slice().chunks(PORTION).enumerate() {
+        let described = self.0.registry.list();
+        // Portions are matched by position, which holds only for the same replicas.
+        let before = if Arc::ptr_eq(&described, &before.described) { &before.portions[..] } else { &[] };
+        let mut portions = Vec::with_capacity(before.len());
+        for (at, replicas) in described.chunks(PORTION).enumerate() {
             if stale.all && at % PORTIONS_AT_ONCE == PORTIONS_AT_ONCE - 1 {
                 tokio::task::yield_now().await;
             }
-            portions.push(self.look_at(replicas, before.portions.get(at), stale));
+            portions.push(self.look_at(replicas, before.get(at), stale));
         }
-        Published { head: self.head(), portions }
+        Published { head: self.head(), portions, described }
     }
 
     fn look_at(&self, replicas: &[Arc<Replica>], before: Option<&Portion>, stale: &Stale) -> Portion {
-        let is_stale = |replica: &Arc<Replica>| stale.all || stale.partitions.contains(&replica.partition.0);
+        let is_stale =
+            |replica: &Arc<Replica>| stale.all || stale.partitions.contains(&replica.partition().0);
         if let (Some(before), [first, .., last]) = (before, replicas)
             && !stale.all
-            && stale.partitions.range(first.partition.0..=last.partition.0).next().is_none()
+            && stale.partitions.range(first.partition().0..=last.partition().0).next().is_none()
         {
             return before.clone();
         }
@@ -321,9 +332,9 @@ impl StatusHub {
         pb::BrokerStatus {
             disk_free_bytes: disk.map(|space| space.free_bytes),
             disk_size_bytes: disk.map(|space| space.size_bytes),
-            disk_full: room != Room::Enough,
-            disk_takes_nothing: room == Room::None,
-            disk_hangs: self.0.replicas.disk_hangs(),
+            disk_full: room != Headroom::Enough,
+            disk_takes_nothing: room == Headroom::Exhausted,
+            disk_hangs: self.0.registry.disk_hangs(),
             state_damaged: self.0.state_damaged.load(Ordering::Relaxed),
             certificate_expires_at: expires.and_then(seconds),
             draining: self.0.draining.load(Ordering::Relaxed),
@@ -347,10 +358,9 @@ impl StatusHub {
 
     /// Brings the gauges up to date; called for each scrape.
     pub fn refresh_gauges(&self) {
-        metric::disk_hangs(self.0.replicas.disk_hangs());
-        for replica in self.0.replicas.iter() {
+        metric::disk_hangs(self.0.registry.disk_hangs());
+        for replica in self.0.registry.list().iter() {
             let metrics = replica.raft_metrics();
-            let others = replica.members.iter().map(|m| m.node).filter(|n| *n != replica.me);
             let append_index = metrics.last_log_index.unwrap_or(0);
             // A follower that has not answered this leader yet lacks everything, as far as anyone can tell.
             let lag = |node: NodeId| {
@@ -358,9 +368,8 @@ impl StatusHub {
                 (node.0, entries, bytes.map_or(f64::INFINITY, |bytes| bytes as f64))
             };
             let leads = replica.leads().is_some();
-            let own = replica.members.iter().find(|m| m.node == replica.me);
             let committed = metrics.local_committed.map_or(0, |id| id.index());
-            replica.commits.count(replica.partition, committed);
+            replica.count_commits(committed);
             let (role, health) = self.shown(replica, &metrics);
             let gauges = ReplicaGauges {
                 role: match role {
@@ -375,29 +384,16 @@ impl StatusHub {
                     Health::Unhealthy | Health::Unspecified => 0.0,
                 },
                 commit_index: committed,
-                resting: leads && replica.rest.is_resting(),
+                resting: leads && replica.quiescence().is_quiesced(),
                 append_index,
                 non_committed: if leads { append_index.saturating_sub(committed) } else { 0 },
-                records: replica.reader.records_count(),
-                priority: own.map_or(0, |m| m.priority.0),
-                followers: others.clone().filter(|_| leads).map(lag).collect(),
+                records: replica.reader().records_count(),
+                priority: replica.priority().0,
+                followers: replica.others().filter(|_| leads).map(lag).collect(),
             };
-            metric::diverged(replica.partition.0, replica.is_disputed(), replica.rebuilding.is_quarantined());
-            metric::set_replica_gauges(replica.partition.0, &gauges, others.map(|n| n.0));
+            metric::diverged(replica.partition().0, replica.is_disputed(), replica.is_quarantined());
+            metric::set_replica_gauges(replica.partition().0, &gauges, replica.others().map(|node| node.0));
         }
-    }
-}
-
-/// The role by the name that gateways and metrics use.
-pub fn role_of(metrics: &RaftMetrics) -> Role {
-    if metrics.running_state.is_err() {
-        return Role::Inactive;
-    }
-    match metrics.state {
-        ServerState::Leader => Role::Leader,
-        ServerState::Candidate => Role::Candidate,
-        ServerState::Follower | ServerState::Learner => Role::Follower,
-        ServerState::Shutdown => Role::Inactive,
     }
 }
 
@@ -417,8 +413,8 @@ impl StatusHub {
         let health = health_of(metrics);
         match role_of(metrics) {
             // It takes part in replication only.
-            _ if replica.rebuilding.is_under_way() => (Role::Inactive, Health::Unhealthy),
-            Role::Leader if metrics.current_leader != Some(replica.me.0) => (Role::Candidate, health),
+            _ if !replica.is_voter() => (Role::Inactive, Health::Unhealthy),
+            Role::Leader if metrics.current_leader != Some(replica.node().0) => (Role::Candidate, health),
             Role::Leader if replica.is_cut_off() => (Role::Candidate, Health::Unhealthy),
             Role::Leader if !self.takes_writes(replica) => (Role::Leader, Health::Unhealthy),
             Role::Follower if self.is_leader_silent(replica, metrics) => (Role::Follower, Health::Unhealthy),
@@ -428,13 +424,13 @@ impl StatusHub {
 
     fn takes_writes(&self, leader: &Replica) -> bool {
         let (_, room) = *self.0.disk.lock();
-        room.lets_grow(leader.partition) && !leader.lacks_disks()
+        room.lets_grow(leader.partition()) && !leader.lacks_disks()
     }
 
     /// openraft names the last leader, dead or alive, until there is another one. The broker of a live one
     /// answers even while the partition rests.
     fn is_leader_silent(&self, replica: &Replica, metrics: &RaftMetrics) -> bool {
-        let leader = metrics.current_leader.map(NodeId).filter(|leader| *leader != replica.me);
+        let leader = metrics.current_leader.map(NodeId).filter(|leader| *leader != replica.node());
         let peer = leader.and_then(|leader| self.0.peers.get(leader));
         peer.is_some_and(|peer| !peer.answered(clock::now(), replica.cut_off_after()))
     }
@@ -443,7 +439,7 @@ impl StatusHub {
         let metrics = replica.raft_metrics();
         let (role, health) = self.shown(replica, &metrics);
         let leads = role == Role::Leader;
-        let others = replica.members.iter().filter(|m| m.node != replica.me && leads);
+        let others = replica.replica_set().members().iter().filter(|m| m.node != replica.node() && leads);
         let followers = others
             .map(|m| {
                 let lag = replica.lag_of(&metrics, m.node);
@@ -456,36 +452,35 @@ impl StatusHub {
                 }
             })
             .collect();
-        let members = replica.members.iter();
-        let own = replica.members.iter().find(|m| m.node == replica.me);
+        let members = replica.replica_set().members().iter();
         pb::ReplicaStatus {
-            partition_id: replica.partition.0,
+            partition_id: replica.partition().0,
             role: role as i32,
             health: health as i32,
-            priority: own.map_or(0, |m| m.priority.0),
+            priority: replica.priority().0,
             term: metrics.current_term,
             leader: metrics.current_leader,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             commit_index: metrics.local_committed.map_or(0, |id| id.index()),
             applied_index: metrics.last_applied.map_or(0, |id| id.index()),
             followers,
-            records: replica.reader.records_count(),
+            records: replica.reader().records_count(),
             replicas: members
                 .map(|m| pb::ReplicaPriority { node_id: m.node.0, priority: m.priority.0 })
                 .collect(),
             setbacks: if leads { setbacks(replica) } else { Vec::new() },
             catching_up: leads && !replica.has_applied_entry_of(&metrics, metrics.current_term),
-            quarantined: replica.rebuilding.is_quarantined(),
-            differs_from: replica.differs_from.lock().iter().map(|node| node.0).collect(),
+            quarantined: replica.is_quarantined(),
+            differs_from: replica.differs_from().iter().map(|node| node.0).collect(),
         }
     }
 }
 
 /// The replicas that runs should ask after the others.
 fn setbacks(replica: &Replica) -> Vec<pb::Setbacks> {
-    let (known, lately, now) = (replica.setbacks.lock(), Duration::from_millis(SETBACK_MS), clock::now());
-    let told = replica.members.iter().map(|member| {
-        let behind = known.behind(member.node, TRIES_WHILE_IDLE, lately, now);
+    let (known, lately, now) = (replica.penalties(), PENALTY_DURATION, clock::now());
+    let told = replica.replica_set().members().iter().map(|member| {
+        let behind = known.level(member.node, TRIES_WHILE_IDLE, lately, now);
         pb::Setbacks { node_id: member.node.0, count: u32::try_from(behind).unwrap_or(u32::MAX) }
     });
     told.filter(|told| told.count > 0).collect()

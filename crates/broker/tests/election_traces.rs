@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use evenkeel_broker::leadership::election::{ElectionSchedule, ElectionTimes, Order};
+use evenkeel_broker::election::schedule::{ElectionSchedule, ElectionTimes, Order};
 
 struct Cluster {
     start: Instant,
@@ -69,7 +69,7 @@ impl Cluster {
             return;
         }
         if let [name @ ("yield" | "claim"), broker] = event {
-            self.brokers.get_mut(*broker).unwrap().yields(*name == "yield");
+            self.brokers.get_mut(*broker).unwrap().set_deprioritized(*name == "yield");
             return;
         }
         if let [name @ ("beat" | "cut"), leader] = event {
@@ -102,7 +102,7 @@ impl Cluster {
                 "lead" => schedule.leading(group, true, now),
                 "follow" => schedule.leading(group, false, now),
                 "stood" => schedule.stood(group, now),
-                "rest" => schedule.rest(group, number(value("on", options[0])), now),
+                "rest" => schedule.quiesce(group, number(value("on", options[0])), now),
                 "quiet" => {
                     let until = value("until", options[0]);
                     schedule.quiet(group, (until != "off").then(|| self.start + duration(until)));

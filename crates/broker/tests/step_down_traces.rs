@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_broker::leadership::step_down::{Choice, Policy, ReplicaView, successor};
+use evenkeel_broker::transfer::targets::{Choice, Policy, ReplicaView, successor};
 use evenkeel_protocol::{NodeId, PartitionId, Priority};
 
 struct Partition {
@@ -55,7 +55,7 @@ fn replica(node: u64, facts: &[&str]) -> ReplicaView {
         node: NodeId(node),
         priority: Priority(1),
         reachable: true,
-        yields: false,
+        deprioritized: false,
         lag_entries: Some(0),
         lag_bytes: Some(0),
     };
@@ -68,7 +68,7 @@ fn replica(node: u64, facts: &[&str]) -> ReplicaView {
                 (view.lag_entries, view.lag_bytes) = (Some(entries.parse().unwrap()), bytes.parse().ok());
             }
             None if *fact == "away" => view.reachable = false,
-            None if *fact == "drained" => view.yields = true,
+            None if *fact == "drained" => view.deprioritized = true,
             _ => panic!("unknown fact {fact}"),
         }
     }

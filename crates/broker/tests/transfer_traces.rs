@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use evenkeel_broker::leadership::transfer::{Effect, Event, FREEZE_MS_MAX, Limits, Transfer, View};
+use evenkeel_broker::transfer::machine::{Effect, Event, FREEZE_MS_MAX, Limits, Transfer, View};
 use evenkeel_protocol::NodeId;
 
 const LIMITS: Limits = Limits {
@@ -54,14 +54,14 @@ fn event(command: &str) -> Event {
     match command.split_once(' ') {
         Some(("probe", "ready")) => Event::ProbeReady,
         Some(("probe", failed)) => Event::ProbeFailed(failed.trim_start_matches("failed ").to_owned()),
-        Some(("stand", "accepted")) => Event::StandAccepted,
+        Some(("stand", "accepted")) => Event::TimeoutNowAccepted,
         Some(("stand", rejected)) => {
-            Event::StandRejected(rejected.trim_start_matches("rejected ").to_owned())
+            Event::TimeoutNowRejected(rejected.trim_start_matches("rejected ").to_owned())
         }
-        Some(("see", facts)) => Event::Seen(view(facts)),
+        Some(("see", facts)) => Event::Observed(view(facts)),
         Some(("replica", "stopped")) => Event::ReplicaStopped,
         None if command == "frozen" => Event::Frozen,
-        None if command == "leaving" => Event::Leaving,
+        None if command == "leaving" => Event::BrokerStopping,
         _ => panic!("unknown command {command}"),
     }
 }
@@ -88,11 +88,11 @@ fn print(at: &str, effects: &[Effect], transfer: &Transfer) -> String {
         let text = match effect {
             Effect::Probe => "probe broker 1",
             Effect::CloseGate => "close the gate",
-            Effect::AskToStand => "ask broker 1 to stand",
+            Effect::SendTimeoutNow => "ask broker 1 to stand",
             Effect::OpenGate => "open the gate",
             Effect::VoidLease => "answer no more reads from the lease",
-            Effect::Unload => "unload",
-            Effect::Load => "load",
+            Effect::SuspendScope => "unload",
+            Effect::ResumeScope => "load",
         };
         let _ = writeln!(printed, "{at} {text}");
     }

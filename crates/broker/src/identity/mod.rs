@@ -1,7 +1,7 @@
 //! Which cluster this broker belongs to, and at which cluster version.
 //!
 //! [`LocalIdentity`] keeps both in the data folder, names them in every call, and refuses callers from other
-//! clusters. [`rules`] has the decisions, and `crate::handshake` asks the other brokers and acts on them.
+//! clusters. [`rules`] has the decisions, and `crate::membership::handshake` asks the other brokers and acts on them.
 
 pub mod rules;
 

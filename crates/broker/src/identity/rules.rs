@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use evenkeel_cluster::Quorum;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 use evenkeel_raft_storage::data_directory::ClusterIdentity;
 use tonic::Status;
@@ -65,7 +66,7 @@ fn have_all_replied(replies: &Replies) -> bool {
 }
 
 fn is_majority(brokers: usize, replies: &Replies) -> bool {
-    2 * brokers > replies.len() + 1
+    brokers >= Quorum::majority_of(replies.len() + 1)
 }
 
 /// The UUID that more of the other brokers have than any other, and how many have it.
@@ -162,7 +163,8 @@ pub fn decide(me: &Member, replies: &Replies, facts: Facts<'_>) -> Action {
 fn cluster_to_join(replies: &Replies, relies_on: &BTreeSet<NodeId>) -> Option<ClusterUuid> {
     let silent = replies.values().filter(|reply| **reply == Reply::Silent).count();
     let identified = members(replies).filter(|member| member.cluster.uuid.is_some()).count();
-    let certain = most_common(replies).filter(|(_, count)| 2 * count > identified + silent);
+    let certain =
+        most_common(replies).filter(|(_, count)| *count >= Quorum::majority_of(identified + silent));
     let named = members(replies)
         .filter(|member| relies_on.contains(&member.node))
         .find_map(|member| member.cluster.uuid);

@@ -19,11 +19,10 @@ use super::compare::{Comparison, Judgement, compare, judge};
 use super::quarantine::Quarantine;
 use crate::identity::LocalIdentity;
 use crate::metric_definitions as metric;
+use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replicas::Replicas;
 use crate::replication::peer::{Peer, Peers};
 use crate::status::StatusHub;
-use crate::stop::Stop;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// How often connections are polled, and the interval of rounds just after one has changed.
@@ -36,7 +35,7 @@ const RESTARTS_AT_ONCE: usize = 16;
 
 /// Runs the rounds of one broker.
 pub struct Checker {
-    pub replicas: Replicas,
+    pub registry: Registry,
     pub peers: Peers,
     pub identity: LocalIdentity,
     pub status: StatusHub,
@@ -54,14 +53,8 @@ struct PeerState {
 }
 
 impl Checker {
-    pub async fn run(self, mut stop: Stop) {
-        tokio::select! {
-            () = self.keep_checking() => {}
-            () = stop.requested() => {}
-        }
-    }
-
-    async fn keep_checking(&self) {
+    /// Never returns.
+    pub async fn run(self) {
         let state = |peer: &Arc<Peer>| PeerState {
             peer: peer.clone(),
             connections: 0,
@@ -86,15 +79,15 @@ impl Checker {
 
     async fn round(&self, peers: &mut [PeerState]) {
         let asked =
-            peers.iter_mut().map(async |state| (state.peer.node, state.compare(&self.replicas).await));
+            peers.iter_mut().map(async |state| (state.peer.node, state.compare(&self.registry).await));
         let results = futures::future::join_all(asked).await;
         let mut restarts = Vec::new();
-        for replica in self.replicas.iter().filter(|replica| !replica.rebuilding.is_under_way()) {
+        for replica in self.registry.list().iter().filter(|replica| replica.is_voter()) {
             let of_peer = |(node, by_group): &(NodeId, HashMap<u32, Comparison>)| {
-                Some((*node, *by_group.get(&replica.partition.0)?))
+                Some((*node, *by_group.get(&replica.partition().0)?))
             };
             let comparisons: BTreeMap<NodeId, Comparison> = results.iter().filter_map(of_peer).collect();
-            match judge(replica.members.len(), &comparisons) {
+            match judge(replica.replica_set().quorum(), replica.node(), &comparisons) {
                 Judgement::Sound => self.set_disputed(replica, BTreeSet::new()),
                 Judgement::Disputed(others) => self.set_disputed(replica, others),
                 Judgement::Outvoted(others) => {
@@ -115,10 +108,10 @@ impl Checker {
     }
 
     fn set_disputed(&self, replica: &Replica, others: BTreeSet<NodeId>) {
-        if std::mem::replace(&mut *replica.differs_from.lock(), others.clone()) == others {
+        if !replica.set_differs_from(&others) {
             return;
         }
-        let partition = replica.partition;
+        let partition = replica.partition();
         self.status.changed(partition);
         if !others.is_empty() {
             tracing::error!(
@@ -140,14 +133,14 @@ async fn restart_checksum(replica: Arc<Replica>) {
 
 impl PeerState {
     /// Compares the replicas that both brokers hold. Returns the results by group.
-    async fn compare(&mut self, replicas: &Replicas) -> HashMap<u32, Comparison> {
+    async fn compare(&mut self, registry: &Registry) -> HashMap<u32, Comparison> {
         let (mut results, mut due) = (HashMap::new(), Vec::new());
         if !*self.peer.connected().borrow() {
             return results;
         }
-        let shared = replicas.iter().filter(|replica| replica.others().any(|node| node == self.peer.node));
-        for replica in shared.filter(|replica| !replica.rebuilding.is_under_way()) {
-            let (group, index) = (replica.partition.0, *replica.reader.applied().borrow());
+        let shared = registry.iter().filter(|replica| replica.others().any(|node| node == self.peer.node));
+        for replica in shared.filter(|replica| replica.is_voter()) {
+            let (group, index) = (replica.partition().0, *replica.reader().applied().borrow());
             if self.same_at.get(&group) == Some(&index) {
                 results.insert(group, Comparison::Same);
             } else {
@@ -160,16 +153,16 @@ impl PeerState {
             let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, request).await else { break };
             let pb::ChecksumsResponse { replicas: answers, process } = response.into_inner();
             for theirs in answers {
-                let Some(replica) = replicas.get(theirs.group) else { continue };
+                let Some(replica) = registry.get(theirs.group) else { continue };
                 self.check_durable(process, &theirs);
-                results.insert(theirs.group, self.compare_one(replica, &theirs).await);
+                results.insert(theirs.group, self.compare_one(&replica, &theirs).await);
             }
         }
         results
     }
 
     async fn compare_one(&mut self, replica: &Replica, theirs: &pb::ReplicaChecksum) -> Comparison {
-        let now = replica.reader.checksum();
+        let now = replica.reader().checksum();
         let (Some(applied), Some(point)) = (now.applied, point_from_wire(theirs)) else {
             return Comparison::Unknown;
         };
@@ -177,7 +170,7 @@ impl PeerState {
         if index > applied.index {
             return Comparison::Unknown;
         }
-        let comparison = compare(applied, point_at(&replica.log, now, index).await, point);
+        let comparison = compare(applied, point_at(replica.log(), now, index).await, point);
         if comparison == Comparison::Same {
             self.same_at.insert(theirs.group, index);
         }

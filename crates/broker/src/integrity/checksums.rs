@@ -9,8 +9,8 @@ use evenkeel_raft_storage::{Checksum, GroupLog, entry_checksum};
 use openraft::RaftLogReader;
 
 use super::compare::{Point, Sum};
+use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replicas::Replicas;
 
 /// How much of the log is read to roll a checksum back. Replicas that keep up are far closer than this.
 const ROLLBACK_ENTRIES_MAX: u64 = 50_000;
@@ -58,35 +58,35 @@ pub fn point_from_wire(wire: &pb::ReplicaChecksum) -> Option<Point> {
 
 /// Answers other brokers.
 pub struct Checksums {
-    replicas: Replicas,
+    registry: Registry,
     process: u64,
     last_indexes_at_start: HashMap<u32, u64>,
 }
 
 impl Checksums {
-    pub fn new(replicas: Replicas) -> Self {
-        let last_index = |replica: &Arc<Replica>| {
-            (replica.partition.0, replica.log.state().last_log_id.map_or(0, |id| id.index))
+    pub fn new(registry: Registry) -> Self {
+        let last_index = |replica: Arc<Replica>| {
+            (replica.partition().0, replica.log().state().last_log_id.map_or(0, |id| id.index))
         };
-        let last_indexes_at_start = replicas.iter().map(last_index).collect();
-        Self { replicas, process: rand::random(), last_indexes_at_start }
+        let last_indexes_at_start = registry.iter().map(last_index).collect();
+        Self { registry, process: rand::random(), last_indexes_at_start }
     }
 
     pub async fn answer(&self, request: pb::ChecksumsRequest) -> pb::ChecksumsResponse {
         let mut replicas = Vec::new();
         for (group, index) in request.applied.into_iter().map(|asked| (asked.group, asked.index)) {
-            let Some(replica) = self.replicas.get(group).filter(|r| !r.rebuilding.is_under_way()) else {
+            let Some(replica) = self.registry.get(group).filter(|r| r.is_voter()) else {
                 continue;
             };
-            let now = replica.reader.checksum();
-            let point = point_at(&replica.log, now, index).await;
+            let now = replica.reader().checksum();
+            let point = point_at(replica.log(), now, index).await;
             replicas.push(pb::ReplicaChecksum {
                 group,
                 log_id: point.map(|point| encode_log_id(&point.log_id)),
                 sum: point
                     .and_then(|point| point.sum)
                     .map(|Sum { since, value }| pb::Checksum { since, value }),
-                durable_index: now.applied.min(replica.log.durable()).map_or(0, |id| id.index),
+                durable_index: now.applied.min(replica.log().durable()).map_or(0, |id| id.index),
                 last_index_at_start: self.last_indexes_at_start.get(&group).copied().unwrap_or(0),
             });
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use evenkeel_cluster::Quorum;
 use evenkeel_protocol::NodeId;
 use evenkeel_raft_storage::types::raft::LogId;
 
@@ -71,19 +72,18 @@ pub enum Judgement {
     Disputed(BTreeSet<NodeId>),
 }
 
-/// Judges a replica in a set of `replicas`.
-pub fn judge(replicas: usize, comparisons: &BTreeMap<NodeId, Comparison>) -> Judgement {
-    let is_majority = |count: usize| 2 * count > replicas;
+/// Judges the replica on broker `me`.
+pub fn judge(quorum: &Quorum, me: NodeId, comparisons: &BTreeMap<NodeId, Comparison>) -> Judgement {
     let mut camps: BTreeMap<Difference, BTreeSet<NodeId>> = BTreeMap::new();
     for (node, comparison) in comparisons {
         if let Comparison::Differs(difference) = comparison {
             camps.entry(*difference).or_default().insert(*node);
         }
     }
-    let same = comparisons.values().filter(|comparison| **comparison == Comparison::Same).count();
-    match camps.values().find(|camp| is_majority(camp.len())) {
+    let agrees = |node: NodeId| node == me || comparisons.get(&node) == Some(&Comparison::Same);
+    match camps.values().find(|camp| quorum.is_met(|node| camp.contains(&node))) {
         Some(majority) => Judgement::Outvoted(majority.clone()),
-        None if camps.is_empty() || is_majority(same + 1) => Judgement::Sound,
+        None if camps.is_empty() || quorum.is_met(agrees) => Judgement::Sound,
         None => Judgement::Disputed(camps.into_values().flatten().collect()),
     }
 }
@@ -137,7 +137,8 @@ mod tests {
         ];
         for (replicas, comparisons, expected) in table {
             let by_node = (1..).map(NodeId).zip(comparisons).collect();
-            assert_eq!(judge(replicas, &by_node), expected, "{by_node:?} of {replicas}");
+            let quorum = Quorum::of((0..replicas).map(NodeId));
+            assert_eq!(judge(&quorum, NodeId(0), &by_node), expected, "{by_node:?} of {replicas}");
         }
     }
 }

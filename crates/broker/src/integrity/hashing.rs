@@ -26,8 +26,8 @@ pub fn hash_records(
     replica: &Replica,
     marker: u64,
 ) -> Result<BoxStream<'static, Result<pb::HashRecordsResponse, Status>>, Status> {
-    let partition = replica.partition;
-    if replica.rebuilding.is_quarantined() {
+    let partition = replica.partition();
+    if replica.is_quarantined() {
         return Err(Status::failed_precondition(format!(
             "the replica of partition {partition} is quarantined"
         )));
@@ -36,7 +36,7 @@ pub fn hash_records(
         return Err(Status::invalid_argument("the marker must not be 0"));
     }
     let wait = replica
-        .reader
+        .reader()
         .view_at_marker(marker)
         .map_err(|error| Status::resource_exhausted(error.to_string()))?;
     let progress = stream::try_unfold(Stage::Waiting(wait, Instant::now() + MARKER_TIMEOUT), advance);

@@ -6,11 +6,7 @@
 //! rounds. `hashing` serves `evenkeel verify`, which compares the stored records themselves.
 
 pub mod checker;
-mod checksums;
+pub mod checksums;
 mod compare;
-mod hashing;
-mod quarantine;
-mod service;
-
-pub use quarantine::Quarantine;
-pub use service::IntegrityService;
+pub mod hashing;
+pub mod quarantine;

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
+use crate::disk::marks::Marks;
+use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replicas::Replicas;
 use crate::status::StatusHub;
-use crate::storage::rebuilding::Marks;
 
 /// Cheap handle.
 #[derive(Clone)]
 pub struct Quarantine {
-    pub replicas: Replicas,
+    pub registry: Registry,
     pub marks: Arc<Marks>,
     pub status: StatusHub,
 }
@@ -19,10 +19,10 @@ pub struct Quarantine {
 impl Quarantine {
     /// Stops the replica, and notes that in the data folder.
     pub async fn impose(&self, replica: &Replica, reason: &str) {
-        let group = replica.partition.0;
-        replica.rebuilding.quarantine();
+        let group = replica.partition().0;
+        replica.participation().quarantine();
         self.stop(replica, reason).await;
-        self.replicas.note_quarantine();
+        self.registry.note_quarantine();
         let marked = self.marks.change(|marks| {
             marks.quarantined.insert(group);
         });
@@ -33,21 +33,19 @@ impl Quarantine {
 
     /// Stops the replicas that were quarantined before this start.
     pub async fn resume(&self) {
-        for replica in self.replicas.iter().filter(|replica| replica.rebuilding.is_quarantined()) {
-            self.stop(replica, "it was found to differ from the others").await;
+        for replica in self.registry.iter().filter(|replica| replica.is_quarantined()) {
+            self.stop(&replica, "it was found to differ from the others").await;
         }
     }
 
     async fn stop(&self, replica: &Replica, reason: &str) {
-        let partition = replica.partition;
+        let partition = replica.partition();
         tracing::error!(
             %partition,
             "this replica is quarantined: {reason}; stop this broker, run `evenkeel broker rebuild --config FILE --partition \
              {partition}`, and start it again"
         );
         self.status.changed(partition);
-        if let Err(error) = replica.raft.shutdown().await {
-            tracing::warn!(%partition, %error, "a replica did not stop cleanly");
-        }
+        self.registry.stop(partition).await;
     }
 }

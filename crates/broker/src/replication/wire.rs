@@ -309,7 +309,7 @@ mod tests {
         fn no_bytes_bring_the_conversions_down(
             bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..400),
         ) {
-            crate::bad_input::messages(&bytes);
+            crate::fuzz::messages(&bytes);
         }
     }
 

@@ -35,9 +35,9 @@ const APPENDING_BYTES_MAX: usize = 16 << 20;
 
 /// Has a permit for each byte. Cheap handle.
 #[derive(Clone)]
-pub struct AppendRoom(Arc<Semaphore>);
+pub struct AppendBudget(Arc<Semaphore>);
 
-impl Default for AppendRoom {
+impl Default for AppendBudget {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(APPENDING_BYTES_MAX)))
     }
@@ -47,11 +47,11 @@ impl Default for AppendRoom {
 struct Waiting {
     requests: mpsc::Receiver<Box<Request>>,
     abandoned: oneshot::Receiver<Infallible>,
-    room: AppendRoom,
+    room: AppendBudget,
     taken: Weak<RoomTaken>,
 }
 
-impl AppendRoom {
+impl AppendBudget {
     /// Makes the requests of one stream wait for room, until nobody awaits their answers: then `abandoned`
     /// ends.
     pub fn admit(
@@ -118,7 +118,10 @@ mod tests {
     /// A leader that awaits answers.
     type Sender = (mpsc::Sender<Box<Request>>, oneshot::Sender<Infallible>);
 
-    fn sender(room: &AppendRoom, sizes: &[usize]) -> (Sender, Admitted<impl Stream<Item = Request> + use<>>) {
+    fn sender(
+        room: &AppendBudget,
+        sizes: &[usize],
+    ) -> (Sender, Admitted<impl Stream<Item = Request> + use<>>) {
         let (requests, waiting) = mpsc::channel(8);
         for (index, bytes) in (1..).zip(sizes) {
             requests.try_send(request(index, *bytes)).unwrap();
@@ -129,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn openraft_gets_the_next_request_when_there_is_room_whoever_sent_it() {
-        let room = AppendRoom::default();
+        let room = AppendBudget::default();
         let (_one, (first, taken)) = sender(&room, &[2 * APPENDING_BYTES_MAX, 1]);
         let (_other, (second, _taken)) = sender(&room, &[1]);
         let (_new_leader, (third, _)) = sender(&room, &[0]);
@@ -144,7 +147,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_waits_is_thrown_away_when_nobody_awaits_the_answers() {
-        let room = AppendRoom::default();
+        let room = AppendBudget::default();
         let (_sender, (first, taken)) = sender(&room, &[APPENDING_BYTES_MAX]);
         let mut first = pin!(first);
         assert!(first.next().now_or_never().is_some());

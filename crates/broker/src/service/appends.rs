@@ -22,19 +22,20 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 
-use super::append_budget::{Admitted, AppendRoom, Request as AppendRequest};
+use super::append_budget::{Admitted, AppendBudget, Request as AppendRequest};
 use super::raft::{RaftService, not_hosted};
 use crate::clock;
-use crate::leadership::pulse;
+use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::election::elector::Elector;
+use crate::election::ticker;
+use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replicas::Replicas;
+use crate::replica::spans::FollowerSpans;
 use crate::replication::gather::gather;
 use crate::replication::namesakes::Process;
 use crate::replication::network::OUTSTANDING_MAX;
 use crate::replication::peer::Peers;
 use crate::replication::wire;
-use crate::requests::write_spans::FollowerSpans;
-use crate::storage::disk_room::{DiskRoom, Room};
 
 /// Results waiting for the connection. A full queue slows down the reading of requests, which is the bound.
 const RESULTS_MAX: usize = 16_384;
@@ -52,14 +53,15 @@ pub fn receive(
     let (results, results_rx) = mpsc::channel(RESULTS_MAX);
     let (pulses, pulses_rx) = mpsc::channel(PULSES_MAX);
     let receiver = Receiver {
-        replicas: service.replicas.clone(),
+        registry: service.registry.clone(),
+        elector: service.elector.clone(),
         peers: service.peers.clone(),
-        disk_room: service.disk_room.clone(),
+        free_space: service.free_space.clone(),
         results,
         pulses,
-        newest: service.newest.clone(),
-        nth: service.newest.begin(),
-        append_room: service.append_room.clone(),
+        newest: service.inbound.newest.clone(),
+        nth: service.inbound.newest.begin(),
+        append_budget: service.inbound.budget.clone(),
         address,
         heard: None,
         sent_entries: None,
@@ -69,10 +71,17 @@ pub fn receive(
     result_frames(results_rx, pulses_rx)
 }
 
+/// What the inbound streams of all peers share.
+#[derive(Default)]
+pub struct Inbound {
+    newest: NewestExchanges,
+    budget: AppendBudget,
+}
+
 /// The newest stream of each kind that each broker exchanges with this one. That a stream was cut may show
 /// long after the next one has begun, so the next one ends it.
 #[derive(Clone, Default)]
-pub struct NewestExchanges {
+struct NewestExchanges {
     begun: Arc<AtomicU64>,
     newest: Arc<Mutex<HashMap<(NodeId, Carries), Newest>>>,
 }
@@ -171,14 +180,15 @@ impl UnansweredHeartbeats {
 
 /// One stream of a peer's exchange, as it arrives.
 struct Receiver {
-    replicas: Replicas,
+    registry: Registry,
+    elector: Elector,
     peers: Peers,
-    disk_room: DiskRoom,
+    free_space: FreeSpace,
     results: mpsc::Sender<pb::AppendResult>,
     pulses: mpsc::Sender<pb::PulseAnswer>,
     newest: NewestExchanges,
     nth: Nth,
-    append_room: AppendRoom,
+    append_budget: AppendBudget,
     /// Where the stream comes from.
     address: Option<IpAddr>,
     /// The broker at the other end, once it has sent a pulse.
@@ -195,7 +205,7 @@ impl Drop for Receiver {
         if let Some((broker, replaced)) = &self.heard
             && replaced.is_newest()
         {
-            self.replicas.elector.broker_lost(*broker);
+            self.elector.broker_lost(*broker);
         }
     }
 }
@@ -204,8 +214,9 @@ impl Receiver {
     async fn run(mut self, mut inbound: Streaming<pb::AppendFrame>) {
         let mut heartbeats = FuturesUnordered::<BoxFuture<'static, pb::AppendResult>>::new();
         let mut unanswered = UnansweredHeartbeats::default();
-        let replicas = self.replicas.clone();
-        let answer = |(request, arrived)| heartbeat(replicas.clone(), request, arrived).boxed();
+        let (registry, elector) = (self.registry.clone(), self.elector.clone());
+        let answer =
+            |(request, arrived)| heartbeat(registry.clone(), elector.clone(), request, arrived).boxed();
         loop {
             tokio::select! {
                 Some(result) = heartbeats.next(), if !heartbeats.is_empty() => {
@@ -226,15 +237,15 @@ impl Receiver {
                             if newest.is_newest() {
                                 // It may have been restarted before the end of its last stream showed, and
                                 // without its disk it does not know what it led. Whoever leads is heard soon.
-                                self.replicas.elector.broker_heard(broker);
-                                self.replicas.elector.broker_lost(broker);
+                                self.elector.broker_heard(broker);
+                                self.elector.broker_lost(broker);
                             }
                             self.heard = Some((broker, newest));
                             let process = Process { id: pulse.process, address: self.address };
                             self.peers.get(broker).inspect(|peer| peer.came(process));
                         }
-                        let (full, takers) = (self.disk_room.now() == Room::None, self.peers.takers());
-                        let answer = pulse::answer(&self.replicas, pulse);
+                        let (full, takers) = (self.free_space.headroom() == Headroom::Exhausted, self.peers.takers());
+                        let answer = ticker::respond(&self.registry, &self.elector, pulse);
                         let _ = self.pulses.try_send(pb::PulseAnswer { full, takers, ..answer });
                     }
                     for request in frame.requests {
@@ -274,14 +285,14 @@ impl Receiver {
             let leader = NodeId(leader.node_id);
             self.sent_entries = Some(self.newest.known(self.nth, leader, Carries::Entries));
         }
-        let Some(replica) = self.replicas.get(group) else {
+        let Some(replica) = &self.registry.get(group) else {
             return Some(unavailable(group, stream, not_hosted(group)));
         };
-        replica.metrics.append_received();
+        replica.metrics().append_received();
         // An entry without a command is how a new leader begins: it is small, and elections must go on.
         let grows = request.entries.iter().any(|entry| matches!(entry.payload, Some(Payload::Command(_))));
-        if grows && self.disk_room.now() == Room::None {
-            let reason = self.disk_room.refusal();
+        if grows && self.free_space.headroom() == Headroom::Exhausted {
+            let reason = self.free_space.refusal();
             let Some(open) = self.streams.get_mut(&key) else {
                 return Some(unavailable(group, stream, reason));
             };
@@ -308,9 +319,9 @@ impl Receiver {
             let spans = FollowerSpans::default();
             tokio::spawn(serve_stream(
                 replica.clone(),
-                self.replicas.clone(),
+                self.elector.clone(),
                 stream,
-                (self.append_room.admit(requests, abandoned), spans.clone()),
+                (self.append_budget.admit(requests, abandoned), spans.clone()),
                 refused,
                 self.results.clone(),
             ));
@@ -333,7 +344,7 @@ impl Receiver {
 /// that it was given.
 async fn serve_stream(
     replica: Arc<Replica>,
-    replicas: Replicas,
+    elector: Elector,
     stream: u64,
     ((requests, room_taken), spans): (
         Admitted<impl Stream<Item = AppendRequest> + Send + 'static>,
@@ -342,8 +353,8 @@ async fn serve_stream(
     mut refused: oneshot::Receiver<String>,
     results: mpsc::Sender<pb::AppendResult>,
 ) {
-    let group = replica.partition.0;
-    let mut answers = std::pin::pin!(replica.raft.stream_append(requests));
+    let group = replica.partition().0;
+    let mut answers = std::pin::pin!(replica.raft().stream_append(requests));
     while let Some(answer) = answers.next().await {
         drop(room_taken.lock().pop_front());
         if results.is_closed() {
@@ -353,7 +364,7 @@ async fn serve_stream(
         }
         let result = match answer {
             Ok(answer) => {
-                heard_if_accepted(&replicas, &replica, &answer, clock::now());
+                heard_if_accepted(&elector, &replica, &answer, clock::now());
                 spans.durable(answer.as_ref().ok().map(|durable| durable.map_or(0, |id| id.index)));
                 let closed = answer.is_err();
                 pb::AppendResult { group, stream, closed, result: Some(wire::append_result_to_wire(&answer)) }
@@ -367,12 +378,17 @@ async fn serve_stream(
     }
 }
 
-async fn heartbeat(replicas: Replicas, request: pb::AppendRequest, arrived: Instant) -> pb::AppendResult {
+async fn heartbeat(
+    registry: Registry,
+    elector: Elector,
+    request: pb::AppendRequest,
+    arrived: Instant,
+) -> pb::AppendResult {
     let (group, stream) = (request.group, request.stream);
-    let Some(replica) = replicas.get(group) else {
+    let Some(replica) = &registry.get(group) else {
         return unavailable(group, stream, not_hosted(group));
     };
-    replica.metrics.append_received();
+    replica.metrics().append_received();
     let request = match wire::append_from_wire(request) {
         Ok(request) => request,
         Err(error) => return unavailable(group, stream, error.to_string()),
@@ -381,13 +397,13 @@ async fn heartbeat(replicas: Replicas, request: pb::AppendRequest, arrived: Inst
         return unavailable(group, stream, refusal);
     }
     let prev = request.prev_log_id;
-    match replica.raft.append_entries(request).await {
+    match replica.raft().append_entries(request).await {
         Ok(openraft::raft::AppendEntriesResponse::Conflict) if prev.is_none() => {
             unavailable(group, stream, "conflict with an empty log".to_owned())
         }
         Ok(response) => {
             let answer = response.into_stream_result(prev, prev);
-            heard_if_accepted(&replicas, replica, &answer, arrived);
+            heard_if_accepted(&elector, replica, &answer, arrived);
             let result = Some(wire::append_result_to_wire(&answer));
             pb::AppendResult { group, stream, closed: true, result }
         }
@@ -397,28 +413,28 @@ async fn heartbeat(replicas: Replicas, request: pb::AppendRequest, arrived: Inst
 
 /// Why openraft must not see this request, if it must not.
 fn refusal(replica: &Replica, request: &AppendRequest) -> Option<String> {
-    replica.rebuilding.refusal(replica.partition, &request.vote).or_else(|| {
+    replica.participation().refusal(replica.partition(), &request.vote).or_else(|| {
         // Leaders only grow along a log, so it is enough to check where the applied part ends.
-        let applied = *replica.reader.applied().borrow();
+        let applied = *replica.reader().applied().borrow();
         let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let last = ids.take_while(|id| id.index <= applied).last()?;
         let contradicts = replica.contradicts_applied(&request.vote, last);
         contradicts
-            .then(|| format!("the replica of partition {} has applied other entries", replica.partition))
+            .then(|| format!("the replica of partition {} has applied other entries", replica.partition()))
     })
 }
 
 fn heard_if_accepted(
-    replicas: &Replicas,
+    elector: &Elector,
     replica: &Replica,
     answer: &StreamAppendResult<TypeConfig>,
     arrived: Instant,
 ) {
     // A live leader may meet a conflict, too; only a stale one is told of a higher vote.
     if !matches!(answer, Err(openraft::raft::StreamAppendError::HigherVote(_)))
-        && let Some(gap) = replicas.elector.heard_with(replica.partition, arrived)
+        && let Some(gap) = elector.heard_with(replica.partition(), arrived)
     {
-        replica.metrics.leader_heard(gap);
+        replica.metrics().leader_heard(gap);
     }
 }
 

@@ -1,4 +1,19 @@
-pub(crate) mod append_budget;
-pub(crate) mod appends;
-pub(crate) mod raft;
+//! What a broker serves.
+//!
+//! [`grpc`] is the port for gateways ([`broker`]) and for other brokers ([`raft`], [`integrity`]).
+//! [`monitoring`] is the HTTP port for metrics, health and exporters.
+
+pub mod admission;
+mod append_budget;
+mod appends;
+pub mod broker;
+mod exporting;
+mod get_responses;
+mod gets;
+pub mod grpc;
+pub mod integrity;
+pub mod monitoring;
+pub mod raft;
 mod snapshots;
+mod watches;
+mod writes;

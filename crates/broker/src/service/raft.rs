@@ -10,59 +10,59 @@ use futures::stream::BoxStream;
 use openraft::raft::VoteResponse;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::append_budget::AppendRoom;
-use super::appends::{self, NewestExchanges};
+use super::appends::{self, Inbound};
 use super::snapshots;
 use crate::clock;
-use crate::leadership::deposed::SLOW_SUCCESSOR_MAX;
+use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::election::deposed::SLOW_SUCCESSOR_MAX;
+use crate::election::elector::Elector;
+use crate::membership::bootstrap::Bootstrap;
+use crate::membership::recovery;
+use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replicas::Replicas;
 use crate::replication::peer::Peers;
 use crate::replication::wire;
-use crate::storage::disk_room::{DiskRoom, Room};
-use crate::storage::founding::Pasts;
-use crate::storage::rebuilding;
 
 /// The answer to a broker that wants to hand over a leadership.
 const IS_STOPPING: &str = "this broker is stopping and takes no leadership any more";
 
 pub struct RaftService {
-    pub replicas: Replicas,
+    pub registry: Registry,
+    pub elector: Elector,
     pub peers: Peers,
     pub store: evenkeel_raft_storage::StateStore,
-    pub disk_room: DiskRoom,
-    pub newest: NewestExchanges,
-    pub append_room: AppendRoom,
-    pub pasts: Pasts,
+    pub free_space: FreeSpace,
+    pub inbound: Inbound,
+    pub bootstrap: Bootstrap,
 }
 
 impl RaftService {
-    fn replica(&self, group: u32) -> Result<&Arc<Replica>, Status> {
-        self.replicas.get(group).ok_or_else(|| Status::not_found(not_hosted(group)))
+    fn replica(&self, group: u32) -> Result<Arc<Replica>, Status> {
+        self.registry.get(group).ok_or_else(|| Status::not_found(not_hosted(group)))
     }
 
     /// Why a replica could not lead if it were handed the leadership now; empty if it could.
     fn why_unready(&self, replica: &Replica) -> String {
-        let group = replica.partition;
+        let group = replica.partition();
         match &replica.raft_metrics().running_state {
-            _ if replica.rebuilding.is_quarantined() => {
+            _ if replica.is_quarantined() => {
                 format!("the replica of partition {group} is quarantined")
             }
             Ok(()) if replica.is_disputed() => {
                 format!("the replica of partition {group} differs from another; see `evenkeel health`")
             }
-            Ok(()) if replica.rebuilding.is_under_way() => {
+            Ok(()) if !replica.is_voter() => {
                 format!("the replica of partition {group} is being rebuilt and has no vote")
             }
             // Whoever asks wants to hand over a leadership, and with it the writes.
-            Ok(()) if self.disk_room.now() != Room::Enough => self.disk_room.refusal(),
-            Ok(()) if self.replicas.elector.has_retired() => IS_STOPPING.to_owned(),
+            Ok(()) if self.free_space.headroom() != Headroom::Enough => self.free_space.refusal(),
+            Ok(()) if self.elector.is_stopping() => IS_STOPPING.to_owned(),
             // It would depose the leader and win nothing, or win and commit nothing.
-            Ok(()) if !replica.reaches_majority_with_room() => {
+            Ok(()) if !replica.reaches_quorum_with_space() => {
                 format!("it is connected to no majority of partition {group}'s brokers with room on disk")
             }
             // Its old leader would take the leadership back before this one could save its vote.
-            Ok(()) if replica.log.disk_busy_since().is_some_and(|at| at.elapsed() > SLOW_SUCCESSOR_MAX) => {
+            Ok(()) if replica.log().disk_busy_since().is_some_and(|at| at.elapsed() > SLOW_SUCCESSOR_MAX) => {
                 "its disk does not answer".to_owned()
             }
             Ok(()) => String::new(),
@@ -73,9 +73,9 @@ impl RaftService {
     /// Whether the partition rests, here or on a broker that is heard: then there is a leader, although its
     /// lease has run out. If it is this replica, whoever doubts it will hear from it.
     fn leader_is_trusted(&self, replica: &Replica, candidate: NodeId) -> bool {
-        let trusted = replica.rest.is_resting()
-            || self.replicas.elector.trusts_another_than(candidate, replica.partition);
-        replica.rest.disturb();
+        let trusted = replica.quiescence().is_quiesced()
+            || self.elector.trusts_another_than(candidate, replica.partition());
+        replica.quiescence().unquiesce();
         trusted
     }
 }
@@ -106,42 +106,45 @@ impl raft_server::Raft for RaftService {
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
         let request = request.into_inner();
-        let replica = self.replica(request.group)?;
-        replica.metrics.message_received(if request.pre_vote { "PollRequest" } else { "VoteRequest" });
+        let replica = &self.replica(request.group)?;
+        replica.metrics().message_received(if request.pre_vote { "PollRequest" } else { "VoteRequest" });
         let ask =
             wire::vote_request_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        if replica.rebuilding.withholds_vote(NodeId(ask.vote.leader_id.node_id)) {
+        if replica.participation().withholds_vote(NodeId(ask.vote.leader_id.node_id)) {
             return Err(has_no_vote(request.group));
         }
         // A leader that hands over no longer relies on any promise.
         let has_promised = !ask.leadership_transfer && replica.may_have_promised();
         // The candidate that this replica votes for may win as soon as the vote is on the disk. If another
         // one were promised the next vote at that point, it would depose the winner at once.
-        let is_electing = request.pre_vote && replica.giving.any();
+        let is_electing = request.pre_vote && replica.is_voting();
         if has_promised
             || is_electing
             || request.pre_vote && self.leader_is_trusted(replica, NodeId(ask.vote.leader_id.node_id))
         {
             let metrics = replica.raft_metrics();
-            let last_log_id = replica.log.state().last_log_id;
+            let last_log_id = replica.log().state().last_log_id;
             let refusal = VoteResponse { vote: metrics.vote, vote_granted: false, last_log_id };
             return Ok(Response::new(wire::vote_response_to_wire(&refusal)));
         }
-        let elector = &self.replicas.elector;
+        let elector = &self.elector;
         let asked_at = clock::now();
         // A transfer's target waits no longer than before, and then the old leader stands again.
-        let _giving = (!request.pre_vote && !ask.leadership_transfer).then(|| replica.giving.one());
-        let votes_until = (!request.pre_vote).then(|| elector.votes(replica.partition));
-        let answer =
-            if request.pre_vote { replica.raft.pre_vote(ask).await } else { replica.raft.vote(ask).await };
+        let _giving = (!request.pre_vote && !ask.leadership_transfer).then(|| replica.begin_voting());
+        let votes_until = (!request.pre_vote).then(|| elector.votes(replica.partition()));
+        let answer = if request.pre_vote {
+            replica.raft().pre_vote(ask).await
+        } else {
+            replica.raft().vote(ask).await
+        };
         let answer = answer.map_err(|e| Status::unavailable(e.to_string()))?;
         match (answer.vote_granted, votes_until) {
-            (true, None) => elector.promised(replica.partition),
-            (true, Some(_)) => elector.voted(replica.partition, clock::now() - asked_at),
+            (true, None) => elector.promised(replica.partition()),
+            (true, Some(_)) => elector.voted(replica.partition(), clock::now() - asked_at),
             (false, None) => {}
-            (false, Some(until)) => elector.refused(replica.partition, until),
+            (false, Some(until)) => elector.refused(replica.partition(), until),
         }
-        let durable = answer.vote_granted && replica.log.durable() >= answer.last_log_id;
+        let durable = answer.vote_granted && replica.log().durable() >= answer.last_log_id;
         Ok(Response::new(pb::VoteResponse { durable, ..wire::vote_response_to_wire(&answer) }))
     }
 
@@ -150,27 +153,27 @@ impl raft_server::Raft for RaftService {
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
-        let replica = self.replica(request.group)?;
-        replica.metrics.message_received("TransferRequest");
-        if replica.rebuilding.is_under_way() {
+        let replica = &self.replica(request.group)?;
+        replica.metrics().message_received("TransferRequest");
+        if !replica.is_voter() {
             return Err(has_no_vote(request.group));
         }
-        let is_asked_to_stand = request.to_node_id == replica.me.0;
-        if is_asked_to_stand && self.replicas.elector.has_retired() {
+        let is_asked_to_stand = request.to_node_id == replica.node().0;
+        if is_asked_to_stand && self.elector.is_stopping() {
             return Err(Status::failed_precondition(IS_STOPPING));
         }
         let ask = wire::transfer_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
         let leader = *ask.from_leader();
         if is_asked_to_stand {
-            replica.metrics.election_began();
+            replica.metrics().election_began();
         }
-        let answer = replica.raft.handle_transfer_leader(ask).await;
+        let answer = replica.raft().handle_transfer_leader(ask).await;
         let answer = answer.map_err(|e| Status::unavailable(e.to_string()))?;
         if answer.is_ok() && is_asked_to_stand {
-            self.replicas.elector.stood(replica.partition);
+            self.elector.stood(replica.partition());
         } else if !is_asked_to_stand {
             // Others are only told that a lease is over.
-            replica.forget_promise(&leader);
+            replica.release_promise(&leader);
         }
         let rejection = answer.err().map(|e| e.to_string());
         Ok(Response::new(pb::TransferLeaderResponse { rejection }))
@@ -181,19 +184,20 @@ impl raft_server::Raft for RaftService {
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::SnapshotResult>, Status> {
         let chunks = request.into_inner();
-        let received = snapshots::receive(&self.replicas, &self.store, &self.disk_room, chunks).await;
+        let received =
+            snapshots::receive(&self.registry, &self.elector, &self.store, &self.free_space, chunks).await;
         received.map(Response::new)
     }
 
     async fn probe(&self, request: Request<pb::ProbeRequest>) -> Result<Response<pb::ProbeResponse>, Status> {
         let pb::ProbeRequest { group, groups } = request.into_inner();
-        let replica = self.replica(group)?;
+        let replica = &self.replica(group)?;
         let reason = self.why_unready(replica);
-        let is_ready = |replica: &Arc<Replica>| self.why_unready(replica).is_empty();
+        let is_ready = |replica: Arc<Replica>| self.why_unready(&replica).is_empty();
         let unready =
-            groups.into_iter().filter(|group| !self.replicas.get(*group).is_some_and(is_ready)).collect();
-        let last_log_id = replica.log.state().last_log_id.as_ref().map(wire::log_id_to_wire);
-        let vote = replica.log.given_vote().as_ref().map(wire::vote_to_wire);
+            groups.into_iter().filter(|group| !self.registry.get(*group).is_some_and(is_ready)).collect();
+        let last_log_id = replica.log().state().last_log_id.as_ref().map(wire::log_id_to_wire);
+        let vote = replica.log().given_vote().as_ref().map(wire::vote_to_wire);
         let ready = reason.is_empty();
         Ok(Response::new(pb::ProbeResponse { ready, last_log_id, reason, vote, unready }))
     }
@@ -203,14 +207,14 @@ impl raft_server::Raft for RaftService {
         request: Request<pb::StandingRequest>,
     ) -> Result<Response<pb::StandingResponse>, Status> {
         let request = request.into_inner();
-        let replica = self.replica(request.group)?;
-        Ok(Response::new(rebuilding::tell(replica, NodeId(request.node_id)).await))
+        let replica = &self.replica(request.group)?;
+        Ok(Response::new(recovery::report_hard_state(replica, NodeId(request.node_id)).await))
     }
 
     async fn introduce(
         &self,
         request: Request<pb::Introduction>,
     ) -> Result<Response<pb::Introduction>, Status> {
-        Ok(Response::new(self.pasts.exchange(request.into_inner())))
+        Ok(Response::new(self.bootstrap.exchange(request.into_inner())))
     }
 }

@@ -15,35 +15,37 @@ use openraft::type_config::alias::SnapshotOf;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use crate::disk::free_space::FreeSpace;
+use crate::election::elector::Elector;
 use crate::metric_definitions::snapshot_received;
-use crate::replicas::Replicas;
+use crate::registry::Registry;
 use crate::replication::wire;
-use crate::storage::disk_room::DiskRoom;
 
 /// How long it may take until the next chunk arrives, until it is stored, and until the whole is installed.
 const STEP_MS_MAX: u64 = 30_000;
 
 /// Receives a snapshot into a new generation and installs it.
 pub async fn receive(
-    replicas: &Replicas,
+    registry: &Registry,
+    elector: &Elector,
     store: &StateStore,
-    disk_room: &DiskRoom,
+    free_space: &FreeSpace,
     mut chunks: Streaming<pb::SnapshotChunk>,
 ) -> Result<pb::SnapshotResult, Status> {
     let began = Instant::now();
-    let _admitted = disk_room.admit_snapshot().map_err(Status::resource_exhausted)?;
-    let refusal = || disk_room.snapshot_refusal();
+    let _admitted = free_space.admit_snapshot().map_err(Status::resource_exhausted)?;
+    let refusal = || free_space.snapshot_refusal();
     let header = in_time("begin to send", chunks.message()).await??.and_then(|c| c.header);
     let header = header.ok_or_else(|| Status::invalid_argument("a snapshot begins with its header"))?;
     let group = header.group;
-    let replica = replicas
+    let replica = registry
         .get(group)
         .ok_or_else(|| Status::not_found(format!("no replica of partition {group} here")))?;
-    replica.metrics.message_received("InstallRequest");
+    replica.metrics().message_received("InstallRequest");
     let vote =
         header.vote.as_ref().ok_or_else(|| Status::invalid_argument("snapshot header without vote"))?;
     let vote = wire::vote_from_wire(vote);
-    if let Some(refusal) = replica.rebuilding.refusal(replica.partition, &vote) {
+    if let Some(refusal) = replica.participation().refusal(replica.partition(), &vote) {
         return Err(Status::unavailable(refusal));
     }
     let last_membership = serde_json::from_slice(&header.last_membership)
@@ -54,11 +56,11 @@ pub async fn receive(
     };
     let receiver = in_time("begin", store.snapshot_receiver(group)).await?.map_err(disk)?;
     let heard = || {
-        replicas.elector.heard(replica.partition);
+        elector.heard(replica.partition());
     };
     let snapshot = take_in(chunks, receiver, refusal, heard).await?;
     let snapshot = SnapshotOf::<TypeConfig, Snapshot> { meta, snapshot };
-    let response = in_time("install", replica.raft.install_full_snapshot(vote, snapshot)).await?;
+    let response = in_time("install", replica.raft().install_full_snapshot(vote, snapshot)).await?;
     let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
     snapshot_received(group, began.elapsed());
     tracing::info!(partition = group, took_ms = began.elapsed().as_millis(), "installed a snapshot");

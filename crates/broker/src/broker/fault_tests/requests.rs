@@ -1,0 +1,199 @@
+//! What clients get while disks or links hold up a partition: writes, reads and watches.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use evenkeel_protocol::internal::v1::broker_watch_response::Result as Watch;
+use evenkeel_protocol::internal::v1::refused::Reason;
+use futures::stream::iter;
+
+use super::*;
+use crate::service::admission::READS_MAX;
+
+#[tokio::test(start_paused = true)]
+async fn large_writes_that_come_together_do_not_wait_for_each_others_answers() {
+    let cluster = Cluster::with(3, patient).await;
+    let sync = Duration::from_millis(100);
+    cluster.slow_disks(0..3, sync);
+    let put = BatchPut { key: "k".into(), value: vec![0; 1 << 20].into(), precondition: None };
+    let command: Bytes = command(Operation::Put(put)).encode_to_vec().into();
+    let frame = |tag| pb::WriteFrame {
+        writes: vec![pb::Write { tag, partition_id: PARTITION, command: command.clone() }],
+    };
+    let asked = iter((1..=8).map(frame).collect::<Vec<_>>()).chain(pending());
+    let mut answers = BrokerClient::new(cluster.channel(0)).write(asked).await.unwrap().into_inner();
+    let (began, mut answered) = (Instant::now(), 0);
+    while answered < 8 {
+        answered += answers.message().await.unwrap().unwrap().results.len();
+    }
+    assert!(began.elapsed() < sync * 4, "{:?} for what two syncs write", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_is_answered_that_a_follower_took_before_its_disk_was_full() {
+    let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
+    cluster.cut_off(2);
+    cluster.slow_disks([1], Duration::from_secs(1));
+    let first = timeout(Duration::from_secs(5), cluster.write(0));
+    let refused = async {
+        sleep(Duration::from_millis(100)).await;
+        cluster.brokers[1].space.send_modify(|space| space.free_bytes = 0);
+        sleep(Duration::from_millis(500)).await;
+        cluster.write(0).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        answer = first => assert!(matches!(answer, Ok(write_result::Result::Outcome(_))), "{answer:?}"),
+        () = refused => unreachable!("it goes on for as long as it is awaited"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_wait_for_the_last_follower_to_catch_up_and_no_disk_is_blamed() {
+    for other_is_full in [false, true] {
+        let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
+        let is_away = Arc::new(AtomicBool::new(true));
+        let away = is_away.clone();
+        cluster.cut(move |from, to| away.load(Ordering::Relaxed) && [from, to].contains(&1));
+        let large = BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None };
+        for _ in 0..13 {
+            cluster.write_command(0, &command(Operation::Put(large.clone()))).await;
+        }
+        // Sending them takes 27 s.
+        cluster.network.0.lock().bytes_per_ms.set(2_000).unwrap();
+        is_away.store(false, Ordering::Relaxed);
+        if other_is_full {
+            cluster.brokers[2].space.send_modify(|space| space.free_bytes = 0);
+            sleep(Duration::from_secs(1)).await;
+        } else {
+            cluster.cut_off(2);
+        }
+        let given_up = cluster.write(0).await;
+        assert!(matches!(given_up, write_result::Result::Refused(_)), "{given_up:?}");
+        let next = cluster.write(0).await;
+        assert!(matches!(next, write_result::Result::NotLeader(_)), "{next:?}");
+        let taken = async { while !matches!(cluster.write(0).await, write_result::Result::Outcome(_)) {} };
+        timeout(Duration::from_secs(60), taken).await.expect("it has caught up");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_can_commit_nothing_since_a_followers_disk_is_full_says_whose() {
+    let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
+    cluster.cut_off(2);
+    cluster.brokers[1].space.send_modify(|space| space.free_bytes = 0);
+    sleep(Duration::from_secs(1)).await;
+    cluster.write(0).await;
+    let next = cluster.write(0).await;
+    let write_result::Result::Refused(refused) = &next else { panic!("{next:?}") };
+    assert_eq!(refused.reason(), Reason::DiskFull, "{next:?}");
+    assert!(refused.detail.contains("the disk of broker 1 is full"), "{next:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_reads_while_no_follower_answers_only_if_it_may_rely_on_its_lease() {
+    for lease_reads in [true, false] {
+        let cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads).await;
+        cluster.write(0).await;
+        assert!(matches!(cluster.read(0).await, Some(Get::Found(_))));
+        // They answer nothing until they have saved the next write.
+        cluster.slow_disks([1, 2], Duration::from_secs(5));
+        let read = async {
+            sleep(Duration::from_millis(10)).await;
+            timeout(Duration::from_millis(100), cluster.read(0)).await
+        };
+        tokio::select! {
+            read = read => assert_eq!(matches!(read, Ok(Some(Get::Found(_)))), lease_reads, "{read:?}"),
+            answer = cluster.write(0) => unreachable!("nobody else has saved it: {answer:?}"),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_that_wait_for_their_leader_to_be_confirmed_take_no_room_from_reads() {
+    let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
+    cluster.write(0).await;
+    // They answer nothing until they have saved the next write.
+    cluster.slow_disks([1, 2], Duration::from_secs(5));
+    let read = async {
+        sleep(Duration::from_millis(10)).await;
+        let mut broker = BrokerClient::new(cluster.channel(0));
+        for _ in 0..READS_MAX {
+            let mut broker = broker.clone();
+            let watch = pb::BrokerWatchRequest { partition_id: PARTITION, ..Default::default() };
+            tokio::spawn(async move { broker.watch(watch).await });
+        }
+        sleep(Duration::from_millis(50)).await;
+        let get = pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale: true };
+        broker.get(get).await.unwrap().into_inner().result
+    };
+    tokio::select! {
+        read = read => assert!(matches!(read, Some(Get::Found(_))), "{read:?}"),
+        answer = cluster.write(0) => unreachable!("nobody else has saved it: {answer:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_in_memory_are_read_although_other_reads_take_all_room() {
+    let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
+    cluster.write(0).await;
+    // They answer nothing until they have saved the next write.
+    cluster.slow_disks([1, 2], Duration::from_secs(5));
+    let read = async {
+        sleep(Duration::from_millis(10)).await;
+        let get = |stale| pb::TaggedGet {
+            tag: u64::from(stale),
+            get: Some(pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale }),
+            wait_ms: 10_000,
+        };
+        let frames = [vec![get(false); READS_MAX], vec![get(true)]].map(|gets| pb::GetFrame { gets });
+        let answers = BrokerClient::new(cluster.channel(0)).gets(iter(frames).chain(pending())).await;
+        let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
+        answer.responses.into_iter().map(|told| (told.tag, told.response.unwrap().result)).next()
+    };
+    tokio::select! {
+        read = read => assert!(matches!(read, Some((1, Some(Get::Found(_))))), "{read:?}"),
+        answer = cluster.write(0) => unreachable!("nobody else has saved it: {answer:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_reaches_no_majority_any_more_ends_its_watches() {
+    let cluster = Cluster::start(3).await;
+    // If few changes are kept, all watchers are told the position after each.
+    for _ in 0..20 {
+        cluster.write(0).await;
+    }
+    let prefix = "nobody writes this".into();
+    let watch = pb::BrokerWatchRequest { partition_id: PARTITION, prefix, ..Default::default() };
+    let mut changes = BrokerClient::new(cluster.channel(0)).watch(watch).await.unwrap().into_inner();
+    let mut next = async || changes.message().await.unwrap().unwrap().result.unwrap();
+    let Watch::Changes(first) = next().await else { panic!("it leads") };
+    let mut told = first.position;
+    cluster.write(0).await;
+    // Its watchers still reach it.
+    cluster.cut(|from, to| from.min(to) == 0 && from.max(to) < 3);
+    let end = async {
+        loop {
+            match next().await {
+                Watch::Changes(changes) => told = changes.position,
+                end => break end,
+            }
+        }
+    };
+    let end = timeout(Duration::from_secs(60), end).await.expect("the watch ends");
+    assert!(matches!(end, Watch::NotLeader(pb::NotLeader { leader: None, .. })), "{end:?}");
+    assert!(told > first.position, "the next leader may not keep what was written since");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_that_ask_a_majority_wait_for_its_disks() {
+    let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
+    cluster.slow_disks([1, 2], Duration::from_millis(400));
+    cluster.keep_busy(0, 1, &put());
+    sleep(Duration::from_secs(2)).await;
+    for _ in 0..20 {
+        let read = cluster.read(0).await;
+        assert!(matches!(read, Some(Get::Found(_))), "{read:?}");
+        sleep(Duration::from_millis(37)).await;
+    }
+}

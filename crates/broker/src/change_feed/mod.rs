@@ -1,0 +1,134 @@
+//! The newest changes of each partition, read once and shared by its watches and exporters.
+
+mod partition;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use evenkeel_protocol::v1;
+use evenkeel_raft_storage::PartitionReader;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use self::partition::ChangeFeed;
+pub use self::partition::Subscription;
+
+/// What a change takes besides its key and value, roughly.
+pub const EVENT_BYTES: usize = 128;
+/// Reads of changes at once: how large one is shows only when it has been read.
+const READING_MAX: usize = 16;
+/// Memory for the newest changes of all partitions; and for those of one, at most and at least.
+const NEWEST_BYTES_MAX: usize = 64 << 20;
+const NEWEST_OF_ONE_BYTES_MAX: usize = 1 << 20;
+const NEWEST_OF_ONE_BYTES_MIN: usize = 64 << 10;
+
+/// What all watches share, and exporters with them.
+pub struct ChangeFeeds {
+    pub turns: ReadPermits,
+    /// By partition, while somebody watches it.
+    feeds: Mutex<HashMap<u32, Weak<ChangeFeed>>>,
+    newest_bytes_max: usize,
+}
+
+/// Turns to read changes.
+#[derive(Clone)]
+pub struct ReadPermits(Arc<Semaphore>);
+
+impl ReadPermits {
+    fn new() -> Self {
+        Self(Arc::new(Semaphore::new(READING_MAX)))
+    }
+
+    /// Reads when it is the caller's turn; `None` if the broker is stopping.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        reader: &PartitionReader,
+        read: impl FnOnce(&PartitionReader) -> T + Send + 'static,
+    ) -> Option<T> {
+        let turn = Arc::clone(&self.0).acquire_owned().await.ok()?;
+        let read = move |reader: &PartitionReader| {
+            // Held until it has read, even if nobody waits for that any more.
+            let _turn = turn;
+            read(reader)
+        };
+        reader.off_runtime(read).await.ok()
+    }
+}
+
+impl ChangeFeeds {
+    /// For a broker with this many partitions.
+    pub fn new(partitions: usize) -> Self {
+        let share = NEWEST_BYTES_MAX / partitions.max(1);
+        Self {
+            turns: ReadPermits::new(),
+            feeds: Mutex::default(),
+            newest_bytes_max: share.clamp(NEWEST_OF_ONE_BYTES_MIN, NEWEST_OF_ONE_BYTES_MAX),
+        }
+    }
+
+    /// Subscribes to a partition's changes to keys with this prefix.
+    pub fn subscribe(&self, partition: u32, reader: &PartitionReader, prefix: Bytes) -> Subscription {
+        let mut feeds = self.feeds.lock();
+        let open = feeds.get(&partition).and_then(Weak::upgrade);
+        let feed = open.unwrap_or_else(|| {
+            let feed = ChangeFeed::start(reader, self.turns.clone(), self.newest_bytes_max);
+            feeds.insert(partition, Arc::downgrade(&feed));
+            feed
+        });
+        feed.subscribe(prefix)
+    }
+
+    /// Whether changes of a partition are kept in memory.
+    #[cfg(test)]
+    pub fn has_feed(&self, partition: u32) -> bool {
+        self.feeds.lock().get(&partition).is_some_and(|feed| feed.strong_count() > 0)
+    }
+}
+
+/// What events take, roughly.
+pub fn size(events: &[v1::WatchEvent]) -> usize {
+    let records = events.iter().filter_map(|event| event.record.as_ref());
+    records.map(|record| record.key.len() + record.value.len() + EVENT_BYTES).sum()
+}
+
+/// Gives events bytes of their own, so that they do not keep whole rows of many others in memory, of which
+/// they are slices.
+pub fn detach(events: &mut [v1::WatchEvent]) {
+    for record in events.iter_mut().filter_map(|event| event.record.as_mut()) {
+        let key_bytes = record.key.len();
+        let own = Bytes::from([&*record.key, &*record.value].concat());
+        (record.key, record.value) = (own.slice(..key_bytes), own.slice(key_bytes..));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
+
+    use evenkeel_raft_storage::{StateStore, StoreOptions};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn few_of_all_who_are_behind_read_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = StateStore::open(folder.path(), StoreOptions::default()).unwrap();
+        let (_machine, reader) = store.partition(1).unwrap();
+        let (turns, reading) = (ReadPermits::new(), Arc::new(AtomicU64::new(0)));
+        let reads = (0..8 * READING_MAX).map(|_| {
+            let reading = Arc::clone(&reading);
+            turns.read(&reader, move |_| {
+                let at_once = reading.fetch_add(1, Ordering::SeqCst) + 1;
+                // As a disk would.
+                std::thread::sleep(Duration::from_millis(5));
+                reading.fetch_sub(1, Ordering::SeqCst);
+                at_once
+            })
+        });
+        let at_once = futures::future::join_all(reads).await;
+        let most = at_once.into_iter().map(Option::unwrap).max().unwrap();
+        assert!((2..=READING_MAX as u64).contains(&most), "{most} at once");
+    }
+}

@@ -1,0 +1,467 @@
+//! Checks a broker's settings, and derives its peers and replicas from them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use evenkeel_cluster::ReplicaSet;
+use evenkeel_cluster::placement::{Distribution, DistributionError, FixedPartition};
+use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, Priority, SYSTEM_GROUP, parse_broker};
+use evenkeel_server::http::HostNames;
+use evenkeel_settings::THREADS_MAX;
+use evenkeel_transport::{Checked, ClusterRole, Security};
+
+use super::{
+    ClusterOptions, FixedPartitionOptions, NetworkOptions, Options, PartitioningOptions, Scheme, exporters,
+};
+
+/// Longest cluster id.
+const CLUSTER_ID_BYTES_MAX: usize = 64;
+/// Smallest log segment: below it the segment's own header and rotation would dominate.
+const SEGMENT_BYTES_MIN: u64 = 4096;
+/// Largest log segment: the log reads each as a whole when it starts.
+const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// Most entries between two snapshots, and most kept after one. All partitions of a broker together keep no
+/// more either (`log_trimming`).
+const LOG_ENTRIES_MAX: u64 = 4_000_000;
+/// Most partitions of one cluster.
+const PARTITIONS_MAX: u32 = 100_000;
+/// Longest interval or time-out that makes sense in a cluster that fails over in milliseconds.
+pub const DURATION_MAX: Duration = Duration::from_secs(600);
+
+/// A setting that cannot work.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OptionsError {
+    /// One key.
+    #[error(transparent)]
+    Setting(#[from] evenkeel_transport::OptionsError),
+    /// The replicas as a whole.
+    #[error(transparent)]
+    Distribution(#[from] DistributionError),
+}
+
+/// Where a broker is reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BrokerAddress {
+    /// Host name or address; IPv6 addresses in brackets.
+    pub host: String,
+    /// gRPC port.
+    pub port: u16,
+}
+
+impl std::fmt::Display for BrokerAddress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", self.host, self.port)
+    }
+}
+
+/// What valid options amount to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Validated {
+    /// This broker.
+    pub node: NodeId,
+    /// Every broker, this one included.
+    pub brokers: BTreeMap<NodeId, BrokerAddress>,
+    /// Who holds which replica.
+    pub distribution: Distribution,
+    /// The highest cluster version that this broker agrees to.
+    pub version_max: ClusterVersion,
+    /// TLS and authentication.
+    pub security: Checked,
+    /// The names by which callers may address the monitoring port.
+    pub names: HostNames,
+}
+
+/// The replica sets that include one broker, in order of partition.
+pub type Hosted = Vec<(PartitionId, ReplicaSet)>;
+
+impl Validated {
+    /// The partitions of which this broker holds a replica, the system group included.
+    #[must_use]
+    pub fn hosted(&self) -> Hosted {
+        let nodes: Vec<NodeId> = self.brokers.keys().copied().collect();
+        let system = (SYSTEM_GROUP, ReplicaSet::new(Distribution::system_group(&nodes)));
+        let set =
+            |partition| (partition, ReplicaSet::new(self.distribution.replicas(partition).iter().copied()));
+        let all = std::iter::once(system).chain(self.distribution.partitions().map(set));
+        all.filter(|(_, set)| set.contains(self.node)).collect()
+    }
+
+    /// The other brokers.
+    pub fn peers(&self) -> impl Iterator<Item = (NodeId, &BrokerAddress)> + '_ {
+        self.brokers.iter().filter(|(node, _)| **node != self.node).map(|(node, address)| (*node, address))
+    }
+}
+
+impl Options {
+    /// Refuses what cannot work.
+    ///
+    /// # Errors
+    /// The first setting that cannot work, in one line with key, value and remedy.
+    pub fn validate(&self) -> Result<Validated, OptionsError> {
+        self.check_cluster_id()?;
+        let brokers = self.broker_addresses()?;
+        let node = NodeId(self.cluster.node_id);
+        if !brokers.contains_key(&node) {
+            let problem = format!("is not among the {} broker(s) of cluster.brokers", brokers.len());
+            let remedy = "use an id from that list, or add \"NODE_ID=HOST:PORT\" to it";
+            return Err(refuse("cluster.node_id", node, problem, remedy));
+        }
+        self.check_network()?;
+        let mut security = evenkeel_transport::check(&self.tls, &self.auth)?;
+        if brokers.len() > 1 {
+            security = security.dialled_at(&brokers[&node].host);
+        }
+        security.check_exposure(&self.network.host, self.network.insecure)?;
+        let names = HostNames::new(&self.network.host, &self.network.host_names)?;
+        if self.data.directory.is_empty() {
+            return Err(refuse("data.directory", "\"\"", "is empty", "name the folder to store in"));
+        }
+        exporters::check(&self.exporters)?;
+        evenkeel_server::traces::check_endpoint(&self.traces)?;
+        self.check_numbers()?;
+        self.check_durations()?;
+        let distribution = self.distribution(&brokers)?;
+        let version_max = self.version_max()?;
+        Ok(Validated { node, brokers, distribution, version_max, security, names })
+    }
+
+    fn version_max(&self) -> Result<ClusterVersion, OptionsError> {
+        let text = &self.cluster.version_max;
+        if text.is_empty() {
+            return Ok(ClusterVersion::NEWEST);
+        }
+        let version: ClusterVersion = text.parse().map_err(|_| {
+            let remedy = format!("set \"{}\" to hold new formats back, or remove it", ClusterVersion::V0_1);
+            refuse("cluster.version_max", quoted(text), "is not a cluster version", remedy)
+        })?;
+        Ok(version.min(ClusterVersion::NEWEST))
+    }
+
+    /// Reads the files of certificates, keys and tokens; `validated` is what these options amount to.
+    ///
+    /// # Errors
+    /// The first file that cannot be used.
+    pub fn read_files(&self, validated: &Validated) -> Result<Security, OptionsError> {
+        let security = Security::load(validated.security.clone(), ClusterRole::Broker)?;
+        exporters::check_files(&self.exporters)?;
+        Ok(security)
+    }
+
+    fn check_cluster_id(&self) -> Result<(), OptionsError> {
+        let id = &self.cluster.id;
+        let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if id.is_empty() || id.len() > CLUSTER_ID_BYTES_MAX || !id.chars().all(allowed) {
+            let remedy = format!("use 1 to {CLUSTER_ID_BYTES_MAX} letters, digits, '-', '_' or '.'");
+            return Err(refuse("cluster.id", quoted(id), "is not a cluster name", remedy));
+        }
+        Ok(())
+    }
+
+    fn broker_addresses(&self) -> Result<BTreeMap<NodeId, BrokerAddress>, OptionsError> {
+        const KEY: &str = "cluster.brokers";
+        const SHAPE: &str = "write each broker as NODE_ID=HOST:PORT, such as 0=127.0.0.1:26501";
+        let size = self.cluster.brokers.len();
+        if size == 0 {
+            return Err(refuse(KEY, "[]", "names no broker", SHAPE));
+        }
+        let mut brokers: BTreeMap<NodeId, BrokerAddress> = BTreeMap::new();
+        for text in &self.cluster.brokers {
+            let Some((node, host, port)) = parse_broker(text) else {
+                return Err(refuse(KEY, quoted(text), "is not a broker's id and address", SHAPE));
+            };
+            let address = BrokerAddress { host, port };
+            if node.0 >= size as u64 {
+                let problem = format!("has an id outside 0..={} in a cluster of {size}", size - 1);
+                return Err(refuse(KEY, quoted(text), problem, "number the brokers from 0 without gaps"));
+            }
+            if let Some(other) = brokers.get(&node) {
+                let problem = format!("repeats node id {node} of \"{node}={other}\"");
+                return Err(refuse(KEY, quoted(text), problem, "give every broker its own id"));
+            }
+            if let Some((other, _)) = brokers.iter().find(|(_, known)| **known == address) {
+                let problem = format!("repeats the address of broker {other}");
+                return Err(refuse(KEY, quoted(text), problem, "give every broker its own address"));
+            }
+            brokers.insert(node, address);
+        }
+        Ok(brokers)
+    }
+
+    fn check_network(&self) -> Result<(), OptionsError> {
+        let NetworkOptions { host, port, monitoring_port, .. } = &self.network;
+        if host.is_empty() || host.contains(char::is_whitespace) {
+            return Err(refuse(
+                "network.host",
+                quoted(host),
+                "is not an address",
+                "set one, such as 127.0.0.1",
+            ));
+        }
+        if *port == 0 {
+            let remedy = "set the port that cluster.brokers names for this broker";
+            return Err(refuse("network.port", port, "could not be found by peers", remedy));
+        }
+        if port == monitoring_port {
+            let remedy = "give each listener its own port";
+            return Err(refuse("network.monitoring_port", port, "is also network.port", remedy));
+        }
+        Ok(())
+    }
+
+    fn check_numbers(&self) -> Result<(), OptionsError> {
+        const SIZE_MAX: u64 = 1 << 40;
+        let Self { cluster, data, raft, transfer, limits, .. } = self;
+        let ranges = [
+            ("cluster.partitions", u64::from(cluster.partitions), 1, u64::from(PARTITIONS_MAX)),
+            ("data.segment_bytes_max", data.segment_bytes_max, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
+            ("data.log_cache_bytes_max", data.log_cache_bytes_max, 1, SIZE_MAX),
+            ("data.changes_retained_max", data.changes_retained_max, 1, SIZE_MAX),
+            ("data.free_bytes_min", data.free_bytes_min, 0, SIZE_MAX),
+            ("raft.snapshot_after_entries", raft.snapshot_after_entries, 1, LOG_ENTRIES_MAX),
+            ("raft.log_entries_kept", raft.log_entries_kept, 1, LOG_ENTRIES_MAX),
+            ("raft.catch_up_bytes_per_s_max", raft.catch_up_bytes_per_s_max, 0, SIZE_MAX),
+            ("raft.catch_up_bytes_per_s_min", raft.catch_up_bytes_per_s_min, 1, SIZE_MAX),
+            ("transfer.lag_bytes_max", transfer.lag_bytes_max, 1, SIZE_MAX),
+            ("limits.in_flight_writes_max", limits.in_flight_writes_max as u64, 1, 1 << 24),
+            ("limits.threads", limits.threads as u64, 0, THREADS_MAX as u64),
+        ];
+        for (key, value, least, most) in ranges {
+            if !(least..=most).contains(&value) {
+                return Err(refuse(key, value, "is out of range", format!("set {least} to {most}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_durations(&self) -> Result<(), OptionsError> {
+        let Self { raft, transfer, .. } = self;
+        let durations = [
+            ("raft.heartbeat_interval", raft.heartbeat_interval),
+            ("raft.lease", raft.lease),
+            ("raft.stagger", raft.stagger),
+            ("transfer.catch_up_timeout", transfer.catch_up_timeout),
+            ("transfer.probe_timeout", transfer.probe_timeout),
+            ("transfer.leader_wait_timeout", transfer.leader_wait_timeout),
+        ];
+        for (key, duration) in durations {
+            if duration < Duration::from_millis(1) || duration > DURATION_MAX {
+                let remedy = format!("set 1ms to {}", text(DURATION_MAX));
+                return Err(refuse(key, text(duration), "is out of range", remedy));
+            }
+        }
+        if raft.heartbeat_interval >= raft.lease / 2 {
+            let problem = format!("is not less than half of raft.lease = {}", text(raft.lease));
+            let remedy = "lower it, or raise raft.lease, so that one lost heartbeat starts no election";
+            return Err(refuse("raft.heartbeat_interval", text(raft.heartbeat_interval), problem, remedy));
+        }
+        Ok(())
+    }
+
+    fn distribution(&self, brokers: &BTreeMap<NodeId, BrokerAddress>) -> Result<Distribution, OptionsError> {
+        let nodes: Vec<NodeId> = brokers.keys().copied().collect();
+        let ClusterOptions { partitions, replication_factor, .. } = self.cluster;
+        let PartitioningOptions { scheme, fixed } = &self.partitioning;
+        if *scheme == Scheme::RoundRobin {
+            if !fixed.is_empty() {
+                let problem = format!("leaves the {} entries of [[partitioning.fixed]] unused", fixed.len());
+                let remedy = "set it to \"fixed\", or remove them";
+                return Err(refuse("partitioning.scheme", "\"round-robin\"", problem, remedy));
+            }
+            return Ok(Distribution::round_robin(&nodes, partitions, replication_factor)?);
+        }
+        let entries = fixed.iter().map(parse_fixed).collect::<Result<Vec<_>, _>>()?;
+        let priorities_differ = self.raft.priority_election;
+        Ok(Distribution::fixed(&nodes, partitions, replication_factor, &entries, priorities_differ)?)
+    }
+}
+
+fn parse_fixed(entry: &FixedPartitionOptions) -> Result<FixedPartition, OptionsError> {
+    let parse = |text: &String| {
+        let parsed = match text.split_once('=') {
+            None => text.trim().parse().ok().map(|node| (NodeId(node), None)),
+            Some((node, priority)) => node
+                .trim()
+                .parse()
+                .ok()
+                .zip(priority.trim().parse().ok())
+                .map(|(node, priority)| (NodeId(node), Some(Priority(priority)))),
+        };
+        parsed.ok_or_else(|| {
+            let problem = format!("of partition {} is not a node and its priority", entry.partition_id);
+            refuse("partitioning.fixed", quoted(text), problem, "write NODE_ID=PRIORITY, such as \"0=3\"")
+        })
+    };
+    let nodes = entry.nodes.iter().map(parse).collect::<Result<_, _>>()?;
+    Ok(FixedPartition { partition: PartitionId(entry.partition_id), nodes })
+}
+
+pub(crate) fn refuse(
+    key: &'static str,
+    value: impl ToString,
+    problem: impl Into<String>,
+    remedy: impl Into<String>,
+) -> OptionsError {
+    let (value, problem, remedy) = (value.to_string(), problem.into(), remedy.into());
+    evenkeel_transport::OptionsError { key, value, problem, remedy }.into()
+}
+
+/// Quotes and escapes, so that the message stays one line.
+fn quoted(value: &str) -> String {
+    format!("{value:?}")
+}
+
+fn text(duration: Duration) -> String {
+    humantime::format_duration(duration).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn three_brokers() -> Options {
+        let mut options = Options::default();
+        options.cluster.brokers = (0..3).map(|i| format!("{i}=127.0.0.1:{}", 26510 + i)).collect();
+        options
+    }
+
+    #[test]
+    fn the_defaults_lack_only_two_more_brokers() {
+        assert_eq!(
+            Options::default().validate().unwrap_err().to_string(),
+            "cluster.replication_factor = 3: the cluster has only 1 broker(s); set at most 1, or add brokers to \
+             cluster.brokers"
+        );
+        let validated = three_brokers().validate().unwrap();
+        assert_eq!(validated.node, NodeId(0));
+        assert_eq!(validated.distribution.partitions_count(), 12);
+        let peers: Vec<String> =
+            validated.peers().map(|(node, address)| format!("{node}={address}")).collect();
+        assert_eq!(peers, ["1=127.0.0.1:26511", "2=127.0.0.1:26512"]);
+    }
+
+    #[test]
+    fn every_bad_setting_is_named_with_its_value_and_remedy() {
+        type Change = fn(&mut Options);
+        fn ms(ms: u64) -> Duration {
+            Duration::from_millis(ms)
+        }
+        let table: &[(&str, Change)] = &[
+            ("cluster.id = \"\": is not a cluster name; use 1 to 64", |o| o.cluster.id.clear()),
+            ("cluster.id = \"a\\nb\": is not a cluster name", |o| o.cluster.id = "a\nb".into()),
+            ("cluster.node_id = 3: is not among the 3 broker(s) of cluster.brokers; use", |o| {
+                o.cluster.node_id = 3
+            }),
+            ("cluster.brokers = []: names no broker; write", |o| o.cluster.brokers.clear()),
+            ("cluster.brokers = \"0:1\": is not a broker's id and address; write each broker as", |o| {
+                o.cluster.brokers[0] = "0:1".into();
+            }),
+            ("cluster.brokers = \"0=h:0\": is not", |o| o.cluster.brokers[0] = "0=h:0".into()),
+            ("cluster.brokers = \"0=h:70000\": is not", |o| o.cluster.brokers[0] = "0=h:70000".into()),
+            ("cluster.brokers = \"0=::1:5\": is not", |o| o.cluster.brokers[0] = "0=::1:5".into()),
+            ("cluster.brokers = \"5=h:1\": has an id outside 0..=2 in a cluster of 3; number", |o| {
+                o.cluster.brokers[2] = "5=h:1".into();
+            }),
+            ("cluster.brokers = \"1=h:1\": repeats node id 1 of \"1=127.0.0.1:26511\"; give", |o| {
+                o.cluster.brokers[2] = "1=h:1".into();
+            }),
+            ("cluster.brokers = \"2=127.0.0.1:26510\": repeats the address of broker 0; give", |o| {
+                o.cluster.brokers[2] = "2=127.0.0.1:26510".into();
+            }),
+            ("cluster.partitions = 0: is out of range; set 1 to", |o| o.cluster.partitions = 0),
+            ("cluster.replication_factor = 0: each partition", |o| o.cluster.replication_factor = 0),
+            ("cluster.replication_factor = 4: the cluster has only 3", |o| o.cluster.replication_factor = 4),
+            ("network.host = \"\": is not an address; set", |o| o.network.host.clear()),
+            ("network.port = 0: could not be found by peers; set", |o| o.network.port = 0),
+            ("network.monitoring_port = 26501: is also network.port; give", |o| {
+                o.network.monitoring_port = 26501
+            }),
+            ("data.directory = \"\": is empty; name", |o| o.data.directory.clear()),
+            ("data.segment_bytes_max = 1: is out of range; set 4096 to", |o| o.data.segment_bytes_max = 1),
+            ("data.segment_bytes_max = 2147483648: is out of range; set 4096 to 1073741824", |o| {
+                o.data.segment_bytes_max = 2 << 30
+            }),
+            ("raft.snapshot_after_entries = 30000000: is out of range; set 1 to 4000000", |o| {
+                o.raft.snapshot_after_entries = 30_000_000
+            }),
+            ("raft.log_entries_kept = 30000000: is out of range; set 1 to 4000000", |o| {
+                o.raft.log_entries_kept = 30_000_000
+            }),
+            ("raft.lease = 0s: is out of range; set 1ms to 10m", |o| o.raft.lease = Duration::ZERO),
+            ("raft.stagger = 0s: is out of range", |o| o.raft.stagger = Duration::ZERO),
+            ("raft.heartbeat_interval = 250ms: is not less than half of raft.lease = 500ms; lower", |o| {
+                o.raft.heartbeat_interval = ms(250);
+            }),
+            ("transfer.probe_timeout = 20m: is out of range", |o| o.transfer.probe_timeout = ms(1_200_000)),
+            ("transfer.lag_bytes_max = 0: is out of range; set 1", |o| o.transfer.lag_bytes_max = 0),
+            ("limits.in_flight_writes_max = 0: is out of range", |o| o.limits.in_flight_writes_max = 0),
+            ("partitioning.scheme = \"round-robin\": leaves the 1 entries", |o| {
+                o.partitioning.fixed = vec![FixedPartitionOptions { partition_id: 1, nodes: vec![] }];
+            }),
+            ("partitioning.fixed: partition 2 has no entry; add", |o| {
+                o.partitioning = fixed_for_partition_1(&["0=3", "1=2", "2=1"]);
+            }),
+            ("partitioning.fixed = \"0:3\": of partition 1 is not a node and its priority; write", |o| {
+                o.partitioning = fixed_for_partition_1(&["0:3", "1=2", "2=1"]);
+            }),
+            ("partition 1: priority 3 given to both broker 0 and broker 2; make them different in", |o| {
+                o.partitioning = fixed_for_partition_1(&["0=3", "1=2", "2=3"]);
+            }),
+            ("partition 1: node 9 is not in the cluster of 3 broker(s); use an id", |o| {
+                o.partitioning = fixed_for_partition_1(&["0=3", "1=2", "9=1"]);
+            }),
+            ("partition 1: 2 broker(s) given, but cluster.replication_factor = 3; list", |o| {
+                o.partitioning = fixed_for_partition_1(&["0=3", "1=2"]);
+            }),
+        ];
+        for (expected, change) in table {
+            let mut options = three_brokers();
+            change(&mut options);
+            let message = options.validate().unwrap_err().to_string();
+            assert!(message.starts_with(expected), "{message}");
+            assert!(message.contains("; ") && !message.contains('\n'), "{message:?}");
+        }
+    }
+
+    fn fixed_for_partition_1(nodes: &[&str]) -> PartitioningOptions {
+        let nodes = nodes.iter().map(ToString::to_string).collect();
+        PartitioningOptions {
+            scheme: Scheme::Fixed,
+            fixed: vec![FixedPartitionOptions { partition_id: 1, nodes }],
+        }
+    }
+
+    #[test]
+    fn a_fixed_distribution_is_taken_as_written() {
+        let text = r#"
+            [cluster]
+            node_id = 1
+            brokers = ["0=a:1", "1=[::1]:2", "2=c.example:3"]
+            partitions = 2
+            [partitioning]
+            scheme = "fixed"
+            [[partitioning.fixed]]
+            partition_id = 1
+            nodes = ["0=3", "1=2", "2=1"]
+            [[partitioning.fixed]]
+            partition_id = 2
+            nodes = ["2", "0", "1"]
+        "#;
+        let validated = toml::from_str::<Options>(text).unwrap().validate().unwrap();
+        assert_eq!(validated.brokers[&NodeId(1)].to_string(), "[::1]:2");
+        let replicas = |partition| {
+            let replicas = validated.distribution.replicas(PartitionId(partition)).iter();
+            replicas.map(|replica| (replica.node.0, replica.priority.0)).collect::<Vec<_>>()
+        };
+        assert_eq!(replicas(1), [(0, 3), (1, 2), (2, 1)]);
+        assert_eq!(replicas(2), [(2, 1), (0, 1), (1, 1)]);
+    }
+
+    #[test]
+    fn options_survive_being_written_and_read() {
+        let mut options = three_brokers();
+        options.partitioning = fixed_for_partition_1(&["0=3"]);
+        options.raft.stagger = Duration::from_millis(75);
+        let written = toml::to_string(&options).unwrap();
+        assert_eq!(toml::from_str::<Options>(&written).unwrap(), options);
+    }
+}

@@ -1,0 +1,185 @@
+//! Opens the WAL and the state database, and says how to repair them if they are damaged.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use evenkeel_protocol::PartitionId;
+use evenkeel_raft_storage::disk::RealDisk;
+use evenkeel_raft_storage::log::affected_groups;
+use evenkeel_raft_storage::{
+    Affected, DataDirectory, GroupLog, LogOptions, OpenLogError, OpenStoreError, PartitionReader, SharedLog,
+    StateStore, StoreOptions,
+};
+
+use crate::config::{Hosted, Options, Validated};
+use crate::error::BrokerError;
+use crate::replication::network::APPEND_BYTES_MAX;
+
+/// What the system reports for a sector that the disk cannot read, EIO, and for a damaged file system,
+/// EBADMSG and EUCLEAN. A folder that the broker may not use or write is not among them: fetching replicas
+/// again would not mend that.
+const UNREADABLE: [i32; 3] = [5, 74, 117];
+
+pub async fn open_storage(
+    options: &Options,
+    validated: &Validated,
+    data: &Arc<DataDirectory>,
+) -> Result<(SharedLog, StateStore), BrokerError> {
+    let (log_options, store_options) = storage_options(options, data);
+    let (log_directory, state_directory) = (data.log_directory(), data.state_directory());
+    let hosted = validated.hosted();
+    let data = data.clone();
+    let open = move || -> Result<_, BrokerError> {
+        // Whatever is applied again may need that space. The broker takes it back once it runs.
+        if let Err(error) = data.keep_reserve(0) {
+            tracing::debug!(%error, "the reserve on the disk stays");
+        }
+        let log = SharedLog::open_on_disk(log_options).map_err(|error| match &error {
+            _ if error.is_damage() => {
+                // If even that cannot be read, the damage may concern anything.
+                let affected = affected_groups(&RealDisk, &log_directory).unwrap_or(Affected::All);
+                damaged(&error, &affected, &hosted)
+            }
+            OpenLogError::Io { source, .. } if is_unreadable(source) => unreadable(&error, &hosted),
+            _ => error.into(),
+        })?;
+        let store = StateStore::open(state_directory, store_options).map_err(|error| match &error {
+            // Its tables hold rows of all partitions.
+            _ if error.is_damage() => damaged(&error, &Affected::All, &hosted),
+            OpenStoreError::Io { source, .. } if is_unreadable(source) => unreadable(&error, &hosted),
+            _ => error.into(),
+        })?;
+        Ok((log, store))
+    };
+    tokio::task::spawn_blocking(open).await.map_err(|e| BrokerError::Serve(e.to_string()))?
+}
+
+pub fn storage_options(options: &Options, data: &DataDirectory) -> (LogOptions, StoreOptions) {
+    let mut log_options = LogOptions::new(data.log_directory());
+    log_options.node = Some(options.cluster.node_id);
+    log_options.segment_bytes_max = options.data.segment_bytes_max;
+    log_options.cache_bytes_max = options.data.log_cache_bytes_max;
+    log_options.read_bytes_max = APPEND_BYTES_MAX;
+    let defaults = StoreOptions::default();
+    let store_options = StoreOptions {
+        changes_retained_max: options.data.changes_retained_max,
+        free_bytes_min: options.data.free_bytes_min,
+        memtable_bytes: staggered_memtable_bytes(defaults.memtable_bytes, options.cluster.node_id),
+        ..defaults
+    };
+    (log_options, store_options)
+}
+
+/// Replicas apply the same writes. With tables of the same size a majority would write theirs at the same
+/// moment, and every disk that could acknowledge a write would be busy: three brokers' logs waited 74 ms for
+/// one sync, all at once. So brokers that are neighbours in the ring write tables of different sizes.
+fn staggered_memtable_bytes(memtable_bytes: u64, node: u64) -> u64 {
+    memtable_bytes - memtable_bytes / 6 * (node % 3)
+}
+
+pub fn damaged(what: &impl std::fmt::Display, affected: &Affected, hosted: &Hosted) -> BrokerError {
+    BrokerError::Damaged { what: what.to_string(), remedy: remedy(affected, hosted) }
+}
+
+/// The disk may recover, so another start may help.
+fn unreadable(what: &impl std::fmt::Display, hosted: &Hosted) -> BrokerError {
+    BrokerError::Unreadable { what: what.to_string(), remedy: remedy(&Affected::All, hosted) }
+}
+
+fn is_unreadable(error: &io::Error) -> bool {
+    error.raw_os_error().is_some_and(|code| UNREADABLE.contains(&code))
+}
+
+fn remedy(affected: &Affected, hosted: &Hosted) -> String {
+    match only_replica(affected, hosted) {
+        Some(partition) => format!(
+            "Put the files back as they were: partition {partition} has no other replica to rebuild \
+             this one from"
+        ),
+        None if *affected == Affected::none() => "Nothing of any partition is lost; write the log anew: \
+             `evenkeel broker rebuild --config FILE`, then start the broker again"
+            .to_owned(),
+        None => format!(
+            "Have what is damaged fetched from the other brokers, which must be running; repair one broker at a time: \
+             `evenkeel broker rebuild --config FILE {affected}`, then start the broker again"
+        ),
+    }
+}
+
+/// A partition that cannot be rebuilt, since nobody else has it.
+pub fn only_replica(affected: &Affected, hosted: &Hosted) -> Option<PartitionId> {
+    let alone = hosted.iter().find(|(partition, set)| affected.contains(partition.0) && set.size() == 1);
+    alone.map(|(partition, _)| *partition)
+}
+
+/// The state database may have lost its newest writes, which are still in the log, but nothing that the log
+/// no longer has. A log that is empty was lost, and with it the replica's votes. Refuses for all replicas at
+/// once, so that one command mends them.
+pub fn check_states_reach_log<'a>(
+    replicas: impl IntoIterator<Item = (&'a GroupLog, &'a PartitionReader)>,
+    hosted: &Hosted,
+) -> Result<(), BrokerError> {
+    let mut damage = Vec::new();
+    let mut groups = BTreeSet::new();
+    for (log, reader) in replicas {
+        let (group, state) = (log.group_id(), log.state());
+        let purged = state.last_purged_log_id.map_or(0, |purged| purged.index);
+        let applied = *reader.applied().borrow();
+        if applied > 0 && state.last_log_id.is_none() && log.vote().is_none() {
+            let what = format!(
+                "log: it knows nothing of partition {group}, which is at position {applied} in the state database; has a \
+                 volume not been mounted?"
+            );
+            return Err(damaged(&what, &Affected::All, hosted));
+        }
+        if applied < purged {
+            damage.push(format!(
+                "partition {group} is at position {applied}, and the log begins after {purged}"
+            ));
+            groups.insert(group);
+        }
+    }
+    if groups.is_empty() {
+        return Ok(());
+    }
+    let what = format!("state database: {}: what lies between is lost", damage.join("; "));
+    Err(damaged(&what, &Affected::Groups(groups), hosted))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use evenkeel_cluster::{Member, ReplicaSet};
+    use evenkeel_protocol::{NodeId, Priority};
+    use evenkeel_raft_storage::SimulatedState;
+    use evenkeel_raft_storage::faulty_disk::FaultyDisk;
+    use evenkeel_raft_storage::types::raft::{CommittedLeaderId, LogId};
+    use openraft::storage::RaftLogStorage;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_error_names_all_partitions_with_a_gap() {
+        let log = SharedLog::open(Arc::new(FaultyDisk::new()), LogOptions::new("/log")).unwrap();
+        let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
+        let replicas: Vec<_> =
+            (1..=3).map(|group| (log.group(group), store.partition(group).unwrap().1)).collect();
+        let members = [0, 1, 2].map(|node| Member { node: NodeId(node), priority: Priority(1) });
+        let hosted: Hosted =
+            (1..=3).map(|partition| (PartitionId(partition), ReplicaSet::new(members))).collect();
+        let check = || check_states_reach_log(replicas.iter().map(|(log, reader)| (log, reader)), &hosted);
+        check().unwrap();
+        for group in [1, 3] {
+            let purged = LogId::new(CommittedLeaderId { term: 1, node_id: 0 }, 7);
+            log.group(group).purge(purged).await.unwrap();
+        }
+        let told = check().unwrap_err().to_string();
+        for part in
+            ["partition 3 is at position 0, and the log begins after 7", "--partition 1 --partition 3`"]
+        {
+            assert!(told.contains(part), "{part:?} is missing in: {told}");
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Why a broker did not start, or stopped, and what helps.
+
+use std::io::ErrorKind;
+
+use evenkeel_protocol::{ClusterUuid, NodeId};
+use evenkeel_raft_storage::{
+    DataDirectoryError, OpenLogError, OpenPartitionError, OpenStoreError, RebuildError, TypeConfig,
+};
+use evenkeel_transport::may_be_replaced;
+use openraft::errors::Fatal;
+
+use crate::config::OptionsError;
+
+/// Why a broker cannot run with its configured layout.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct LayoutError(pub(crate) String);
+
+/// Why a broker did not start, or stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum BrokerError {
+    #[error(transparent)]
+    Options(#[from] OptionsError),
+    #[error("{key} = {address}: cannot listen there ({source}); {}", to_listen(.source))]
+    Listen { key: &'static str, address: String, source: std::io::Error },
+    #[error("data.directory: {0}")]
+    DataDirectory(#[from] DataDirectoryError),
+    #[error("{what}. {remedy}")]
+    Damaged { what: String, remedy: String },
+    #[error(
+        "partition {partition} has no other replica from which this one could be rebuilt; put its files back as they were"
+    )]
+    OnlyReplica { partition: u32 },
+    #[error("{what}. {remedy}")]
+    Unreadable { what: String, remedy: String },
+    #[error(
+        "partition {partition} could not be fetched back now: broker {missing} does not say that its replica is whole. Start it, and give this \
+         command again once `evenkeel probe restart {me}` says that a restart is safe; if it has lost nothing and is just not running, \
+         add --others-are-whole"
+    )]
+    NotElsewhere { partition: u32, me: NodeId, missing: String },
+    #[error("--rely-on: {0}")]
+    RelyOn(String),
+    #[error(transparent)]
+    Rebuild(#[from] RebuildError),
+    #[error(transparent)]
+    Traces(#[from] evenkeel_server::traces::StartError),
+    #[error(
+        "data.directory = {directory}: which replicas are being rebuilt cannot be read or written ({source})"
+    )]
+    Rebuilding { directory: String, source: std::io::Error },
+    #[error(
+        "broker {node} at {address} refuses this one, which may be new: {reason}. Correct that, then empty data.directory: \
+         nothing has been stored there yet"
+    )]
+    RefusedByPeer { node: NodeId, address: String, reason: String },
+    #[error(
+        "data.directory: this folder {}, but most brokers belong to cluster {theirs}; give this broker its own volume, or \
+         move the folder aside so that it fetches the cluster's records. If this folder is the right one, keep it, and \
+         correct cluster.brokers or the other brokers' volumes",
+        belongs_to(*.ours)
+    )]
+    OtherCluster { ours: Option<ClusterUuid>, theirs: ClusterUuid },
+    #[error("data.directory: identity.json cannot be written ({0}); check the disk and its free space")]
+    WriteIdentity(std::io::Error),
+    #[error(
+        "data.directory = {directory}: `{missing}` was deleted, moved or unmounted while the broker ran, so nothing more can \
+         be acknowledged; put the folder back and start the broker again. From an empty folder it fetches what other \
+         replicas hold"
+    )]
+    Vanished { directory: String, missing: &'static str },
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    #[error(transparent)]
+    Log(#[from] OpenLogError),
+    #[error(transparent)]
+    Store(#[from] OpenStoreError),
+    #[error(transparent)]
+    Partition(#[from] OpenPartitionError),
+    #[error("cluster.brokers = {address}: {source}")]
+    Address { address: String, source: tonic::transport::Error },
+    #[error("partition {partition}: cannot start its replica: {source}")]
+    Raft { partition: u32, source: Fatal<TypeConfig> },
+    #[error("partition {partition}: cannot write its first log entry: {source}")]
+    Bootstrap { partition: u32, source: std::io::Error },
+    #[error("data.directory = {directory}: whether the broker is drained cannot be read ({source})")]
+    ReadDrained { directory: String, source: std::io::Error },
+    #[error("data.directory = {directory}: whether exporting is paused cannot be read ({source})")]
+    ReadExporting { directory: String, source: std::io::Error },
+    #[error("metrics: {0}")]
+    Metrics(#[from] metrics_exporter_prometheus::BuildError),
+    #[error(
+        "the log failed, so nothing more can be acknowledged: {0}; check the disk, then start the broker again"
+    )]
+    LogFailed(String),
+    #[error(
+        "the replica of partition {partition} stopped: {reason}; check the disk and its free space, then start the broker again"
+    )]
+    ReplicaStopped { partition: u32, reason: String },
+    #[error(
+        "the state database cannot be written, so nothing more can be applied: {0}; nothing is lost, the log has it: check the \
+         disk and its free space, then start the broker again"
+    )]
+    StoreFailed(String),
+    #[error(
+        "the state database cannot be read: {0}; start the broker again: it reads all of it then, and says what is damaged"
+    )]
+    StoreUnread(String),
+    #[error("a listener failed: {0}")]
+    Serve(String),
+    #[error("a part of the broker stopped by a bug: {0}; start the broker again, and report this")]
+    Panicked(String),
+}
+
+impl BrokerError {
+    /// Whether a person has to change something, in the configuration or in files, before another start can
+    /// succeed. Trouble that may pass by itself does not count: supervisors retry, and nobody should be
+    /// called to a machine that only had to wait.
+    #[must_use]
+    pub fn is_configuration(&self) -> bool {
+        use BrokerError as E;
+        match self {
+            E::Options(OptionsError::Setting(error)) => !may_be_replaced(error.key, &error.value),
+            // A predecessor that cannot exit until its disk answers still holds both port and folder. An
+            // address or its name may only be missing for now, as while a machine starts.
+            E::Listen { source, .. } => source.kind() == ErrorKind::PermissionDenied,
+            E::DataDirectory(error) => !matches!(error, DataDirectoryError::Locked { .. }),
+            E::Options(_) | E::Layout(_) | E::Address { .. } | E::RelyOn(_) | E::NotElsewhere { .. } => true,
+            // Another start would find the same.
+            E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::RefusedByPeer { .. } => {
+                true
+            }
+            E::OtherCluster { .. } => true,
+            // Another start would begin on an empty folder, perhaps on the wrong disk.
+            E::Vanished { .. } => true,
+            E::Log(error) => matches!(error, OpenLogError::NewerFormat { .. }),
+            E::Store(error) => matches!(error, OpenStoreError::NewerFormat { .. }),
+            _ => false,
+        }
+    }
+}
+
+fn belongs_to(cluster: Option<ClusterUuid>) -> String {
+    match cluster {
+        Some(uuid) => format!("belongs to cluster {uuid}"),
+        None => "has data of a cluster without a UUID".to_owned(),
+    }
+}
+
+/// What to do when a broker cannot listen.
+fn to_listen(error: &std::io::Error) -> &'static str {
+    match error.kind() {
+        ErrorKind::AddrInUse => "stop what holds the port or set another one",
+        ErrorKind::PermissionDenied => "choose a port above 1023",
+        _ => "set network.host to an address of this machine",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+
+    use evenkeel_transport::{AuthOptions, ClusterRole, Security, TlsOptions, check};
+
+    use super::*;
+
+    #[test]
+    fn only_a_port_that_nobody_may_have_needs_a_person() {
+        let table = [
+            (ErrorKind::AddrInUse, false, "stop what holds the port"),
+            (ErrorKind::PermissionDenied, true, "above 1023"),
+            (ErrorKind::AddrNotAvailable, false, "network.host"),
+            // As for a name that cannot be resolved.
+            (ErrorKind::Other, false, "network.host"),
+        ];
+        for (kind, expected, remedy) in table {
+            let error =
+                BrokerError::Listen { key: "network.port", address: "a:1".into(), source: kind.into() };
+            assert_eq!(error.is_configuration(), expected, "{kind}");
+            assert!(error.to_string().contains(remedy), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_folder_that_another_broker_holds_may_be_given_back_and_no_other_cures_itself() {
+        let path = PathBuf::from("data");
+        let locked = DataDirectoryError::Locked { path: path.clone() };
+        assert!(!BrokerError::from(locked).is_configuration());
+        let of_another = DataDirectoryError::OtherNode { path, found: 1, expected: 2 };
+        assert!(BrokerError::from(of_another).is_configuration());
+    }
+
+    #[test]
+    fn a_file_that_is_there_may_come_to_be_usable_and_a_wrong_setting_does_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let (half_written, nowhere) = (folder.path().join("tokens"), folder.path().join("nowhere"));
+        std::fs::write(&half_written, "ops oper").unwrap();
+        let refused = |tokens: &Path, tls: &TlsOptions| {
+            let auth = AuthOptions { tokens_file: tokens.display().to_string(), ..AuthOptions::default() };
+            let loaded = check(tls, &auth).and_then(|checked| Security::load(checked, ClusterRole::Broker));
+            BrokerError::from(OptionsError::from(loaded.err().unwrap()))
+        };
+        let without_certificate = TlsOptions { key_file: "tls.key".into(), ..TlsOptions::default() };
+        for (tokens, tls, expected) in [
+            (&half_written, TlsOptions::default(), false),
+            (&nowhere, TlsOptions::default(), true),
+            (&half_written, without_certificate, true),
+        ] {
+            let error = refused(tokens, &tls);
+            assert_eq!(error.is_configuration(), expected, "{error}");
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Exports to files: JSON Lines below `DIRECTORY/broker-NODE/partition-ID/`. Each file is named for the first
+//! position in it or, if that is higher, for the number after the newest file's: the names show the order in
+//! which the files were written.
+//!
+//! A batch is synced before its position counts as exported. A crash may leave the beginning of a line; it is
+//! cut off before anything is added, and the batch comes again. A full file is followed by another, and
+//! beyond `files_max` the oldest is removed. Others may remove files, too: whatever comes then goes into
+//! another one.
+
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use evenkeel_protocol::{NodeId, PartitionId};
+
+use super::lines::Batch;
+use crate::config::exporters::ExporterOptions;
+
+const EXTENSION: &str = "jsonl";
+/// How much of a file's end is searched for the last line feed at a time.
+const TAIL_BYTES: u64 = 64 << 10;
+
+/// The files of one partition.
+#[derive(Debug)]
+pub struct JsonLines {
+    folder: PathBuf,
+    file_bytes_max: u64,
+    files_max: usize,
+    /// The newest file, and its size.
+    current: Option<(File, u64)>,
+}
+
+impl JsonLines {
+    /// Continues the newest file, if there is one that is not full.
+    pub fn open(options: &ExporterOptions, node: NodeId, partition: PartitionId) -> io::Result<Self> {
+        let directory = Path::new(&options.directory);
+        // Records are nobody's business but the broker's user's. Whoever created the folder may let others
+        // in.
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let folder = directory.join(format!("broker-{node}")).join(format!("partition-{partition}"));
+        std::fs::create_dir_all(&folder)?;
+        let files_max = usize::try_from(options.files_max).unwrap_or(usize::MAX);
+        let file_bytes_max = options.file_bytes_max;
+        let mut this = Self { folder, file_bytes_max, files_max, current: None };
+        if let Some(newest) = this.files()?.pop() {
+            let mut file = OpenOptions::new().read(true).append(true).open(newest)?;
+            let whole = end_of_last_line(&mut file)?;
+            file.set_len(whole)?;
+            this.current = Some((file, whole));
+        }
+        Ok(this)
+    }
+
+    /// Adds a batch, durably.
+    pub fn add(&mut self, batch: &Batch) -> io::Result<()> {
+        if self.current.as_ref().is_none_or(|(_, bytes)| *bytes >= self.file_bytes_max) {
+            self.begin_file(batch)?;
+        }
+        let Some((file, bytes)) = &mut self.current else {
+            return Err(io::Error::other("no file was begun"));
+        };
+        file.write_all(&batch.lines)?;
+        file.sync_data()?;
+        if file.metadata()?.nlink() == 0 {
+            return Err(io::Error::other("the newest file was removed; another one is begun"));
+        }
+        *bytes += batch.lines.len() as u64;
+        Ok(())
+    }
+
+    fn begin_file(&mut self, batch: &Batch) -> io::Result<()> {
+        let newest = self.files()?.pop().and_then(|path| number_of(&path));
+        // After a jump back to an older position, the new file still comes after those that are there.
+        let number = newest.map_or(batch.first.0, |newest| batch.first.0.max(newest.saturating_add(1)));
+        let path = self.folder.join(file_name(number));
+        // Others may empty the file: whatever comes then goes to its beginning, not to where the last line
+        // was.
+        let file = OpenOptions::new().append(true).create_new(true).open(path)?;
+        File::open(&self.folder)?.sync_all()?;
+        self.current = Some((file, 0));
+        let files = self.files()?;
+        let surplus = if self.files_max == 0 { 0 } else { files.len().saturating_sub(self.files_max) };
+        for oldest in &files[..surplus] {
+            std::fs::remove_file(oldest)?;
+        }
+        Ok(())
+    }
+
+    /// Oldest first, without what others have put there.
+    fn files(&self) -> io::Result<Vec<PathBuf>> {
+        let mut files = Vec::new();
+        for entry in std::fs::read_dir(&self.folder)? {
+            let path = entry?.path();
+            if number_of(&path).is_some() {
+                files.push(path);
+            }
+        }
+        files.sort();
+        Ok(files)
+    }
+}
+
+fn file_name(number: u64) -> String {
+    format!("{number:020}.{EXTENSION}")
+}
+
+/// `None` for a file that is not named as ours are.
+fn number_of(path: &Path) -> Option<u64> {
+    let number = path.file_stem()?.to_str()?.parse().ok()?;
+    (path.file_name()? == file_name(number).as_str()).then_some(number)
+}
+
+/// Where the last whole line ends.
+fn end_of_last_line(file: &mut File) -> io::Result<u64> {
+    let mut end = file.seek(SeekFrom::End(0))?;
+    let mut tail = Vec::new();
+    while end > 0 {
+        let from = end.saturating_sub(TAIL_BYTES);
+        file.seek(SeekFrom::Start(from))?;
+        tail.clear();
+        Read::by_ref(file).take(end - from).read_to_end(&mut tail)?;
+        if let Some(at) = tail.iter().rposition(|byte| *byte == b'\n') {
+            return Ok(from + at as u64 + 1);
+        }
+        end = from;
+    }
+    Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use evenkeel_protocol::Position;
+
+    use super::*;
+
+    fn options(folder: &Path, file_bytes_max: u64, files_max: u32) -> ExporterOptions {
+        let text = format!(
+            "name = \"a\"\nkind = \"json-lines\"\ndirectory = {:?}\nfile_bytes_max = {file_bytes_max}\nfiles_max = {files_max}",
+            folder.display().to_string()
+        );
+        toml::from_str(&text).unwrap()
+    }
+
+    fn batch(position: u64) -> Batch {
+        let lines = Bytes::from(format!("{{\"position\":{position}}}\n"));
+        Batch {
+            partition: PartitionId(1),
+            first: Position(position),
+            up_to: Position(position),
+            lines,
+            count: 1,
+        }
+    }
+
+    fn read(folder: &Path) -> Vec<String> {
+        let mut files: Vec<_> = std::fs::read_dir(folder.join("broker-0/partition-1"))
+            .unwrap()
+            .map(|e| e.unwrap().path())
+            .collect();
+        files.sort();
+        files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect()
+    }
+
+    #[test]
+    fn files_are_rotated_by_size_and_the_oldest_go() {
+        let folder = tempfile::tempdir().unwrap();
+        let line = batch(10).lines.len() as u64;
+        let mut files =
+            JsonLines::open(&options(folder.path(), 2 * line, 2), NodeId(0), PartitionId(1)).unwrap();
+        for position in 10..16 {
+            files.add(&batch(position)).unwrap();
+        }
+        let kept = read(folder.path());
+        assert_eq!(kept.len(), 2);
+        assert_eq!(kept.concat(), (12..16).map(|p| format!("{{\"position\":{p}}}\n")).collect::<String>());
+    }
+
+    #[test]
+    fn what_is_repeated_after_a_jump_back_is_kept_as_the_newest() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = options(folder.path(), 1, 1);
+        for position in [10, 5, 6] {
+            let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
+            files.add(&batch(position)).unwrap();
+            assert_eq!(read(folder.path()), [format!("{{\"position\":{position}}}\n")]);
+        }
+    }
+
+    #[test]
+    fn a_new_folder_is_its_users_alone_and_an_old_one_stays_as_it_was() {
+        use std::os::unix::fs::PermissionsExt;
+        let folder = tempfile::tempdir().unwrap();
+        let (new, old) = (folder.path().join("new"), folder.path().join("old"));
+        std::fs::create_dir(&old).unwrap();
+        std::fs::set_permissions(&old, PermissionsExt::from_mode(0o750)).unwrap();
+        for (path, expected) in [(new, 0o700), (old, 0o750)] {
+            JsonLines::open(&options(&path, 1, 1), NodeId(0), PartitionId(1)).unwrap();
+            let mode = std::fs::metadata(&path).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, expected, "{}", path.display());
+        }
+    }
+
+    #[test]
+    fn files_of_others_in_the_folder_are_left_alone() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = options(folder.path(), 1, 1);
+        let others =
+            ["all.jsonl", "2026.jsonl"].map(|name| folder.path().join("broker-0/partition-1").join(name));
+        std::fs::create_dir_all(others[0].parent().unwrap()).unwrap();
+        for other in &others {
+            std::fs::write(other, "theirs").unwrap();
+        }
+        for _ in 0..2 {
+            JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(5)).unwrap();
+            assert_eq!(read(folder.path()), ["{\"position\":5}\n", "theirs", "theirs"]);
+        }
+    }
+
+    #[test]
+    fn what_comes_after_its_file_was_removed_is_not_taken_until_there_is_another() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = options(folder.path(), 1 << 20, 0);
+        let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
+        files.add(&batch(10)).unwrap();
+        std::fs::remove_file(folder.path().join("broker-0/partition-1/00000000000000000010.jsonl")).unwrap();
+        files.add(&batch(11)).unwrap_err();
+        JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(11)).unwrap();
+        assert_eq!(read(folder.path()), ["{\"position\":11}\n"]);
+    }
+
+    #[test]
+    fn a_file_that_others_emptied_begins_with_what_comes_next() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = options(folder.path(), 1 << 20, 0);
+        let file = folder.path().join("broker-0/partition-1/00000000000000000010.jsonl");
+        for _ in 0..2 {
+            let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
+            files.add(&batch(10)).unwrap();
+            OpenOptions::new().write(true).open(&file).unwrap().set_len(0).unwrap();
+            files.add(&batch(11)).unwrap();
+            assert_eq!(read(folder.path()), ["{\"position\":11}\n"]);
+        }
+    }
+
+    #[test]
+    fn a_line_cut_short_by_a_crash_is_cut_off_before_anything_is_added() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = options(folder.path(), 1 << 20, 0);
+        JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(10)).unwrap();
+        let file = folder.path().join("broker-0/partition-1/00000000000000000010.jsonl");
+        OpenOptions::new().append(true).open(&file).unwrap().write_all(b"{\"posi").unwrap();
+        JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(11)).unwrap();
+        assert_eq!(read(folder.path()), ["{\"position\":10}\n{\"position\":11}\n"]);
+    }
+}

@@ -1,0 +1,279 @@
+//! Cuts the log when it would fill the disk or the memory.
+//!
+//! openraft counts entries: it snapshots a partition after a given number, and purges the log of all but the
+//! last of them. With large values, that many may be more than the disk holds. Once the disk is full nothing
+//! is written, so no snapshot would ever come, and the log would stay as it is for good. With many partitions
+//! they may be more than the memory holds, in which the log keeps the place of every entry. So the entries of
+//! all partitions are counted together, in bytes and by number. When there are more than allowed
+//! ([`FreeSpace::log_bytes_max`], [`ENTRIES_MAX`]), partitions that hold more than their share are
+//! snapshotted, and their logs cut down to half of it.
+//!
+//! # What openraft makes of it
+//! openraft purges nothing that a snapshot does not cover. At the start, it takes whatever is applied by then
+//! for a snapshot. Some of that is in memory only, so it is made durable before anything is purged. And
+//! openraft purges only after the next snapshot, which may never come for a partition that takes few entries
+//! between two starts. So the log is purged here once, as after any other snapshot.
+//!
+//! On a leader, a purge waits for followers that still need the entries; those that need them for long are
+//! given up (`network/pipeline.rs`). openraft forgets to go on if the leadership ends meanwhile, and looks
+//! again only when it is asked for more. And no other snapshot may come in between, since openraft would then
+//! schedule less.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_protocol::PartitionId;
+use evenkeel_raft_storage::{GroupLog, StateStore};
+use futures::StreamExt;
+
+use crate::disk::free_space::FreeSpace;
+use crate::registry::Registry;
+use crate::replica::{RaftMetrics, Replica};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Partitions that are cut at once. Their snapshots wait for the same table.
+const CONCURRENCY: usize = 64;
+/// How long to wait for a snapshot.
+const SNAPSHOT_MS_MAX: u64 = 5_000;
+/// All logs together may hold this many entries: each takes some 100 bytes of memory, cached or not.
+const ENTRIES_MAX: u64 = 4_000_000;
+/// No log is cut further: a follower that was away for a moment should need no snapshot.
+const KEPT: Extent = Extent { bytes: 64 << 10, entries: 256 };
+/// A log that holds more than this part of what all may, regardless of how little is to spare, is cut even
+/// while a snapshot of its partition is on its way, which is then in vain.
+const ALONE_SHARE: u64 = 4;
+
+/// How much one log holds, or several together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Extent {
+    bytes: u64,
+    entries: u64,
+}
+
+impl Extent {
+    fn of(log: &GroupLog) -> Self {
+        let entries = log.range().map_or(0, |(first, last)| last - first + 1);
+        Self { bytes: log.bytes_after(None), entries }
+    }
+
+    /// Whether it exceeds `most`, in bytes or by number.
+    fn is_beyond(self, most: Self) -> bool {
+        self.bytes > most.bytes || self.entries > most.entries
+    }
+
+    /// Changes both numbers.
+    fn map(self, change: impl Fn(u64) -> u64) -> Self {
+        Self { bytes: change(self.bytes), entries: change(self.entries) }
+    }
+}
+
+/// Never returns.
+pub async fn run(free_space: FreeSpace, log_entries_kept: u64, store: StateStore, registry: Registry) {
+    let purge = async {
+        while let Err(error) = purge_after_start(&registry, &store, log_entries_kept).await {
+            tracing::debug!(%error, "the logs were not purged");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let free_up_space = async {
+        loop {
+            purge_durable(&registry, &store, &free_space, log_entries_kept).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = purge => {}
+        () = free_up_space => {}
+    }
+    let mut requested = BTreeMap::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        trim_long_logs(&registry.list(), &store, &free_space, &mut requested).await;
+    }
+}
+
+/// `requested` holds the index up to which each replica was last asked to purge.
+async fn trim_long_logs(
+    replicas: &[Arc<Replica>],
+    store: &StateStore,
+    free_space: &FreeSpace,
+    requested: &mut BTreeMap<PartitionId, u64>,
+) {
+    let (held, kept) = measure(replicas, free_space).await;
+    // Freeing space early is not worth wasting a snapshot that is being sent.
+    let alone = Extent { bytes: free_space.log_bytes_max(u64::MAX).await, entries: ENTRIES_MAX }
+        .map(|most| most / ALONE_SHARE);
+    for replica in replicas {
+        requested.entry(replica.partition()).or_default();
+    }
+    // A quarantined replica is stopped, and cannot trim its log.
+    let is_long = |replica: &Replica, held: Extent| {
+        held.is_beyond(kept.map(|kept| kept.saturating_mul(2))) && !replica.is_quarantined()
+    };
+    let all = replicas.iter().zip(requested.values_mut()).zip(held);
+    let long: Vec<_> = all.filter(|((replica, _), held)| is_long(replica, *held)).collect();
+    store.hurry(!long.is_empty());
+    futures::stream::iter(long)
+        .for_each_concurrent(CONCURRENCY, |((replica, requested), held)| async move {
+            if let Err(error) = cut(replica, kept, held.is_beyond(alone), requested).await {
+                tracing::debug!(partition = %replica.partition(), %error, "the log was not trimmed");
+            }
+        })
+        .await;
+    store.hurry(false);
+}
+
+/// What each log holds, and what it may keep.
+async fn measure(replicas: &[Arc<Replica>], free_space: &FreeSpace) -> (Vec<Extent>, Extent) {
+    let held: Vec<Extent> = replicas.iter().map(|replica| Extent::of(replica.log())).collect();
+    let bytes = held.iter().map(|held| held.bytes).sum();
+    let most = Extent { bytes: free_space.log_bytes_max(bytes).await, entries: ENTRIES_MAX };
+    let kept = kept_of_each(&held, most);
+    (held, kept)
+}
+
+/// Cuts logs as far as that needs no table. Cutting what was applied again since the start does need one,
+/// which on a full disk may have to wait for the room that this makes.
+async fn purge_durable(
+    registry: &Registry,
+    store: &StateStore,
+    free_space: &FreeSpace,
+    log_entries_kept: u64,
+) {
+    let (_, kept) = measure(&registry.list(), free_space).await;
+    for replica in registry.iter() {
+        let durable = store.applied_at_open(replica.partition().0);
+        let upto = excess(replica.log(), kept).min(durable).max(durable.saturating_sub(log_entries_kept));
+        if upto > 0
+            && let Err(error) = replica.raft().trigger().purge_log(upto).await
+        {
+            tracing::debug!(partition = %replica.partition(), %error, "the log was not purged");
+        }
+    }
+}
+
+/// The last entry that has to go for the log to hold no more than `kept`; 0 if it holds no more already.
+fn excess(log: &GroupLog, kept: Extent) -> u64 {
+    let beyond_entries = log.range().map_or(0, |(_, last)| last.saturating_sub(kept.entries));
+    log.last_beyond(kept.bytes).unwrap_or(0).max(beyond_entries)
+}
+
+/// Purges what openraft does not, since it made no snapshot of what is applied at the start. From then on,
+/// all of its snapshots are durable.
+async fn purge_after_start(registry: &Registry, store: &StateStore, log_entries_kept: u64) -> io::Result<()> {
+    let replicas = registry.list();
+    let applied: Vec<u64> = replicas.iter().map(|replica| *replica.reader().applied().borrow()).collect();
+    store.persist().await?;
+    for (replica, applied) in replicas.iter().zip(applied) {
+        // openraft ignores what is purged already.
+        if let Some(upto) = applied.checked_sub(log_entries_kept)
+            && let Err(error) = replica.raft().trigger().purge_log(upto).await
+        {
+            tracing::debug!(partition = %replica.partition(), %error, "the log was not purged");
+        }
+    }
+    Ok(())
+}
+
+/// What each log that holds more than twice as much, in bytes or by number, is cut to: as much as possible
+/// while all together hold no more than `most`. Pure.
+fn kept_of_each(held: &[Extent], most: Extent) -> Extent {
+    let bytes = share_of_each(held.iter().map(|held| held.bytes).collect(), most.bytes);
+    let entries = share_of_each(held.iter().map(|held| held.entries).collect(), most.entries);
+    Extent { bytes: bytes.max(KEPT.bytes), entries: entries.max(KEPT.entries) }
+}
+
+/// Half of `most`, shared out: logs that hold little leave their share to the others. Unbounded while all
+/// together hold no more than `most`.
+fn share_of_each(mut held: Vec<u64>, most: u64) -> u64 {
+    if held.iter().sum::<u64>() <= most {
+        return u64::MAX;
+    }
+    held.sort_unstable();
+    let mut left = most / 2;
+    let mut sharers = held.len() as u64;
+    for held in held {
+        let share = left / sharers;
+        if held > share {
+            return share;
+        }
+        (left, sharers) = (left - held, sharers - 1);
+    }
+    u64::MAX
+}
+
+async fn cut(
+    replica: &Replica,
+    kept: Extent,
+    at_any_cost: bool,
+    asked: &mut u64,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let snapshot = |metrics: &RaftMetrics| metrics.snapshot.map_or(0, |id| id.index);
+    let metrics = replica.raft_metrics();
+    let purged = metrics.purged.map_or(0, |id| id.index);
+    let upto = excess(replica.log(), kept).min(*replica.reader().applied().borrow());
+    if upto <= purged {
+        return Ok(());
+    }
+    let patience = Some(Duration::from_millis(SNAPSHOT_MS_MAX));
+    // What the last snapshot covers goes first: another one needs room for a table.
+    let covered = snapshot(&metrics).min(upto);
+    if purged < covered {
+        purge(replica, covered, asked).await?;
+        if covered == upto {
+            return Ok(());
+        }
+        let is_purged = |metrics: &RaftMetrics| metrics.purged.is_some_and(|id| id.index >= covered);
+        replica.raft().wait(patience).metrics(is_purged, "a purge").await?;
+    }
+    if at_any_cost {
+        replica.reader().want_snapshot();
+    }
+    replica.raft().trigger().snapshot().await?;
+    replica.raft().wait(patience).metrics(|metrics| snapshot(metrics) >= upto, "a snapshot").await?;
+    purge(replica, upto, asked).await
+}
+
+/// Asks for more each time, since openraft may have forgotten what it was asked.
+async fn purge(replica: &Replica, upto: u64, asked: &mut u64) -> Result<(), Box<dyn Error + Send + Sync>> {
+    *asked = upto.max(*asked + 1);
+    Ok(replica.force_purge(*asked).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn logs_are_cut_when_all_together_hold_too_much() {
+        let share =
+            |held: &[u64], most| Some(share_of_each(held.to_vec(), most)).filter(|share| *share < u64::MAX);
+        assert_eq!(share(&[90 * MIB, 10 * MIB], 100 * MIB), None);
+        assert_eq!(share(&[90 * MIB, 11 * MIB], 100 * MIB), Some(39 * MIB));
+        // One of them always holds more than twice that.
+        assert_eq!(share(&[51 * MIB, 50 * MIB], 100 * MIB), Some(25 * MIB));
+        assert_eq!(share(&[0, 0, 0, 101 * MIB], 100 * MIB), Some(50 * MIB), "idle ones need nothing");
+        assert_eq!(share(&[1, 1], 0), Some(0));
+        assert_eq!(share(&[], 0), None);
+    }
+
+    #[test]
+    fn both_bytes_and_entries_are_bounded() {
+        let extent = |bytes, entries| Extent { bytes, entries };
+        let most = extent(1_000 * MIB, ENTRIES_MAX);
+        let table = [
+            ("neither is too much", extent(MIB, 4_000), extent(u64::MAX, u64::MAX)),
+            ("large entries", extent(2 * MIB, 10), extent(MIB / 2, u64::MAX)),
+            ("small entries", extent(MIB, 4_001), extent(u64::MAX, 2_000)),
+        ];
+        for (told, held, kept) in table {
+            assert_eq!(kept_of_each(&[held; 1_000], most), kept, "{told}");
+        }
+        assert_eq!(kept_of_each(&[extent(1, 1); 2], extent(0, 0)), KEPT);
+    }
+}

@@ -1,0 +1,355 @@
+//! Asks the other brokers who they are, in rounds, and carries out what [`rules`] decides: draws or adopts
+//! the cluster's UUID, raises the cluster version, and cuts strangers off.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_cluster::Quorum;
+use evenkeel_protocol::internal::v1::{self as pb, handshake_server};
+use evenkeel_protocol::v1::{BatchOperation, BatchPut, Precondition, batch_operation, precondition};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP};
+use evenkeel_raft_storage::data_directory::ClusterIdentity;
+use evenkeel_raft_storage::{Command, StateStore};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Request, Response, Status};
+
+use super::bootstrap::BOOTSTRAP_TIMEOUT;
+use crate::config::shared;
+use crate::error::BrokerError;
+use crate::identity::LocalIdentity;
+use crate::identity::rules::{self, Action, Facts, Member, Replies, Reply};
+use crate::metric_definitions as metric;
+use crate::registry::Registry;
+use crate::replication::peer::{Peer, Peers};
+use crate::status::StatusHub;
+
+/// The key of [`Record`] in the system group.
+const RECORD_KEY: &str = "cluster/identity";
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Between rounds, unless a broker's call or the system group brings news.
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// The same while the cluster has no UUID.
+const ROUND_INTERVAL_WITHOUT_UUID: Duration = Duration::from_millis(500);
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// What the system group's leader commits, once.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Record {
+    uuid: ClusterUuid,
+    version: ClusterVersion,
+}
+
+/// Both ends of the handshake.
+pub struct Handshake {
+    pub identity: LocalIdentity,
+    /// The layout's seal.
+    pub layout: String,
+    pub settings: Vec<pb::SharedSetting>,
+    /// The brokers that an operator named with `--rely-on`.
+    pub relies_on: BTreeSet<NodeId>,
+    pub registry: Registry,
+    pub peers: Peers,
+    pub store: StateStore,
+    pub status: StatusHub,
+    pub state: HandshakeState,
+}
+
+#[derive(Default)]
+pub struct HandshakeState {
+    /// What each broker said last, in a call or in a reply.
+    last_seen: Mutex<BTreeMap<NodeId, pb::BrokerIdentity>>,
+    news: Notify,
+    /// Shared with the readiness probe: a round has ended, and no UUID is about to be drawn.
+    pub settled: Arc<AtomicBool>,
+}
+
+impl Handshake {
+    /// Returns only if this broker must stop.
+    pub async fn run(&self) -> BrokerError {
+        let started = Instant::now();
+        let mut system = self.registry.get(SYSTEM_GROUP.0).map(|replica| replica.reader().applied());
+        let mut has_warned = false;
+        self.publish();
+        loop {
+            let replies = self.round().await;
+            let has_waited = started.elapsed() >= BOOTSTRAP_TIMEOUT;
+            let me = self.identity.get();
+            let facts = Facts {
+                is_blank: me.cluster.uuid.is_none() && self.is_blank(),
+                has_waited,
+                relies_on: &self.relies_on,
+            };
+            let action = rules::decide(&me, &replies, facts);
+            if action == Action::Wait && has_waited && !std::mem::replace(&mut has_warned, true) {
+                warn_undecided(&replies);
+            }
+            let changed = match self.carry_out(action).await {
+                Ok(changed) => changed,
+                Err(error @ BrokerError::OtherCluster { .. }) => return error,
+                // A full disk must not stop the broker. The next round tries again.
+                Err(error) => {
+                    tracing::error!("{error}");
+                    false
+                }
+            };
+            self.identity.set_checked();
+            let has_uuid = self.identity.uuid().is_some();
+            let is_settled = !changed && (has_uuid || !matches!(action, Action::Propose(_) | Action::Wait));
+            self.state.settled.store(is_settled, Ordering::Relaxed);
+            if changed {
+                // The next round tells the others.
+                self.publish();
+                continue;
+            }
+            sleep(ROUND_INTERVAL_MIN).await;
+            let applied = async {
+                match &mut system {
+                    Some(applied) if !has_uuid => applied.changed().await.ok(),
+                    _ => None,
+                }
+            };
+            tokio::select! {
+                () = sleep(if has_uuid { ROUND_INTERVAL } else { ROUND_INTERVAL_WITHOUT_UUID }) => {}
+                () = self.state.news.notified() => {}
+                Some(()) = applied => {}
+            }
+        }
+    }
+
+    async fn round(&self) -> Replies {
+        let ask = async |peer: &Arc<Peer>| (peer.node, self.ask(peer).await);
+        let mut asked: FuturesUnordered<_> = self.peers.iter().map(ask).collect();
+        let (size, mut agreeing) = (asked.len() + 1, 1);
+        let mut replies = Replies::new();
+        while let Some((node, reply)) = asked.next().await {
+            let uuid = self.identity.uuid();
+            agreeing += usize::from(match &reply {
+                Reply::Member(other) => other.cluster.uuid == uuid,
+                Reply::Legacy => self.identity.version() == ClusterVersion::V0_1,
+                Reply::OtherLayout | Reply::Silent => false,
+            });
+            // Gateways need not wait for a broker that hangs.
+            if agreeing >= Quorum::majority_of(size) {
+                self.identity.set_checked();
+            }
+            replies.insert(node, reply);
+        }
+        replies
+    }
+
+    async fn ask(&self, peer: &Peer) -> Reply {
+        let ask = async {
+            let reply = match peer.handshake_client().hello(self.own()).await {
+                Ok(theirs) if theirs.get_ref().node_id == peer.node.0 => self.read(theirs.into_inner()),
+                Err(status) if status.code() == Code::Unimplemented => Reply::Legacy,
+                _ => Reply::Silent,
+            };
+            self.meet(&reply).await.ok().map(|()| reply)
+        };
+        timeout(HELLO_TIMEOUT, ask).await.ok().flatten().unwrap_or(Reply::Silent)
+    }
+
+    async fn meet(&self, reply: &Reply) -> std::io::Result<()> {
+        if self.identity.uuid().is_none() {
+            let reply = reply.clone();
+            self.identity.update(move |cluster| rules::meet(cluster, &reply)).await?;
+        }
+        Ok(())
+    }
+
+    fn own(&self) -> pb::BrokerIdentity {
+        let Member { node, folder, cluster, version_max } = self.identity.get();
+        let known_folders = cluster.known_folders.iter().map(|(node, folder)| (node.0, folder.to_string()));
+        pb::BrokerIdentity {
+            node_id: node.0,
+            broker_uuid: folder.to_string(),
+            cluster_uuid: ClusterUuid::to_wire(cluster.uuid),
+            cluster_version: cluster.version.to_wire(),
+            cluster_version_max: version_max.to_wire(),
+            bootstrapping: cluster.bootstrapping,
+            known_folders: known_folders.collect(),
+            layout: self.layout.clone(),
+            settings: self.settings.clone(),
+        }
+    }
+
+    /// Takes in what another broker says about itself.
+    fn read(&self, theirs: pb::BrokerIdentity) -> Reply {
+        let Some(other) = member_from_wire(&theirs) else { return Reply::Silent };
+        let Some(peer) = self.peers.get(other.node) else { return Reply::OtherLayout };
+        let me = self.identity.get();
+        let same_layout = theirs.layout == self.layout;
+        let is_stranger = same_layout && me.is_stranger_to(&other);
+        if is_stranger {
+            // The exchange may be older than either UUID.
+            peer.disconnect();
+        }
+        let differences = shared::differences(&self.settings, &theirs.settings);
+        if self.state.last_seen.lock().insert(other.node, theirs.clone()).as_ref() != Some(&theirs) {
+            self.state.news.notify_one();
+            peer.retry_now();
+            if !differences.is_empty() {
+                let (node, differences) = (other.node, differences.join("; "));
+                tracing::warn!(
+                    "broker {node} has other settings: {differences}; give all brokers the same values"
+                );
+            }
+            if is_stranger {
+                self.report_stranger(&me, &other);
+            }
+        }
+        if same_layout { Reply::Member(other) } else { Reply::OtherLayout }
+    }
+
+    fn report_stranger(&self, me: &Member, other: &Member) {
+        match (me.cluster.uuid, other.cluster.uuid) {
+            (Some(ours), Some(theirs)) => {
+                tracing::error!("{}", rules::other_cluster(other.node, theirs, ours))
+            }
+            (None, Some(theirs)) if !self.is_blank() => tracing::error!(
+                "broker {} belongs to cluster {theirs} and has never met this data folder, which has data but no cluster \
+                 UUID; unless another broker knows the folder, give this broker its own volume or an empty data.directory",
+                other.node
+            ),
+            // A new folder, which is about to join.
+            _ => {}
+        }
+    }
+
+    fn is_blank(&self) -> bool {
+        self.registry.iter().all(|replica| {
+            replica.reader().records_count() == 0
+                && (replica.replica_set().size() == 1 || replica.log().vote().is_none())
+        })
+    }
+
+    /// Returns whether the identity changed.
+    async fn carry_out(&self, action: Action) -> Result<bool, BrokerError> {
+        if let Action::Propose(version) = action {
+            self.propose(Record { uuid: ClusterUuid::random(), version }).await;
+        }
+        let changed = match (self.committed_record().await, action) {
+            (Some(Record { uuid, version }), _) => {
+                self.identity.update(move |cluster| adopt(cluster, uuid, version)).await
+            }
+            (None, Action::Adopt(uuid)) => {
+                self.identity.update(move |cluster| adopt(cluster, uuid, cluster.version)).await
+            }
+            (None, Action::Join(uuid)) => {
+                let join = move |cluster: &mut ClusterIdentity| {
+                    cluster.known_folders.clear();
+                    adopt(cluster, uuid, cluster.version);
+                };
+                self.identity.update(join).await
+            }
+            (None, Action::Raise(version)) => {
+                self.identity.update(move |cluster| cluster.version = version).await
+            }
+            (None, Action::Leave(theirs)) => {
+                return Err(BrokerError::OtherCluster { ours: self.identity.uuid(), theirs });
+            }
+            (None, Action::None | Action::Wait | Action::Propose(_)) => Ok(false),
+        };
+        changed.map_err(BrokerError::WriteIdentity)
+    }
+
+    /// Commits the record if this broker leads the system group and there is none yet.
+    async fn propose(&self, record: Record) {
+        let system = self.registry.get(SYSTEM_GROUP.0).filter(|replica| replica.leads().is_some());
+        let (Some(system), Ok(value)) = (system, serde_json::to_vec(&record)) else { return };
+        let put = BatchPut {
+            key: Bytes::from_static(RECORD_KEY.as_bytes()),
+            value: value.into(),
+            precondition: Some(Precondition { condition: Some(precondition::Condition::MustNotExist(true)) }),
+        };
+        let operations = vec![BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }];
+        let command = Command(pb::Command { operations, ..Default::default() }.encode_to_vec().into());
+        // Whatever the outcome, the system group's state shows which record won.
+        let _ = timeout(PROPOSAL_TIMEOUT, system.write(vec![command], drop)).await;
+    }
+
+    /// The record in this broker's replica of the system group, for as long as the folder has no UUID.
+    async fn committed_record(&self) -> Option<Record> {
+        let system = self.registry.get(SYSTEM_GROUP.0).filter(|_| self.identity.uuid().is_none())?;
+        let read = system.reader().off_runtime(|reader| reader.get(RECORD_KEY.as_bytes()));
+        let record = timeout(HELLO_TIMEOUT, read).await.ok()?.ok()?.ok()??;
+        serde_json::from_slice(&record.value).ok()
+    }
+
+    fn publish(&self) {
+        let Member { cluster, version_max, .. } = self.identity.get();
+        self.store.set_cluster_version(cluster.version);
+        metric::cluster_version(cluster.version);
+        self.status.head_changed();
+        self.peers.iter().for_each(|peer| peer.retry_now());
+        if let Some(uuid) = cluster.uuid {
+            tracing::info!(%uuid, version = %cluster.version, "member of the cluster");
+        }
+        if cluster.version > version_max {
+            tracing::warn!(
+                "cluster.version_max = \"{version_max}\" has no effect: the cluster version is {} already, and never falls",
+                cluster.version
+            );
+        }
+    }
+}
+
+fn warn_undecided(replies: &Replies) {
+    let describe = |(node, reply): (&NodeId, &Reply)| match reply {
+        Reply::Member(Member { cluster: ClusterIdentity { uuid: Some(uuid), .. }, .. }) => {
+            Some(format!("broker {node} belongs to cluster {uuid}"))
+        }
+        Reply::Silent => Some(format!("broker {node} does not answer")),
+        _ => None,
+    };
+    tracing::warn!(
+        "this data folder is empty, and it is not certain which cluster to join: {}; start the brokers that are down, with an \
+         empty data.directory if their disks are lost",
+        replies.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
+    );
+}
+
+fn adopt(cluster: &mut ClusterIdentity, uuid: ClusterUuid, version: ClusterVersion) {
+    cluster.uuid = Some(uuid);
+    cluster.version = cluster.version.max(version);
+    cluster.bootstrapping = false;
+}
+
+fn member_from_wire(wire: &pb::BrokerIdentity) -> Option<Member> {
+    let folder = |(node, folder): (&u64, &String)| Some((NodeId(*node), folder.parse().ok()?));
+    let cluster = ClusterIdentity {
+        uuid: ClusterUuid::from_wire(&wire.cluster_uuid),
+        version: ClusterVersion::from_wire(wire.cluster_version),
+        bootstrapping: wire.bootstrapping,
+        known_folders: wire.known_folders.iter().map(folder).collect::<Option<_>>()?,
+    };
+    Some(Member {
+        node: NodeId(wire.node_id),
+        folder: wire.broker_uuid.parse().ok()?,
+        cluster,
+        version_max: ClusterVersion::from_wire(wire.cluster_version_max),
+    })
+}
+
+#[tonic::async_trait]
+impl handshake_server::Handshake for Handshake {
+    async fn hello(
+        &self,
+        request: Request<pb::BrokerIdentity>,
+    ) -> Result<Response<pb::BrokerIdentity>, Status> {
+        let caller = self.read(request.into_inner());
+        let met = self.meet(&caller).await;
+        met.map_err(|error| Status::unavailable(format!("the data folder cannot be written: {error}")))?;
+        Ok(Response::new(self.own()))
+    }
+}

@@ -1,0 +1,316 @@
+//! One broker's copy of one partition: a Raft group member with its log and state machine.
+//!
+//! A [`Replica`] reports facts and carries out commands. It starts no election, transfer or export by itself:
+//! the drivers above it decide those.
+//!
+//! - [`proposals`] and [`batcher`] group writes, `writes` proposes them, and `reads` confirms leadership.
+//! - `gate` pauses both during a leader transfer.
+//! - `check_quorum` says when a leader must stop leading.
+//! - [`participation`] says whether the replica may vote, [`quiescence`] whether it sends heartbeats, and
+//!   [`leader_scope`] ends leader-only services with the leadership.
+
+pub mod batcher;
+mod check_quorum;
+mod commits;
+mod gate;
+pub mod leader_scope;
+pub mod participation;
+pub mod penalties;
+pub mod proposal_permits;
+pub mod proposals;
+pub mod quiescence;
+mod reads;
+pub mod spans;
+pub mod start;
+mod votes;
+mod writes;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use evenkeel_cluster::ReplicaSet;
+use evenkeel_protocol::internal::v1::{NotLeader, Refused, refused::Reason};
+use evenkeel_protocol::v1::Role;
+use evenkeel_protocol::{Epoch, NodeId, PartitionId, Priority};
+use evenkeel_raft_storage::types::raft::{LogId, Vote};
+use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, TypeConfig};
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{Fatal, ForwardToLeader};
+use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
+
+use self::batcher::Batcher;
+use self::commits::CommitCounter;
+pub use self::gate::ClosedGate;
+use self::gate::Gate;
+use self::leader_scope::{LeaderScope, Leadership};
+use self::participation::Participation;
+use self::penalties::Penalties;
+use self::proposals::Writes;
+use self::quiescence::Quiescence;
+pub use self::reads::ReadRefusal;
+pub use self::writes::WriteResponse;
+use crate::metric_definitions::ReplicaMetrics;
+use crate::replication::network::{Tally, Traffic};
+use crate::replication::peer::Peer;
+
+pub type Raft = openraft::Raft<TypeConfig, PartitionStateMachine>;
+pub type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
+/// Notifies of changes of role, leader or vote.
+pub type RoleChanges = WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+
+/// One member of a partition's Raft group.
+pub struct Replica {
+    partition: PartitionId,
+    node: NodeId,
+    replica_set: ReplicaSet,
+    /// The brokers of the other replicas.
+    peers: Vec<Arc<Peer>>,
+    raft: Raft,
+    log: GroupLog,
+    reader: PartitionReader,
+    /// Shared with the network that `raft` uses.
+    traffic: Traffic,
+    metrics: ReplicaMetrics,
+    commits: CommitCounter,
+
+    participation: Participation,
+    /// Brokers whose replicas differ from this one, while no majority decides which is right.
+    differs_from: Mutex<BTreeSet<NodeId>>,
+    /// The replica had never voted when it started.
+    is_new: bool,
+    /// A leader may rely on a response from before the restart until then. openraft stores votes, not leases.
+    promised_until: Mutex<Option<Instant>>,
+    votes_awaiting_fsync: Tally,
+
+    lease: Duration,
+    /// `raft.lease_reads`. A clock that stops while others elect a new leader makes a lease last too long.
+    lease_reads: bool,
+    leadership: Leadership,
+    quiescence: Quiescence,
+    batcher: Batcher<Writes>,
+    gate: Gate,
+    penalties: Mutex<Penalties>,
+    /// This broker cannot serve as leader.
+    is_ineligible: AtomicBool,
+    /// The commit index at which this leader stalled; [`u64::MAX`] if it never did.
+    stalled_at: AtomicU64,
+}
+
+impl Replica {
+    pub fn partition(&self) -> PartitionId {
+        self.partition
+    }
+
+    /// This broker.
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub fn replica_set(&self) -> &ReplicaSet {
+        &self.replica_set
+    }
+
+    /// The brokers of the other replicas, highest priority first.
+    pub fn others(&self) -> impl Iterator<Item = NodeId> {
+        self.replica_set.nodes().filter(|node| *node != self.node)
+    }
+
+    /// How many replicas have a higher priority.
+    pub fn rank(&self) -> u32 {
+        u32::try_from(self.replica_set.rank(self.node).unwrap_or(0)).unwrap_or(u32::MAX)
+    }
+
+    pub fn priority(&self) -> Priority {
+        self.replica_set.members()[self.rank() as usize].priority
+    }
+
+    pub fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    pub fn log(&self) -> &GroupLog {
+        &self.log
+    }
+
+    /// Reads the state machine.
+    pub fn reader(&self) -> &PartitionReader {
+        &self.reader
+    }
+
+    pub fn metrics(&self) -> &ReplicaMetrics {
+        &self.metrics
+    }
+
+    pub fn lease(&self) -> Duration {
+        self.lease
+    }
+
+    pub fn participation(&self) -> &Participation {
+        &self.participation
+    }
+
+    pub fn quiescence(&self) -> &Quiescence {
+        &self.quiescence
+    }
+
+    /// Whether the replica votes and campaigns.
+    pub fn is_voter(&self) -> bool {
+        self.participation.is_voter()
+    }
+
+    pub fn is_quarantined(&self) -> bool {
+        self.participation.is_quarantined()
+    }
+
+    /// Whether another replica differs from this one and no majority decides which is right.
+    pub fn is_disputed(&self) -> bool {
+        !self.differs_from.lock().is_empty()
+    }
+
+    pub fn differs_from(&self) -> BTreeSet<NodeId> {
+        self.differs_from.lock().clone()
+    }
+
+    /// Returns whether that is a change.
+    pub fn set_differs_from(&self, others: &BTreeSet<NodeId>) -> bool {
+        std::mem::replace(&mut *self.differs_from.lock(), others.clone()) != *others
+    }
+
+    /// Whether a current leader's entry replaces one that this replica has applied. openraft would acknowledge
+    /// it unchecked, because it assumes that committed entries are the same everywhere.
+    pub fn contradicts_applied(&self, leader: &Vote, entry: LogId) -> bool {
+        let applied = self.reader.checksum().applied;
+        applied.is_some_and(|applied| entry.index <= applied.index && entry.leader_id > applied.leader_id)
+            && self.log.vote().is_none_or(|own| own.leader_id <= leader.leader_id)
+    }
+
+    /// A copy of openraft's newest metrics.
+    pub fn raft_metrics(&self) -> RaftMetrics {
+        self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// openraft publishes a change of role a moment before its full metrics. A caller that read the latter at
+    /// once would see the old role and not be woken again. Waits until both agree; `false` if the replica has
+    /// stopped.
+    pub async fn await_full_metrics(&self, changes: &RoleChanges) -> bool {
+        let mut full = self.raft.metrics();
+        loop {
+            let agree = {
+                let (full, role) = (full.borrow_watched(), changes.borrow_watched());
+                full.state == role.state
+                    && full.current_leader == role.current_leader
+                    && full.vote == role.vote
+            };
+            if agree {
+                return true;
+            }
+            if full.changed().await.is_err() {
+                return false;
+            }
+        }
+    }
+
+    /// The epoch of this replica's own leadership, if it leads now.
+    pub fn leads(&self) -> Option<Epoch> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leads = metrics.state == ServerState::Leader && metrics.current_leader == Some(self.node.0);
+        leads.then_some(Epoch { term: metrics.current_term, node: self.node })
+    }
+
+    /// Whether it led when its role was last observed. Cheaper than [`Self::leads`].
+    pub fn led_when_observed(&self) -> bool {
+        self.leadership.has_begun()
+    }
+
+    /// Opens or closes the leader scope to match the role. `None` if the replica does not lead, or is
+    /// transferring its leadership.
+    pub fn leader_scope(&self) -> Option<LeaderScope> {
+        self.leadership.observe(|| self.leads())
+    }
+
+    /// Ends the leader scope of a replica that has stopped.
+    pub fn close_leader_scope(&self) {
+        self.leadership.observe(|| None);
+    }
+
+    /// Whether the last applied entry is one that this replica proposed as the leader of `term`.
+    pub fn has_applied_entry_of(&self, metrics: &RaftMetrics, term: u64) -> bool {
+        let last = metrics.last_applied.as_ref().map(|id| id.committed_leader_id());
+        last.is_some_and(|last| last.term == term && last.node_id == self.node.0)
+    }
+
+    /// Waits until this leader has applied its first entry, and with it all that earlier leaders committed.
+    /// Returns `false` if it does not lead, or no longer does.
+    pub async fn has_caught_up(&self) -> bool {
+        let Some(Epoch { term, .. }) = self.leads() else { return false };
+        let over =
+            |metrics: &RaftMetrics| metrics.state != ServerState::Leader || metrics.current_term != term;
+        let known = |metrics: &RaftMetrics| over(metrics) || self.has_applied_entry_of(metrics, term);
+        let known = self.raft.wait(None).metrics(known, "the leader's first entry is applied").await;
+        known.is_ok_and(|metrics| !over(&metrics))
+    }
+
+    /// The lag of a follower that has responded to this leader, as (entries, bytes). The bytes are `None` if
+    /// the follower needs a snapshot.
+    pub fn lag_of(&self, metrics: &RaftMetrics, node: NodeId) -> Option<(u64, Option<u64>)> {
+        let matched = self.traffic.matched(metrics, node, &self.log)?;
+        let last = metrics.last_log_index.unwrap_or(0);
+        let held = metrics.purged.is_none_or(|purged| purged.index() <= matched);
+        Some((last.saturating_sub(matched), held.then(|| self.log.bytes_after(Some(matched)))))
+    }
+
+    /// Whether a request to a follower is unsent or in flight.
+    pub fn awaits_followers(&self) -> bool {
+        self.traffic.unanswered.any()
+    }
+
+    /// Purges the log up to `index`, even if a slow follower then needs a snapshot. openraft alone keeps entries
+    /// for as long as it is sending them.
+    pub async fn force_purge(&self, index: u64) -> Result<(), Fatal<TypeConfig>> {
+        self.raft.trigger().purge_log(index).await?;
+        self.traffic.without_room.store(index, Ordering::Release);
+        Ok(())
+    }
+
+    /// Names the leader or, if there is none, the candidate that this replica voted for.
+    fn not_leader(&self, forward: &ForwardToLeader<TypeConfig>) -> NotLeader {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let candidate = (!metrics.vote.committed).then_some(metrics.vote.leader_id.node_id);
+        let other = candidate.filter(|candidate| *candidate != self.node.0);
+        NotLeader { leader: forward.leader_id.or(other), term: metrics.current_term }
+    }
+
+    /// Redirects a request to the leader, unless that is this replica.
+    pub fn other_leader(&self) -> NotLeader {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.current_leader.filter(|leader| *leader != self.node.0);
+        NotLeader { leader, term: metrics.current_term }
+    }
+
+    /// Turns a request away without naming a leader.
+    pub fn unknown_leader(&self) -> NotLeader {
+        NotLeader { leader: None, term: self.raft.metrics().borrow_watched().current_term }
+    }
+}
+
+/// The role by the name that gateways and metrics use.
+pub fn role_of(metrics: &RaftMetrics) -> Role {
+    match metrics.state {
+        _ if metrics.running_state.is_err() => Role::Inactive,
+        ServerState::Leader => Role::Leader,
+        ServerState::Candidate => Role::Candidate,
+        ServerState::Follower | ServerState::Learner => Role::Follower,
+        ServerState::Shutdown => Role::Inactive,
+    }
+}
+
+pub fn refused(reason: Reason, detail: impl Into<String>) -> Refused {
+    Refused { reason: reason as i32, detail: detail.into() }
+}

@@ -1,0 +1,139 @@
+//! Confirms leadership before a linearizable read: from the lease, or by asking a majority (ReadIndex).
+
+use std::time::Duration;
+
+use evenkeel_protocol::internal::v1::{NotLeader, Refused, refused::Reason};
+use evenkeel_raft_storage::TypeConfig;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
+use openraft::{Instant as _, ReadPolicy, ServerState};
+
+use super::{RaftMetrics, Replica, refused};
+use crate::clock;
+
+/// The last of this many equal parts of a lease is not relied on.
+const LEASE_PARTS: u32 = 8;
+/// How many leases a read waits for a majority, or for a full WAL queue, before it is sent elsewhere.
+const READ_LEASES: u32 = 2;
+/// The longest that a read waits for committed entries to be applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a leader relies on an acknowledgement. Followers measure the lease by their own clocks, which may
+/// run faster, and a proposal has to arrive before it ends.
+pub(super) fn reliable_lease(lease: Duration) -> Duration {
+    lease - lease / LEASE_PARTS
+}
+
+/// The age of the newest request that a majority has acknowledged.
+pub(super) fn quorum_ack_age(metrics: &RaftMetrics) -> Option<Duration> {
+    metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed())
+}
+
+/// Why a read was not served here.
+#[derive(Debug)]
+pub enum ReadRefusal {
+    NotLeader(NotLeader),
+    Refused(Refused),
+}
+
+impl Replica {
+    /// Returns once this replica may serve a linearizable read from its state machine.
+    pub async fn confirm_leadership(&self) -> Result<(), ReadRefusal> {
+        let began = clock::now();
+        let mut confirmed = std::pin::pin!(self.confirm());
+        loop {
+            match tokio::time::timeout(self.lease * READ_LEASES, confirmed.as_mut()).await {
+                Ok(confirmed) => return confirmed,
+                // A majority responds, so the read only waits for committed entries to be applied.
+                Err(_) if clock::now() - began < APPLY_TIMEOUT && self.has_recent_quorum_ack() => {}
+                Err(_) => return Err(ReadRefusal::NotLeader(self.unknown_leader())),
+            }
+        }
+    }
+
+    /// Whether a majority has acknowledged this leader within the lease. openraft's metrics lag, so this may be
+    /// `false` for a moment longer.
+    pub(super) fn has_recent_quorum_ack(&self) -> bool {
+        let age = quorum_ack_age(&self.raft.metrics().borrow_watched());
+        age.is_some_and(|age| age < reliable_lease(self.lease))
+    }
+
+    async fn confirm(&self) -> Result<(), ReadRefusal> {
+        let open = self.gate.try_pass();
+        let term = self.raft.metrics().borrow_watched().current_term;
+        let may_use_lease = self.lease_reads && open.is_some() && !self.gate.is_lease_void(term);
+        #[cfg(feature = "known-bugs")]
+        if self.leads().is_some() && evenkeel_raft_storage::known_bugs::KnownBug::ServeExpiredLease.is_awake()
+        {
+            return Ok(());
+        }
+        if may_use_lease {
+            self.quiescence.unquiesce();
+            if self.metrics_show_lease() {
+                return Ok(());
+            }
+        }
+        if self.must_step_down() {
+            // Followers that were asked would keep following this leader.
+            return Err(ReadRefusal::NotLeader(self.unknown_leader()));
+        }
+        self.await_election().await;
+        if may_use_lease && self.confirm_by_lease().await? {
+            return Ok(());
+        }
+        drop(open);
+        self.confirm_by_quorum().await
+    }
+
+    /// The fast path, without a message to openraft. Whatever earlier leaders acknowledged precedes the first
+    /// entry of this term, and this leader has applied whatever it acknowledged itself.
+    fn metrics_show_lease(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.state == ServerState::Leader
+            && self.has_applied_entry_of(&metrics, metrics.current_term)
+            // Checked last, so that the time spent on the other checks counts.
+            && quorum_ack_age(&metrics).is_some_and(|age| age < self.lease_for_reads())
+    }
+
+    /// Like `ReadPolicy::LeaseRead`, which would rely on the whole lease. `false` if the lease has expired.
+    async fn confirm_by_lease(&self) -> Result<bool, ReadRefusal> {
+        let relied_on = self.lease_for_reads();
+        let by_lease = LinearizerOption::new(Some(relied_on), false).with_wait_timeout(Duration::ZERO);
+        match self.raft.ensure_linearizable(by_lease).await {
+            Ok(_) => Ok(relied_on <= self.lease_for_reads()),
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Ok(false),
+            Err(error) => Err(self.read_refusal(error)),
+        }
+    }
+
+    async fn confirm_by_quorum(&self) -> Result<(), ReadRefusal> {
+        self.quiescence.unquiesce();
+        let _awaited = self.traffic.awaited.one();
+        // A follower responds only once all that it has received is durable, which may take longer than a lease.
+        let by_quorum =
+            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.lease * READ_LEASES);
+        self.raft.ensure_linearizable(by_quorum).await.map_err(|error| self.read_refusal(error))?;
+        self.metrics.read_confirmed();
+        Ok(())
+    }
+
+    /// The shortest lease of all replicas, after which one may help to elect another leader. Zero until all
+    /// leases are known.
+    fn lease_for_reads(&self) -> Duration {
+        reliable_lease(self.peers.iter().map(|peer| peer.lease()).fold(self.lease, Duration::min))
+    }
+
+    fn read_refusal(&self, error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> ReadRefusal {
+        match error {
+            RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => {
+                ReadRefusal::NotLeader(self.not_leader(&to))
+            }
+            RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
+                ReadRefusal::NotLeader(self.unknown_leader())
+            }
+            RaftError::Fatal(fatal) => ReadRefusal::Refused(refused(Reason::Stopped, fatal.to_string())),
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Opens one replica's storage and starts its Raft instance.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use evenkeel_cluster::ReplicaSet;
+use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_raft_storage::types::raft::{CommittedLeaderId, Entry, LogId};
+use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, SharedLog, StateStore};
+use openraft::entry::RaftEntry;
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
+use openraft::{EntryPayload, Membership, RaftLogReader, SnapshotPolicy};
+use parking_lot::Mutex;
+
+use super::leader_scope::Leadership;
+use super::participation::{Participation, Stage};
+use super::quiescence::Quiescence;
+use super::reads::reliable_lease;
+use super::{Raft, Replica};
+use crate::clock;
+use crate::config::Options;
+use crate::error::BrokerError;
+use crate::metric_definitions::ReplicaMetrics;
+use crate::replication::network::{Network, Traffic};
+use crate::replication::peer::Peers;
+use crate::replication::snapshot_transfer::Turns;
+
+/// Entries in one append request; the WAL's reads bound their bytes.
+const APPEND_ENTRIES_MAX: u64 = 1_024;
+/// A snapshot must arrive and be installed within this time.
+const SNAPSHOT_TIMEOUT_MS: u64 = 120_000;
+
+/// What all replicas of a broker share.
+pub struct Host {
+    node: NodeId,
+    config: Arc<openraft::Config>,
+    lease: Duration,
+    lease_reads: bool,
+    log: SharedLog,
+    store: StateStore,
+    peers: Peers,
+    snapshot_permits: Turns,
+}
+
+/// The storage of a replica that does not run yet.
+pub struct Stored {
+    pub replica_set: ReplicaSet,
+    pub log: GroupLog,
+    pub reader: PartitionReader,
+    state_machine: PartitionStateMachine,
+}
+
+impl Stored {
+    pub fn partition(&self) -> PartitionId {
+        PartitionId(self.log.group_id())
+    }
+
+    /// Whether it has no hard state: neither a vote nor an entry.
+    pub fn is_empty(&self) -> bool {
+        self.log.vote().is_none() && self.log.state().last_log_id.is_none()
+    }
+}
+
+impl Host {
+    pub fn new(options: &Options, log: SharedLog, store: StateStore, peers: Peers) -> Self {
+        Self {
+            node: NodeId(options.cluster.node_id),
+            config: raft_config(options),
+            lease: options.raft.lease,
+            lease_reads: options.raft.lease_reads,
+            log,
+            store,
+            peers,
+            snapshot_permits: Turns::default(),
+        }
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Opens a replica's storage without changing it.
+    pub fn open(&self, partition: PartitionId, replica_set: ReplicaSet) -> Result<Stored, BrokerError> {
+        assert!(replica_set.contains(self.node), "partition {partition} has no replica on this broker");
+        let (state_machine, reader) = self.store.partition(partition.0)?;
+        Ok(Stored { replica_set, log: self.log.group(partition.0), reader, state_machine })
+    }
+
+    /// Starts a replica as a follower. It campaigns only when a driver tells it to.
+    pub async fn start(&self, stored: Stored, stage: Stage) -> Result<Replica, BrokerError> {
+        let partition = stored.partition();
+        let Stored { replica_set, mut log, reader, mut state_machine } = stored;
+        let bootstrapped = bootstrap(&mut log, &replica_set).await;
+        bootstrapped.map_err(|source| BrokerError::Bootstrap { partition: partition.0, source })?;
+        let purged = purge_replaced(&mut log, &mut state_machine).await;
+        purged.map_err(|error| BrokerError::LogFailed(error.to_string()))?;
+        let traffic = Traffic::default();
+        let network = Network {
+            group: partition.0,
+            me: self.node,
+            peers: self.peers.clone(),
+            traffic: traffic.clone(),
+            log: log.clone(),
+            snapshot_turns: self.snapshot_permits.clone(),
+        };
+        let raft = Raft::new(self.node.0, self.config.clone(), network, log.clone(), state_machine).await;
+        let raft = raft.map_err(|source| BrokerError::Raft { partition: partition.0, source })?;
+        let promised_until = log.vote().map(|_| clock::now() + self.lease);
+        Ok(Replica {
+            partition,
+            node: self.node,
+            peers: replica_set.nodes().filter_map(|node| self.peers.get(node).cloned()).collect(),
+            replica_set,
+            raft,
+            log,
+            reader,
+            traffic,
+            metrics: ReplicaMetrics::new(partition.0),
+            commits: Mutex::default(),
+            participation: Participation::new(stage),
+            differs_from: Mutex::default(),
+            is_new: promised_until.is_none(),
+            promised_until: Mutex::new(promised_until),
+            votes_awaiting_fsync: Default::default(),
+            lease: self.lease,
+            lease_reads: self.lease_reads,
+            leadership: Leadership::new(partition),
+            quiescence: Quiescence::new(clock::now()),
+            batcher: Default::default(),
+            gate: Default::default(),
+            penalties: Mutex::default(),
+            is_ineligible: AtomicBool::new(false),
+            stalled_at: AtomicU64::new(u64::MAX),
+        })
+    }
+}
+
+impl Replica {
+    /// The voters that the partition's own log names.
+    pub async fn stored_voters(&self) -> Result<Vec<NodeId>, BrokerError> {
+        let read = self.raft.with_raft_state(|state| {
+            state.membership_state.effective().voter_ids().map(NodeId).collect::<Vec<_>>()
+        });
+        read.await.map_err(|source| BrokerError::Raft { partition: self.partition.0, source })
+    }
+}
+
+fn raft_config(options: &Options) -> Arc<openraft::Config> {
+    let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+    let lease = ms(options.raft.lease);
+    Arc::new(openraft::Config {
+        cluster_name: options.cluster.id.clone(),
+        // How long openraft waits for the response to a heartbeat: one that proves a lease must count,
+        // however far away the follower is. The ticker decides how often heartbeats are sent.
+        heartbeat_interval: ms(reliable_lease(options.raft.lease)),
+        heartbeat_min_interval: None,
+        // openraft uses the maximum as the leader's lease. All replicas share it, and our elector accounts
+        // for their ranks.
+        election_timeout_min: lease.saturating_sub(1).max(1),
+        election_timeout_max: lease,
+        enable_elect: false,
+        // One ticker serves all replicas.
+        enable_tick: false,
+        enable_leader_restore: Some(false),
+        // Memberships never change, so no replica needs a task that waits for its removal.
+        removed_leader_step_down: openraft::StepDownPolicy::Never,
+        // A recovering replica lacks entries that it had acknowledged. It tells its leader, but a late response
+        // can restore the leader's old match index, so the leader may have to probe again more than once.
+        allow_log_reversion: Some(true),
+        max_payload_entries: APPEND_ENTRIES_MAX,
+        install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.raft.snapshot_after_entries),
+        max_in_snapshot_log_to_keep: options.raft.log_entries_kept,
+        replication_lag_threshold: options.raft.snapshot_after_entries.saturating_mul(2),
+        purge_batch_size: 256,
+        // Preallocation for statistics that openraft keeps only with a feature that is off here; 144 KiB by default.
+        log_stage_capacity: Some(1),
+        ..Default::default()
+    })
+}
+
+/// Gives an empty log its first entry, the membership. Every replica writes the same one, so any of them can
+/// campaign or vote from its first start. openraft's `initialize` writes it on one replica only: if that one died
+/// between its first vote and its first append, the others could neither be initialized nor campaign.
+async fn bootstrap(log: &mut GroupLog, replica_set: &ReplicaSet) -> std::io::Result<()> {
+    if log.get_log_state().await?.last_log_id.is_some() || log.read_vote().await?.is_some() {
+        return Ok(());
+    }
+    let voters: BTreeSet<u64> = replica_set.nodes().map(|node| node.0).collect();
+    let membership = Membership::new_with_defaults(vec![voters], []);
+    let nobody = CommittedLeaderId { term: 0, node_id: 0 };
+    let entry = Entry::new(LogId::new(nobody, 0), EntryPayload::Membership(membership));
+    log.blocking_append([entry]).await.map_err(std::io::Error::other)
+}
+
+/// A crash may have left the state ahead of the log: see [`GroupLog::continue_after`].
+async fn purge_replaced(log: &mut GroupLog, state: &mut PartitionStateMachine) -> std::io::Result<()> {
+    let (Some(applied), _) = state.applied_state().await? else { return Ok(()) };
+    log.continue_after(applied).await
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_raft_storage::faulty_disk::FaultyDisk;
+    use evenkeel_raft_storage::{LogOptions, SimulatedState, StoreOptions};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_log_behind_the_state_continues_after_it() {
+        let mut log = SharedLog::open(Arc::new(FaultyDisk::new()), LogOptions::new("/log")).unwrap().group(1);
+        let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
+        let (mut state, _) = store.partition(1).unwrap();
+        let entry = |term, index| {
+            Entry::new(LogId::new(CommittedLeaderId { term, node_id: 0 }, index), EntryPayload::Blank)
+        };
+        // From a leader that won after the snapshot's last entry was written, and before it was committed.
+        log.blocking_append([entry(5, 0), entry(5, 1)]).await.unwrap();
+        state.apply(futures::stream::iter([Ok((entry(4, 7), None))])).await.unwrap();
+        purge_replaced(&mut log, &mut state).await.unwrap();
+        log.blocking_append([entry(6, 8)]).await.unwrap();
+        purge_replaced(&mut log, &mut state).await.unwrap();
+        assert_eq!(log.state().last_log_id, Some(entry(6, 8).log_id));
+    }
+
+    #[test]
+    fn a_heartbeat_counts_for_as_long_as_it_proves_a_lease() {
+        let options = Options::default();
+        let config = openraft::Config::clone(&raft_config(&options)).validate().unwrap();
+        let waits = Duration::from_millis(config.heartbeat_interval);
+        assert!(waits > options.raft.lease * 3 / 4 && waits < options.raft.lease, "{waits:?}");
+    }
+}

@@ -1,0 +1,80 @@
+//! A replica's part in elections, beyond what openraft tracks.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use evenkeel_cluster::FREEZE_MS_MAX;
+use evenkeel_raft_storage::types::raft::Vote;
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+
+use super::{RaftMetrics, Replica};
+use crate::clock;
+use crate::replication::network::Counted;
+
+impl Replica {
+    /// Campaigns with pre-vote, so that a replica that cannot win disturbs nobody.
+    pub async fn campaign(&self) {
+        self.metrics.election_began();
+        if let Err(fatal) = self.raft.trigger().elect(true).await {
+            tracing::warn!(partition = %self.partition, %fatal, "the replica cannot campaign: it has stopped");
+        }
+    }
+
+    /// While campaigns are not allowed, a pre-vote that succeeds does not make the replica a candidate.
+    pub fn allow_campaigns(&self, allow: bool) {
+        self.traffic.campaign_barred.store(!allow, Ordering::Release);
+    }
+
+    /// Makes requests to a candidate wait for its election. Gateways send them early, on the word of a replica
+    /// that has voted for this one.
+    pub(super) async fn await_election(&self) {
+        let is_decided = |metrics: &RaftMetrics| metrics.state != ServerState::Candidate;
+        if !is_decided(&self.raft.metrics().borrow_watched()) {
+            let timeout = Some(Duration::from_millis(FREEZE_MS_MAX));
+            // The caller's next request to openraft shows the result.
+            let _ = self.raft.wait(timeout).metrics(is_decided, "the election is decided").await;
+        }
+    }
+
+    /// Whether the replica had never voted when it started, so that it knows of no earlier leader.
+    pub fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// Whether a leader may still hold a lease from a response that this replica sent before it restarted.
+    pub fn may_have_promised(&self) -> bool {
+        self.promised_until.lock().is_some_and(|until| clock::now() < until)
+    }
+
+    /// The leader with this vote has given up its lease. With up to three replicas, no other leader can hold one
+    /// if this replica voted for that leader. With more, another might: a vote for an elected leader is not
+    /// synced, so this replica may have responded to a newer leader before it crashed.
+    pub fn release_promise(&self, leader: &Vote) {
+        if self.replica_set.size() <= 3 && self.log.given_vote().as_ref() == Some(leader) {
+            *self.promised_until.lock() = None;
+        }
+    }
+
+    /// Marks a vote as awaiting fsync until the guard is dropped.
+    pub fn begin_voting(&self) -> Counted {
+        self.votes_awaiting_fsync.one()
+    }
+
+    pub fn is_voting(&self) -> bool {
+        self.votes_awaiting_fsync.any()
+    }
+
+    /// Whether a vote or entries await fsync. Until then the replica cannot win, and openraft queues every
+    /// command: a campaign would run right afterwards and depose the leader that it has just helped to elect.
+    pub fn awaits_disk(&self) -> bool {
+        self.is_voting() || self.log.durable() < self.log.state().last_log_id
+    }
+
+    /// Whether the leader's broker responds to this one.
+    pub fn hears_leader(&self) -> bool {
+        let leader = self.raft.metrics().borrow_watched().current_leader;
+        let now = clock::now();
+        self.peers.iter().any(|peer| Some(peer.node.0) == leader && peer.answered(now, self.lease))
+    }
+}

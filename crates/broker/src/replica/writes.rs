@@ -1,0 +1,74 @@
+//! Proposes commands to openraft.
+
+use evenkeel_protocol::internal::v1::refused::Reason;
+/// The outcome of a write, or why there is none.
+pub use evenkeel_protocol::internal::v1::write_result::Result as WriteResponse;
+use evenkeel_raft_storage::Command;
+use futures::StreamExt;
+use openraft::ReadPolicy;
+use openraft::errors::ClientWriteError;
+
+use super::{Replica, refused};
+
+impl Replica {
+    /// Proposes commands in order, and responds to each in the same order once it is applied. Waits at the gate
+    /// during a transfer.
+    pub async fn write(&self, commands: Vec<Command>, mut respond: impl FnMut(WriteResponse)) {
+        let total = commands.len();
+        if self.must_step_down() || self.waits_for_disks() {
+            // Followers that received entries would keep following this leader.
+            (0..total).for_each(|_| respond(WriteResponse::NotLeader(self.unknown_leader())));
+            return;
+        }
+        let _active = self.quiescence.begin_write();
+        if self.has_lapsed_lease() {
+            // Boxed because the future takes kilobytes, and few writes need it.
+            Box::pin(self.renew_lease()).await;
+        }
+        let _open = self.gate.pass().await;
+        let mut results = match self.raft.client_write_many(commands).await {
+            // A replica that stops ends the stream early, and openraft's stream must not be polled after its end.
+            Ok(results) => results.fuse(),
+            Err(fatal) => {
+                // openraft received nothing, so nothing was written.
+                let stopped = refused(Reason::Stopped, fatal.to_string());
+                (0..total).for_each(|_| respond(WriteResponse::Refused(stopped.clone())));
+                return;
+            }
+        };
+        for _ in 0..total {
+            respond(match results.next().await {
+                Some(Ok(Ok(response))) => WriteResponse::Outcome(response.response),
+                Some(Ok(Err(ClientWriteError::ForwardToLeader(to)))) => {
+                    WriteResponse::NotLeader(self.not_leader(&to))
+                }
+                Some(Ok(Err(error))) => unknown_outcome(error.to_string()),
+                Some(Err(fatal)) => unknown_outcome(fatal.to_string()),
+                None => unknown_outcome("the replica stopped before it responded"),
+            });
+        }
+    }
+
+    /// Whether no majority has responded within the lease. A leader that is cut off has been asking for long,
+    /// and its requests should go elsewhere without another wait.
+    fn has_lapsed_lease(&self) -> bool {
+        self.replica_set.size() > 1 && !self.has_recent_quorum_ack() && !self.is_cut_off()
+    }
+
+    /// openraft accepts proposals only from a leader that a majority has acknowledged within the lease. A new or
+    /// quiesced leader therefore asks first, which costs one round trip. The request goes to openraft because its
+    /// metrics lag: a replica that does not lead learns that at once. The proposal reports any failure.
+    async fn renew_lease(&self) {
+        self.await_election().await;
+        self.quiescence.unquiesce();
+        let _awaited = self.traffic.awaited.one();
+        // Unlike a read, a proposal need not wait until earlier entries are applied.
+        let confirmed = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
+        let _ = tokio::time::timeout(self.lease, confirmed).await;
+    }
+}
+
+/// The write may or may not take effect.
+pub(super) fn unknown_outcome(detail: impl Into<String>) -> WriteResponse {
+    WriteResponse::Refused(refused(Reason::UnknownOutcome, detail))
+}

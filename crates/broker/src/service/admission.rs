@@ -1,0 +1,141 @@
+//! Decides whether a gateway's request may reach a replica: limits on what is in flight, and the replica's state.
+
+use std::sync::Arc;
+
+use evenkeel_protocol::internal::v1::{self as pb, refused::Reason};
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
+use evenkeel_raft_storage::Command;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::registry::Registry;
+use crate::replica::{ReadRefusal, Replica, refused};
+
+/// Bytes of commands that are proposed and not answered yet.
+pub const WRITES_BYTES_MAX: usize = 256 << 20;
+/// Gets and lists that are reading at once, or waiting for a thread to.
+pub const READS_MAX: usize = 4_096;
+/// This many more gets of records in memory: the others may all be waiting for a disk.
+const READS_AT_HAND_MAX: usize = 1_024;
+
+/// What may be under way at once; more is refused. What the cluster remembers about itself takes no room: it
+/// is small, and operators need it most when there is none.
+#[derive(Clone)]
+pub struct InFlightLimits {
+    writes: Arc<Semaphore>,
+    /// A permit for each byte.
+    write_bytes: Arc<Semaphore>,
+    reads: Arc<Semaphore>,
+    reads_at_hand: Arc<Semaphore>,
+}
+
+impl InFlightLimits {
+    /// For `writes_max` writes that are proposed and not answered.
+    pub fn new(writes_max: usize) -> Self {
+        Self {
+            writes: Arc::new(Semaphore::new(writes_max)),
+            write_bytes: Arc::new(Semaphore::new(WRITES_BYTES_MAX)),
+            reads: Arc::new(Semaphore::new(READS_MAX)),
+            reads_at_hand: Arc::new(Semaphore::new(READS_AT_HAND_MAX)),
+        }
+    }
+
+    /// Room for `count` reads of a partition, until it is dropped. If none is left, there still is some for
+    /// records in memory.
+    pub fn for_reads(
+        &self,
+        partition: u32,
+        count: usize,
+        are_at_hand: impl FnOnce() -> bool,
+    ) -> Result<Option<OwnedSemaphorePermit>, pb::Refused> {
+        if partition == SYSTEM_GROUP.0 {
+            return Ok(None);
+        }
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        let take = |room: &Arc<Semaphore>| Arc::clone(room).try_acquire_many_owned(count).ok();
+        let room = take(&self.reads).or_else(|| take(&self.reads_at_hand).filter(|_| are_at_hand()));
+        room.map(Some).ok_or_else(too_many_reads)
+    }
+
+    /// Room for the first of these writes to a partition, as many as fit, until it is dropped; and how many
+    /// those are.
+    pub fn for_writes(
+        &self,
+        partition: PartitionId,
+        commands: &[Command],
+    ) -> (usize, Option<[OwnedSemaphorePermit; 2]>) {
+        if partition == SYSTEM_GROUP {
+            return (commands.len(), None);
+        }
+        let take = |room: &Arc<Semaphore>, count: usize| {
+            Arc::clone(room).try_acquire_many_owned(u32::try_from(count).unwrap_or(u32::MAX)).ok()
+        };
+        let mut bytes: usize = commands.iter().map(|command| command.0.len()).sum();
+        for count in (1..=commands.len()).rev() {
+            if let Some(writes) = take(&self.writes, count)
+                && let Some(bytes) = take(&self.write_bytes, bytes)
+            {
+                return (count, Some([writes, bytes]));
+            }
+            bytes -= commands[count - 1].0.len();
+        }
+        (0, None)
+    }
+}
+
+pub fn too_many_reads() -> pb::Refused {
+    refused(Reason::Overloaded, format!("{READS_MAX} reads are under way already; retry later"))
+}
+
+pub fn unknown_partition(partition: u32) -> pb::Refused {
+    refused(Reason::UnknownPartition, format!("partition {partition} has no replica on this broker"))
+}
+
+/// The replica to read from, once it may answer.
+pub async fn readable(registry: &Registry, partition: u32, stale: bool) -> Result<Arc<Replica>, ReadRefusal> {
+    let replica = registry.get(partition);
+    let replica = replica.ok_or_else(|| ReadRefusal::Refused(unknown_partition(partition)))?;
+    if !stale {
+        replica.confirm_leadership().await?;
+    } else if replica.is_quarantined() || replica.is_disputed() && replica.leads().is_none() {
+        let detail = format!("this broker's replica of partition {partition} differs from the others");
+        return Err(ReadRefusal::Refused(refused(Reason::Stopped, detail)));
+    } else if !replica.is_voter() {
+        // Stale means old, not empty: another replica has more.
+        let detail = format!("partition {partition} is being rebuilt on this broker");
+        return Err(ReadRefusal::Refused(refused(Reason::Stopped, detail)));
+    }
+    Ok(replica)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn as_many_writes_get_in_as_fit_by_number_and_by_size() {
+        let commands = [1, 2, 3, 4].map(|bytes| Command(vec![0; bytes << 20].into()));
+        for (writes_max, mib_taken, fit) in [(9, 0, 4), (3, 0, 3), (9, 247, 3), (9, 252, 2), (0, 0, 0)] {
+            let room = InFlightLimits::new(writes_max);
+            let _taken = room.write_bytes.try_acquire_many(mib_taken << 20).unwrap();
+            let (admitted, taken) = room.for_writes(PartitionId(1), &commands);
+            assert_eq!(admitted, fit);
+            assert_eq!(room.writes.available_permits(), writes_max - fit);
+            drop(taken);
+            assert_eq!(room.writes.available_permits(), writes_max);
+        }
+    }
+
+    #[test]
+    fn what_the_cluster_remembers_about_itself_gets_in_when_nothing_else_does() {
+        let room = InFlightLimits::new(1);
+        let commands = [Command(vec![1; 10].into()), Command(vec![2; 10].into())];
+        let (admitted, _taken) = room.for_writes(PartitionId(1), &commands);
+        assert_eq!(admitted, 1);
+        assert_eq!(room.for_writes(PartitionId(2), &commands).0, 0);
+        assert_eq!(room.for_writes(SYSTEM_GROUP, &commands).0, 2);
+
+        let _taken = room.for_reads(1, READS_MAX, || false).unwrap();
+        assert_eq!(room.for_reads(2, 1, || false).unwrap_err().reason(), Reason::Overloaded);
+        assert!(room.for_reads(SYSTEM_GROUP.0, 1, || false).is_ok());
+    }
+}

@@ -1,0 +1,215 @@
+//! What gateways ask of a broker: writes, reads, watches, status and step-down.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_protocol::internal::v1::{broker_server, refused::Reason};
+use evenkeel_protocol::{NodeId, v1};
+use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::admission::{InFlightLimits, readable, unknown_partition};
+use super::writes::Writer;
+use super::{gets, watches};
+use crate::change_feed::ChangeFeeds;
+use crate::disk::free_space::FreeSpace;
+use crate::election::drained::Drained;
+use crate::export::exporter::Exporting;
+use crate::identity::LocalIdentity;
+use crate::registry::Registry;
+use crate::replica::proposal_permits::ProposalPermits;
+use crate::replica::{ReadRefusal, Replica, refused};
+use crate::status::{Published, StatusHub};
+use crate::transfer::step_down::{Purpose, Transfers};
+
+const LIST_RECORDS_MAX: u32 = 1_000;
+const LIST_BYTES_MAX: u64 = 4 << 20;
+
+pub struct BrokerService {
+    pub registry: Registry,
+    pub transfers: Transfers,
+    pub status: StatusHub,
+    pub drained: Drained,
+    pub exporting: Exporting,
+    pub limits: InFlightLimits,
+    pub feeds: Arc<ChangeFeeds>,
+    pub proposal_permits: Arc<ProposalPermits>,
+    pub free_space: FreeSpace,
+    pub identity: LocalIdentity,
+}
+
+#[tonic::async_trait]
+impl broker_server::Broker for BrokerService {
+    type WriteStream = BoxStream<'static, Result<pb::WriteResultFrame, Status>>;
+    type GetsStream = BoxStream<'static, Result<pb::GetResponseFrame, Status>>;
+    type WatchStream = BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>;
+    type WatchStatusStream = BoxStream<'static, Result<pb::BrokerStatus, Status>>;
+
+    async fn write(
+        &self,
+        request: Request<Streaming<pb::WriteFrame>>,
+    ) -> Result<Response<Self::WriteStream>, Status> {
+        let (registry, limits) = (self.registry.clone(), self.limits.clone());
+        let writer = Writer {
+            registry,
+            limits,
+            permits: self.proposal_permits.clone(),
+            free_space: self.free_space.clone(),
+        };
+        Ok(Response::new(writer.serve(request.into_inner())))
+    }
+
+    async fn get(
+        &self,
+        request: Request<pb::BrokerGetRequest>,
+    ) -> Result<Response<pb::BrokerGetResponse>, Status> {
+        use pb::broker_get_response::Result as R;
+        let request = request.into_inner();
+        let result = match self.readable(request.partition_id, request.stale).await {
+            Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
+            Err(ReadRefusal::Refused(r)) => R::Refused(r),
+            Ok((replica, _room)) => match get(&replica, request.key).await {
+                Ok(record) => R::Found(pb::Found { record }),
+                Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
+            },
+        };
+        Ok(Response::new(pb::BrokerGetResponse { result: Some(result) }))
+    }
+
+    async fn gets(
+        &self,
+        request: Request<Streaming<pb::GetFrame>>,
+    ) -> Result<Response<Self::GetsStream>, Status> {
+        Ok(Response::new(gets::serve(self.registry.clone(), self.limits.clone(), request.into_inner())))
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::BrokerListRequest>,
+    ) -> Result<Response<pb::BrokerListResponse>, Status> {
+        use pb::broker_list_response::Result as R;
+        let request = request.into_inner();
+        let result = match self.readable(request.partition_id, request.stale).await {
+            Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
+            Err(ReadRefusal::Refused(r)) => R::Refused(r),
+            Ok((replica, _room)) => match list(&replica, request).await {
+                Ok(ListPage { records, more, position }) => {
+                    R::Page(pb::Page { records, more, position: Some(position) })
+                }
+                Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
+            },
+        };
+        Ok(Response::new(pb::BrokerListResponse { result: Some(result) }))
+    }
+
+    async fn watch(
+        &self,
+        request: Request<pb::BrokerWatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let request = request.into_inner();
+        // A watch that is being opened takes no place from reads: thousands may wait for the same new leader.
+        let watched = readable(&self.registry, request.partition_id, false).await.and_then(|replica| {
+            let scope =
+                replica.leader_scope().ok_or_else(|| ReadRefusal::NotLeader(replica.other_leader()))?;
+            Ok((replica, scope))
+        });
+        Ok(watches::serve(&self.feeds, watched, request))
+    }
+
+    async fn watch_status(
+        &self,
+        request: Request<pb::WatchStatusRequest>,
+    ) -> Result<Response<Self::WatchStatusStream>, Status> {
+        let pb::WatchStatusRequest { probe_ms, partial } = request.into_inner();
+        // Gateways route by this status, so a stranger must not publish one before it has looked around.
+        self.identity.checked().await;
+        if probe_ms > 0 {
+            // As long as before a transfer, so that both find the same.
+            let patience = Duration::from_millis(probe_ms.into()).min(self.transfers.limits().probe);
+            let status = self.status.clone();
+            // The answer begins at once: a broker whose answer does not is presumed to hang.
+            let probed = async move { Ok(status.probed(patience).await) };
+            return Ok(Response::new(futures::stream::once(probed).boxed()));
+        }
+        let statuses = tokio_stream::wrappers::WatchStream::new(self.status.subscribe());
+        let told = statuses.scan(None::<Arc<Published>>, move |before, status| {
+            let told = match before {
+                Some(before) if partial => status.since(before),
+                _ => status.whole(),
+            };
+            *before = Some(status);
+            futures::future::ready(Some(Ok(told)))
+        });
+        Ok(Response::new(told.boxed()))
+    }
+
+    async fn step_down(
+        &self,
+        request: Request<pb::StepDownRequest>,
+    ) -> Result<Response<pb::StepDownResponse>, Status> {
+        let request = request.into_inner();
+        let Some(replica) = self.registry.get(request.partition_id) else {
+            let result = pb::step_down_response::Result::UnknownPartition as i32;
+            let detail = unknown_partition(request.partition_id).detail;
+            return Ok(Response::new(pb::StepDownResponse { result, detail, ..Default::default() }));
+        };
+        let purpose = Purpose::Plan(request.candidates.iter().copied().map(NodeId).collect());
+        let response = self.transfers.within(&request).step_down(&replica, request.term, purpose).await;
+        Ok(Response::new(response))
+    }
+
+    async fn set_drained(
+        &self,
+        request: Request<pb::SetDrainedRequest>,
+    ) -> Result<Response<pb::SetDrainedResponse>, Status> {
+        self.drained.set(request.into_inner().drained).await;
+        Ok(Response::new(pb::SetDrainedResponse {}))
+    }
+
+    async fn set_exporting(
+        &self,
+        request: Request<pb::SetExportingRequest>,
+    ) -> Result<Response<pb::SetExportingResponse>, Status> {
+        let pb::SetExportingRequest { paused, soft } = request.into_inner();
+        let phase = match (paused, soft) {
+            (false, _) => ExportingPhase::Exporting,
+            (true, true) => ExportingPhase::SoftPaused,
+            (true, false) => ExportingPhase::Paused,
+        };
+        let set = self.exporting.set(phase).await;
+        set.map_err(|error| Status::internal(format!("the data folder cannot be written: {error}")))?;
+        Ok(Response::new(pb::SetExportingResponse {}))
+    }
+}
+
+impl BrokerService {
+    /// The replica to read from, and room to do so.
+    async fn readable(
+        &self,
+        partition: u32,
+        stale: bool,
+    ) -> Result<(Arc<Replica>, Option<OwnedSemaphorePermit>), ReadRefusal> {
+        let room = self.limits.for_reads(partition, 1, || false).map_err(ReadRefusal::Refused)?;
+        let replica = readable(&self.registry, partition, stale).await?;
+        Ok((replica, room))
+    }
+}
+
+/// Off the runtime: this usually takes some microseconds, but the state database makes readers wait while it
+/// adds a table.
+async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<Option<v1::Record>> {
+    replica.reader().off_runtime(move |reader| reader.get(&key)).await?
+}
+
+async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> std::io::Result<ListPage> {
+    let limit = request.limit.clamp(1, LIST_RECORDS_MAX) as usize;
+    let bytes_max = request.bytes_max.clamp(1, LIST_BYTES_MAX) as usize;
+    let read = move |reader: &PartitionReader| {
+        reader.list_page(&request.prefix, &request.after_key, &request.before_key, limit, bytes_max)
+    };
+    replica.reader().off_runtime(read).await?
+}

@@ -1,0 +1,196 @@
+//! The port on which peers replicate and gateways send their requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_protocol::internal::v1::broker_server::BrokerServer;
+use evenkeel_protocol::internal::v1::handshake_server::HandshakeServer;
+use evenkeel_protocol::internal::v1::integrity_server::IntegrityServer;
+use evenkeel_protocol::internal::v1::raft_server::RaftServer;
+use evenkeel_protocol::{MESSAGE_BYTES_MAX, wire_version};
+use evenkeel_server::http::in_pieces;
+use evenkeel_server::traces::TraceLayer;
+use evenkeel_transport::{GrpcGuard, Guard, Need};
+use futures::Stream;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Server;
+use tonic::transport::server::Connected;
+use tower::util::MapResponseLayer;
+
+use super::broker::BrokerService;
+use super::integrity::IntegrityService;
+use crate::disk::layout::LayoutSeal;
+use crate::membership::handshake::Handshake;
+use crate::replication::snapshot_transfer::AT_ONCE_MAX;
+use crate::service::raft::RaftService;
+use crate::stop::Stop;
+
+/// Requests and watches on one connection: a client's watch takes one stream for each partition that is led
+/// here, and a gateway with many opens more connections.
+const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
+/// Requests that a gateway gave up while this broker was not running are no reason to end the connection,
+/// which carries everybody's writes.
+const RESET_STREAMS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize;
+/// How much may arrive on one stream before it is read. A snapshot fills this whenever the state database is
+/// behind.
+const STREAM_WINDOW_BYTES: u32 = 8 << 20;
+/// The same for all streams of a connection together: more than its snapshots fill, so that replication and
+/// votes do not wait for them.
+const CONNECTION_WINDOW_BYTES: u32 = (AT_ONCE_MAX as u32 + 2) * STREAM_WINDOW_BYTES;
+/// The most that others put into one HTTP/2 frame, since reading a frame costs two system calls. This much
+/// still leaves a connection at once.
+const FRAME_BYTES_MAX: u32 = 60 << 10;
+/// A peer that vanished is noticed within two of these.
+const KEEPALIVE: Duration = Duration::from_secs(5);
+
+/// Replication and handshakes are for brokers only, the rest of this port for gateways too.
+fn need(path: &str) -> Need {
+    let services = ["/evenkeel.internal.v1.Raft/", "/evenkeel.internal.v1.Handshake/"];
+    if services.iter().any(|service| path.starts_with(service)) { Need::Broker } else { Need::Nothing }
+}
+
+/// The names of gateways' reads in traces. Writes are named by their commands, and the other calls belong to
+/// no request.
+fn trace_name(_: &http::Method, uri: &http::Uri, _: &http::Extensions) -> Option<String> {
+    let call = uri.path().strip_prefix("/evenkeel.internal.v1.Broker/")?;
+    ["Get", "List"].contains(&call).then(|| format!("evenkeel.internal.v1.Broker/{call}"))
+}
+
+fn server() -> Server {
+    Server::builder()
+        .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
+        .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
+}
+
+pub struct Services {
+    pub raft: RaftService,
+    pub broker: BrokerService,
+    pub handshake: Arc<Handshake>,
+    pub integrity: IntegrityService,
+}
+
+pub async fn serve<I, C, E>(
+    incoming: I,
+    guard: Option<Arc<Guard>>,
+    layout: LayoutSeal,
+    Services { raft, broker, handshake, integrity }: Services,
+    mut stop: Stop,
+) -> Result<(), tonic::transport::Error>
+where
+    I: Stream<Item = Result<C, E>>,
+    C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    E: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let (identity, me) = (handshake.identity.clone(), handshake.identity.get().node);
+    let of_brokers = identity.clone();
+    let of_cluster = move |request| identity.check_gateway(wire_version::check(request, me)?);
+    let handshake = HandshakeServer::from_arc(handshake);
+    let raft = RaftServer::new(raft)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let broker = BrokerServer::new(broker)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let stopped = async move {
+        stop.requested().await;
+        // Long-lived streams would hold up a graceful stop for ever; their other ends reconnect elsewhere.
+    };
+    let serving = server()
+        .layer(TraceLayer::new(trace_name))
+        .layer(GrpcGuard::new(guard, need))
+        .layer(MapResponseLayer::new(in_pieces))
+        .add_service(InterceptedService::new(raft, move |request| {
+            of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)
+        }))
+        .add_service(InterceptedService::new(broker, of_cluster.clone()))
+        .add_service(InterceptedService::new(IntegrityServer::new(integrity), of_cluster))
+        .add_service(InterceptedService::new(handshake, move |request| wire_version::check(request, me)))
+        .serve_with_incoming(incoming);
+    tokio::select! {
+        served = serving => served,
+        () = stopped => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::task::{Context, Poll};
+
+    use evenkeel_protocol::internal::v1 as pb;
+    use evenkeel_protocol::internal::v1::raft_client::RaftClient;
+    use futures::future::BoxFuture;
+    use http_body_util::BodyExt;
+    use tokio::net::TcpListener;
+    use tokio::sync::Semaphore;
+    use tonic::body::Body;
+    use tonic::codegen::Service;
+    use tonic::server::NamedService;
+    use tonic::transport::Endpoint;
+    use tonic::transport::server::TcpIncoming;
+    use tonic::{Code, Status};
+
+    use super::*;
+
+    /// Reads nothing of any snapshot, and everything of all other calls.
+    #[derive(Clone)]
+    struct Behind;
+
+    impl NamedService for Behind {
+        const NAME: &'static str = "evenkeel.internal.v1.Raft";
+    }
+
+    impl Service<http::Request<Body>> for Behind {
+        type Response = http::Response<Body>;
+        type Error = Infallible;
+        type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+            Box::pin(async move {
+                if request.uri().path().ends_with("/InstallSnapshot") {
+                    let _unread = request;
+                    return std::future::pending().await;
+                }
+                request.into_body().collect().await.unwrap();
+                Ok(Status::unimplemented("read").into_http())
+            })
+        }
+    }
+
+    #[tokio::test]
+    async fn votes_arrive_while_snapshots_wait_to_be_read() {
+        const CHUNK_BYTES: u32 = 64 << 10;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(server().add_service(Behind).serve_with_incoming(TcpIncoming::from(listener)));
+        let mut client = RaftClient::new(Endpoint::from_shared(endpoint).unwrap().connect().await.unwrap());
+
+        let chunks_sent = Arc::new(Semaphore::new(0));
+        for _ in 0..AT_ONCE_MAX {
+            let (mut client, sent) = (client.clone(), chunks_sent.clone());
+            let chunks = futures::stream::repeat_with(move || {
+                sent.add_permits(1);
+                pb::SnapshotChunk { data: vec![0; CHUNK_BYTES as usize].into(), ..Default::default() }
+            });
+            tokio::spawn(async move { client.install_snapshot(chunks).await });
+        }
+        let as_many_as_fit = AT_ONCE_MAX as u32 * (STREAM_WINDOW_BYTES / CHUNK_BYTES);
+        let _all = chunks_sent.acquire_many(as_many_as_fit).await.unwrap();
+        for _ in 0..10 {
+            let vote = client.vote(pb::VoteRequest { group: 1, ..Default::default() });
+            let answer = tokio::time::timeout(Duration::from_secs(20), vote).await;
+            let answer = answer.expect("the vote waits for the snapshots");
+            assert_eq!(answer.unwrap_err().code(), Code::Unimplemented);
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The broker's monitoring port: metrics and health.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
+use evenkeel_raft_storage::DataDirectory;
+use evenkeel_server::http::{
+    Health, HostNames, IntentPolicy, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors,
+    with_intent_check,
+};
+use evenkeel_server::supervision::Progress;
+use evenkeel_transport::{Need, Role, Security};
+use metrics_exporter_prometheus::PrometheusHandle;
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::export::exporter::Exporting;
+use crate::membership::bootstrap::Bootstrap;
+use crate::metric_definitions;
+use crate::restart_risk::own_restart_risk;
+use crate::status::StatusHub;
+use crate::stop::Stop;
+
+const UPKEEP_MS: u64 = 5_000;
+/// The paths below `/actuator`.
+const ACTUATOR: [&str; 6] =
+    ["health", "prometheus", "partitions", "restart-risk", "exporting/pause", "exporting/resume"];
+
+#[derive(Clone)]
+struct Monitoring {
+    /// Set once the replicas run.
+    running: Arc<OnceLock<Running>>,
+    data: Arc<DataDirectory>,
+    prometheus: PrometheusHandle,
+    progress: Progress,
+    lag_bytes_max: u64,
+    /// Whether every replica has caught up at least once since this start.
+    recovered: Arc<AtomicBool>,
+}
+
+/// What is there once the replicas have started.
+#[derive(Clone)]
+pub struct Running {
+    pub status: StatusHub,
+    pub exporting: Exporting,
+    pub bootstrap: Bootstrap,
+    /// False while a new cluster is about to get its UUID and version.
+    pub handshake_settled: Arc<AtomicBool>,
+}
+
+/// The monitoring port; it serves until it is dropped or told to stop.
+pub struct MonitoringPort {
+    pub prometheus: PrometheusHandle,
+    running: Arc<OnceLock<Running>>,
+    server: JoinSet<()>,
+    stop: CancellationToken,
+}
+
+impl MonitoringPort {
+    /// Serves from now on. Until the replicas are known, all that it shows is that the broker is starting.
+    pub fn serve(
+        listener: TcpListener,
+        names: HostNames,
+        security: Security,
+        data: Arc<DataDirectory>,
+        prometheus: PrometheusHandle,
+        progress: Progress,
+        lag_bytes_max: u64,
+    ) -> Self {
+        let (running, stop) = (Arc::<OnceLock<_>>::default(), CancellationToken::new());
+        let state = Monitoring {
+            running: running.clone(),
+            data,
+            prometheus: prometheus.clone(),
+            progress,
+            lag_bytes_max,
+            recovered: Arc::default(),
+        };
+        let routes = Router::new()
+            .route("/actuator", get(async || actuator_links(&ACTUATOR)))
+            .route("/actuator/prometheus", get(metrics))
+            .route("/metrics", get(metrics))
+            .route("/actuator/restart-risk", get(restart_risk))
+            .route("/actuator/health", get(health))
+            .route("/actuator/health/liveness", get(liveness))
+            .route("/actuator/health/readiness", get(readiness))
+            .route("/actuator/health/startup", get(startup));
+        let routes = with_errors(
+            with_intent_check(
+                routes.merge(super::exporting::routes(running.clone())),
+                IntentPolicy::default(),
+            ),
+            error,
+        )
+        .with_state(state);
+        let mut server = JoinSet::new();
+        let stopped = stop.clone().cancelled_owned();
+        server.spawn(async move {
+            evenkeel_server::http::serve(
+                listener,
+                names,
+                security,
+                need,
+                LONG_BODIES_BYTES_MAX,
+                routes,
+                stopped,
+            )
+            .await;
+        });
+        Self { prometheus, running, server, stop }
+    }
+
+    /// From now on it reports on the replicas, which are running.
+    pub fn show(&self, running: Running) {
+        // Only the first call counts, and there is only one.
+        let _ = self.running.set(running);
+    }
+
+    /// Serves until `stop`, or until the server fails.
+    pub async fn until(mut self, mut stop: Stop) {
+        tokio::select! {
+            () = stop.requested() => self.stop.cancel(),
+            // It can only fail by a panic, which has been reported.
+            _ = self.server.join_next() => return,
+        }
+        let _ = self.server.join_next().await;
+    }
+}
+
+/// Probes have no credentials, and health reveals nothing worth hiding.
+fn need(method: &Method, path: &str) -> Need {
+    match *method {
+        Method::GET | Method::HEAD if path.starts_with("/actuator/health") => Need::Nothing,
+        Method::GET | Method::HEAD => Need::Role(Role::Read),
+        _ => Need::Role(Role::Operate),
+    }
+}
+
+/// Takes samples out of the histograms' queues, which grow for as long as nobody scrapes. With a thousand
+/// partitions that takes up to 10 ms, too long for a thread that serves requests.
+pub async fn run_upkeep(prometheus: PrometheusHandle) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(UPKEEP_MS)).await;
+        let prometheus = prometheus.clone();
+        // It can only fail by a panic, which has been reported.
+        let _ = tokio::task::spawn_blocking(move || prometheus.run_upkeep()).await;
+    }
+}
+
+async fn metrics(State(state): State<Monitoring>, uri: Uri) -> Response {
+    // Not on a thread that serves requests: a thousand partitions make megabytes of text and take a tenth of
+    // a second, and a disk may hang.
+    match tokio::task::spawn_blocking(move || state.scrape()).await {
+        Ok(text) => {
+            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
+        }
+        Err(failed) => problem(StatusCode::INTERNAL_SERVER_ERROR, &uri, format!("no metrics: {failed}")),
+    }
+}
+
+impl Monitoring {
+    /// All metrics as they are now. Takes a while.
+    fn scrape(&self) -> String {
+        if let Some(running) = self.running.get() {
+            running.status.refresh_gauges();
+            running.exporting.refresh_gauges(running.status.registry().iter());
+        }
+        // What cannot be learnt about the disk is shown as unknown.
+        metric_definitions::set_disk_gauges(self.data.disk_space().ok());
+        self.prometheus.run_upkeep();
+        self.prometheus.render()
+            + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
+    }
+}
+
+/// The answer to a request that only running replicas could serve.
+pub fn starting(uri: &Uri) -> Response {
+    let detail = "the broker still replays its log; ask again when /actuator/health/startup is UP";
+    problem(StatusCode::SERVICE_UNAVAILABLE, uri, detail.to_owned())
+}
+
+/// Answers 200 whether a restart is safe or not: the body's `safe` says which.
+async fn restart_risk(State(state): State<Monitoring>, uri: Uri) -> Response {
+    let Some(Running { status, .. }) = state.running.get() else { return starting(&uri) };
+    match own_restart_risk(status, status.peers(), state.lag_bytes_max).await {
+        Ok(risk) => axum::Json(risk).into_response(),
+        Err(unknown) => problem(StatusCode::SERVICE_UNAVAILABLE, &uri, unknown.to_string()),
+    }
+}
+
+/// This broker's own health: none of it depends on a quorum.
+async fn health(State(state): State<Monitoring>) -> Health {
+    state.with_replicas(state.with_lifecycle(state.with_log(state.with_progress(Health::root()))))
+}
+
+/// Whether this process makes progress: if not, only a restart helps.
+async fn liveness(State(state): State<Monitoring>) -> Health {
+    state.with_progress(Health::group())
+}
+
+/// Whether each replica can serve, or say who can, and has caught up since the start. So whoever takes
+/// brokers down one at a time waits until this one is back in every partition and can be relied on there.
+async fn readiness(State(state): State<Monitoring>) -> Health {
+    let recovered = state.has_recovered().await;
+    let health = state.with_partitions(state.with_lifecycle(state.with_log(Health::group())));
+    let awaited = state.running.get().map(|running| running.bootstrap.awaited()).unwrap_or_default();
+    let settled =
+        state.running.get().is_some_and(|running| running.handshake_settled.load(Ordering::Relaxed));
+    let health = health.with("handshake", settled, json!({ "settled": settled }));
+    health.with("recovery", recovered, json!({ "caughtUp": recovered, "awaitedBrokers": awaited }))
+}
+
+/// Whether the log is replayed.
+async fn startup(State(state): State<Monitoring>) -> Health {
+    state.with_log(Health::group())
+}
+
+impl Monitoring {
+    /// Asks the other brokers until it has. Lag that appears later is not due to a restart, and comes and
+    /// goes with the load.
+    async fn has_recovered(&self) -> bool {
+        let Some(Running { status, .. }) = self.running.get() else { return false };
+        if !self.recovered.load(Ordering::Relaxed) {
+            let risk = own_restart_risk(status, status.peers(), self.lag_bytes_max).await;
+            self.recovered.fetch_or(risk.is_ok_and(|risk| risk.recovered), Ordering::Relaxed);
+        }
+        self.recovered.load(Ordering::Relaxed)
+    }
+
+    fn with_progress(&self, health: Health) -> Health {
+        let silence = self.progress.silence();
+        health.with("progress", self.progress.is_alive(), json!({ "secondsSinceBeat": silence.as_secs() }))
+    }
+
+    fn with_log(&self, health: Health) -> Health {
+        let replayed = self.progress.has_started();
+        health.with("log", replayed, json!({ "replayed": replayed }))
+    }
+
+    fn with_lifecycle(&self, health: Health) -> Health {
+        let stopping =
+            self.running.get().is_some_and(|running| running.status.subscribe().borrow().head.draining);
+        health.with("lifecycle", !stopping, json!({ "stopping": stopping }))
+    }
+
+    /// How many replicas there are, how many have stopped, and how many know no leader.
+    fn replicas(&self) -> (usize, usize, usize) {
+        let Some(running) = self.running.get() else { return (0, 0, 0) };
+        let status = running.status.subscribe().borrow().clone();
+        // A leader that takes no writes still serves reads.
+        let others = || status.replicas().filter(|r| r.role() != ReplicaRole::Leader);
+        let count = |wanted| others().filter(|r| r.health() == wanted).count();
+        (status.replicas().count(), count(ReplicaHealth::Dead), count(ReplicaHealth::Unhealthy))
+    }
+
+    fn with_replicas(&self, health: Health) -> Health {
+        let (total, dead, leaderless) = self.replicas();
+        let details = json!({ "total": total, "dead": dead, "withoutLeader": leaderless });
+        health.with("replicas", dead == 0, details)
+    }
+
+    fn with_partitions(&self, health: Health) -> Health {
+        let (total, dead, leaderless) = self.replicas();
+        let details = json!({ "total": total, "dead": dead, "withoutLeader": leaderless });
+        health.with("partitions", dead + leaderless == 0, details)
+    }
+}
+
+/// Tells callers that look here for something only gateways serve where to find it.
+fn error(status: StatusCode, uri: &Uri, detail: String) -> Response {
+    let detail = match status {
+        StatusCode::NOT_FOUND => format!(
+            "{detail}: GET /actuator lists what a broker serves here; rebalance at the gateway's monitoring port"
+        ),
+        _ => detail,
+    };
+    problem(status, uri, detail)
+}

@@ -1,0 +1,254 @@
+//! Watches: a partition's changes to a gateway, for as long as this broker leads it.
+//!
+//! A write wakes those who watch its key, and is read once for all of them
+//! ([`crate::change_feed`]). Each watch has a few messages in memory; a gateway that does not take
+//! them stops the reading of changes, not the partition.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_protocol::internal::v1::broker_watch_response::Result as R;
+use evenkeel_protocol::internal::v1::refused::Reason;
+use evenkeel_protocol::{Position, v1};
+use evenkeel_raft_storage::{Changes, ChangesError, PartitionReader};
+use evenkeel_server::http::{LargeMessage, Share, sharing};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use tonic::{Response, Status};
+
+use crate::change_feed::{ChangeFeeds, EVENT_BYTES, Subscription, detach, size};
+use crate::replica::leader_scope::LeaderScope;
+use crate::replica::{ReadRefusal, Replica, refused};
+
+/// Messages of one watch in memory: one waits, one is being encoded, one is on its way.
+const MESSAGES_MAX: usize = 3;
+/// What the messages of all watches may hold, since all may fall behind at once: the more watches there are,
+/// the smaller their messages.
+const MESSAGES_BYTES_MAX: usize = 256 << 20;
+const EVENTS_MAX: usize = 256;
+const BYTES_MAX: usize = 1 << 20;
+/// Smaller messages would cost more time than they save memory.
+const BYTES_MIN: usize = 4 << 10;
+/// A watcher that sees no change is told the position at least this often, so that it can resume from there.
+const IDLE_MS: u64 = 5_000;
+
+/// Answers a watch.
+pub fn serve(
+    feeds: &Arc<ChangeFeeds>,
+    watched: Result<(Arc<Replica>, LeaderScope), ReadRefusal>,
+    request: pb::BrokerWatchRequest,
+) -> Response<BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>> {
+    // A large change leaves in pieces. It takes up its gateway's room, and none here.
+    let share = (request.room_bytes > 0).then(|| Arc::new(()) as Share);
+    let (tx, rx) = mpsc::channel(1);
+    match watched {
+        Ok((replica, scope)) => {
+            drop(tokio::spawn(watch_partition(replica, scope, request, Arc::clone(feeds), tx)));
+        }
+        Err(refusal) => {
+            let result = match refusal {
+                ReadRefusal::NotLeader(not_leader) => R::NotLeader(not_leader),
+                ReadRefusal::Refused(refused) => R::Refused(refused),
+            };
+            // The queue is empty and its receiver is held below.
+            let _ = tx.try_send(message(result));
+        }
+    }
+    let told = tokio_stream::wrappers::ReceiverStream::new(rx);
+    let told = told.map(move |message| Ok((message, share.clone())));
+    sharing(Response::new(told), LargeMessage::default()).map(StreamExt::boxed)
+}
+
+/// A watch that has begun.
+struct Progress {
+    subscription: Subscription,
+    /// Up to here, the watcher has everything that it watches.
+    after: u64,
+}
+
+/// Sends a partition's changes for as long as this broker leads it and the gateway listens.
+async fn watch_partition(
+    replica: Arc<Replica>,
+    scope: LeaderScope,
+    request: pb::BrokerWatchRequest,
+    watches: Arc<ChangeFeeds>,
+    out: mpsc::Sender<pb::BrokerWatchResponse>,
+) {
+    #[cfg(feature = "known-bugs")]
+    if request.after_position > Some(0) && evenkeel_raft_storage::known_bugs::KnownBug::DeafWatch.is_awake() {
+        return scope.ended().await;
+    }
+    let mut progress = None;
+    let last = tokio::select! {
+        biased;
+        () = scope.ended() => Some(R::NotLeader(replica.other_leader())),
+        last = send_changes(&replica, request, &watches, &out, &mut progress) => last,
+    };
+    if matches!(last, Some(R::NotLeader(_)))
+        && let Some(Progress { subscription, after }) = progress
+    {
+        // The next leader may keep no changes from before, if it got a snapshot lately.
+        let position = subscription.complete_up_to(after);
+        let _ = out.send(changes(&replica, Vec::new(), position)).await;
+    }
+    if let Some(result) = last {
+        let _ = out.send(message(result)).await;
+    }
+}
+
+fn changes(replica: &Replica, events: Vec<v1::WatchEvent>, position: u64) -> pb::BrokerWatchResponse {
+    let changes =
+        v1::WatchResponse { partition_id: replica.partition().0, events, position, ..Default::default() };
+    message(R::Changes(changes))
+}
+
+fn message(result: R) -> pb::BrokerWatchResponse {
+    pb::BrokerWatchResponse { result: Some(result), next_bytes: 0 }
+}
+
+/// Events, and bytes of keys and values, that a message may have while this many watches are open. `allowed`
+/// is the gateway's bound for the whole message, or 0.
+fn message_limits(watches: usize, allowed: u64) -> (usize, usize) {
+    let share = MESSAGES_BYTES_MAX / MESSAGES_MAX / watches.max(1);
+    let allowed = usize::try_from(allowed).ok().filter(|allowed| *allowed > 0).unwrap_or(usize::MAX);
+    let bytes = share.min(allowed / 2).clamp(BYTES_MIN, BYTES_MAX);
+    (EVENTS_MAX.min(bytes / EVENT_BYTES), bytes)
+}
+
+/// The position after which a watch begins, or why it does not begin.
+async fn begins_after(replica: &Replica, asked: Option<u64>) -> Result<u64, R> {
+    let applied = replica.reader().applied();
+    let is_beyond_end = |after: u64| after > *applied.borrow();
+    // A new leader would mistake what it has yet to apply for something new, or for something that never was.
+    if asked.is_none_or(is_beyond_end) && !replica.has_caught_up().await {
+        return Err(R::NotLeader(replica.other_leader()));
+    }
+    // Any position that a watcher was told is applied by now. After one beyond the end, nothing would be told
+    // until the partition has got that far.
+    if asked.is_some_and(is_beyond_end) {
+        let first_available = replica.reader().first_available_position();
+        return Err(untold(ChangesError::OutOfRange { first_available }));
+    }
+    Ok(asked.unwrap_or_else(|| *applied.borrow()))
+}
+
+/// Why there are no changes to report.
+fn untold(error: ChangesError) -> R {
+    match error {
+        ChangesError::OutOfRange { first_available } => {
+            R::OutOfRange(pb::OutOfRange { first_available_position: first_available.0 })
+        }
+        ChangesError::Io(error) => R::Refused(refused(Reason::Storage, error.to_string())),
+    }
+}
+
+/// Returns what is left to be told when there is nothing more to send.
+async fn send_changes(
+    replica: &Replica,
+    request: pb::BrokerWatchRequest,
+    watches: &Arc<ChangeFeeds>,
+    out: &mpsc::Sender<pb::BrokerWatchResponse>,
+    progress: &mut Option<Progress>,
+) -> Option<R> {
+    let after = match begins_after(replica, request.after_position).await {
+        Ok(after) => after,
+        Err(refusal) => return Some(refusal),
+    };
+    // A slice would keep the buffer in which the request came for as long as the watch is open.
+    let prefix = Bytes::copy_from_slice(&request.prefix);
+    let subscription = watches.subscribe(replica.partition().0, replica.reader(), prefix);
+    let Progress { subscription, after } = progress.insert(Progress { subscription, after });
+    // The first message says where the watch begins, even if nothing has changed yet.
+    let (mut told, mut tell_at) = (*after, Instant::now());
+    // Changes of one write stay together, and may take more than a usual message.
+    let room = request.room_bytes;
+    loop {
+        // Before anything is read, so that a watcher that falls behind holds only what is on its way.
+        let place = out.reserve().await.ok()?;
+        // Each open watch holds a reference; so do the service and the exporters, which count as two more.
+        let (events_max, bytes_max) = message_limits(Arc::strong_count(watches), request.message_bytes_max);
+        // What events take besides their keys and values may be as much again.
+        let fitting = move |changes: Changes| match size(&changes.events) as u64 {
+            bytes if bytes <= room.max(2 * bytes_max as u64) => Ok(changes),
+            bytes => Err(bytes),
+        };
+        let next = match subscription.at_hand(*after, events_max, bytes_max) {
+            Ok(changes) => Ok(fitting(changes)),
+            Err(after) => {
+                let prefix = subscription.prefix().clone();
+                let read = move |reader: &PartitionReader| {
+                    let changes = reader.changes(Position(after), &prefix, events_max, bytes_max)?;
+                    // Changes that do not fit are dropped here, where few are read at once.
+                    Ok(fitting(changes).map(|mut changes| {
+                        detach(&mut changes.events);
+                        changes
+                    }))
+                };
+                watches.turns.read(replica.reader(), read).await?
+            }
+        };
+        let next = match next {
+            Ok(Ok(changes)) => changes,
+            Ok(Err(next_bytes)) => {
+                let position = changes(replica, Vec::new(), *after);
+                place.send(pb::BrokerWatchResponse { next_bytes, ..position });
+                return None;
+            }
+            Err(error) => return Some(untold(error)),
+        };
+        let up_to = next.up_to.0.max(*after);
+        // A watcher resumes after the last position that it was told: changes from there on must still be
+        // kept, even if none was for it.
+        let kept = up_to.saturating_sub(replica.reader().first_available_position().0);
+        let is_old = Instant::now() >= tell_at || up_to - told > kept / 2;
+        if next.events.is_empty() && is_old && replica.is_cut_off() {
+            // Signs of life would say that nothing is written, but another leader may be taking writes by
+            // now.
+            *after = up_to;
+            return Some(R::NotLeader(replica.unknown_leader()));
+        }
+        if !next.events.is_empty() || is_old {
+            (told, tell_at) = (up_to, Instant::now() + Duration::from_millis(IDLE_MS));
+            // The gateway has no room for more, and a stream's buffers stay as large as its largest message.
+            let is_last = room > 0 && !next.events.is_empty();
+            place.send(changes(replica, next.events, up_to));
+            if is_last {
+                return None;
+            }
+        }
+        *after = up_to;
+        if subscription.is_behind(up_to) {
+            continue;
+        }
+        tokio::select! {
+            () = subscription.woken() => {}
+            () = sleep_until(tell_at) => {}
+            () = out.closed() => return None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_more_watch_the_less_is_in_a_message_for_each() {
+        let table =
+            [(1, (256, 1 << 20)), (1_000, (256, 89_478)), (10_000, (69, 8_947)), (100_000, (32, 4_096))];
+        for (watches, limits) in table {
+            assert_eq!(message_limits(watches, 0), limits, "{watches} watches");
+        }
+    }
+
+    #[test]
+    fn a_message_takes_no_more_than_the_gateway_allows() {
+        assert_eq!(message_limits(1, 8 << 10), (32, 4 << 10));
+        assert_eq!(message_limits(1, 256 << 10), (256, 128 << 10));
+        assert_eq!(message_limits(10_000, 256 << 10), message_limits(10_000, 0));
+    }
+}

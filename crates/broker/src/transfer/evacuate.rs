@@ -1,0 +1,82 @@
+//! Moves leaderships off a broker that keeps running with a full or damaged disk.
+
+use std::time::Duration;
+
+use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
+use futures::StreamExt;
+use tokio::time::{sleep, timeout};
+
+use super::step_down::{Purpose, Transfers};
+use crate::disk::free_space::{FreeSpace, Headroom, POLL_INTERVAL};
+use crate::registry::Registry;
+use crate::replica::Replica;
+
+/// The first interval between rounds. It doubles while leaderships remain, up to the maximum for the cause.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const FULL_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const DAMAGED_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
+const CONCURRENCY: usize = 8;
+
+/// Transfers all leaderships to brokers with space whenever this disk is short of it.
+pub async fn while_disk_is_full(free_space: &FreeSpace, registry: &Registry, transfers: &Transfers) {
+    let peer_states =
+        || transfers.peers().map(|peer| (peer.yields(), peer.takes_entries())).collect::<Vec<_>>();
+    let mut headroom = free_space.subscribe();
+    let mut interval = RETRY_INTERVAL;
+    while headroom.wait_for(|headroom| *headroom != Headroom::Enough).await.is_ok() {
+        let before = peer_states();
+        let is_done = transfer_all(registry, transfers).await;
+        interval = if is_done { RETRY_INTERVAL } else { (interval * 2).min(FULL_RETRY_INTERVAL_MAX) };
+        // Gateways wait only a second for a leader with space, so a change is acted on at once.
+        let changed = async {
+            loop {
+                sleep(POLL_INTERVAL).await;
+                if free_space.headroom() == Headroom::Enough
+                    || peer_states() != before
+                    || registry.iter().any(|replica| transfers.has_successor(&replica))
+                {
+                    return;
+                }
+            }
+        };
+        if timeout(interval, changed).await.is_ok() {
+            interval = RETRY_INTERVAL;
+        }
+    }
+}
+
+/// Returns whether all leaderships were transferred.
+async fn transfer_all(registry: &Registry, transfers: &Transfers) -> bool {
+    let led = futures::stream::iter(registry.iter().filter(|replica| replica.leads().is_some()));
+    let transferred = led.map(|replica| async move {
+        let is_transferred =
+            transfers.step_down(&replica, 0, Purpose::Evacuate).await.result() == Code::Transferred;
+        if is_transferred {
+            tracing::info!(partition = %replica.partition(), "disk full: leadership transferred");
+        }
+        is_transferred
+    });
+    transferred.buffer_unordered(CONCURRENCY).fold(true, |all, one| std::future::ready(all && one)).await
+}
+
+/// Transfers every leadership for which a broker that is not deprioritized is connected. Never returns.
+pub async fn after_damage(registry: &Registry, transfers: &Transfers) {
+    let has_willing_peer = |replica: &Replica| {
+        let mut peers = transfers.peers().filter(|peer| replica.replica_set().contains(peer.node));
+        peers.any(|peer| *peer.connected().borrow() && !peer.yields())
+    };
+    let mut interval = RETRY_INTERVAL;
+    loop {
+        let mut has_tried = false;
+        for replica in registry.iter() {
+            if has_willing_peer(&replica) && replica.leads().is_some() {
+                has_tried |= transfers.step_down(&replica, 0, Purpose::Evacuate).await.to.is_some();
+            }
+        }
+        sleep(interval).await;
+        if has_tried {
+            // Two damaged brokers may pass a leadership back and forth. Snapshots must get through in between.
+            interval = (interval * 2).min(DAMAGED_RETRY_INTERVAL_MAX);
+        }
+    }
+}
