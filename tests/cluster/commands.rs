@@ -134,7 +134,7 @@ async fn commands_write_read_and_rebalance() {
     for (words, expected) in [
         (&["rebalance", "status", &id][..], "TRANSFERRED"),
         (&["rebalance", "history"], "TRANSFERRED 1"),
-        (&["rebalance", "cancel"], "no rebalance was under way"),
+        (&["rebalance", "cancel"], "no rebalance was running"),
         (&["pause"], "paused"),
     ] {
         let text = printed(&run(&cluster, words).await);
@@ -154,7 +154,7 @@ async fn commands_write_read_and_rebalance() {
     let stale = run(&cluster, &["put", "order-1", "paid", "--if-version", "7"]).await;
     let reported = String::from_utf8(stale.stderr).unwrap();
     assert!(
-        reported.contains("there is no such record; see those that there are with `evenkeel list`"),
+        reported.contains("there is no such record; list records with `evenkeel list`"),
         "{reported}"
     );
 }
@@ -166,7 +166,7 @@ async fn a_drained_broker_leads_again_after_undrain() {
         .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let cluster = Cluster::start_balanced(spec).await;
     let drained = printed(&run(&cluster, &["drain", "1"]).await);
-    assert!(drained.ends_with("kept free of leaderships until `evenkeel undrain 1`\n"), "{drained}");
+    assert!(drained.ends_with("stays drained until `evenkeel undrain 1`\n"), "{drained}");
     let status = printed(&run(&cluster, &["status"]).await);
     assert!(status.contains("broker 1 drained") && status.contains("3/0/3 leaders per broker"), "{status}");
     let status: Value =
@@ -176,7 +176,7 @@ async fn a_drained_broker_leads_again_after_undrain() {
     printed(&run(&cluster, &["drain", "1", "--wait"]).await);
     assert!(printed(&run(&cluster, &["undrain", "1"]).await).contains("evenkeel rebalance"));
     let watched = run(&cluster, &["rebalance", "--watch"]).await;
-    assert!(printed(&watched).contains("led as wanted: 2 moved"), "{watched:?}");
+    assert!(printed(&watched).contains("balanced: 2 moved"), "{watched:?}");
     let lines = String::from_utf8(watched.stderr).unwrap();
     assert!(lines.contains("[2/2] partition "), "{lines}");
     cluster.wait_until_balanced().await;
@@ -194,7 +194,7 @@ async fn bench_rebalance_moves_misplaced_leaders_and_cleans_up() {
         let words = [&words[..], &["--output", "json"], more].concat();
         let mut output = run(&cluster, &words).await;
         for _ in 1..BENCHES_MAX {
-            if String::from_utf8_lossy(&output.stderr).contains("this did not hold") {
+            if String::from_utf8_lossy(&output.stderr).contains("checks failed") {
                 output = run(&cluster, &words).await;
             }
         }

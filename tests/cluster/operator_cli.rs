@@ -69,7 +69,7 @@ async fn failures_have_exit_codes_and_remedies() {
     cluster.wait_until_failed_over(0).await;
     let (_, reported) = operator.ends(&["health"], 10).await;
     assert!(
-        reported.contains("degraded: broker 0 does not answer") && reported.contains("next: `evenkeel"),
+        reported.contains("degraded: broker 0 is unreachable") && reported.contains("next: `evenkeel"),
         "{reported}"
     );
     operator.ends(&["health", "--wait-healthy", "--for", "100ms"], 5).await;
@@ -110,7 +110,7 @@ async fn failures_have_exit_codes_and_remedies() {
     let history = operator.json(&["rebalance", "history"]).await;
     assert_eq!(history[0]["results"]["TRANSFERRED"], 1, "{history}");
     let (text, _) = operator.ends(&["rebalance", "cancel"], 0).await;
-    assert!(text.contains("no rebalance was under way"), "{text}");
+    assert!(text.contains("no rebalance was running"), "{text}");
     let (_, reported) = operator.ends(&["partitions", "describe", "9"], 1).await;
     assert!(reported.contains("evenkeel partitions list"), "{reported}");
 }
@@ -211,7 +211,7 @@ async fn a_context_supplies_addresses() {
     let nobody = format!("127.0.0.1:{}", reserve_ports::<1>()[0]);
     let table: [(Vec<&str>, i32, &str); 9] = [
         (vec!["context", "list"], 0, "context add NAME"),
-        ([&["context", "add", "here"][..], &place].concat(), 0, "commands ask it from now on"),
+        ([&["context", "add", "here"][..], &place].concat(), 0, "commands use it from now on"),
         ([&["context", "add", "here"][..], &place].concat(), 2, "--replace"),
         (vec!["status"], 0, "balanced"),
         (vec!["context", "add", "away", "--gateway", &nobody], 0, "evenkeel context use away"),

@@ -373,7 +373,7 @@ async fn a_recovering_replica_elects_no_stale_leader() {
     let reported = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(2) && reported.contains("broker 0, 1 does not say"), "{reported}");
     let reported = run(&cluster, 2, "broker rebuild --config FILE --all --others-are-whole").await;
-    assert!(reported.contains("no vote"), "{reported}");
+    assert!(reported.contains("does not vote"), "{reported}");
     cluster.restart(1);
     cluster.restart(2);
 

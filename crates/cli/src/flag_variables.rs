@@ -21,7 +21,7 @@ fn named(command: Command, prefix: &str) -> Command {
     let command = command.mut_args(move |arg| with_variable(arg, &for_flags));
     let names: Vec<String> = command.get_subcommands().map(|part| part.get_name().to_owned()).collect();
     names.into_iter().fold(command, |command, name| {
-        let prefix = format!("{prefix}_{}", shouted(&name));
+        let prefix = format!("{prefix}_{}", upper_snake_case(&name));
         command.mut_subcommand(name, |part| named(part, &prefix))
     })
 }
@@ -40,11 +40,11 @@ fn with_variable(arg: Arg, prefix: &str) -> Arg {
     match arg.get_long().map(str::to_owned) {
         Some(_) if is_setting || shows || arg.get_env().is_some() => arg,
         Some(flag) if flag == "output" => arg.env(OUTPUT),
-        Some(flag) => arg.env(format!("{prefix}_{}", shouted(&flag))).hide_env(true),
+        Some(flag) => arg.env(format!("{prefix}_{}", upper_snake_case(&flag))).hide_env(true),
         None => arg,
     }
 }
 
-fn shouted(name: &str) -> String {
+fn upper_snake_case(name: &str) -> String {
     name.replace('-', "_").to_uppercase()
 }

@@ -1,16 +1,14 @@
-//! `evenkeel`, the one binary: brokers and gateways, a development cluster, and the operator's commands.
+//! The `evenkeel` binary: brokers and gateways, the operator's commands, and the development tools.
 //!
-//! Data goes to standard output, everything else to standard error. `output/outcome.rs` has the exit codes,
-//! which the help shows too.
+//! Data goes to standard output, everything else to standard error. [`evenkeel_admin::failure`] defines the
+//! exit codes.
 
-#[cfg(test)]
-mod bad_configuration;
-mod bench;
-mod cluster;
 mod commands;
 mod flag_variables;
-mod output;
-mod processes;
+#[cfg(test)]
+mod invalid_settings_tests;
+mod runtime;
+mod serve;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -18,19 +16,20 @@ use std::process::ExitCode;
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::{EXIT_CODES, Failure};
+use evenkeel_admin::output::format::PrintArgs;
+use evenkeel_admin::output::note;
+use evenkeel_devtools::{bench, demo, dev};
 
-use crate::cluster::connection::Connection;
 use crate::commands::records::{backup, delete, get, import, list, put, restore, watch};
 use crate::commands::{
     audit, check, configuration, context, doctor, drain, health, installed, ownership, partitions, pre_stop,
     probe, rebalance, shell, status, tls, token, top, verify,
 };
 use crate::flag_variables::with_variables;
-use crate::output::format::PrintArgs;
-use crate::output::outcome::{EXIT_CODES, Failure, note};
-use crate::processes::{demo, dev, runtime, serve};
 
-/// Keyed records in partitions that stay evenly led.
+/// A replicated key-value store that keeps its leaders balanced.
 #[derive(Debug, Parser)]
 #[command(
     name = "evenkeel",
@@ -50,47 +49,48 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a cluster on this machine until Ctrl-C
+    /// Run a local cluster until Ctrl-C
     Dev(dev::DevArgs),
     /// Start a cluster, kill a broker under load, rebalance, and check that nothing was lost
     Demo(demo::DemoArgs),
-    /// Run a broker; `broker rebuild` has a stopped one fetch damaged replicas from its peers
+    /// Run a broker; `broker rebuild` makes a stopped one recover damaged replicas from its peers
     Broker(Box<serve::BrokerArgs>),
     /// Run a gateway
     Gateway(Box<serve::ServeArgs<evenkeel_gateway::Options>>),
-    /// Show who leads each partition, who should, and who lags
+    /// Show each partition's leader, primary and follower lag
     Status(status::StatusArgs),
-    /// Tell whether the cluster is well; exits 10 when it is not
+    /// Check whether the cluster is healthy; exits 10 if not
     Health(health::HealthArgs),
-    /// Show the cluster at work: brokers, lag, requests a second
+    /// Show a live view of brokers, lag and request rates
     Top(top::TopArgs),
-    /// List and describe partitions, and give one to another broker
+    /// List and describe partitions, and transfer a partition's leadership
     Partitions(partitions::PartitionsArgs),
-    /// Bring leaders back to their primaries; exits 6 when some transfers failed, 7 when one is under way
+    /// Move leaders back to their primaries; exits 6 if some transfers failed, 7 if a rebalance is already
+    /// running
     Rebalance(rebalance::RebalanceArgs),
-    /// Move every leadership away from a broker and keep it free of them; exits as rebalance does
+    /// Move all leaderships off a broker and keep it from leading; exits like rebalance
     Drain(drain::DrainArgs),
     /// Let a drained broker lead again
     Undrain(drain::UndrainArgs),
-    /// Wait until a broker can be stopped and started again without risk; never fails
+    /// Wait until a broker can be restarted safely; never fails
     PreStop(pre_stop::PreStopArgs),
-    /// Ask whether a broker may be restarted now, or whether a process is well; exits 10 when not
+    /// Check whether a broker may be restarted now, or whether a process is healthy; exits 10 if not
     Probe(probe::ProbeArgs),
     /// Refuse every rebalance until resume
     Pause(PrintArgs),
     /// Allow rebalances again
     Resume(PrintArgs),
-    /// Show what operators did: who, what, when, from where, and what came of it
+    /// Show the audit log of operator actions
     Audit(audit::AuditArgs),
     /// Check the cluster once, for a monitoring system
     Check(check::CheckArgs),
-    /// Find out what is wrong, and pack what a bug report needs
+    /// Diagnose problems, and write a support bundle
     Doctor(doctor::DoctorArgs),
     /// Hash the records on every replica and compare them; exits 10 unless all were hashed and agree
     Verify(verify::VerifyArgs),
     /// Print and check the settings of brokers and gateways
     Config(Box<configuration::ConfigArgs>),
-    /// Name clusters, and choose one
+    /// Manage named clusters
     Context(context::ContextArgs),
     /// Print the dashboard of this version
     Dashboards(installed::DashboardsArgs),
@@ -102,9 +102,9 @@ enum Command {
     Completion(shell::CompletionArgs),
     /// Print manual pages
     Man(shell::ManArgs),
-    /// Make and look at certificates
+    /// Create and inspect certificates
     Tls(tls::TlsArgs),
-    /// Make a bearer token
+    /// Create a bearer token
     Token(token::TokenArgs),
     /// Write a record
     Put(put::PutArgs),
@@ -116,14 +116,14 @@ enum Command {
     List(list::ListArgs),
     /// Print changes as they happen
     Watch(watch::WatchArgs),
-    /// Write each line of a JSON Lines file as a record; another run writes only what is missing or differs
+    /// Import a JSON Lines file as records; a rerun writes only what is missing or differs
     Import(import::ImportArgs),
-    /// Write all records into one file, while the cluster is used
+    /// Back up all records into one file, while the cluster is in use
     Backup(backup::BackupArgs),
     /// Write the records of a backup into a cluster; to resume after an interruption, add --overwrite
     Restore(restore::RestoreArgs),
-    /// Measure writes: how many, how fast, and the longest time without any; `bench rebalance` measures
-    /// rebalances
+    /// Measure throughput, latency and write gaps; subcommands measure rebalances, failovers, catch-up and
+    /// overload
     Bench(bench::BenchArgs),
 }
 
@@ -135,7 +135,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const HELP_END: &str = concat!(
     "Every flag can also be set by an environment variable: EVENKEEL_OUTPUT for --output, those shown with the ",
     "options above, and for all others EVENKEEL_CLI_<COMMAND>_<FLAG>, such as EVENKEEL_CLI_REBALANCE_POLICY. ",
-    "Settings of brokers and gateways have EVENKEEL_<SECTION>_<KEY>.\nNO_COLOR leaves colours out."
+    "Settings of brokers and gateways have EVENKEEL_<SECTION>_<KEY>.\nNO_COLOR disables colours."
 );
 
 /// The whole command line.
@@ -144,8 +144,7 @@ fn command_line() -> clap::Command {
     with_variables(Cli::command().after_long_help(help_end))
 }
 
-/// The usage error as it reads without the variables that say where the cluster is. With them, the correct
-/// usage would list their flags as if they were required.
+/// The usage error without the connection variables, whose flags clap would list as if they were required.
 fn as_typed(error: clap::Error) -> clap::Error {
     if !error.use_stderr() {
         return error;
@@ -154,22 +153,21 @@ fn as_typed(error: clap::Error) -> clap::Error {
     without_variables.try_get_matches().err().unwrap_or(error)
 }
 
-/// Exits with what is wrong with the command line, or with the help that it asks for. Nagios would take
-/// clap's exit code for critical.
+/// Exits with a usage error or the requested help. Nagios would take clap's exit code for CRITICAL.
 fn refuse(error: clap::Error) -> ! {
     if error.use_stderr() && calls_plugin(std::env::args_os()) {
         let text = error.to_string();
         let wrong = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-        if let Err(told) = check::tell_nagios(Err(&Failure::usage(wrong))) {
+        if let Err(failure) = check::report_to_nagios(Err(&Failure::usage(wrong))) {
             let _ = error.print();
-            std::process::exit(told.code.into());
+            std::process::exit(failure.code.into());
         }
     }
     error.exit()
 }
 
-/// Whether this invalid command line calls the plugin. clap stops reading at a flag that it does not know, so
-/// such flags are left out.
+/// Whether this invalid command line invokes the Nagios plugin. clap stops at an unknown flag, so those are
+/// removed first.
 fn calls_plugin(words: impl IntoIterator<Item = impl Into<OsString>>) -> bool {
     let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     let count = words.len();
@@ -220,14 +218,13 @@ fn threads(command: &mut Command) -> usize {
         Command::Gateway(args) => {
             args.threads(|options| usize::try_from(options.limits.threads).unwrap_or(1))
         }
-        // Runs beside the four processes of `evenkeel dev` and must not take their processors.
-        Command::Bench(_) => runtime::threads_among(5),
+        Command::Bench(_) => bench::prepare_process(),
         _ => 0,
     }
 }
 
-/// Whether a command talks to a cluster. Such commands take from a context what they are not given.
-fn asks_a_cluster(command: &Command) -> bool {
+/// Whether a command talks to a cluster. Only such commands use the context.
+fn uses_a_cluster(command: &Command) -> bool {
     !matches!(
         command,
         Command::Dev(_)
@@ -246,7 +243,7 @@ fn asks_a_cluster(command: &Command) -> bool {
 }
 
 async fn run(cli: Cli, matches: &ArgMatches) -> Result<(), Failure> {
-    if !asks_a_cluster(&cli.command) {
+    if !uses_a_cluster(&cli.command) {
         return run_command(cli.command, &cli.connection).await;
     }
     let connection = cli.connection.with_context(matches).map_err(|failure| match &cli.command {
@@ -300,8 +297,9 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_admin::failure::EXIT_USAGE;
+
     use super::*;
-    use crate::output::outcome::EXIT_USAGE;
 
     #[test]
     fn the_command_line_is_consistent() {
@@ -335,8 +333,8 @@ mod tests {
     }
 
     #[test]
-    fn every_command_that_tells_something_can_tell_it_as_data() {
-        // Files, other programs' answers, formats of their own, processes, and commands that write only to
+    fn every_reporting_command_has_an_output_flag() {
+        // Files, other programs' responses, formats of their own, processes, and commands that write only to
         // standard error.
         let exempt = [
             "dev",
@@ -363,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn no_variable_of_a_flag_is_taken_for_a_setting() {
+    fn flag_variables_do_not_collide_with_settings() {
         use evenkeel_settings::Settings;
         for (key, _) in evenkeel_broker::Options::DOCS.iter().chain(evenkeel_gateway::Options::DOCS) {
             assert!(!key.starts_with("cli."), "{key}: its variable would be one of the command line's");
@@ -371,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn bench_measures_writes_unless_told_otherwise() {
+    fn bench_subcommand_is_optional() {
         for words in [
             &["evenkeel", "bench", "--seconds", "4", "--gateway", "a:1"][..],
             &["evenkeel", "bench", "rebalance", "--rounds", "3", "--gateway", "a:1"],
@@ -383,7 +381,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_plugin_that_is_called_wrongly_is_unknown() {
+    async fn plugin_usage_error_is_unknown() {
         for (format, code) in [("nagios", 3), ("json", EXIT_USAGE)] {
             let words = ["evenkeel", "check", "--format", format, "--context", "nowhere"];
             let matches = command_line().try_get_matches_from(words).unwrap();
@@ -401,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_cluster_is_can_be_said_before_or_after_the_command() {
+    fn connection_options_go_before_or_after_the_command() {
         for words in
             [["evenkeel", "--gateway", "a:1", "get", "k"], ["evenkeel", "get", "k", "--gateway", "a:1"]]
         {

@@ -1,35 +1,20 @@
-//! `evenkeel audit`: what operators did, newest first.
+//! `evenkeel audit`: the audit log, newest first.
 
 use clap::Args;
-use serde::Deserialize;
-
-use crate::cluster::connection::Connection;
-use crate::output::format::Output;
-use crate::output::outcome::Failure;
-use crate::output::tables::{Table, table};
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::tables::{Table, table};
+use evenkeel_api::audit::AuditEntry;
 
 #[derive(Args, Debug)]
 pub struct AuditArgs {
-    /// Entries to show, the newest; the cluster keeps 1,000
+    /// Number of entries to show, newest first; the cluster keeps 1,000
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: u32,
-    /// table tells a person, json prints one object
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
-}
-
-/// One thing that was done, or refused.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct AuditEntry {
-    pub at: String,
-    pub who: String,
-    pub source: Option<String>,
-    pub action: String,
-    pub target: Option<String>,
-    pub outcome: String,
-    pub rebalance_id: Option<u64>,
-    pub detail: Option<String>,
 }
 
 pub async fn run(args: AuditArgs, connection: &Connection) -> Result<(), Failure> {
@@ -37,7 +22,7 @@ pub async fn run(args: AuditArgs, connection: &Connection) -> Result<(), Failure
     args.output.show(|| if args.output == Output::Wide { wide(&entries) } else { shown(&entries) }, || raw)
 }
 
-/// What people ask for most, so that an entry takes a line or two on a narrow terminal.
+/// Fewer columns, so that an entry takes a line or two on a narrow terminal.
 fn shown(entries: &[AuditEntry]) -> Table {
     let mut rows = table(["when", "who", "what", "run", "outcome"]);
     for entry in entries {
@@ -79,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_action_is_a_line() {
+    fn each_entry_is_a_row() {
         let text = r#"[{"number":3,"at":"2026-01-01T00:00:03.000Z","who":"ops","source":"10.0.0.1:4711","action":"rebalance",
             "outcome":"refused (409)","detail":"ownership is paused"},
             {"number":2,"at":"2026-01-01T00:00:02.000Z","who":"ops","source":"10.0.0.1:4711","action":"drain",
@@ -95,7 +80,7 @@ mod tests {
 │ 2026-01-01T00:00:02Z ┆ ops       ┆ drain broker 1 ┆ -   ┆ done                               │
 │ 2026-01-01T00:00:01Z ┆ anonymous ┆ rebalance      ┆ 7   ┆ started                            │
 ╰──────────────────────┴───────────┴────────────────┴─────┴────────────────────────────────────╯";
-        assert_eq!(shown(&entries).to_string(), expected);
+        assert_eq!(shown(&entries).unwrapped(), expected);
         let expected = "\
 ╭──────────────────────────┬───────────┬───────────────┬───────────┬──────────┬───────────────┬─────┬─────────────────────╮
 │ when                     ┆ who       ┆ from          ┆ what      ┆ on       ┆ outcome       ┆ run ┆ why                 │
@@ -104,6 +89,6 @@ mod tests {
 │ 2026-01-01T00:00:02.000Z ┆ ops       ┆ 10.0.0.1:4711 ┆ drain     ┆ broker 1 ┆ done          ┆ -   ┆ -                   │
 │ 2026-01-01T00:00:01.000Z ┆ anonymous ┆ -             ┆ rebalance ┆ -        ┆ started       ┆ 7   ┆ -                   │
 ╰──────────────────────────┴───────────┴───────────────┴───────────┴──────────┴───────────────┴─────┴─────────────────────╯";
-        assert_eq!(wide(&entries).to_string(), expected);
+        assert_eq!(wide(&entries).unwrapped(), expected);
     }
 }

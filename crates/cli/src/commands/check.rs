@@ -1,14 +1,13 @@
 //! `evenkeel check`: checks the cluster once, in a format for monitoring systems.
 
 use clap::{ArgMatches, Args, ValueEnum};
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::{EXIT_TIMED_OUT, EXIT_UNBALANCED, EXIT_UNHEALTHY, EXIT_UNREACHABLE, Failure};
+use evenkeel_admin::health::assessment::{Assessment, State, assess};
+use evenkeel_admin::output::print;
 use serde_json::json;
 
-use crate::cluster::connection::Connection;
-use crate::commands::assessment::{Assessment, State, assess};
-use crate::commands::status::look_settled;
-use crate::output::outcome::{
-    EXIT_TIMED_OUT, EXIT_UNBALANCED, EXIT_UNHEALTHY, EXIT_UNREACHABLE, Failure, print,
-};
+use crate::commands::view::fetch_settled_view;
 
 /// A Nagios plugin's exit codes.
 const NAGIOS_WARNING: u8 = 1;
@@ -17,15 +16,15 @@ const NAGIOS_UNKNOWN: u8 = 3;
 
 #[derive(Args, Debug)]
 pub struct CheckArgs {
-    /// For whom
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     format: Format,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// One line with performance data, and a plugin's exit codes: 0 ok, 1 warning, 2 critical or no answer, 3
-    /// unknown
+    /// One line with performance data, and a plugin's exit codes: 0 ok, 1 warning, 2 critical or unreachable,
+    /// 3 unknown
     #[default]
     Nagios,
     /// Gauges for the node exporter's textfile collector; exits 10 when unhealthy, 11 when unbalanced
@@ -35,16 +34,16 @@ enum Format {
 }
 
 impl CheckArgs {
-    /// How a check ends that could not begin. A plugin says that on standard output, and with a code of its
-    /// own.
+    /// Reports a check that could not start. A Nagios plugin does so on standard output, with its own exit
+    /// code.
     pub fn refused(&self, failure: Failure) -> Failure {
         match self.format {
-            Format::Nagios => tell_nagios(Err(&failure)).err().unwrap_or(failure),
+            Format::Nagios => report_to_nagios(Err(&failure)).err().unwrap_or(failure),
             Format::Prometheus | Format::Json => failure,
         }
     }
 
-    /// Whether a command line that has an error elsewhere calls the plugin.
+    /// Whether a partly parsed command line invokes the Nagios plugin.
     pub fn are_for_nagios(matches: &ArgMatches) -> bool {
         matches.subcommand_matches("check").is_some_and(|check| {
             let format = check.try_get_one::<Format>("format").ok().flatten();
@@ -54,22 +53,24 @@ impl CheckArgs {
 }
 
 pub async fn run(args: CheckArgs, connection: &Connection) -> Result<(), Failure> {
-    let seen = look_settled(connection).await.map(|seen| assess(&seen.topology, &seen.wishes));
+    let assessment = fetch_settled_view(connection)
+        .await
+        .map(|assessment| assess(&assessment.topology, &assessment.intent));
     match args.format {
-        Format::Nagios => tell_nagios(seen.as_ref()),
+        Format::Nagios => report_to_nagios(assessment.as_ref()),
         Format::Prometheus => {
-            print(prometheus(seen.as_ref()).trim_end())?;
-            judged(&seen?)
+            print(prometheus(assessment.as_ref()).trim_end())?;
+            exit_status(&assessment?)
         }
         Format::Json => {
-            let found = seen?;
+            let found = assessment?;
             print(found.to_json())?;
-            judged(&found)
+            exit_status(&found)
         }
     }
 }
 
-fn judged(found: &Assessment) -> Result<(), Failure> {
+fn exit_status(found: &Assessment) -> Result<(), Failure> {
     match found.state {
         State::Healthy if found.is_balanced() => Ok(()),
         State::Healthy => Err(Failure::new(EXIT_UNBALANCED, format!("not balanced: {}", found.verdict))),
@@ -77,19 +78,19 @@ fn judged(found: &Assessment) -> Result<(), Failure> {
     }
 }
 
-/// Prints the line, and ends with the plugin's exit code.
-pub fn tell_nagios(seen: Result<&Assessment, &Failure>) -> Result<(), Failure> {
-    let (line, code) = nagios(seen);
+/// Prints the plugin's line, and fails with its exit code unless that is 0.
+pub fn report_to_nagios(assessment: Result<&Assessment, &Failure>) -> Result<(), Failure> {
+    let (line, code) = nagios(assessment);
     print(line)?;
-    if code == 0 { Ok(()) } else { Err(Failure::told(code)) }
+    if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
 /// The line, and the plugin's exit code.
-fn nagios(seen: Result<&Assessment, &Failure>) -> (String, u8) {
-    let found = match seen {
+fn nagios(assessment: Result<&Assessment, &Failure>) -> (String, u8) {
+    let found = match assessment {
         Ok(found) => found,
         Err(failure) => {
-            // Unknown is for wrong usage of a plugin, and often nobody is alerted for it.
+            // UNKNOWN means invalid usage, and often alerts nobody.
             let (word, code) = match failure.code {
                 EXIT_UNREACHABLE | EXIT_TIMED_OUT => ("CRITICAL", NAGIOS_CRITICAL),
                 _ => ("UNKNOWN", NAGIOS_UNKNOWN),
@@ -103,13 +104,13 @@ fn nagios(seen: Result<&Assessment, &Failure>) -> (String, u8) {
         State::Unhealthy => ("CRITICAL", NAGIOS_CRITICAL),
     };
     let problems: Vec<&str> = found.problems.iter().map(|problem| problem.what.as_str()).collect();
-    let said = if problems.is_empty() { found.verdict.clone() } else { problems.join("; ") };
-    // This is how plugins say that a number is unknown.
+    let summary = if problems.is_empty() { found.verdict.clone() } else { problems.join("; ") };
+    // Plugins report an unknown value as `U`.
     let lag = found.lag_bytes_max.map_or_else(|| "U".to_owned(), |bytes| format!("{bytes}B"));
     let line = format!(
         "EVENKEEL {word} - {} | brokers_reachable={};;;0;{} partitions_leaderless={};;0;0;{} \
          partitions_misplaced={};0;;0;{} quorum_margin_min={} lag_max={lag}",
-        one_line(&said),
+        one_line(&summary),
         found.brokers_reachable,
         found.brokers,
         found.leaderless,
@@ -126,49 +127,26 @@ fn one_line(text: &str) -> String {
     text.replace(['\n', '\r'], " ").replace('|', "/")
 }
 
-fn prometheus(seen: Result<&Assessment, &Failure>) -> String {
+fn prometheus(assessment: Result<&Assessment, &Failure>) -> String {
     let mut text = String::new();
     let mut gauge = |name: &str, help: &str, value: f64| {
+        let name = format!("evenkeel_check_{name}");
         let value = if value == f64::INFINITY { "+Inf".to_owned() } else { value.to_string() };
         text.push_str(&format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n"));
     };
-    gauge("evenkeel_check_up", "Whether a gateway answered the check", f64::from(u8::from(seen.is_ok())));
-    let Ok(found) = seen else { return text };
-    let number = |yes: bool| f64::from(u8::from(yes));
-    gauge(
-        "evenkeel_check_healthy",
-        "Whether everything works on every broker",
-        number(found.state == State::Healthy),
-    );
-    gauge(
-        "evenkeel_check_serving",
-        "Whether everything can be read and written",
-        number(found.state != State::Unhealthy),
-    );
-    gauge(
-        "evenkeel_check_balanced",
-        "Whether every partition is led by whoever should lead it",
-        number(found.is_balanced()),
-    );
-    gauge("evenkeel_check_brokers", "Brokers that there should be", found.brokers as f64);
-    gauge("evenkeel_check_brokers_reachable", "Brokers that answer", found.brokers_reachable as f64);
-    gauge("evenkeel_check_partitions", "Partitions", found.partitions as f64);
-    gauge("evenkeel_check_partitions_leaderless", "Partitions that nobody leads", found.leaderless as f64);
-    gauge(
-        "evenkeel_check_partitions_misplaced",
-        "Partitions that another than their primary leads, though it should",
-        found.misplaced as f64,
-    );
-    gauge(
-        "evenkeel_check_quorum_margin_min",
-        "Replicas that the worst partition can lose",
-        found.quorum_margin_min as f64,
-    );
-    gauge(
-        "evenkeel_check_lag_bytes_max",
-        "Bytes that the last follower lacks; +Inf while nobody can tell",
-        found.lag_bytes_max.map_or(f64::INFINITY, |bytes| bytes as f64),
-    );
+    gauge("up", "Whether a gateway responded to the check", assessment.is_ok().into());
+    let Ok(found) = assessment else { return text };
+    gauge("healthy", "Whether everything works on every broker", (found.state == State::Healthy).into());
+    gauge("serving", "Whether everything can be read and written", (found.state != State::Unhealthy).into());
+    gauge("balanced", "Whether every partition has its preferred leader", found.is_balanced().into());
+    gauge("brokers", "Configured brokers", found.brokers as f64);
+    gauge("brokers_reachable", "Reachable brokers", found.brokers_reachable as f64);
+    gauge("partitions", "Partitions", found.partitions as f64);
+    gauge("partitions_leaderless", "Partitions without a leader", found.leaderless as f64);
+    gauge("partitions_misplaced", "Partitions not led by their preferred leader", found.misplaced as f64);
+    gauge("quorum_margin_min", "Replicas that the worst partition can lose", found.quorum_margin_min as f64);
+    let lag = found.lag_bytes_max.map_or(f64::INFINITY, |bytes| bytes as f64);
+    gauge("lag_bytes_max", "Largest follower lag in bytes; +Inf if unknown", lag);
     let name = "evenkeel_check_leaders";
     text.push_str(&format!("# HELP {name} Partitions that a broker leads\n# TYPE {name} gauge\n"));
     for (node, led) in &found.leaders {
@@ -179,18 +157,18 @@ fn prometheus(seen: Result<&Assessment, &Failure>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_admin::health::summary::Intent;
+    use evenkeel_admin::testing::topology;
     use evenkeel_protocol::v1::TopologyResponse;
 
     use super::*;
-    use crate::commands::status::tests::topology;
-    use crate::output::verdict::Wishes;
 
     fn found(leaders: &[Option<u64>]) -> Assessment {
-        assess(&topology(leaders), &Wishes::default())
+        assess(&topology(leaders), &Intent::default())
     }
 
     #[test]
-    fn a_plugin_says_it_in_a_line_and_by_its_exit_code() {
+    fn plugin_prints_a_line_and_sets_the_exit_code() {
         let even = found(&[Some(0), Some(1), Some(2)]);
         assert_eq!(
             nagios(Ok(&even)),
@@ -212,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn gauges_are_there_even_when_nobody_answers() {
+    fn up_gauge_is_printed_when_unreachable() {
         let text = prometheus(Ok(&found(&[Some(0), Some(0), Some(2)])));
         for line in
             ["evenkeel_check_up 1", "evenkeel_check_balanced 0", "evenkeel_check_leaders{broker=\"0\"} 2"]
@@ -224,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lag_that_nobody_knows_is_not_told_as_none() {
+    fn unknown_lag_is_not_reported_as_zero() {
         let unknown = Assessment { lag_bytes_max: None, ..found(&[Some(0), Some(1), Some(2)]) };
         let (line, _) = nagios(Ok(&unknown));
         assert!(line.ends_with(" lag_max=U"), "{line}");
@@ -233,16 +211,16 @@ mod tests {
     }
 
     #[test]
-    fn leaders_off_their_primaries_are_no_warning_where_counts_are_to_be_even() {
+    fn even_count_policy_accepts_any_leader() {
         let even = TopologyResponse { any_leader: true, ..topology(&[Some(0), Some(0), Some(2)]) };
-        let found = assess(&even, &Wishes::default());
+        let found = assess(&even, &Intent::default());
         assert_eq!(nagios(Ok(&found)).1, 0);
-        judged(&found).unwrap();
+        exit_status(&found).unwrap();
     }
 
     #[test]
-    fn exit_codes_tell_unhealthy_from_unbalanced() {
-        let code = |leaders: &[Option<u64>]| judged(&found(leaders)).map_err(|failure| failure.code);
+    fn exit_codes_distinguish_unhealthy_from_unbalanced() {
+        let code = |leaders: &[Option<u64>]| exit_status(&found(leaders)).map_err(|failure| failure.code);
         assert_eq!(code(&[Some(0), Some(1), Some(2)]).ok(), Some(()));
         assert_eq!(code(&[Some(0), Some(0), Some(2)]).err(), Some(EXIT_UNBALANCED));
         assert_eq!(code(&[Some(0), None, Some(2)]).err(), Some(EXIT_UNHEALTHY));

@@ -1,42 +1,41 @@
-//! `evenkeel config`: which settings a broker or gateway would start with, and whether they can work.
+//! `evenkeel config`: prints and validates the effective settings of a broker or gateway.
 
 use std::fmt::Display;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::note;
 use evenkeel_settings::{Settings, SettingsArgs, environment, render};
 use serde_json::json;
-
-use crate::output::format::Output;
-use crate::output::outcome::{Failure, note};
 
 #[derive(Args, Debug)]
 pub struct ConfigArgs {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Print the settings that follow from file, variables and flags, each with its explanation, as a file to
-    /// start from
-    Print(OfArgs),
-    /// Check the settings that follow from file, variables and flags, and the files that they name, as the
-    /// server would at its start; exits 2 and says what to change if they cannot work
-    Validate(OfArgs),
+enum Action {
+    /// Print the effective settings from file, variables and flags, as a commented configuration file
+    Print(ServerArgs),
+    /// Validate the effective settings and the files that they name, as the server does at startup; exits 2
+    /// if they are invalid
+    Validate(ServerArgs),
 }
 
 #[derive(Args, Debug)]
-struct OfArgs {
+struct ServerArgs {
     #[command(subcommand)]
-    of: Of,
+    server: Server,
 }
 
 #[derive(Debug, Subcommand)]
-enum Of {
-    /// A broker's
+enum Server {
+    /// A broker's settings
     Broker(Sources<evenkeel_broker::Options>),
-    /// A gateway's
+    /// A gateway's settings
     Gateway(Sources<evenkeel_gateway::Options>),
 }
 
@@ -45,7 +44,7 @@ struct Sources<T: Settings> {
     /// TOML file with the settings below; variables override it, flags override both
     #[arg(long, value_name = "FILE", env = "EVENKEEL_CONFIG")]
     config: Option<PathBuf>,
-    /// How to print it: table and wide are the file to start from
+    /// Output format; table and wide print a configuration file
     #[arg(long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
@@ -60,18 +59,22 @@ impl<T: Settings> Sources<T> {
 }
 
 pub fn run(args: &ConfigArgs) -> Result<(), Failure> {
-    match &args.what {
-        What::Print(OfArgs { of: Of::Broker(sources) }) => rendered(&sources.load()?, sources.output),
-        What::Print(OfArgs { of: Of::Gateway(sources) }) => rendered(&sources.load()?, sources.output),
-        What::Validate(OfArgs { of: Of::Broker(sources) }) => {
-            let options = sources.load()?;
-            let verdict = options.validate().and_then(|validated| options.read_files(&validated));
-            judged("broker", verdict.map(drop), sources.output)
+    match &args.action {
+        Action::Print(ServerArgs { server: Server::Broker(sources) }) => {
+            rendered(&sources.load()?, sources.output)
         }
-        What::Validate(OfArgs { of: Of::Gateway(sources) }) => {
+        Action::Print(ServerArgs { server: Server::Gateway(sources) }) => {
+            rendered(&sources.load()?, sources.output)
+        }
+        Action::Validate(ServerArgs { server: Server::Broker(sources) }) => {
             let options = sources.load()?;
-            let verdict = options.validate().and_then(|()| options.read_files());
-            judged("gateway", verdict.map(drop), sources.output)?;
+            let result = options.validate().and_then(|validated| options.read_files(&validated));
+            report_validation("broker", result.map(drop), sources.output)
+        }
+        Action::Validate(ServerArgs { server: Server::Gateway(sources) }) => {
+            let options = sources.load()?;
+            let result = options.validate().and_then(|()| options.read_files());
+            report_validation("gateway", result.map(drop), sources.output)?;
             if let Some(unused) = options.without_effect() {
                 note(format_args!("warning: {unused}"));
             }
@@ -87,12 +90,12 @@ fn rendered<T: Settings>(settings: &T, output: Output) -> Result<(), Failure> {
     output.show(|| text.trim_end().to_owned(), || data)
 }
 
-fn judged(whose: &str, verdict: Result<(), impl Display>, output: Output) -> Result<(), Failure> {
-    verdict.map_err(|error| Failure::usage(error.to_string()))?;
+fn report_validation(server: &str, result: Result<(), impl Display>, output: Output) -> Result<(), Failure> {
+    result.map_err(|error| Failure::usage(error.to_string()))?;
     output.show(
         || {
             format!(
-                "these settings can work; `evenkeel {whose}` with the same file, variables and flags uses them"
+"these settings are valid; `evenkeel {server}` with the same file, variables and flags uses them"
             )
         },
         || json!({"valid": true}),

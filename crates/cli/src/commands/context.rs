@@ -1,37 +1,37 @@
-//! `evenkeel context`: names clusters, and chooses one.
+//! `evenkeel context`: manages named clusters.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::client::contexts::{Context, Contexts, file};
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::note;
+use evenkeel_admin::output::tables::table;
 use serde_json::{Value, json};
-
-use crate::cluster::connection::Connection;
-use crate::cluster::contexts::{Context, Contexts, file};
-use crate::output::format::{Output, PrintArgs};
-use crate::output::outcome::{Failure, note};
-use crate::output::tables::table;
 
 #[derive(Args, Debug)]
 pub struct ContextArgs {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Name a cluster: remember the addresses and files of the options given, such as --gateway and --ca
+enum Action {
+    /// Save the given connection options, such as --gateway and --ca, under a name
     Add(AddArgs),
-    /// Use this cluster from now on, unless --context names another
+    /// Use this context unless --context names another
     Use(NamedArgs),
-    /// List the clusters that have names
+    /// List the contexts
     List(ListArgs),
-    /// Forget a cluster's name
+    /// Remove a context
     Remove(NamedArgs),
 }
 
 #[derive(Args, Debug)]
 struct NamedArgs {
-    /// Context's name
+    /// Name of the context
     name: String,
     #[command(flatten)]
     shown: PrintArgs,
@@ -39,12 +39,12 @@ struct NamedArgs {
 
 #[derive(Args, Debug)]
 struct AddArgs {
-    /// Context's name
+    /// Name of the context
     name: String,
-    /// Use it from now on
+    /// Make it the current context
     #[arg(long = "use")]
     chosen: bool,
-    /// Replace one that has this name
+    /// Replace an existing context of this name
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -53,7 +53,7 @@ struct AddArgs {
 
 #[derive(Args, Debug)]
 struct ListArgs {
-    /// How to print them
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -61,70 +61,71 @@ struct ListArgs {
 pub fn run(args: &ContextArgs, connection: &Connection) -> Result<(), Failure> {
     let path = file()?;
     let mut contexts = Contexts::read(&path)?;
-    match &args.what {
-        What::Add(args) => {
-            if contexts.contexts.contains_key(&args.name) && !args.replace {
-                return Err(Failure::usage(format!(
-                    "there is a context {:?} already; overwrite it with --replace",
-                    args.name
-                )));
-            }
-            contexts.contexts.insert(args.name.clone(), remembered(connection)?);
-            // If there is only one, it is used.
-            if args.chosen || contexts.contexts.len() == 1 {
-                contexts.current = Some(args.name.clone());
-            }
-            contexts.write(&path)?;
-            let used = contexts.current.as_ref() == Some(&args.name);
-            let then = if used {
-                "commands ask it from now on".to_owned()
-            } else {
-                format!("use it with `evenkeel context use {}`", args.name)
-            };
-            args.shown.output.show(
-                || format!("context {} is in {}; {then}", args.name, path.display()),
-                || json!({"name": args.name, "used": used}),
-            )?;
-            if used {
-                tell_what_counts_more();
-            }
-            Ok(())
-        }
-        What::Use(NamedArgs { name, shown }) => {
+    match &args.action {
+        Action::Add(args) => add(args, connection, contexts, &path),
+        Action::Use(NamedArgs { name, shown }) => {
             contexts.find(name)?;
             contexts.current = Some(name.clone());
             contexts.write(&path)?;
             shown.output.show(
-                || format!("commands ask {name} from now on; see `evenkeel status`"),
+                || format!("commands use {name} from now on; see `evenkeel status`"),
                 || json!({"name": name, "used": true}),
             )?;
-            tell_what_counts_more();
+            warn_of_overrides();
             Ok(())
         }
-        What::List(args) => args.output.show(|| listed(&contexts), || to_json(&contexts)),
-        What::Remove(NamedArgs { name, shown }) => {
+        Action::List(args) => args.output.show(|| listed(&contexts), || to_json(&contexts)),
+        Action::Remove(NamedArgs { name, shown }) => {
             contexts.find(name)?;
             contexts.contexts.remove(name);
             contexts.current = contexts.current.filter(|current| current != name);
             contexts.write(&path)?;
             shown.output.show(
-                || format!("context {name} is forgotten; `evenkeel context list` shows the others"),
+                || format!("context {name} is removed; `evenkeel context list` shows the others"),
                 || json!({"name": name, "removed": true}),
             )
         }
     }
 }
 
-/// Otherwise a person who has chosen a cluster would be surprised to get another one.
-fn tell_what_counts_more() {
+fn add(args: &AddArgs, connection: &Connection, mut contexts: Contexts, path: &Path) -> Result<(), Failure> {
+    let name = &args.name;
+    if contexts.contexts.contains_key(name) && !args.replace {
+        return Err(Failure::usage(format!(
+            "there is a context {name:?} already; overwrite it with --replace"
+        )));
+    }
+    contexts.contexts.insert(name.clone(), context_of(connection)?);
+    if args.chosen || contexts.contexts.len() == 1 {
+        contexts.current = Some(name.clone());
+    }
+    contexts.write(path)?;
+    let used = contexts.current.as_ref() == Some(name);
+    let next = if used {
+        "commands use it from now on".to_owned()
+    } else {
+        format!("use it with `evenkeel context use {name}`")
+    };
+    args.shown.output.show(
+        || format!("context {name} is in {}; {next}", path.display()),
+        || json!({"name": name, "used": used}),
+    )?;
+    if used {
+        warn_of_overrides();
+    }
+    Ok(())
+}
+
+/// Warns of variables that override the selected context.
+fn warn_of_overrides() {
     let set = Connection::variables_set();
     if !set.is_empty() {
-        note(format_args!("variables count more than contexts: `unset {}`", set.join(" ")));
+        note(format_args!("variables override contexts: `unset {}`", set.join(" ")));
     }
 }
 
-/// Remembers files by their absolute paths, since commands run in other folders too.
-fn remembered(connection: &Connection) -> Result<Context, Failure> {
+/// Stores absolute paths, since commands also run in other directories.
+fn context_of(connection: &Connection) -> Result<Context, Failure> {
     let absolute = |path: &Option<PathBuf>| -> Result<Option<PathBuf>, Failure> {
         let whole = path.as_ref().map(std::path::absolute).transpose();
         whole.map_err(|error| Failure::usage(format!("{path:?}: {error}")))
@@ -142,7 +143,7 @@ fn remembered(connection: &Connection) -> Result<Context, Failure> {
 
 fn listed(contexts: &Contexts) -> String {
     if contexts.contexts.is_empty() {
-        return "no cluster has a name yet; give one with `evenkeel context add NAME --gateway HOST:PORT`"
+        return "there are no contexts yet; add one with `evenkeel context add NAME --gateway HOST:PORT`"
             .to_owned();
     }
     let mut rows = table(["used", "name", "gateway", "api", "monitoring", "encrypted"]);

@@ -1,48 +1,48 @@
-//! `evenkeel health`: tells scripts and people whether the cluster is healthy.
+//! `evenkeel health`: reports whether the cluster is healthy.
 
 use std::time::Duration;
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::{EXIT_UNBALANCED, EXIT_UNHEALTHY, Failure};
+use evenkeel_admin::health::assessment::{Assessment, State, assess};
+use evenkeel_admin::output::format::Output;
 
-use crate::cluster::connection::Connection;
-use crate::commands::assessment::{Assessment, State, assess};
-use crate::commands::status::look_settled;
-use crate::commands::waiting::{PATIENCE_DEFAULT, patience, until};
-use crate::output::format::Output;
-use crate::output::outcome::{EXIT_UNBALANCED, EXIT_UNHEALTHY, Failure};
+use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
+use crate::commands::view::fetch_settled_view;
 
 #[derive(Args, Debug)]
 pub struct HealthArgs {
-    /// Ask again until the cluster is well
+    /// Poll until the cluster is healthy
     #[arg(long)]
     wait_healthy: bool,
-    /// With --wait-healthy: how long at most, such as 90s or 10m
-    #[arg(long = "for", requires = "wait_healthy", value_name = "DURATION", default_value = PATIENCE_DEFAULT, value_parser = patience)]
-    patience: Duration,
-    /// Also require every partition to be led by the broker that should lead it; exits 11 if only that fails
+    /// Timeout for --wait-healthy, such as 90s or 10m
+    #[arg(long = "for", requires = "wait_healthy", value_name = "DURATION", default_value = TIMEOUT_DEFAULT, value_parser = parse_timeout)]
+    timeout: Duration,
+    /// Also require balanced leaders; exits 11 if only that fails
     #[arg(long)]
     balanced: bool,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
 pub async fn run(args: HealthArgs, connection: &Connection) -> Result<(), Failure> {
-    let ask = async || look_settled(connection).await.map(|seen| assess(&seen.topology, &seen.wishes));
+    let ask = async || fetch_settled_view(connection).await.map(|view| assess(&view.topology, &view.intent));
     let awaited = |found: &Assessment| {
-        against(&args, found).map(|_| format!("{}: {}", found.state.name(), found.verdict))
+        objection(&args, found).map(|_| format!("{}: {}", found.state.name(), found.verdict))
     };
-    match until(args.wait_healthy.then_some(args.patience), ask, awaited).await {
+    match poll_until(args.wait_healthy.then_some(args.timeout), ask, awaited).await {
         Ok(found) => {
-            args.output.show(|| in_words(&found), || found.to_json())?;
-            against(&args, &found).map_or(Ok(()), |against| Err(ended(&args, against)))
+            args.output.show(|| to_text(&found), || found.to_json())?;
+            objection(&args, &found).map_or(Ok(()), |objection| Err(ended(&args, objection)))
         }
-        Err(failure) if failure.may_pass() => Err(ended(&args, failure)),
+        Err(failure) if failure.is_transient() => Err(ended(&args, failure)),
         Err(failure) => Err(failure),
     }
 }
 
-fn against(args: &HealthArgs, found: &Assessment) -> Option<Failure> {
+fn objection(args: &HealthArgs, found: &Assessment) -> Option<Failure> {
     if found.state != State::Healthy {
         let problems: Vec<&str> = found.problems.iter().map(|problem| problem.what.as_str()).collect();
         let message = format!("{}: {}", found.state.name(), problems.join("; "));
@@ -52,17 +52,17 @@ fn against(args: &HealthArgs, found: &Assessment) -> Option<Failure> {
         .then(|| Failure::new(EXIT_UNBALANCED, format!("not balanced: {}", found.verdict)))
 }
 
-fn ended(args: &HealthArgs, against: Failure) -> Failure {
+fn ended(args: &HealthArgs, objection: Failure) -> Failure {
     match args.wait_healthy {
         true => Failure::timed_out(format!(
-            "after {}: {against}; see `evenkeel status`",
-            humantime::format_duration(args.patience)
+            "after {}: {objection}; see `evenkeel status`",
+            humantime::format_duration(args.timeout)
         )),
-        false => against,
+        false => objection,
     }
 }
 
-fn in_words(found: &Assessment) -> String {
+fn to_text(found: &Assessment) -> String {
     let mut text = format!("{}: {}", found.state.name(), found.verdict);
     for problem in &found.problems {
         text.push_str(&format!("\n  {}: {}", problem.what, problem.fix));

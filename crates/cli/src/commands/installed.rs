@@ -1,9 +1,8 @@
-//! `evenkeel dashboards|alerts|systemd print`: files for an operator to install, as they belong to this
-//! version of the program.
+//! `evenkeel dashboards|alerts|systemd print`: this version's files for an operator to install.
 
 use clap::{Args, Subcommand, ValueEnum};
-
-use crate::output::outcome::{Failure, write_out};
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::write_out;
 
 const DASHBOARD: &str = include_str!("../../../../dashboards/evenkeel.json");
 const ALERTS: &str = include_str!("../../../../dashboards/rules/alerts.yml");
@@ -14,26 +13,26 @@ const GATEWAY_UNIT: &str = include_str!("../../../../deploy/evenkeel-gateway.ser
 #[derive(Args, Debug)]
 pub struct DashboardsArgs {
     #[command(subcommand)]
-    what: Dashboards,
+    action: Dashboards,
 }
 
 #[derive(Debug, Subcommand)]
 enum Dashboards {
-    /// Print Grafana's dashboard (JSON)
+    /// Print the Grafana dashboard (JSON)
     Print,
 }
 
 #[derive(Args, Debug)]
 pub struct AlertsArgs {
     #[command(subcommand)]
-    what: Alerts,
+    action: Alerts,
 }
 
 #[derive(Debug, Subcommand)]
 enum Alerts {
-    /// Print Prometheus' rules (YAML)
+    /// Print the Prometheus rules (YAML)
     Print {
-        /// Which
+        /// Which rules
         #[arg(value_enum, default_value_t)]
         rules: Rules,
     },
@@ -44,21 +43,21 @@ enum Rules {
     /// Alerts
     #[default]
     Alerts,
-    /// Recording rules, which the alerts ask
+    /// Recording rules, which the alerts depend on
     Recording,
 }
 
 #[derive(Args, Debug)]
 pub struct SystemdArgs {
     #[command(subcommand)]
-    what: Systemd,
+    action: Systemd,
 }
 
 #[derive(Debug, Subcommand)]
 enum Systemd {
     /// Print the unit file of a server
     Print {
-        /// Which
+        /// Which unit
         #[arg(value_enum)]
         unit: Unit,
     },
@@ -73,13 +72,13 @@ enum Unit {
 }
 
 pub fn dashboards(args: &DashboardsArgs) -> Result<(), Failure> {
-    match args.what {
+    match args.action {
         Dashboards::Print => write_out(DASHBOARD.as_bytes()),
     }
 }
 
 pub fn alerts(args: &AlertsArgs) -> Result<(), Failure> {
-    let Alerts::Print { rules } = args.what;
+    let Alerts::Print { rules } = args.action;
     write_out(match rules {
         Rules::Alerts => ALERTS.as_bytes(),
         Rules::Recording => RECORDING.as_bytes(),
@@ -87,7 +86,7 @@ pub fn alerts(args: &AlertsArgs) -> Result<(), Failure> {
 }
 
 pub fn systemd(args: &SystemdArgs) -> Result<(), Failure> {
-    let Systemd::Print { unit } = args.what;
+    let Systemd::Print { unit } = args.action;
     write_out(match unit {
         Unit::Broker => BROKER_UNIT.as_bytes(),
         Unit::Gateway => GATEWAY_UNIT.as_bytes(),

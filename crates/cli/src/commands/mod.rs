@@ -1,8 +1,7 @@
-//! What an operator asks of a running cluster, and of this program, one module for each command.
+//! The operator's commands, one module each, and the helpers that several of them share.
 
-mod assessment;
 pub mod audit;
-pub mod authority;
+mod ca;
 pub mod check;
 pub mod configuration;
 pub mod context;
@@ -10,8 +9,10 @@ pub mod doctor;
 pub mod drain;
 pub mod health;
 pub mod installed;
+mod live;
 pub mod ownership;
 pub mod partitions;
+mod polling;
 pub mod pre_stop;
 pub mod probe;
 pub mod rebalance;
@@ -22,4 +23,4 @@ pub mod tls;
 pub mod token;
 pub mod top;
 pub mod verify;
-mod waiting;
+mod view;

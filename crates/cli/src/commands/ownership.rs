@@ -1,10 +1,9 @@
-//! `evenkeel pause` and `evenkeel resume`: whether leaderships may be moved at all.
+//! `evenkeel pause` and `evenkeel resume`: disable and enable rebalancing.
 
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::PrintArgs;
 use serde_json::json;
-
-use crate::cluster::connection::Connection;
-use crate::output::format::PrintArgs;
-use crate::output::outcome::Failure;
 
 pub async fn pause(shown: PrintArgs, connection: &Connection) -> Result<(), Failure> {
     set(connection, true, shown).await

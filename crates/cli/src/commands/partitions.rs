@@ -1,40 +1,43 @@
-//! `evenkeel partitions`: lists partitions, describes one, and gives one to another broker.
+//! `evenkeel partitions`: lists and describes partitions, and transfers one's leadership.
 
 use clap::{Args, Subcommand};
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::health::summary::advice;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::tables::{Table, right_align, table};
+use evenkeel_admin::topology::{
+    Lead, active_replicas, health_name, lead, max_lag, quorum_margin, replicas, role_name,
+};
+use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
-use crate::cluster::cluster_api::RebalanceBody;
-use crate::cluster::connection::Connection;
 use crate::commands::rebalance;
-use crate::commands::status::{Lead, Seen, health_name, lead, look, role_name};
-use crate::output::format::Output;
-use crate::output::outcome::Failure;
-use crate::output::tables::{Table, right_align, table};
-use crate::output::verdict::{advice, margin, most_lacked, replicas, working};
+use crate::commands::view::{ClusterView, fetch_view};
 
 #[derive(Args, Debug)]
 pub struct PartitionsArgs {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// List the partitions: who leads each, who should, and how many replicas work
+enum Action {
+    /// List the partitions with their leader, primary and active replicas
     List(ListArgs),
-    /// Show one partition, its replicas, and what to do about it
+    /// Show one partition, its replicas, and any remedy
     Describe(DescribeArgs),
-    /// Give a partition's leadership to a broker that holds a replica of it; exits as rebalance does
+    /// Transfer a partition's leadership to another replica; exits like rebalance
     Transfer(TransferArgs),
 }
 
 #[derive(Args, Debug)]
 struct ListArgs {
-    /// Only partitions that have no leader, or one other than their primary
+    /// Only partitions without a leader, or not led by their primary
     #[arg(long)]
     misplaced: bool,
-    /// How to print them
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -44,7 +47,7 @@ struct DescribeArgs {
     /// Partition
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     partition: u32,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -54,27 +57,27 @@ struct TransferArgs {
     /// Partition
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     partition: u32,
-    /// Broker that shall lead it
+    /// Node id of the new leader
     #[arg(long, value_name = "BROKER")]
     to: u64,
-    /// Show what would be done, and do nothing
+    /// Show the plan without carrying it out
     #[arg(long)]
     dry_run: bool,
-    /// How to print the outcome
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
 pub async fn run(args: PartitionsArgs, connection: &Connection) -> Result<(), Failure> {
-    match args.what {
-        What::List(args) => list(&args, &look(connection).await?),
-        What::Describe(args) => describe(&args, &look(connection).await?),
-        What::Transfer(args) => transfer(&args, connection).await,
+    match args.action {
+        Action::List(args) => list(&args, &fetch_view(connection).await?),
+        Action::Describe(args) => describe(&args, &fetch_view(connection).await?),
+        Action::Transfer(args) => transfer(&args, connection).await,
     }
 }
 
-fn list(args: &ListArgs, seen: &Seen) -> Result<(), Failure> {
-    let topology = &seen.topology;
+fn list(args: &ListArgs, view: &ClusterView) -> Result<(), Failure> {
+    let topology = &view.topology;
     let wanted = |partition: &&Partition| {
         !args.misplaced || matches!(lead(topology, partition), Lead::NotPrimary | Lead::Nobody)
     };
@@ -85,30 +88,29 @@ fn list(args: &ListArgs, seen: &Seen) -> Result<(), Failure> {
     )
 }
 
-/// The state of its leadership, in two words.
-fn standing(topology: &TopologyResponse, partition: &Partition) -> &'static str {
+/// Where its leader is, in two words.
+fn leader_position(topology: &TopologyResponse, partition: &Partition) -> &'static str {
     match lead(topology, partition) {
         Lead::Primary => "on primary",
-        Lead::Any => "any will do",
+        Lead::Any => "any replica",
         Lead::NotPrimary => "not primary",
         Lead::Nobody => "NO LEADER",
     }
 }
 
 fn list_table(topology: &TopologyResponse, partitions: &[&Partition]) -> Table {
-    let mut rows =
-        table(["partition", "leader", "primary", "led", "term", "replicas work", "lag bytes, most"]);
+    let mut rows = table(["partition", "leader", "primary", "leader is", "term", "active", "max lag bytes"]);
     let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for partition in partitions {
-        let (working, all) = working(topology, partition);
-        let lag = most_lacked(replicas(topology, partition).map(|(_, replica)| replica.lag_bytes));
+        let (active, all) = active_replicas(topology, partition);
+        let lag = max_lag(replicas(topology, partition).map(|(_, replica)| replica.lag_bytes));
         rows.add_row([
             partition.partition_id.to_string(),
             or_dash(partition.leader),
             or_dash(partition.primary),
-            standing(topology, partition).to_owned(),
+            leader_position(topology, partition).to_owned(),
             partition.term.to_string(),
-            format!("{working}/{all}"),
+            format!("{active}/{all}"),
             lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
         ]);
     }
@@ -117,7 +119,7 @@ fn list_table(topology: &TopologyResponse, partitions: &[&Partition]) -> Table {
 }
 
 fn to_json(topology: &TopologyResponse, partition: &Partition) -> Value {
-    let (working, _) = working(topology, partition);
+    let (active, _) = active_replicas(topology, partition);
     let replicas = replicas(topology, partition).map(|(broker, replica)| {
         json!({
             "nodeId": broker.node_id,
@@ -135,19 +137,19 @@ fn to_json(topology: &TopologyResponse, partition: &Partition) -> Value {
         "primary": partition.primary,
         "onPrimary": lead(topology, partition) == Lead::Primary,
         "term": partition.term,
-        "replicasWorking": working,
-        "quorumMargin": margin(topology, partition),
+        "replicasWorking": active,
+        "quorumMargin": quorum_margin(topology, partition),
         "replicas": replicas.collect::<Vec<_>>(),
     })
 }
 
-fn describe(args: &DescribeArgs, seen: &Seen) -> Result<(), Failure> {
-    let topology = &seen.topology;
+fn describe(args: &DescribeArgs, view: &ClusterView) -> Result<(), Failure> {
+    let topology = &view.topology;
     let Some(partition) = topology.partitions.iter().find(|found| found.partition_id == args.partition)
     else {
         return Err(unknown(args.partition, topology.partitions_count));
     };
-    args.output.show(|| description(seen, partition), || to_json(topology, partition))
+    args.output.show(|| description(view, partition), || to_json(topology, partition))
 }
 
 fn unknown(partition: u32, count: u32) -> Failure {
@@ -156,10 +158,9 @@ fn unknown(partition: u32, count: u32) -> Failure {
     ))
 }
 
-fn description(Seen { topology, wishes }: &Seen, partition: &Partition) -> String {
-    let (working, all) = working(topology, partition);
-    let broker =
-        |node: Option<u64>| node.map_or_else(|| "nobody".to_owned(), |node| format!("broker {node}"));
+fn description(ClusterView { topology, intent }: &ClusterView, partition: &Partition) -> String {
+    let (active, all) = active_replicas(topology, partition);
+    let broker = |node: Option<u64>| node.map_or_else(|| "none".to_owned(), |node| format!("broker {node}"));
     let mut rows = table(["broker", "role", "priority", "health", "lag entries", "lag bytes", "reachable"]);
     let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for (broker, replica) in replicas(topology, partition) {
@@ -176,87 +177,88 @@ fn description(Seen { topology, wishes }: &Seen, partition: &Partition) -> Strin
     }
     right_align(&mut rows, &[2, 4, 5]);
     let id = partition.partition_id;
-    let spare = match margin(topology, partition) {
-        ..0 => "no majority".to_owned(),
+    let spare = match quorum_margin(topology, partition) {
+        ..0 => "no quorum".to_owned(),
         margin => format!("{margin} can be lost"),
     };
     let next = if lead(topology, partition) == Lead::NotPrimary {
         let this = format!("`evenkeel rebalance --partition {id}`");
-        let advice = advice(topology, &[partition], wishes).replace("`evenkeel rebalance`", &this);
-        format!("\nto bring it back: {advice}")
+        let advice = advice(topology, &[partition], intent).replace("`evenkeel rebalance`", &this);
+        format!("\nto move it back: {advice}")
     } else {
         String::new()
     };
     format!(
-        "partition  {id}\nleader     {} ({})\nprimary    {}\nterm       {}\nquorum     {working} of {all} replicas work, \
+        "partition  {id}\nleader     {} ({})\nprimary    {}\nterm       {}\nquorum     {active} of {all} replicas active, \
          {spare}\n{rows}{next}",
         broker(partition.leader),
-        standing(topology, partition),
+        leader_position(topology, partition),
         broker(partition.primary),
         partition.term,
     )
 }
 
 async fn transfer(args: &TransferArgs, connection: &Connection) -> Result<(), Failure> {
-    let body = RebalanceBody {
-        partitions: Some(vec![args.partition]),
+    let body = RebalanceRequest {
+        partitions: Some([args.partition].into()),
         targets: [(args.partition, args.to)].into(),
-        ..RebalanceBody::default()
+        ..RebalanceRequest::default()
     };
     let api = connection.cluster_api()?;
     if args.dry_run {
         return rebalance::show_plan(&api, &body, args.output).await;
     }
     match rebalance::start(&api, &body).await? {
-        Some(id) => rebalance::follow_and_tell(&api, id, false, args.output).await,
+        Some(id) => rebalance::follow_and_report(&api, id, false, args.output).await,
         None => {
-            let in_words = || format!("broker {} leads partition {} already", args.to, args.partition);
-            args.output.show(in_words, || json!({"rebalanceId": null}))
+            let to_text = || format!("broker {} leads partition {} already", args.to, args.partition);
+            args.output.show(to_text, || json!({"rebalanceId": null}))
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_admin::health::summary::Intent;
+    use evenkeel_admin::testing::topology;
+
     use super::*;
-    use crate::commands::status::tests::topology;
-    use crate::output::verdict::Wishes;
 
     #[test]
-    fn the_list_lines_up_and_says_who_leads_and_who_should() {
+    fn list_shows_leader_and_primary() {
         let view = topology(&[Some(0), Some(0), None]);
         let all: Vec<&Partition> = view.partitions.iter().collect();
         let expected = "\
-╭───────────┬────────┬─────────┬─────────────┬──────┬───────────────┬─────────────────╮
-│ partition ┆ leader ┆ primary ┆ led         ┆ term ┆ replicas work ┆ lag bytes, most │
-╞═══════════╪════════╪═════════╪═════════════╪══════╪═══════════════╪═════════════════╡
-│         1 ┆      0 ┆       0 ┆ on primary  ┆    1 ┆           3/3 ┆            2000 │
-│         2 ┆      0 ┆       1 ┆ not primary ┆    1 ┆           3/3 ┆            2000 │
-│         3 ┆      - ┆       2 ┆ NO LEADER   ┆    1 ┆           3/3 ┆            2000 │
-╰───────────┴────────┴─────────┴─────────────┴──────┴───────────────┴─────────────────╯";
-        assert_eq!(list_table(&view, &all).to_string(), expected);
+╭───────────┬────────┬─────────┬─────────────┬──────┬────────┬───────────────╮
+│ partition ┆ leader ┆ primary ┆ leader is   ┆ term ┆ active ┆ max lag bytes │
+╞═══════════╪════════╪═════════╪═════════════╪══════╪════════╪═══════════════╡
+│         1 ┆      0 ┆       0 ┆ on primary  ┆    1 ┆    3/3 ┆          2000 │
+│         2 ┆      0 ┆       1 ┆ not primary ┆    1 ┆    3/3 ┆          2000 │
+│         3 ┆      - ┆       2 ┆ NO LEADER   ┆    1 ┆    3/3 ┆          2000 │
+╰───────────┴────────┴─────────┴─────────────┴──────┴────────┴───────────────╯";
+        assert_eq!(list_table(&view, &all).unwrapped(), expected);
     }
 
     #[test]
-    fn a_description_has_every_replica_and_the_next_command() {
-        let seen = |topology| Seen { topology, wishes: Wishes::default() };
+    fn description_lists_replicas_and_next_command() {
+        let view_of = |topology| ClusterView { topology, intent: Intent::default() };
         let view = topology(&[Some(0), Some(0), Some(2)]);
-        let text = description(&seen(view.clone()), &view.partitions[1]);
+        let text = description(&view_of(view.clone()), &view.partitions[1]);
         assert!(text.contains("leader     broker 0 (not primary)\nprimary    broker 1"), "{text}");
-        assert!(text.contains("3 of 3 replicas work, 1 can be lost"), "{text}");
-        assert!(text.ends_with("to bring it back: run `evenkeel rebalance --partition 2`"), "{text}");
+        assert!(text.contains("3 of 3 replicas active, 1 can be lost"), "{text}");
+        assert!(text.ends_with("to move it back: run `evenkeel rebalance --partition 2`"), "{text}");
         let mut drained = view.clone();
         drained.brokers[1].drained = true;
-        let text = description(&seen(drained), &view.partitions[1]);
+        let text = description(&view_of(drained), &view.partitions[1]);
         assert!(text.contains("│ 1 drained ┆ follower ┆"), "{text}");
-        let mut away = view.clone();
-        away.brokers[1].reachable = false;
-        let text = description(&seen(away.clone()), &away.partitions[1]);
-        let expected = "to bring it back: start broker 1, then run `evenkeel rebalance --partition 2`";
+        let mut down = view.clone();
+        down.brokers[1].reachable = false;
+        let text = description(&view_of(down.clone()), &down.partitions[1]);
+        let expected = "to move it back: start broker 1, then run `evenkeel rebalance --partition 2`";
         assert!(text.ends_with(expected), "{text}");
-        away.brokers[2].reachable = false;
-        let text = description(&seen(away.clone()), &away.partitions[1]);
-        assert!(text.contains("1 of 3 replicas work, no majority"), "{text}");
+        down.brokers[2].reachable = false;
+        let text = description(&view_of(down.clone()), &down.partitions[1]);
+        assert!(text.contains("1 of 3 replicas active, no quorum"), "{text}");
         assert_eq!(to_json(&view, &view.partitions[1])["quorumMargin"], 1);
         let failure = unknown(9, 3);
         assert_eq!((failure.code, failure.next_command()), (1, None));

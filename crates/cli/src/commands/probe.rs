@@ -1,21 +1,23 @@
-//! `evenkeel probe`: answers one question, for callers that have only this binary to ask it with.
-//! `restart B`: whether a broker may be restarted now, and after its restart whether it is back. `http URL`:
-//! whether a process is healthy.
+//! `evenkeel probe`: single checks for scripts and containers that have only this binary. `restart B` checks
+//! whether a broker may be restarted, or has recovered from a restart. `http URL` checks whether a process is
+//! healthy.
 //!
-//! Exit codes: 0 safe or healthy, 10 not, 5 not safe before --for was over.
+//! Exit codes: 0 safe or healthy, 10 not, 5 still not safe when `--for` expired.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::print;
+use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_api::restart_risk::{GroupRisk, RestartRisk};
 use serde_json::Value;
 
-use crate::cluster::cluster_api::{ClusterApi, GroupRisk, RestartRisk};
-use crate::cluster::connection::Connection;
-use crate::commands::pre_stop::nothing_to_wait_for;
-use crate::commands::waiting::{PATIENCE_DEFAULT, patience, until};
-use crate::output::format::Output;
-use crate::output::outcome::{EXIT_UNHEALTHY, Failure, print};
-use crate::output::tables::{right_align, table};
+use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
+use crate::commands::pre_stop::is_permanently_unsafe;
 
 /// Readiness of a broker or gateway on this machine.
 const READINESS_URL: &str = "http://127.0.0.1:9600/actuator/health/readiness";
@@ -23,14 +25,14 @@ const READINESS_URL: &str = "http://127.0.0.1:9600/actuator/health/readiness";
 #[derive(Args, Debug)]
 pub struct ProbeArgs {
     #[command(subcommand)]
-    what: Probe,
+    action: Probe,
 }
 
 #[derive(Debug, Subcommand)]
 enum Probe {
-    /// Tell what a restart of a broker would cost now; exits 10 when it is not safe
+    /// Show the risk of restarting a broker now; exits 10 if it is not safe
     Restart(RestartArgs),
-    /// Get a URL, such as a readiness probe's, and show the answer; exits 10 unless its status is success
+    /// GET a URL, such as a readiness probe, and print the body; exits 10 unless the status is 2xx
     Http {
         /// For https give --ca
         #[arg(value_name = "URL", env = "EVENKEEL_PROBE_URL", default_value = READINESS_URL)]
@@ -42,76 +44,76 @@ enum Probe {
 struct RestartArgs {
     /// Broker's node id
     broker: u64,
-    /// Ask again until it is safe
+    /// Poll until it is safe
     #[arg(long)]
     wait: bool,
-    /// With --wait: how long at most, such as 90s or 10m
-    #[arg(long = "for", requires = "wait", value_name = "DURATION", default_value = PATIENCE_DEFAULT, value_parser = patience)]
-    patience: Duration,
-    /// Also require that the broker's own replicas take part and have caught up, as they must after a restart
+    /// Timeout for --wait, such as 90s or 10m
+    #[arg(long = "for", requires = "wait", value_name = "DURATION", default_value = TIMEOUT_DEFAULT, value_parser = parse_timeout)]
+    timeout: Duration,
+    /// Also require that the broker's own replicas have recovered and caught up after a restart
     #[arg(long)]
     recovered: bool,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
 pub async fn run(args: ProbeArgs, connection: &Connection) -> Result<(), Failure> {
-    match args.what {
+    match args.action {
         Probe::Restart(args) => restart(&args, &connection.cluster_api()?).await,
         Probe::Http { url } => http(&url, connection).await,
     }
 }
 
 async fn http(url: &str, connection: &Connection) -> Result<(), Failure> {
-    let answer = connection.http()?.get(url).await?;
-    if !answer.status.is_success() {
-        let told = format!("{url} answers {}: {}", answer.status, answer.text());
-        return Err(Failure::new(EXIT_UNHEALTHY, told));
+    let response = connection.http()?.get(url).await?;
+    if !response.status.is_success() {
+        let message = format!("{url} returned {}: {}", response.status, response.text());
+        return Err(Failure::new(EXIT_UNHEALTHY, message));
     }
-    print(answer.text())
+    print(response.text())
 }
 
 async fn restart(args: &RestartArgs, api: &ClusterApi) -> Result<(), Failure> {
-    // Whoever waits until it is safe stops the broker next, unless the question is whether it is back.
+    // A caller that waits for safety stops the broker next, unless it is waiting for recovery.
     let ask = async || match args.wait && !args.recovered {
-        true => api.turn_to_restart(args.broker).await,
+        true => api.reserve_restart(args.broker).await,
         false => api.restart_risk(args.broker).await,
     };
     let awaited = |(risk, _): &(RestartRisk, Value)| {
-        against(args, risk).filter(|_| !nothing_to_wait_for(risk)).map(|_| risk.verdict.clone())
+        objection(args, risk).filter(|_| !is_permanently_unsafe(risk)).map(|_| risk.verdict.clone())
     };
-    match until(args.wait.then_some(args.patience), ask, awaited).await {
+    match poll_until(args.wait.then_some(args.timeout), ask, awaited).await {
         Ok((risk, raw)) => {
-            args.output.show(|| in_words(args.output, &risk), || raw)?;
-            match against(args, &risk) {
+            args.output.show(|| to_text(args.output, &risk), || raw)?;
+            match objection(args, &risk) {
                 None => Ok(()),
-                Some(reason) if nothing_to_wait_for(&risk) => {
-                    let told = format!("{reason}, and --wait would not change that");
-                    Err(Failure::new(EXIT_UNHEALTHY, told))
+                Some(reason) if is_permanently_unsafe(&risk) => {
+                    let message = format!("{reason}, and --wait would not change that");
+                    Err(Failure::new(EXIT_UNHEALTHY, message))
                 }
                 Some(reason) => Err(unsafe_now(args, reason)),
             }
         }
-        Err(failure) if args.wait && failure.may_pass() => Err(unsafe_now(args, failure.message)),
+        Err(failure) if args.wait && failure.is_transient() => Err(unsafe_now(args, failure.message)),
         Err(failure) => Err(failure),
     }
 }
 
-/// Why the broker should not be restarted now, or is not back yet; `None` if there is no such reason.
-fn against(args: &RestartArgs, risk: &RestartRisk) -> Option<String> {
+/// Why the broker is not safe to restart or has not recovered, if so.
+fn objection(args: &RestartArgs, risk: &RestartRisk) -> Option<String> {
     if !risk.safe {
         return Some(format!("broker {} is not safe to restart now", args.broker));
     }
     (args.recovered && !risk.recovered).then(|| {
         let behind = risk.partitions.iter().filter(|group| !group.recovered).count();
-        format!("broker {} is not back yet: {behind} of its replicas have not caught up", args.broker)
+        format!("broker {} has not recovered yet: {behind} of its replicas have not caught up", args.broker)
     })
 }
 
 fn unsafe_now(args: &RestartArgs, reason: String) -> Failure {
     if args.wait {
-        let waited = humantime::format_duration(args.patience);
+        let waited = humantime::format_duration(args.timeout);
         return Failure::timed_out(format!(
             "after {waited}: {reason}; see `evenkeel health` and ask again with `evenkeel probe restart {}`",
             args.broker
@@ -124,7 +126,7 @@ fn unsafe_now(args: &RestartArgs, reason: String) -> Failure {
     )
 }
 
-fn in_words(output: Output, risk: &RestartRisk) -> String {
+fn to_text(output: Output, risk: &RestartRisk) -> String {
     let shown: Vec<&GroupRisk> = risk
         .partitions
         .iter()
@@ -133,8 +135,16 @@ fn in_words(output: Output, risk: &RestartRisk) -> String {
     if shown.is_empty() {
         return risk.verdict.clone();
     }
-    let mut rows =
-        table(["partition", "leads", "majority", "others work", "others caught up", "loses", "back", "why"]);
+    let mut rows = table([
+        "partition",
+        "leads",
+        "majority",
+        "others up",
+        "others caught up",
+        "loses",
+        "recovered",
+        "why",
+    ]);
     for group in shown {
         let yes = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
         let loses = match (group.loses_availability, group.loses_durability) {
@@ -163,33 +173,35 @@ fn in_words(output: Output, risk: &RestartRisk) -> String {
 mod tests {
     use axum::routing::get;
     use axum::{Json, Router};
+    use evenkeel_admin::client::http::Http;
+    use evenkeel_admin::failure::EXIT_TIMED_OUT;
+    use evenkeel_admin::process::free_ports::free_ports;
+    use evenkeel_admin::testing::{risk_json, serve_http};
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::fake_gateway::serve_http;
-    use crate::cluster::http::Http;
-    use crate::output::outcome::EXIT_TIMED_OUT;
-    use crate::processes::free_ports::free_ports;
 
     #[tokio::test]
-    async fn a_restart_that_is_never_safe_is_not_waited_for() {
+    async fn permanently_unsafe_restart_is_not_awaited() {
         let never = || async {
             let partitions = json!([{"partitionId": 1, "reason": "TWO_REPLICAS"}]);
-            Json(json!({"safe": false, "recovered": true, "verdict": "not safe", "partitions": partitions}))
+            Json(risk_json(
+                json!({"safe": false, "recovered": true, "verdict": "not safe", "partitions": partitions}),
+            ))
         };
         let routes = Router::new().route("/cluster/v2/brokers/1/restart-risk", get(never));
-        let api = ClusterApi::new(Http::new(), vec![serve_http(routes).await]);
-        let (patience, output) = (Duration::from_secs(2), Output::default());
-        let args = RestartArgs { broker: 1, wait: true, patience, recovered: false, output };
+        let api = ClusterApi::new(Http::default(), vec![serve_http(routes).await]);
+        let (timeout, output) = (Duration::from_secs(2), Output::default());
+        let args = RestartArgs { broker: 1, wait: true, timeout, recovered: false, output };
         assert_eq!(restart(&args, &api).await.unwrap_err().code, EXIT_UNHEALTHY);
     }
 
     #[tokio::test]
-    async fn a_wait_in_which_no_gateway_answered_ends_like_any_other() {
+    async fn wait_without_a_gateway_times_out() {
         let nobody = format!("http://127.0.0.1:{}", free_ports(1).unwrap()[0]);
-        let api = ClusterApi::new(Http::new(), vec![nobody]);
-        let (patience, output) = (Duration::ZERO, Output::default());
-        let args = RestartArgs { broker: 1, wait: true, patience, recovered: false, output };
+        let api = ClusterApi::new(Http::default(), vec![nobody]);
+        let (timeout, output) = (Duration::ZERO, Output::default());
+        let args = RestartArgs { broker: 1, wait: true, timeout, recovered: false, output };
         assert_eq!(restart(&args, &api).await.unwrap_err().code, EXIT_TIMED_OUT);
     }
 }

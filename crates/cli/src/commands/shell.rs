@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Command};
 use clap_complete::Shell;
-
-use crate::output::outcome::{Failure, note, write_out};
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::{note, write_out};
 
 #[derive(Args, Debug)]
 pub struct CompletionArgs {
-    /// For which shell, such as: source <(evenkeel completion bash)
+    /// The shell; for example: source <(evenkeel completion bash)
     #[arg(value_enum)]
     shell: Shell,
 }
 
 #[derive(Args, Debug)]
 pub struct ManArgs {
-    /// Write the page of every command into this folder, instead of the first page to standard output
+    /// Write every command's page into this directory, instead of the main page to standard output
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -29,11 +29,11 @@ pub fn completion(args: &CompletionArgs, mut command: Command) -> Result<(), Fai
 
 pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
     match &args.dir {
-        Some(folder) => {
-            let unwritable = |error| Failure::new(1, format!("--dir {}: {error}", folder.display()));
-            std::fs::create_dir_all(folder).map_err(unwritable)?;
-            clap_mangen::generate_to(command, folder).map_err(unwritable)?;
-            note(format_args!("written; read them with: man -l {}", example(folder).display()));
+        Some(directory) => {
+            let unwritable = |error| Failure::new(1, format!("--dir {}: {error}", directory.display()));
+            std::fs::create_dir_all(directory).map_err(unwritable)?;
+            clap_mangen::generate_to(command, directory).map_err(unwritable)?;
+            note(format_args!("written; read them with: man -l {}", example(directory).display()));
             Ok(())
         }
         None => {
@@ -44,6 +44,6 @@ pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
     }
 }
 
-fn example(folder: &Path) -> PathBuf {
-    folder.join("evenkeel.1")
+fn example(directory: &Path) -> PathBuf {
+    directory.join("evenkeel.1")
 }

@@ -1,17 +1,18 @@
-//! `evenkeel tls`: a cluster's own certificate authority, and a look at certificates.
+//! `evenkeel tls`: creates a cluster's CA, and issues and inspects certificates.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand, ValueEnum};
-use evenkeel_transport::{Certificate, Shown};
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
+use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::{note, print};
+use evenkeel_transport::{Certificate, CertificateChain};
 use ring::digest;
 use serde_json::{Value, json};
 
-use crate::cluster::connection::Connection;
-use crate::commands::authority::{Authority, Wanted};
-use crate::output::format::{Output, PrintArgs};
-use crate::output::outcome::{EXIT_UNHEALTHY, Failure, note, print};
+use crate::commands::ca::{Ca, CertificateSpec};
 
 /// Names under which this machine connects to itself.
 const LOCAL_HOSTS: &str = "localhost,127.0.0.1,::1";
@@ -25,27 +26,26 @@ pub struct TlsArgs {
 
 #[derive(Debug, Subcommand)]
 enum TlsCommand {
-    /// Make an authority, and certificates for brokers, gateways and an operator
+    /// Create a CA, and certificates for brokers, gateways and an operator
     Init(InitArgs),
-    /// Issue one more certificate, or renew one with --replace
+    /// Issue another certificate, or renew one with --replace
     Issue(IssueArgs),
-    /// Show a certificate, from a file or as a server shows it; exits 10 when it is not valid now, or not
-    /// accepted by those who trust --ca
+    /// Show a certificate from a file or a server; exits 10 if it is not valid now, or not trusted by --ca
     Inspect(InspectArgs),
 }
 
 #[derive(Args, Debug)]
 struct InitArgs {
-    /// Folder for all files; ca.key in it signs certificates, so keep it off the servers
+    /// Directory for all files; ca.key in it signs certificates, so keep it off the servers
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    directory: PathBuf,
     /// Names and addresses of a broker, comma-separated; once for each broker, in order of node id
     #[arg(long = "broker", value_name = "HOST,…", default_values = [LOCAL_HOSTS, LOCAL_HOSTS, LOCAL_HOSTS])]
     brokers: Vec<String>,
     /// Names and addresses of a gateway, comma-separated; once for each gateway
     #[arg(long = "gateway-host", value_name = "HOST,…", default_values = [LOCAL_HOSTS])]
     gateways: Vec<String>,
-    /// How long the certificates are valid, such as 90d; the authority is for ten years
+    /// Validity of the certificates, such as 90d; the CA is valid for ten years
     #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = duration)]
     valid_for: Duration,
     #[command(flatten)]
@@ -54,22 +54,22 @@ struct InitArgs {
 
 #[derive(Args, Debug)]
 struct IssueArgs {
-    /// Folder of the authority
+    /// Directory of the CA
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
-    /// Whose certificate; its files are NAME.crt and NAME.key
+    directory: PathBuf,
+    /// Name of the holder; the files are NAME.crt and NAME.key
     name: String,
-    /// What the holder is or may do
+    /// Roles of the holder
     #[arg(long = "role", required = true, value_delimiter = ',', value_enum)]
     roles: Vec<CertificateRole>,
-    /// Names and addresses under which others connect to the holder. Leave it out for mere callers, and with
-    /// --replace to keep those that the certificate had
+    /// Host names and addresses of the holder. Omit it for a client certificate, and with --replace to keep
+    /// the existing ones
     #[arg(long = "host", value_delimiter = ',', value_name = "HOST")]
     hosts: Vec<String>,
-    /// How long it is valid, such as 90d
+    /// Validity, such as 90d
     #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = duration)]
     valid_for: Duration,
-    /// Replace a certificate of this name; processes that use it take the new one up by themselves
+    /// Replace an existing certificate of this name; processes reload it automatically
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -81,7 +81,7 @@ struct InspectArgs {
     /// PEM file, or HOST:PORT of a server
     #[arg(value_name = "FILE|HOST:PORT")]
     what: String,
-    /// table tells a person, json prints one object
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -93,15 +93,15 @@ enum CertificateRole {
     Broker,
     /// A gateway of the cluster
     Gateway,
-    /// A caller who may look
+    /// A client that may read
     Read,
-    /// A caller who may change records
+    /// A client that may write records
     Write,
-    /// A caller who may rebalance, drain and pause
+    /// A client that may rebalance, drain and pause
     Operate,
 }
 
-/// Longer than anybody waits for a certificate to expire.
+/// Longest validity that can be requested.
 const VALID_FOR_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 fn duration(text: &str) -> Result<Duration, String> {
@@ -127,7 +127,7 @@ fn hosts(text: &str) -> Vec<String> {
 }
 
 fn init(args: &InitArgs) -> Result<(), Failure> {
-    let authority = Authority::create(&args.folder, "Evenkeel cluster authority")?;
+    let ca = Ca::create(&args.directory, "Evenkeel cluster authority")?;
     let brokers =
         args.brokers.iter().enumerate().map(|(node, hosts)| (format!("broker-{node}"), hosts, "broker"));
     let gateways = args
@@ -135,39 +135,41 @@ fn init(args: &InitArgs) -> Result<(), Failure> {
         .iter()
         .enumerate()
         .map(|(number, hosts)| (format!("gateway-{number}"), hosts, "gateway"));
-    let mut made = vec![args.folder.join("ca.crt")];
+    let mut made = vec![args.directory.join("ca.crt")];
     for (name, text, role) in brokers.chain(gateways) {
-        let wanted = Wanted { name: &name, hosts: &hosts(text), roles: &[role], valid_for: args.valid_for };
-        made.push(authority.issue(&wanted, false)?);
+        let spec =
+            CertificateSpec { name: &name, hosts: &hosts(text), roles: &[role], valid_for: args.valid_for };
+        made.push(ca.issue(&spec, false)?);
     }
-    let wanted = Wanted { name: "operator", hosts: &[], roles: &["operate"], valid_for: args.valid_for };
-    made.push(authority.issue(&wanted, false)?);
+    let spec =
+        CertificateSpec { name: "operator", hosts: &[], roles: &["operate"], valid_for: args.valid_for };
+    made.push(ca.issue(&spec, false)?);
     args.shown.output.show(|| listed(&made), || json!({"files": made}))?;
-    let folder = args.folder.display();
+    let directory = args.directory.display();
     note(format_args!(
-        "every certificate has its key beside it. On each machine: ca.crt and its own two files, named in [tls].\n\
-         Gateways accept operator.crt only if auth.client_certificates = true. Otherwise make a token: evenkeel token\n\
-         Keep {folder}/ca.key away from the servers: whoever has it can make certificates.\n\
-         More: evenkeel tls issue {folder} NAME --role ROLE --host HOST\n\
-         New ones before these expire: evenkeel tls issue {folder} NAME --role ROLE --replace"
+        "every certificate has its key beside it. Each machine needs ca.crt and its own two files, named in [tls].\n\
+         Gateways accept operator.crt only if auth.client_certificates = true. Otherwise create a token: evenkeel token\n\
+         Keep {directory}/ca.key off the servers: whoever has it can issue certificates.\n\
+         Issue more: evenkeel tls issue {directory} NAME --role ROLE --host HOST\n\
+         Renew before they expire: evenkeel tls issue {directory} NAME --role ROLE --replace"
     ));
     Ok(())
 }
 
 fn issue(args: &IssueArgs) -> Result<(), Failure> {
-    let authority = Authority::open(&args.folder);
+    let ca = Ca::open(&args.directory);
     let keeps_hosts = args.replace && args.hosts.is_empty();
-    let hosts = if keeps_hosts { authority.hosts(&args.name) } else { args.hosts.clone() };
+    let hosts = if keeps_hosts { ca.hosts(&args.name) } else { args.hosts.clone() };
     let roles: Vec<&str> = args.roles.iter().map(Into::into).collect();
     if let (true, Some(role)) =
         (hosts.is_empty(), roles.iter().find(|role| ["broker", "gateway"].contains(role)))
     {
         return Err(Failure::usage(format!(
-            "--role {role}: others dial it, so its certificate needs their names for it; give --host"
+            "--role {role}: others connect to it, so its certificate needs its host names; give --host"
         )));
     }
-    let wanted = Wanted { name: &args.name, hosts: &hosts, roles: &roles, valid_for: args.valid_for };
-    let made = [authority.issue(&wanted, args.replace)?];
+    let spec = CertificateSpec { name: &args.name, hosts: &hosts, roles: &roles, valid_for: args.valid_for };
+    let made = [ca.issue(&spec, args.replace)?];
     args.shown.output.show(|| listed(&made), || json!({"files": made}))
 }
 
@@ -177,76 +179,83 @@ fn listed(files: &[PathBuf]) -> String {
 }
 
 async fn inspect(args: &InspectArgs, connection: &Connection) -> Result<(), Failure> {
-    let shown = look(&args.what).await?;
+    let shown = fetch_chain(&args.what).await?;
     let parsed: Vec<(Certificate, String)> = shown
         .certificates()
         .map(|der| Certificate::parse(der).map(|read| (read, fingerprint(der))))
         .collect::<Result<_, _>>()
         .map_err(|error| Failure::new(1, format!("{}: {error}", args.what)))?;
-    // An authority's own certificate does not belong to a peer, so nobody is asked to accept it as a peer's.
-    let is_peers = shown.is_of_server() || parsed.first().is_none_or(|(own, _)| !own.is_authority);
-    let distrusted = match &connection.ca {
-        Some(authority) if is_peers => {
-            let found = shown.distrusted_by(authority).map_err(|error| Failure::usage(error.to_string()))?;
-            Some(found)
+    // A CA's own certificate is not a peer's, so it is not verified as one.
+    let is_peer = shown.is_from_server() || parsed.first().is_none_or(|(own, _)| !own.is_authority);
+    let trust = match &connection.ca {
+        Some(ca) if is_peer => {
+            let problem = shown.verification_error(ca).map_err(|error| Failure::usage(error.to_string()))?;
+            Some(Trust { ca, problem })
         }
         _ => None,
     };
     let now = SystemTime::now();
-    match args.output {
-        Output::Table | Output::Wide => {
-            for (certificate, fingerprint) in &parsed {
-                print(to_text(certificate, fingerprint, now))?;
-            }
-            match (&connection.ca, &distrusted) {
-                (Some(authority), Some(None)) => print(format!("trusted      by {}", authority.display()))?,
-                (Some(authority), Some(Some(problem))) => {
-                    print(format!("trusted      no, by {}: {problem}", authority.display()))?;
-                }
-                _ => {}
-            }
-        }
-        data => {
-            let certificates: Vec<Value> =
-                parsed.iter().map(|(certificate, print)| to_json(certificate, print, now)).collect();
-            let trusted =
-                distrusted.as_ref().map(|problem| json!({"trusted": problem.is_none(), "problem": problem}));
-            data.print(json!({"certificates": certificates, "authority": trusted}))?;
-        }
-    }
-    let what = &args.what;
-    if parsed.first().is_some_and(|(own, _)| own.not_after < now || own.not_before > now) {
-        let remedy = if is_peers {
-            "nobody would accept this certificate; issue a new one with `evenkeel tls issue`"
+    print_inspection(args.output, &parsed, trust.as_ref(), now)?;
+    let problem = if parsed.first().is_some_and(|(own, _)| own.not_after < now || own.not_before > now) {
+        if is_peer {
+            "no peer would accept this certificate; issue a new one with `evenkeel tls issue`".to_owned()
         } else {
-            // Brokers, gateways and our clients do not check how long an authority is valid.
-            "other programs may accept no certificate of this authority; change it, see docs/security.md"
-        };
-        return Err(Failure::new(EXIT_UNHEALTHY, format!("{what}: {remedy}")));
-    }
-    match (&connection.ca, distrusted.flatten()) {
-        (Some(authority), Some(problem)) => {
-            let authority = authority.display();
-            let told = format!("{what}: not accepted by those who trust --ca {authority}: {problem}");
-            Err(Failure::new(EXIT_UNHEALTHY, told))
+            // Brokers, gateways and Evenkeel's clients do not check a CA's validity period.
+            "other programs may reject every certificate of this CA; rotate it, see docs/operations/security.md#rotate-certificates-and-tokens".to_owned()
         }
-        _ => Ok(()),
+    } else if let Some(Trust { ca, problem: Some(problem) }) = trust {
+        format!("not trusted by --ca {}: {problem}", ca.display())
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(EXIT_UNHEALTHY, format!("{}: {problem}", args.what)))
+}
+
+/// The result of verifying a certificate against `--ca`.
+struct Trust<'a> {
+    ca: &'a Path,
+    problem: Option<String>,
+}
+
+/// Prints certificates, each with its fingerprint, and whether the first is trusted.
+fn print_inspection(
+    output: Output,
+    chain: &[(Certificate, String)],
+    trust: Option<&Trust<'_>>,
+    now: SystemTime,
+) -> Result<(), Failure> {
+    if !output.is_human_readable() {
+        let certificates: Value =
+            chain.iter().map(|(certificate, sha256)| to_json(certificate, sha256, now)).collect();
+        let trust =
+            trust.map(|Trust { problem, .. }| json!({"trusted": problem.is_none(), "problem": problem}));
+        return output.print(json!({"certificates": certificates, "authority": trust}));
+    }
+    for (certificate, fingerprint) in chain {
+        print(to_text(certificate, fingerprint, now))?;
+    }
+    match trust {
+        Some(Trust { ca, problem: None }) => print(format!("trusted      by {}", ca.display())),
+        Some(Trust { ca, problem: Some(problem) }) => {
+            print(format!("trusted      no, by {}: {problem}", ca.display()))
+        }
+        None => Ok(()),
     }
 }
 
-async fn look(what: &str) -> Result<Shown, Failure> {
+async fn fetch_chain(what: &str) -> Result<CertificateChain, Failure> {
     let path = PathBuf::from(what);
     let server = what.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     match server {
         Some((host, port)) if !path.exists() => {
             let host = host.trim_start_matches("https://").trim_matches(['[', ']']);
-            Shown::by_server(host, port).await.map_err(|error| {
+            CertificateChain::from_server(host, port).await.map_err(|error| {
                 let problem =
                     evenkeel_transport::tls_problem(&error).map_or(error.to_string(), |p| p.sentence);
                 Failure::unreachable(format!("{what}: {problem}; is that a port with TLS?"))
             })
         }
-        _ => Shown::by_file(&path).map_err(|error| {
+        _ => CertificateChain::from_file(&path).map_err(|error| {
             Failure::usage(format!(
                 "{what}: {}; name a PEM file with a certificate, or HOST:PORT",
                 error.problem
@@ -273,7 +282,7 @@ fn remaining(certificate: &Certificate, now: SystemTime) -> String {
     }
 }
 
-/// What the certificate says its holder is and may do.
+/// The roles that the certificate grants.
 fn roles(certificate: &Certificate) -> Vec<String> {
     let cluster = certificate.cluster_role().map(|role| role.name().to_owned());
     let caller = Some(certificate.roles()).filter(|roles| !roles.is_empty()).map(|roles| roles.to_string());
@@ -283,7 +292,7 @@ fn roles(certificate: &Certificate) -> Vec<String> {
 fn to_text(certificate: &Certificate, fingerprint: &str, now: SystemTime) -> String {
     let time = |at| humantime::format_rfc3339_seconds(at).to_string();
     let or_none = |list: Vec<String>| if list.is_empty() { "none".to_owned() } else { list.join(", ") };
-    let roles = if certificate.is_authority { vec!["authority".to_owned()] } else { roles(certificate) };
+    let roles = if certificate.is_authority { vec!["CA".to_owned()] } else { roles(certificate) };
     format!(
         "subject      {}\nissuer       {}\nnames        {}\nroles        {}\nvalid        {} to {} ({})\n\
          fingerprint  sha256 {fingerprint}\n",
@@ -319,9 +328,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_expired_certificate_is_to_be_issued_anew_but_no_authority_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("expired.crt");
+    async fn only_an_expired_peer_certificate_is_reissued() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("expired.crt");
         let key = KeyPair::generate().unwrap();
         for (is_ca, is_issued) in [(IsCa::NoCa, true), (IsCa::Ca(BasicConstraints::Constrained(0)), false)] {
             let mut params = CertificateParams::default();

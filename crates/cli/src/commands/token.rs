@@ -1,24 +1,24 @@
-//! `evenkeel token`: creates a bearer token in a file. The output is the line for the servers, which holds
-//! only the token's hash, below a line that says how to revoke it.
+//! `evenkeel token`: writes a bearer token to a file, and prints the line with its hash for the servers.
 
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::PrintArgs;
+use evenkeel_admin::output::note;
 use evenkeel_transport::{Tokens, hashed};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 
-use crate::commands::authority::write_new;
-use crate::output::format::PrintArgs;
-use crate::output::outcome::{Failure, note};
+use crate::commands::ca::write_new;
 
 const TOKEN_BYTES: usize = 32;
 
 #[derive(Args, Debug)]
 pub struct TokenArgs {
-    /// Whose token; the audit names it
+    /// Name of the holder, as shown in the audit log
     name: String,
-    /// What its holder may do; whoever may write or operate may also read
+    /// Roles of the holder; write and operate include read
     #[arg(long = "role", required = true, value_delimiter = ',', value_enum)]
     roles: Vec<TokenRole>,
     /// File for the token, readable by its owner only; must not exist yet
@@ -31,11 +31,11 @@ pub struct TokenArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 enum TokenRole {
-    /// Look at records, topology, runs and metrics
+    /// Read records, topology, runs and metrics
     Read,
-    /// Change records
+    /// Write records
     Write,
-    /// Rebalance, drain, pause, and see the audit
+    /// Rebalance, drain, pause, and read the audit log
     Operate,
 }
 
@@ -43,7 +43,7 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     let (token, line) = make(args)?;
     let file = args.out.display();
     if args.out.exists() {
-        return Err(Failure::usage(format!("--out {file}: is there already; name another file")));
+        return Err(Failure::usage(format!("--out {file}: already exists; name another file")));
     }
     // Without a newline: the Prometheus Operator uses a Secret's value as it is, and no header may contain
     // one.
@@ -51,7 +51,7 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
         .map_err(|error| Failure::usage(format!("--out {file}: {error}; name a file that can be written")))?;
     let roles: Vec<&str> = args.roles.iter().map(Into::into).collect();
     args.shown.output.show(
-        // This line is left when the only token's line is removed: servers take an empty file for a mistake.
+        // The comment remains when the last token is removed: servers reject an empty file.
         || format!("# To revoke {}, put # before its line.\n{line}", args.name),
         || json!({"name": args.name, "roles": roles, "line": line, "file": args.out}),
     )?;
@@ -61,12 +61,12 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A token, and what servers keep of it.
+/// A new token, and its line for the servers.
 fn make(args: &TokenArgs) -> Result<(String, String), Failure> {
     let mut bytes = [0; TOKEN_BYTES];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| Failure::new(1, "the system gives no random numbers"))?;
+        .map_err(|_| Failure::new(1, "the system's random number generator failed"))?;
     let token: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let roles = args.roles.iter().map(Into::into).collect::<Vec<&str>>().join(",");
     let line = format!("{} {roles} {}", args.name, hashed(&token));
@@ -81,9 +81,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_holds_the_token_and_nothing_else() {
-        let folder = tempfile::tempdir().unwrap();
-        let out = folder.path().join("prometheus.token");
+    fn file_holds_only_the_token() {
+        let directory = tempfile::tempdir().unwrap();
+        let out = directory.path().join("prometheus.token");
         let roles = vec![TokenRole::Read];
         let shown = PrintArgs::default();
         run(&TokenArgs { name: "prometheus".into(), roles, out: out.clone(), shown }).unwrap();
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_is_one_that_servers_read_and_holds_no_token() {
+    fn line_is_readable_by_servers_and_holds_no_token() {
         let args = |name: &str| TokenArgs {
             name: name.to_owned(),
             roles: vec![TokenRole::Write, TokenRole::Operate],

@@ -1,40 +1,40 @@
-//! `evenkeel top`: shows the cluster at work, its brokers and the gateway's traffic, again and again.
+//! `evenkeel top`: a live view of the brokers and of a gateway's request rates.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::client::http::{Http, join};
+use evenkeel_admin::client::metrics_text::samples;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::health::assessment::{Assessment, assess};
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_admin::topology::max_lag;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::bench::metrics_text::samples;
-use crate::cluster::connection::Connection;
-use crate::cluster::http::{Http, join};
-use crate::commands::assessment::{Assessment, assess};
-use crate::commands::status::{Seen, look_beside};
-use crate::commands::waiting::{EXTRAS_TIMEOUT, interval, soon};
-use crate::output::format::Output;
-use crate::output::live::{Frame, repeat};
-use crate::output::outcome::Failure;
-use crate::output::tables::{right_align, table};
-use crate::output::verdict::most_lacked;
+use crate::commands::live::{Frame, repeat};
+use crate::commands::polling::{EXTRAS_TIMEOUT, parse_interval, with_timeout};
+use crate::commands::view::{ClusterView, fetch_view_with};
 
-/// Requests that the gateway has answered, by call and outcome.
+/// Completed requests, by call and outcome.
 const REQUESTS: &str = "evenkeel_gateway_requests_total";
 /// Requests that wait for a leader.
 const PARKED: &str = "evenkeel_gateway_parked_requests";
-/// When the process that has counted them started.
+/// Identifies the process that the counters belong to.
 const STARTED: &str = "process_start_time_seconds";
 
 #[derive(Args, Debug)]
 pub struct TopArgs {
-    /// How often
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = interval)]
+    /// Refresh interval
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_interval)]
     interval: Duration,
     /// Show it once, with rates over one interval
     #[arg(long)]
     once: bool,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -45,37 +45,36 @@ pub async fn run(args: TopArgs, connection: &Connection) -> Result<(), Failure> 
     if args.once {
         *before.lock() = scrape(connection, &http).await.ok();
         tokio::time::sleep(args.interval).await;
-        let Frame { people, data } = frame(connection, &http, &before).await?;
-        return args.output.show(|| people, || data);
+        let Frame { text, data } = frame(connection, &http, &before).await?;
+        return args.output.show(|| text, || data);
     }
     repeat(args.output, args.interval, || frame(connection, &http, &before)).await
 }
 
-/// What a gateway has counted since it started, and when.
-struct Counted {
+/// One scrape of a gateway's counters.
+struct Scrape {
     at: Instant,
     started: Option<f64>,
     requests: BTreeMap<String, f64>,
     parked: f64,
 }
 
-/// The gateway's traffic: requests per second by their labels, once there is something to compare with, and
-/// how many wait for a leader. Or why that is not known.
+/// Requests per second by label (from the second scrape on) and requests waiting for a leader; or why they
+/// are unknown.
 type Traffic = Result<(Option<BTreeMap<String, f64>>, f64), String>;
 
-/// Reads the gateway's counters. If the monitoring port does not provide them, returns why: the rest is worth
-/// showing all the same.
-async fn scrape(connection: &Connection, http: &Http) -> Result<Counted, String> {
+/// Scrapes the gateway's counters. An error is only a message, since the rest of the frame is still useful.
+async fn scrape(connection: &Connection, http: &Http) -> Result<Scrape, String> {
     let url = join(&connection.monitoring(), "/actuator/prometheus");
-    let problem = match soon(EXTRAS_TIMEOUT, http.get(&url)).await {
-        Ok(answer) if answer.status.is_success() => return Ok(counted(&answer.text())),
-        Ok(answer) => format!("{url} answers {}", answer.status),
+    let problem = match with_timeout(EXTRAS_TIMEOUT, http.get(&url)).await {
+        Ok(response) if response.status.is_success() => return Ok(parse_scrape(&response.text())),
+        Ok(response) => format!("{url} returned {}", response.status),
         Err(failure) => failure.message,
     };
     Err(format!("{problem}: no rates are shown; see --monitoring"))
 }
 
-fn counted(text: &str) -> Counted {
+fn parse_scrape(text: &str) -> Scrape {
     let mut requests = BTreeMap::new();
     for sample in samples(text, REQUESTS) {
         let labels: Vec<&str> = sample.labels.iter().map(|(_, value)| value.as_str()).collect();
@@ -83,12 +82,11 @@ fn counted(text: &str) -> Counted {
     }
     let parked = samples(text, PARKED).iter().map(|sample| sample.value).sum();
     let started = samples(text, STARTED).first().map(|sample| sample.value);
-    Counted { at: Instant::now(), started, requests, parked }
+    Scrape { at: Instant::now(), started, requests, parked }
 }
 
-/// Requests per second, by their labels; `None` if another gateway has counted, or the same one has
-/// restarted.
-fn rates(before: &Counted, now: &Counted) -> Option<BTreeMap<String, f64>> {
+/// Requests per second by label; `None` if the scrapes are from different processes.
+fn rates(before: &Scrape, now: &Scrape) -> Option<BTreeMap<String, f64>> {
     if before.started != now.started {
         return None;
     }
@@ -103,27 +101,28 @@ fn rates(before: &Counted, now: &Counted) -> Option<BTreeMap<String, f64>> {
 async fn frame(
     connection: &Connection,
     http: &Http,
-    before: &Mutex<Option<Counted>>,
+    before: &Mutex<Option<Scrape>>,
 ) -> Result<Frame, Failure> {
-    let (seen, now) = look_beside(connection, Box::pin(scrape(connection, http))).await?;
-    let found = assess(&seen.topology, &seen.wishes);
+    let (view, now) = fetch_view_with(connection, Box::pin(scrape(connection, http))).await?;
+    let found = assess(&view.topology, &view.intent);
     let traffic = now.map(|now| {
         let mut before = before.lock();
         let rates = before.as_ref().and_then(|before| rates(before, &now));
         (rates, before.insert(now).parked)
     });
-    Ok(Frame { people: in_words(&seen, &found, &traffic), data: in_json(&seen, &found, &traffic) })
+    Ok(Frame { text: to_text(&view, &found, &traffic), data: to_json(&view, &found, &traffic) })
 }
 
 /// How many replicas a broker has, and the lag of the one that is furthest behind, if that is known.
-fn of_broker(seen: &Seen, node: u64) -> (usize, Option<u64>) {
-    let broker = seen.topology.brokers.iter().find(|broker| broker.node_id == node);
+fn of_broker(view: &ClusterView, node: u64) -> (usize, Option<u64>) {
+    let broker = view.topology.brokers.iter().find(|broker| broker.node_id == node);
     let replicas = || broker.iter().flat_map(|broker| &broker.replicas);
-    (replicas().count(), most_lacked(replicas().map(|replica| replica.lag_bytes)))
+    (replicas().count(), max_lag(replicas().map(|replica| replica.lag_bytes)))
 }
 
-fn state(seen: &Seen, node: u64) -> &'static str {
-    let broker = seen.topology.brokers.iter().find(|broker| broker.node_id == node);
+/// The broker's state as named in the JSON output.
+fn state(view: &ClusterView, node: u64) -> &'static str {
+    let broker = view.topology.brokers.iter().find(|broker| broker.node_id == node);
     match broker {
         None => "unknown",
         Some(broker) if !broker.reachable => "away",
@@ -133,13 +132,13 @@ fn state(seen: &Seen, node: u64) -> &'static str {
     }
 }
 
-fn in_words(seen: &Seen, found: &Assessment, traffic: &Traffic) -> String {
-    let mut brokers = table(["broker", "state", "leads", "replicas", "lag bytes, most"]);
+fn to_text(view: &ClusterView, found: &Assessment, traffic: &Traffic) -> String {
+    let mut brokers = table(["broker", "state", "leads", "replicas", "max lag bytes"]);
     for (node, led) in &found.leaders {
-        let (replicas, lag) = of_broker(seen, *node);
+        let (replicas, lag) = of_broker(view, *node);
         brokers.add_row([
             node.to_string(),
-            state(seen, *node).to_owned(),
+            state(view, *node).replace("away", "down"),
             led.to_string(),
             replicas.to_string(),
             lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
@@ -148,7 +147,7 @@ fn in_words(seen: &Seen, found: &Assessment, traffic: &Traffic) -> String {
     right_align(&mut brokers, &[0, 2, 3, 4]);
     let mut text = format!("{}: {}\n{brokers}", found.state.name(), found.verdict);
     let (rates, parked) = match traffic {
-        Ok(told) => told,
+        Ok(traffic) => traffic,
         Err(problem) => return format!("{text}\n{problem}"),
     };
     let busy: Vec<(&String, &f64)> = rates.iter().flatten().filter(|(_, rate)| **rate > 0.0).collect();
@@ -164,11 +163,11 @@ fn in_words(seen: &Seen, found: &Assessment, traffic: &Traffic) -> String {
     text
 }
 
-fn in_json(seen: &Seen, found: &Assessment, traffic: &Traffic) -> Value {
+fn to_json(view: &ClusterView, found: &Assessment, traffic: &Traffic) -> Value {
     let brokers = found.leaders.iter().map(|(node, led)| {
-        let (replicas, lag) = of_broker(seen, *node);
+        let (replicas, lag) = of_broker(view, *node);
         json!({
-            "nodeId": node, "state": state(seen, *node), "leaders": led, "replicas": replicas, "lagBytesMax": lag,
+            "nodeId": node, "state": state(view, *node), "leaders": led, "replicas": replicas, "lagBytesMax": lag,
         })
     });
     json!({
@@ -188,19 +187,18 @@ mod tests {
     use axum::Router;
     use axum::extract::ConnectInfo;
     use axum::routing::get;
+    use evenkeel_admin::health::summary::Intent;
+    use evenkeel_admin::process::free_ports::free_ports;
+    use evenkeel_admin::testing::{FakeGateway, serve_http, topology};
 
     use super::*;
-    use crate::cluster::fake_gateway::{FakeGateway, serve_http};
-    use crate::commands::status::tests::topology;
-    use crate::output::verdict::Wishes;
-    use crate::processes::free_ports::free_ports;
 
-    fn at(seconds: u64, began: Instant, text: &str) -> Counted {
-        Counted { at: began + Duration::from_secs(seconds), ..counted(text) }
+    fn at(seconds: u64, began: Instant, text: &str) -> Scrape {
+        Scrape { at: began + Duration::from_secs(seconds), ..parse_scrape(text) }
     }
 
     #[test]
-    fn rates_are_what_one_gateway_counted_between_two_scrapes() {
+    fn rates_need_two_scrapes_of_one_process() {
         let began = Instant::now();
         let metrics = |started: u32, count: u32| {
             format!("{STARTED} {started}\n{REQUESTS}{{call=\"Put\",outcome=\"ok\"}} {count}\n{PARKED} 2\n")
@@ -215,27 +213,27 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_with_a_lag_that_nobody_knows_is_not_shown_with_that_of_its_other_replicas() {
-        let mut seen = Seen { topology: topology(&[Some(0), Some(0)]), wishes: Wishes::default() };
-        assert_eq!(of_broker(&seen, 1), (2, Some(1_000)));
-        seen.topology.brokers[1].replicas[0].lag_bytes = None;
-        assert_eq!(of_broker(&seen, 1), (2, None));
+    fn unknown_lag_makes_the_brokers_lag_unknown() {
+        let mut view = ClusterView { topology: topology(&[Some(0), Some(0)]), intent: Intent::default() };
+        assert_eq!(of_broker(&view, 1), (2, Some(1_000)));
+        view.topology.brokers[1].replicas[0].lag_bytes = None;
+        assert_eq!(of_broker(&view, 1), (2, None));
     }
 
     #[tokio::test]
-    async fn why_there_are_no_rates_is_part_of_the_picture() {
+    async fn frame_explains_missing_rates() {
         let nobody = format!("http://127.0.0.1:{}", free_ports(1).unwrap()[0]);
         let gateway = vec![FakeGateway::default().serve().await];
         let monitoring = Some(nobody.clone());
         let connection = Connection { gateway, monitoring, ..Connection::to_api(nobody) };
         let http = connection.http().unwrap();
-        let Frame { people, data } = frame(&connection, &http, &Mutex::new(None)).await.unwrap();
-        assert!(people.ends_with("no rates are shown; see --monitoring"), "{people}");
+        let Frame { text, data } = frame(&connection, &http, &Mutex::new(None)).await.unwrap();
+        assert!(text.ends_with("no rates are shown; see --monitoring"), "{text}");
         assert!(data["requestsPerSecond"].is_null() && data["problem"].is_string(), "{data}");
     }
 
     #[tokio::test]
-    async fn scrapes_do_not_each_ask_a_balancer_for_another_gateway() {
+    async fn scrapes_reuse_their_connection() {
         // Each connection leads to another gateway.
         let gateway = |ConnectInfo(peer): ConnectInfo<SocketAddr>| async move {
             format!("{STARTED} {}\n", peer.port())

@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal;
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::client::verify_api::VerifyApi;
+use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::{bar, note, print};
+use evenkeel_api::verify::{Verdict, VerifyProgress, VerifyResult};
 use evenkeel_protocol::SYSTEM_GROUP;
 use serde_json::json;
 
-use crate::cluster::connection::Connection;
-use crate::cluster::verify_api::{Progress, Verified, VerifyApi};
-use crate::commands::records::writers::bar;
-use crate::output::format::Output;
-use crate::output::outcome::{EXIT_UNHEALTHY, Failure, note, print};
-
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
-    /// Only this partition, 0 for the system group; may be given several times [default: all of them]
+    /// Only this partition, 0 for the system group; may be repeated [default: all]
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     partition: Vec<u32>,
-    /// How to print the results; ndjson prints each partition as soon as it is done
+    /// Output format; ndjson prints each partition as soon as it is done
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -29,7 +29,7 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
     let bar = bar("{msg}  {elapsed}");
     let (mut results, mut failed) = (Vec::new(), 0);
     for (done, partition) in partitions.iter().copied().enumerate() {
-        let show_progress = |Progress { records_hashed, records_total }| {
+        let show_progress = |VerifyProgress { records_hashed, records_total, .. }| {
             let step = format!("partition {partition} ({} of {})", done + 1, partitions.len());
             let text = format!("{step}: {records_hashed} of {records_total} records hashed");
             if std::io::stderr().is_terminal() {
@@ -40,7 +40,7 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
         };
         let (verified, raw) =
             api.verify(partition, show_progress).await.inspect_err(|_| bar.finish_and_clear())?;
-        failed += usize::from(!verified.is_consistent());
+        failed += usize::from(verified.verdict != Verdict::Consistent);
         match args.output {
             Output::Table | Output::Wide => bar.suspend(|| print(lines(&verified, args.output)))?,
             Output::Ndjson => bar.suspend(|| print(raw))?,
@@ -77,12 +77,12 @@ fn chosen(given: &[u32], partitions_count: u32) -> Result<BTreeSet<u32>, Failure
 }
 
 /// A line for the partition, and an indented one for each problem.
-fn lines(verified: &Verified, output: Output) -> String {
-    let Verified { partition_id, verdict, position, replicas, quarantined, problems } = verified;
+fn lines(verified: &VerifyResult, output: Output) -> String {
+    let VerifyResult { partition_id, verdict, position, replicas, quarantined, problems, .. } = verified;
     let system = if *partition_id == SYSTEM_GROUP.0 { " (system group)" } else { "" };
     let hashed = replicas.iter().filter(|replica| replica.hash.is_some()).count();
     let at = position.map(|position| format!(" at position {position}")).unwrap_or_default();
-    let verdict = verdict.to_lowercase();
+    let verdict = verdict.to_string().to_lowercase();
     let mut lines = vec![format!(
         "partition {partition_id}{system}: {verdict}, {hashed} of {} replicas hashed{at}",
         replicas.len()

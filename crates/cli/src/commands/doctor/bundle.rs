@@ -1,23 +1,23 @@
-//! One archive for a bug report. No record, key or token goes into it: only what the operator's side of the
-//! API reports, the gateway's metrics, and which variables are set. Anything that looks like a secret all the
-//! same is cut out.
+//! The support bundle. It holds no records, keys or tokens: only the admin API's documents, the gateway's
+//! metrics, and the variables that are set. Anything that still looks like a secret is redacted.
 
 use std::io::Write;
 use std::path::Path;
 
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::client::http::{Http, join};
+use evenkeel_admin::failure::Failure;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::cluster::cluster_api::ClusterApi;
-use crate::cluster::connection::Connection;
-use crate::cluster::http::{Http, join};
-use crate::commands::status::{Seen, status_json};
-use crate::output::outcome::Failure;
+use crate::commands::status::status_json;
+use crate::commands::view::ClusterView;
 
-/// Folder within the archive.
-const FOLDER: &str = "evenkeel-doctor";
+/// Directory within the archive.
+const DIRECTORY: &str = "evenkeel-doctor";
 const REMOVED: &str = "(removed)";
 /// Variables whose names contain one of these are listed without their values: an exporter's URL may be a
 /// secret, too.
@@ -39,7 +39,7 @@ const MONITORING_DOCUMENTS: [(&str, &str); 2] =
 pub async fn write(
     path: &Path,
     connection: &Connection,
-    seen: Option<&Seen>,
+    view: Option<&ClusterView>,
     findings: &Value,
 ) -> Result<(), Failure> {
     let mut files = vec![
@@ -48,14 +48,14 @@ pub async fn write(
         ("variables.txt".to_owned(), variables(std::env::vars_os().filter_map(readable))),
     ];
     let mut brokers = Vec::new();
-    if let Some(Seen { topology, wishes }) = seen {
-        files.push(("status.json".to_owned(), format!("{:#}", status_json(topology, wishes))));
+    if let Some(ClusterView { topology, intent }) = view {
+        files.push(("status.json".to_owned(), format!("{:#}", status_json(topology, intent))));
         brokers.extend(topology.brokers.iter().map(|broker| broker.node_id));
     }
     let (api, http, monitoring) = (connection.cluster_api()?, connection.http()?, connection.monitoring());
     let from_monitoring = MONITORING_DOCUMENTS.map(|(file, path)| fetched(&http, &monitoring, file, path));
-    let (told, counted) = tokio::join!(from_api(&api, &brokers), join_all(from_monitoring));
-    files.extend(told.into_iter().chain(counted));
+    let (documents, monitoring_documents) = tokio::join!(from_api(&api, &brokers), join_all(from_monitoring));
+    files.extend(documents.into_iter().chain(monitoring_documents));
     let secrets = secrets(connection);
     let archive = packed(files.iter().map(|(file, text)| (file.as_str(), scrubbed(text, &secrets))));
     let archive = archive.map_err(|error| Failure::new(1, format!("the archive: {error}")))?;
@@ -72,14 +72,14 @@ fn program() -> Value {
     })
 }
 
-/// What the API reports, from whichever gateway answers, by file.
+/// The API's documents by file name, from any responsive gateway.
 async fn from_api(api: &ClusterApi, brokers: &[u64]) -> Vec<(String, String)> {
     let risk = |node: &u64| {
         (format!("restart-risk-{node}.json"), format!("/cluster/v2/brokers/{node}/restart-risk"))
     };
     let documents = API_DOCUMENTS.map(|(file, path)| (file.to_owned(), path.to_owned()));
     let asked = brokers.iter().map(risk).chain(documents).map(|(file, path)| async move {
-        let text = api.text(&path).await.unwrap_or_else(|failure| format!("not to be had: {failure}"));
+        let text = api.text(&path).await.unwrap_or_else(|failure| format!("unavailable: {failure}"));
         (file, text)
     });
     join_all(asked).await
@@ -87,9 +87,9 @@ async fn from_api(api: &ClusterApi, brokers: &[u64]) -> Vec<(String, String)> {
 
 async fn fetched(http: &Http, base: &str, file: &str, path: &str) -> (String, String) {
     let text = match http.get(&join(base, path)).await {
-        Ok(answer) if answer.status.is_success() => answer.text(),
-        Ok(answer) => format!("not to be had: {}\n{}", answer.status, answer.text()),
-        Err(failure) => format!("not to be had: {failure}"),
+        Ok(response) if response.status.is_success() => response.text(),
+        Ok(response) => format!("unavailable: {}\n{}", response.status, response.text()),
+        Err(failure) => format!("unavailable: {failure}"),
     };
     (file.to_owned(), text)
 }
@@ -127,8 +127,7 @@ fn scrubbed(text: &str, secrets: &[String]) -> String {
     cut(&text, "://", |c| c.is_whitespace() || "\"/'<>".contains(c), |rest| rest.contains('@'))
 }
 
-/// Cuts out what follows each `mark` up to an `end`, if it `is_secret`. Of a URL, only the part before the
-/// `@` is cut.
+/// Redacts what follows each `mark` up to an `end`, if it `is_secret`. A URL keeps its host.
 fn cut(text: &str, mark: &str, end: impl Fn(char) -> bool, is_secret: impl Fn(&str) -> bool) -> String {
     let mut parts = text.split(mark);
     let mut clean = parts.next().unwrap_or_default().to_owned();
@@ -158,7 +157,7 @@ fn packed<'a>(files: impl Iterator<Item = (&'a str, String)>) -> std::io::Result
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(now.as_ref().map_or(0, std::time::Duration::as_secs));
-        archive.append_data(&mut header, format!("{FOLDER}/{file}"), text.as_bytes())?;
+        archive.append_data(&mut header, format!("{DIRECTORY}/{file}"), text.as_bytes())?;
     }
     let mut whole = archive.into_inner()?;
     whole.flush()?;
@@ -171,21 +170,21 @@ mod tests {
 
     use axum::Router;
     use axum::routing::get;
+    use evenkeel_admin::process::free_ports::free_ports;
+    use evenkeel_admin::testing::serve_http;
 
     use super::*;
-    use crate::cluster::fake_gateway::serve_http;
-    use crate::processes::free_ports::free_ports;
 
     #[tokio::test]
-    async fn documents_are_those_of_another_gateway_where_the_first_one_is_away() {
+    async fn documents_fail_over_to_another_gateway() {
         let nobody = format!("http://127.0.0.1:{}", free_ports(1).unwrap()[0]);
         let answers = serve_http(Router::new().route("/v2/topology", get(async || "{}"))).await;
-        let documents = from_api(&ClusterApi::new(Http::new(), vec![nobody, answers]), &[]).await;
+        let documents = from_api(&ClusterApi::new(Http::default(), vec![nobody, answers]), &[]).await;
         assert!(documents.contains(&("topology.json".to_owned(), "{}".to_owned())), "{documents:?}");
     }
 
     #[test]
-    fn secrets_are_cut_out_wherever_they_stand() {
+    fn secrets_are_redacted() {
         let secrets = ["s3cret".to_owned()];
         let table = [
             ("token s3cret here", "token (removed) here"),

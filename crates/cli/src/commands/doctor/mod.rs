@@ -1,5 +1,5 @@
-//! `evenkeel doctor`: checks the whole way to the cluster step by step, says where it breaks off and what to
-//! do, and packs what a bug report needs.
+//! `evenkeel doctor`: checks each step from this machine to the cluster, suggests remedies, and writes a
+//! support bundle.
 //!
 //! Exit codes: 0 nothing is wrong, 10 something is.
 
@@ -10,33 +10,35 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::client::http::join;
+use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
+use evenkeel_admin::health::assessment::assess;
+use evenkeel_admin::health::findings as found_in;
+use evenkeel_admin::health::summary::listed;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::note;
+use evenkeel_admin::output::tables::table;
+use evenkeel_admin::topology::drained;
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::cluster::cluster_api::ClusterApi;
-use crate::cluster::connection::Connection;
-use crate::cluster::http::join;
-use crate::commands::assessment::assess;
-use crate::commands::pre_stop::nothing_to_wait_for;
-use crate::commands::status::{Seen, look_settled, reached};
-use crate::output::findings as found_in;
-use crate::output::format::Output;
-use crate::output::outcome::{EXIT_UNHEALTHY, Failure, note};
-use crate::output::tables::table;
-use crate::output::verdict::{drained, listed};
+use crate::commands::pre_stop::is_permanently_unsafe;
+use crate::commands::view::{ClusterView, fetch_settled_view, reached};
 
 #[derive(Args, Debug)]
 pub struct DoctorArgs {
-    /// Pack findings, topology, runs, audit and metrics into this .tar.gz, with secrets removed
+    /// Write findings, topology, runs, audit log and metrics to this .tar.gz, with secrets removed
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
-    /// How to print the findings
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// How bad a finding is, best first.
+/// Severity of a finding, lowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     Ok,
@@ -59,40 +61,42 @@ impl Level {
 struct Finding {
     step: String,
     level: Level,
-    told: String,
+    message: String,
     fix: Option<String>,
 }
 
 impl Finding {
-    fn ok(step: impl Into<String>, told: impl Into<String>) -> Self {
-        Self { step: step.into(), level: Level::Ok, told: told.into(), fix: None }
+    fn ok(step: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { step: step.into(), level: Level::Ok, message: message.into(), fix: None }
     }
 
-    fn new(step: impl Into<String>, level: Level, told: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { step: step.into(), level, told: told.into(), fix: Some(fix.into()) }
+    fn new(
+        step: impl Into<String>,
+        level: Level,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Self {
+        Self { step: step.into(), level, message: message.into(), fix: Some(fix.into()) }
     }
 
-    /// A step that failed. What the failure itself names as a remedy is better than `fix`.
+    /// A failed step. `fix` is used unless the failure names its own remedy.
     fn failed(step: String, level: Level, failure: &Failure, fix: impl Into<String>) -> Self {
         let fix = (!failure.names_remedy()).then(|| fix.into());
-        Self { step, level, told: failure.message.clone(), fix }
+        Self { step, level, message: failure.message.clone(), fix }
     }
 
     fn to_json(&self) -> Value {
-        json!({"step": self.step, "level": self.level.name().to_lowercase(), "told": self.told, "fix": self.fix})
+        json!({"step": self.step, "level": self.level.name().to_lowercase(), "told": self.message, "fix": self.fix})
     }
 }
 
 pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failure> {
-    let (findings, seen) = examine(connection).await?;
+    let (findings, view) = examine(connection).await?;
     let all = || findings.iter().map(Finding::to_json).collect::<Value>();
-    args.output.show(|| in_words(&findings), all)?;
+    args.output.show(|| to_text(&findings), all)?;
     if let Some(path) = &args.bundle {
-        bundle::write(path, connection, seen.as_ref(), &all()).await?;
-        note(format_args!(
-            "{} holds what a bug report needs; look into it before you send it",
-            path.display()
-        ));
+        bundle::write(path, connection, view.as_ref(), &all()).await?;
+        note(format_args!("{} holds what a bug report needs; review it before you send it", path.display()));
     }
     let wrong = findings.iter().filter(|finding| finding.level == Level::Wrong).count();
     match wrong {
@@ -107,7 +111,7 @@ pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failur
     }
 }
 
-async fn examine(connection: &Connection) -> Result<(Vec<Finding>, Option<Seen>), Failure> {
+async fn examine(connection: &Connection) -> Result<(Vec<Finding>, Option<ClusterView>), Failure> {
     let ports = [
         ("API", connection.api(), "/v2/topology", "--api"),
         ("monitoring", connection.monitoring(), "/actuator/health/liveness", "--monitoring"),
@@ -118,24 +122,24 @@ async fn examine(connection: &Connection) -> Result<(Vec<Finding>, Option<Seen>)
             None => Vec::new(),
         }
     };
-    // All at once, so that several that hang take no more time than one.
-    let (told, ports, certificates, seen) = tokio::join!(
+    // Concurrently, so that several hung ports cost one timeout.
+    let (topologies, ports, certificates, view) = tokio::join!(
         join_all(connection.gateway.iter().map(|address| topology_of(connection, address))),
         join_all(ports.map(|(name, base, path, flag)| http_port(connection, name, base, path, flag))),
         certificates,
-        Box::pin(look_settled(connection)),
+        Box::pin(fetch_settled_view(connection)),
     );
-    let mut findings = gateways(&connection.gateway, &told);
+    let mut findings = gateways(&connection.gateway, &topologies);
     for port in ports {
         findings.push(port?);
     }
     findings.extend(certificates);
-    let seen = seen.ok();
-    if let Some(seen) = &seen {
-        findings.extend(cluster(seen));
-        findings.extend(restarts(&connection.cluster_api()?, &seen.topology).await);
+    let view = view.ok();
+    if let Some(view) = &view {
+        findings.extend(cluster(view));
+        findings.extend(restarts(&connection.cluster_api()?, &view.topology).await);
     }
-    Ok((findings, seen))
+    Ok((findings, view))
 }
 
 /// The topology as this gateway reports it.
@@ -144,20 +148,23 @@ async fn topology_of(connection: &Connection, address: &str) -> Result<TopologyR
     Ok(alone.client().await?.topology().await?)
 }
 
-/// Checks each gateway by itself: otherwise one of several that is down or misses a broker would go
-/// unnoticed.
-fn gateways(addresses: &[String], told: &[Result<TopologyResponse, Failure>]) -> Vec<Finding> {
-    let reached_by_any: BTreeSet<u64> = told.iter().flatten().flat_map(reached).collect();
-    addresses.iter().zip(told).map(|(address, told)| gateway(address, told, &reached_by_any)).collect()
+/// Checks each gateway separately: failover would hide one that is down or misses a broker.
+fn gateways(addresses: &[String], topologies: &[Result<TopologyResponse, Failure>]) -> Vec<Finding> {
+    let reached_by_any: BTreeSet<u64> = topologies.iter().flatten().flat_map(reached).collect();
+    addresses
+        .iter()
+        .zip(topologies)
+        .map(|(address, topology)| gateway(address, topology, &reached_by_any))
+        .collect()
 }
 
 fn gateway(
     address: &str,
-    told: &Result<TopologyResponse, Failure>,
+    topology: &Result<TopologyResponse, Failure>,
     reached_by_any: &BTreeSet<u64>,
 ) -> Finding {
     let step = format!("gateway {address}");
-    let topology = match told {
+    let topology = match topology {
         Ok(topology) => topology,
         Err(failure) => {
             let fix = "start it, or name another with --gateway";
@@ -170,7 +177,7 @@ fn gateway(
         return Finding::new(
             step,
             Level::Wrong,
-            format!("answers, but does not reach broker {}, as another gateway does", listed(&missed)),
+            format!("responds, but does not reach broker {}, as another gateway does", listed(&missed)),
             "compare its `cluster.brokers` with the brokers' addresses, and see its log",
         );
     }
@@ -178,11 +185,11 @@ fn gateway(
         return Finding::new(
             step,
             Level::Warning,
-            format!("answers, version {version}; this program has {own}"),
+            format!("responds, version {version}; this program has {own}"),
             "use the program of the cluster's version",
         );
     }
-    Finding::ok(step, format!("answers, version {version}"))
+    Finding::ok(step, format!("responds, version {version}"))
 }
 
 async fn http_port(
@@ -194,17 +201,17 @@ async fn http_port(
 ) -> Result<Finding, Failure> {
     let step = format!("{name} {base}");
     Ok(match connection.http()?.get(&join(&base, path)).await {
-        Ok(answer) if answer.status.is_success() => Finding::ok(step, "answers"),
-        Ok(answer) if matches!(answer.status.as_u16(), 401 | 403) => Finding::new(
+        Ok(response) if response.status.is_success() => Finding::ok(step, "responds"),
+        Ok(response) if matches!(response.status.as_u16(), 401 | 403) => Finding::new(
             step,
             Level::Wrong,
-            format!("answers {}", answer.status),
+            format!("returned {}", response.status),
             "give a token that may read with --token-file",
         ),
-        Ok(answer) => Finding::new(
+        Ok(response) => Finding::new(
             step,
             Level::Wrong,
-            format!("answers {}", answer.status),
+            format!("returned {}", response.status),
             format!("name the gateway's port with {flag}"),
         ),
         Err(failure) => {
@@ -213,10 +220,10 @@ async fn http_port(
     })
 }
 
-/// What the topology says.
-fn cluster(seen: &Seen) -> Vec<Finding> {
-    let Seen { topology, wishes } = seen;
-    let found = assess(topology, wishes);
+/// Findings from the topology.
+fn cluster(view: &ClusterView) -> Vec<Finding> {
+    let ClusterView { topology, intent } = view;
+    let found = assess(topology, intent);
     let mut findings = Vec::new();
     for problem in &found.problems {
         findings.push(Finding::new("cluster", Level::Wrong, &*problem.what, &*problem.fix));
@@ -224,7 +231,7 @@ fn cluster(seen: &Seen) -> Vec<Finding> {
     if findings.is_empty() {
         findings.push(Finding::ok(
             "cluster",
-            format!("{} brokers, {} partitions, all replicas work", found.brokers, found.partitions),
+            format!("{} brokers, {} partitions, all replicas are active", found.brokers, found.partitions),
         ));
     }
     findings.extend(found_in::identity(topology).map(|identity| Finding::ok("cluster version", identity)));
@@ -244,13 +251,13 @@ fn cluster(seen: &Seen) -> Vec<Finding> {
             "finish the upgrade, one broker after the other",
         )),
     }
-    if wishes.paused {
-        let told = "ownership is paused: every rebalance is refused";
-        findings.push(Finding::new("ownership", Level::Warning, told, "evenkeel resume"));
+    if intent.paused {
+        let message = "ownership is paused: every rebalance is refused";
+        findings.push(Finding::new("ownership", Level::Warning, message, "evenkeel resume"));
     }
     for node in drained(topology) {
-        let told = format!("broker {node} is drained: it is to lead nothing");
-        findings.push(Finding::new("drain", Level::Warning, told, format!("evenkeel undrain {node}")));
+        let message = format!("broker {node} is drained: it is ineligible to lead");
+        findings.push(Finding::new("drain", Level::Warning, message, format!("evenkeel undrain {node}")));
     }
     if found.is_balanced() {
         findings.push(Finding::ok("balance", found.verdict));
@@ -270,21 +277,22 @@ async fn restart(api: &ClusterApi, node: u64) -> Finding {
     match api.restart_risk(node).await {
         Ok((risk, _)) if risk.safe => Finding::ok(step, risk.verdict),
         Ok((risk, _)) => {
-            let wait = (!nothing_to_wait_for(&risk)).then(|| format!("evenkeel probe restart {node} --wait"));
-            Finding { step, level: Level::Warning, told: risk.verdict, fix: wait }
+            let wait =
+                (!is_permanently_unsafe(&risk)).then(|| format!("evenkeel probe restart {node} --wait"));
+            Finding { step, level: Level::Warning, message: risk.verdict, fix: wait }
         }
         Err(failure) => Finding::failed(step, Level::Warning, &failure, "evenkeel status"),
     }
 }
 
-fn in_words(findings: &[Finding]) -> String {
+fn to_text(findings: &[Finding]) -> String {
     let mut rows = table(["step", "", "found"]);
     for finding in findings {
         let fix = finding.fix.as_ref().map(|fix| format!("\n→ {fix}")).unwrap_or_default();
         rows.add_row([
             finding.step.clone(),
             finding.level.name().to_owned(),
-            format!("{}{fix}", wrapped(&finding.told)),
+            format!("{}{fix}", wrapped(&finding.message)),
         ]);
     }
     rows.to_string()
@@ -314,27 +322,29 @@ mod tests {
 
     use axum::routing::get;
     use axum::{Json, Router};
+    use evenkeel_admin::client::http::Http;
+    use evenkeel_admin::health::summary::Intent;
+    use evenkeel_admin::testing::{risk_json, serve_http, topology};
     use tokio::sync::Barrier;
 
     use super::*;
-    use crate::cluster::fake_gateway::serve_http;
-    use crate::cluster::http::Http;
-    use crate::commands::status::tests::topology;
-    use crate::output::verdict::Wishes;
 
-    fn found(topology: TopologyResponse, wishes: Wishes) -> Vec<(Level, String)> {
-        cluster(&Seen { topology, wishes }).into_iter().map(|finding| (finding.level, finding.step)).collect()
+    fn found(topology: TopologyResponse, intent: Intent) -> Vec<(Level, String)> {
+        cluster(&ClusterView { topology, intent })
+            .into_iter()
+            .map(|finding| (finding.level, finding.step))
+            .collect()
     }
 
     #[test]
-    fn what_the_cluster_lacks_is_found_with_its_remedy() {
-        let well = found(topology(&[Some(0), Some(1), Some(2)]), Wishes::default());
+    fn cluster_problems_become_findings() {
+        let well = found(topology(&[Some(0), Some(1), Some(2)]), Intent::default());
         assert_eq!(well, [(Level::Ok, "cluster".into()), (Level::Ok, "balance".into())]);
         let mut drained = topology(&[Some(0), Some(0), Some(2)]);
         drained.brokers[1].drained = true;
         // The gateway never names a drained broker as primary.
         drained.partitions[1].primary = Some(0);
-        let forgotten = found(drained, Wishes { paused: true, ..Wishes::default() });
+        let forgotten = found(drained, Intent { paused: true, ..Intent::default() });
         assert_eq!(
             forgotten,
             [
@@ -344,56 +354,58 @@ mod tests {
                 (Level::Ok, "balance".into()),
             ]
         );
-        let headless = found(topology(&[Some(0), None, Some(2)]), Wishes::default());
+        let headless = found(topology(&[Some(0), None, Some(2)]), Intent::default());
         assert_eq!(headless[0], (Level::Wrong, "cluster".into()));
     }
 
     #[test]
-    fn a_gateway_that_misses_brokers_which_another_one_reaches_is_wrong() {
+    fn gateway_that_misses_a_broker_is_wrong() {
         let gateway_version = env!("CARGO_PKG_VERSION").to_owned();
         let whole = TopologyResponse { gateway_version, ..topology(&[Some(0), Some(1), Some(2)]) };
         let mut misses_one = whole.clone();
         misses_one.brokers[1].reachable = false;
-        let told = [Ok(whole), Ok(misses_one), Ok(TopologyResponse::default())];
-        let found = gateways(&["a:1", "b:1", "c:1"].map(str::to_owned), &told);
+        let topologies = [Ok(whole), Ok(misses_one), Ok(TopologyResponse::default())];
+        let found = gateways(&["a:1", "b:1", "c:1"].map(str::to_owned), &topologies);
         let levels: Vec<Level> = found.iter().map(|finding| finding.level).collect();
         assert_eq!(levels, [Level::Ok, Level::Wrong, Level::Wrong]);
-        assert!(found[1].told.contains("does not reach broker 1,"), "{found:?}");
-        assert!(found[2].told.contains("does not reach broker 0, 1, 2,"), "{found:?}");
+        assert!(found[1].message.contains("does not reach broker 1,"), "{found:?}");
+        assert!(found[2].message.contains("does not reach broker 0, 1, 2,"), "{found:?}");
     }
 
     #[tokio::test]
-    async fn brokers_are_asked_about_at_once() {
-        // Each answer waits until all have been requested.
+    async fn restart_risks_are_fetched_concurrently() {
+        // Each response waits until all have been requested.
         let all = Arc::new(Barrier::new(3));
         let risk = move || {
             let all = Arc::clone(&all);
             async move {
                 all.wait().await;
-                Json(json!({"safe": true, "recovered": true, "verdict": "safe"}))
+                Json(risk_json(json!({"safe": true, "recovered": true, "verdict": "safe"})))
             }
         };
         let routes = Router::new().route("/cluster/v2/brokers/{node}/restart-risk", get(risk));
-        let api = ClusterApi::new(Http::new(), vec![serve_http(routes).await]);
+        let api = ClusterApi::new(Http::default(), vec![serve_http(routes).await]);
         let found = restarts(&api, &topology(&[Some(0)])).await;
         assert!(found.len() == 3 && found.iter().all(|finding| finding.level == Level::Ok), "{found:?}");
     }
 
     #[tokio::test]
-    async fn no_remedy_is_named_that_cannot_help() {
+    async fn useless_remedies_are_omitted() {
         let never = || async {
             let partitions = json!([{"partitionId": 1, "reason": "ONLY_REPLICA"}]);
-            Json(json!({"safe": false, "recovered": true, "verdict": "not safe", "partitions": partitions}))
+            Json(risk_json(
+                json!({"safe": false, "recovered": true, "verdict": "not safe", "partitions": partitions}),
+            ))
         };
         let routes = Router::new().route("/cluster/v2/brokers/{node}/restart-risk", get(never));
-        let api = ClusterApi::new(Http::new(), vec![serve_http(routes).await]);
+        let api = ClusterApi::new(Http::default(), vec![serve_http(routes).await]);
         assert_eq!(restart(&api, 0).await.fix, None);
         let without_ca = [Err(Failure::usage("only TLS is spoken on this port; give --ca"))];
         assert_eq!(gateways(&["a:1".to_owned()], &without_ca)[0].fix, None);
     }
 
     #[test]
-    fn long_findings_are_broken_between_words() {
+    fn long_findings_wrap_between_words() {
         let text = wrapped(&"word ".repeat(40));
         assert!(text.lines().all(|line| line.len() <= COLUMNS_MAX) && text.lines().count() == 3, "{text}");
     }

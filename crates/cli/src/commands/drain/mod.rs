@@ -1,29 +1,32 @@
-//! `evenkeel drain` and `evenkeel undrain`: free a broker of leaderships, and let it lead again.
+//! `evenkeel drain` and `evenkeel undrain`: move all leaderships off a broker, and let it lead again.
 //!
-//! The cluster remembers a drain: the broker gets no leadership until it is undrained, whatever restarts.
-//! Exit codes are those of `evenkeel rebalance`.
+//! A drain is persistent: the broker does not lead until it is undrained, across restarts. Exit codes are
+//! those of `evenkeel rebalance`.
 
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Value, json};
-
-use crate::cluster::cluster_api::{BrokerState, ClusterApi, Run};
-use crate::cluster::connection::Connection;
-use crate::commands::rebalance::follow::follow;
-use crate::commands::rebalance::report::{hints, run_table};
-use crate::output::format::{Output, PrintArgs};
-use crate::output::outcome::{
-    EXIT_ALREADY_ACTIVE, EXIT_NOT_FOUND, EXIT_TRANSFERS_FAILED, EXIT_USAGE, Failure, note, print,
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::{
+    EXIT_ALREADY_ACTIVE, EXIT_NOT_FOUND, EXIT_TRANSFERS_FAILED, EXIT_USAGE, Failure,
 };
-use crate::processes::signals::stop_requested;
+use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::{note, print};
+use evenkeel_admin::process::signals::stop_requested;
+use evenkeel_admin::rebalance::RunExt;
+use evenkeel_admin::rebalance::follow::follow;
+use evenkeel_admin::rebalance::report::{hints, run_table};
+use evenkeel_api::brokers::Broker;
+use evenkeel_api::rebalance::Run;
+use serde_json::{Value, json};
 
 /// Gateways learn of a leader change within this time. After that, the broker really does still lead.
 const LEADERS_KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADERS_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A drain gives up when it has met another run this many times.
+/// A drain gives up after this many conflicts with a running rebalance.
 const ACTIVE_RUNS_MAX: u32 = 3;
-/// With --wait: pauses between attempts, and when to give up.
+/// Backoff and timeout of `--wait`.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 const ATTEMPT_PAUSE_MAX: Duration = Duration::from_secs(10);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
@@ -32,7 +35,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 pub struct DrainArgs {
     /// Broker's node id
     broker: u64,
-    /// Try again until the broker leads nothing, at most 15 minutes: replicas that lag catch up meanwhile
+    /// Retry until the broker leads nothing, for at most 15 minutes, while lagging replicas catch up
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -53,19 +56,19 @@ pub async fn drain(args: DrainArgs, connection: &Connection) -> Result<(), Failu
     let stop = stop_requested()?;
     let output = args.shown.output;
     let run = tokio::select! {
-        drained = drain_patiently(&api, broker, args.wait, output) => drained?,
+        drained = drain_with_retries(&api, broker, args.wait, output) => drained?,
         signal = stop => return Err(Failure::new(1, format!(
-            "{signal}: the cluster goes on without this command once it has taken the drain in; see `evenkeel status`, \
-             or take it back with `evenkeel undrain {broker}`"
+    "{signal}: the cluster continues the drain if it has accepted it; see `evenkeel status`, \
+             or undo it with `evenkeel undrain {broker}`"
         ))),
     };
     output.show(
-        || format!("broker {broker} leads nothing and is kept free of leaderships until `evenkeel undrain {broker}`"),
+        || format!("broker {broker} leads nothing and stays drained until `evenkeel undrain {broker}`"),
         || json!({"nodeId": broker, "drained": true, "leaders": 0, "rebalance": run}),
     )
 }
 
-async fn drain_patiently(
+async fn drain_with_retries(
     api: &ClusterApi,
     broker: u64,
     wait: bool,
@@ -79,7 +82,7 @@ async fn drain_patiently(
                     && matches!(failure.code, EXIT_TRANSFERS_FAILED | EXIT_ALREADY_ACTIVE)
                     && began.elapsed() < WAIT_TIMEOUT =>
             {
-                note(format_args!("{failure}; trying again"));
+                note(format_args!("{failure}; retrying"));
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(ATTEMPT_PAUSE_MAX);
             }
@@ -88,14 +91,14 @@ async fn drain_patiently(
     }
 }
 
-/// Drains once. Succeeds if the broker leads nothing any more, and returns the run that moved its
-/// leaderships. If people read the output, the run is printed before that.
+/// Drains once. Succeeds if the broker no longer leads anything, and returns the run that moved its
+/// leaderships. Human-readable formats also print the run.
 async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Option<Value>, Failure> {
     let mut attempt = 1;
     let id = loop {
         match api.drain(broker).await {
             Ok(drained) => break drained.rebalance_id,
-            // The cluster also frees drained brokers by itself. In that case its run is the one to wait for.
+            // The cluster also moves leaders off drained brokers by itself. If so, wait for its run.
             Err(failure) if failure.code == EXIT_ALREADY_ACTIVE && attempt < ACTIVE_RUNS_MAX => {
                 if !state_of(api, broker).await?.is_some_and(|broker| broker.drained) {
                     return Err(failure);
@@ -111,11 +114,11 @@ async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Opt
     let (run, raw) = match id {
         Some(id) => {
             let (run, raw) = follow(api, id, &mut ()).await?;
-            if output.is_for_people() {
+            if output.is_human_readable() {
                 print(run_table(&run))?;
             }
             for hint in hints(&run) {
-                if output.is_for_people() { print(hint)? } else { note(hint) }
+                if output.is_human_readable() { print(hint)? } else { note(hint) }
             }
             (run, Some(raw))
         }
@@ -127,18 +130,18 @@ async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Opt
     }
 }
 
-fn still_leads(broker: u64, left: u64) -> Failure {
+fn still_leads(broker: u64, left: usize) -> Failure {
     Failure::new(
         EXIT_TRANSFERS_FAILED,
         format!(
-            "broker {broker} is drained but still leads {left} partition(s): nobody else can take them over yet, or \
-             ownership is being rebalanced or paused; they are moved away after that, and \
+            "broker {broker} is drained but still leads {left} partition(s): no other replica can take over yet, or \
+             a rebalance is running or paused; they move after that, and \
              `evenkeel drain {broker} --wait` waits for it"
         ),
     )
 }
 
-/// A node id that no broker has is the person's mistake.
+/// An unknown node id is a usage error.
 fn unknown_broker(failure: Failure) -> Failure {
     match failure.code {
         EXIT_NOT_FOUND => Failure::new(EXIT_USAGE, failure.message),
@@ -146,17 +149,17 @@ fn unknown_broker(failure: Failure) -> Failure {
     }
 }
 
-async fn state_of(api: &ClusterApi, broker: u64) -> Result<Option<BrokerState>, Failure> {
+async fn state_of(api: &ClusterApi, broker: u64) -> Result<Option<Broker>, Failure> {
     Ok(api.brokers().await?.into_iter().find(|known| known.node_id == broker))
 }
 
 /// How many partitions the broker leads after the run. The gateway that is asked may learn of the last
 /// transfers later than the one that carried out the run.
-async fn leaders_left(api: &ClusterApi, broker: u64, run: &Run) -> Result<u64, Failure> {
+async fn leaders_left(api: &ClusterApi, broker: u64, run: &Run) -> Result<usize, Failure> {
     let began = Instant::now();
     loop {
         let left = state_of(api, broker).await?.map_or(0, |broker| broker.leaders);
-        if left == 0 || !run.went_well() || began.elapsed() > LEADERS_KNOWN_TIMEOUT {
+        if left == 0 || !run.succeeded() || began.elapsed() > LEADERS_KNOWN_TIMEOUT {
             return Ok(left);
         }
         tokio::time::sleep(LEADERS_POLL_INTERVAL).await;

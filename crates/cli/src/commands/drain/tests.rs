@@ -1,15 +1,16 @@
-//! The commands against an API with scripted answers.
+//! The commands against an API with scripted responses.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, put};
+use evenkeel_admin::testing::{brokers_json, run_json, serve_http};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::cluster::fake_gateway::serve_http;
 
 /// A cluster in which each attempt to drain broker 1 takes one more leadership away, in run 5.
 fn routes(leaders: u64) -> Router {
@@ -21,11 +22,11 @@ fn routes(leaders: u64) -> Router {
         let run = (before > 0).then_some(5);
         std::future::ready(axum::Json(json!({"nodeId": 1, "drained": true, "rebalanceId": run})))
     };
-    let undrain = || async { axum::Json(json!({"nodeId": 1, "drained": false})) };
+    let undrain = || async { axum::Json(json!({"nodeId": 1, "drained": false, "wasDrained": true})) };
     let seen = Arc::clone(&left);
     let brokers = move || {
         let broker = json!({"nodeId": 1, "reachable": true, "drained": true, "leaders": seen.load(Relaxed)});
-        std::future::ready(axum::Json(json!({"brokers": [broker]})))
+        std::future::ready(axum::Json(brokers_json(json!({"brokers": [broker]}))))
     };
     let run = move || std::future::ready(axum::Json(finished(left.load(Relaxed))));
     let unknown =
@@ -40,8 +41,8 @@ fn routes(leaders: u64) -> Router {
 fn finished(left: u64) -> Value {
     let (result, of_partition) =
         if left == 0 { ("COMPLETED", "TRANSFERRED") } else { ("FAILED", "LAG_TOO_HIGH") };
-    json!({"rebalanceId": 5, "finishedAt": "x", "result": result,
-           "partitions": [{"partitionId": 1, "result": of_partition}]})
+    run_json(json!({"rebalanceId": 5, "finishedAt": "x", "result": result,
+           "partitions": [{"partitionId": 1, "result": of_partition}]}))
 }
 
 async fn connection(routes: Router) -> Connection {
@@ -49,7 +50,7 @@ async fn connection(routes: Router) -> Connection {
 }
 
 #[tokio::test]
-async fn a_drain_that_leaves_leaderships_exits_with_6_and_waits_when_told_to() {
+async fn incomplete_drain_exits_6_or_waits() {
     let connection = connection(routes(2)).await;
     let failure = drain(DrainArgs { broker: 1, wait: false, shown: PrintArgs::default() }, &connection)
         .await
@@ -63,13 +64,13 @@ async fn a_drain_that_leaves_leaderships_exits_with_6_and_waits_when_told_to() {
 }
 
 #[tokio::test]
-async fn with_wait_every_attempt_takes_more_away() {
+async fn wait_retries_until_no_leader_is_left() {
     let connection = connection(routes(3)).await;
     drain(DrainArgs { broker: 1, wait: true, shown: PrintArgs::default() }, &connection).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_run_that_is_under_way_is_waited_for_only_once_the_broker_is_drained() {
+async fn running_rebalance_is_awaited_only_once_drained() {
     for (drained, expected) in [(true, None), (false, Some(EXIT_ALREADY_ACTIVE))] {
         let asked = Arc::new(AtomicU64::new(0));
         let drain_after_run_4 = move || {
@@ -80,18 +81,19 @@ async fn a_run_that_is_under_way_is_waited_for_only_once_the_broker_is_drained()
             })
         };
         let brokers = move || async move {
-            axum::Json(
+            axum::Json(brokers_json(
                 json!({"brokers": [{"nodeId": 1, "reachable": true, "drained": drained, "leaders": 0}]}),
-            )
+            ))
         };
-        let run_4 = json!({"rebalanceId": 4, "finishedAt": "x", "result": "COMPLETED", "partitions": []});
+        let run_4 =
+            run_json(json!({"rebalanceId": 4, "finishedAt": "x", "result": "COMPLETED", "partitions": []}));
         let balance = json!({"runningRebalance": run_4, "lastCompletedRebalance": null});
-        let answer = |value: Value| get(move || async move { axum::Json(value) });
+        let response = |value: Value| get(move || async move { axum::Json(value) });
         let routes = Router::new()
             .route("/cluster/v2/brokers", get(brokers))
             .route("/cluster/v2/brokers/1/drain", put(drain_after_run_4))
-            .route("/cluster/v2/rebalance", answer(balance))
-            .route("/cluster/v2/rebalance/4", answer(run_4));
+            .route("/cluster/v2/rebalance", response(balance))
+            .route("/cluster/v2/rebalance/4", response(run_4));
         let drained = drain(
             DrainArgs { broker: 1, wait: false, shown: PrintArgs::default() },
             &connection(routes).await,

@@ -1,34 +1,35 @@
-//! `evenkeel rebalance explain`: says for each partition why it would move, stay or be skipped, and what
-//! would help. It asks the leaders as a dry run does, and moves nothing.
+//! `evenkeel rebalance explain`: a dry run that says why each partition would move, stay or be skipped, and
+//! what would help.
 
 use clap::Args;
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::rebalance::report::{
+    above, decision, detail, node, plan_summary, remedy, why, without_balanced,
+};
+use evenkeel_api::rebalance::{Run, RunPartition};
 use serde_json::{Value, json};
 
-use super::{Asked, check_targets};
-use crate::cluster::cluster_api::{ClusterApi, Run, RunPartition};
-use crate::commands::rebalance::report::{
-    above, decision, detail, node, plan_summary, remedy, why, without_those_that_stay,
-};
-use crate::output::format::Output;
-use crate::output::outcome::Failure;
+use super::{RunArgs, check_targets};
 
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
     #[command(flatten)]
-    asked: Asked,
-    /// How to print it
+    params: RunArgs,
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
 pub async fn run(args: &ExplainArgs, api: &ClusterApi) -> Result<(), Failure> {
-    check_targets(&args.asked.targets)?;
-    let body = args.asked.body();
+    check_targets(&args.params.targets)?;
+    let body = args.params.body();
     let (plan, _) = api.dry_run(&body).await?;
     args.output.show(
         || {
-            let shown = without_those_that_stay(&plan, &body, args.output);
-            above(&shown, in_words(&shown), plan_summary(&plan, &body))
+            let shown = without_balanced(&plan, &body, args.output);
+            above(&shown, to_text(&shown), plan_summary(&plan, &body))
         },
         || plan.partitions.iter().map(to_json).collect(),
     )
@@ -39,7 +40,7 @@ fn fix(partition: &RunPartition) -> Option<&'static str> {
     (decision(partition) == "skip").then(|| remedy(partition))
 }
 
-fn in_words(plan: &Run) -> String {
+fn to_text(plan: &Run) -> String {
     let mut text = String::new();
     for partition in &plan.partitions {
         text.push_str(&format!(
@@ -73,11 +74,13 @@ fn to_json(partition: &RunPartition) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_admin::testing::run_json;
+
     use super::*;
 
     #[test]
-    fn each_partition_has_its_reason_and_what_would_help() {
-        let plan: Run = serde_json::from_value(json!({
+    fn each_partition_has_a_reason_and_remedy() {
+        let plan: Run = serde_json::from_value(run_json(json!({
             "rebalanceId": 0,
             "partitions": [
                 {"partitionId": 1, "currentLeader": "1", "desiredLeader": "0", "to": "0", "reason": "MISPLACED",
@@ -86,7 +89,7 @@ mod tests {
                  "reason": "LAG", "detail": "partition 2: broker 2 lacks 9 MiB"},
                 {"partitionId": 3, "currentLeader": "1", "desiredLeader": "1", "result": "ALREADY_LEADER"},
             ],
-        }))
+        })))
         .unwrap();
         let expected = "\
 partition 1, led by 1: move to 0
@@ -96,7 +99,7 @@ partition 2, led by 1: skip
   fix  wait until it has caught up (`evenkeel status` shows the lag), or raise --lag-threshold
 partition 3, led by 1: stay
 ";
-        assert_eq!(in_words(&plan), expected);
+        assert_eq!(to_text(&plan), expected);
         let json: Vec<Value> = plan.partitions.iter().map(to_json).collect();
         assert_eq!((&json[0]["decision"], &json[0]["fix"]), (&"move".into(), &Value::Null));
         assert!(json[1]["fix"].as_str().is_some_and(|fix| fix.contains("--lag-threshold")));

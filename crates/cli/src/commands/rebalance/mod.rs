@@ -1,36 +1,36 @@
-//! `evenkeel rebalance`: asks for even leadership, follows the run, and reports the outcome for each
-//! partition.
+//! `evenkeel rebalance`: starts a rebalance, follows it, and reports the outcome for each partition.
 //!
-//! Exit codes: 0 every partition is led as wanted, 2 wrong usage, 3 unreachable or refused, 6 some are not
-//! led as wanted afterwards, 7 a run was under way already.
+//! Exit codes: 0 balanced, 2 invalid usage, 3 unreachable or refused, 6 some transfers failed, 7 a rebalance
+//! was already running.
 
 mod explain;
-pub mod follow;
 mod progress;
-pub mod report;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
+use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::{note, print};
+use evenkeel_admin::process::signals::stop_requested;
+use evenkeel_admin::rebalance::follow::follow;
+use evenkeel_admin::rebalance::report::{
+    above, hints, history_table, leaders_awaited, outcome_sentence, plan_summary, plan_table, run_table,
+    without_balanced,
+};
+use evenkeel_admin::rebalance::{RunExt, iso_8601};
+use evenkeel_api::rebalance::{Policy, RebalanceRequest, Run};
 use serde_json::{Value, json};
 
-use crate::cluster::cluster_api::{ClusterApi, RebalanceBody, Run};
-use crate::cluster::connection::Connection;
-use crate::commands::rebalance::follow::follow;
 use crate::commands::rebalance::progress::Live;
-use crate::commands::rebalance::report::{
-    above, hints, history_table, leaders_awaited, outcome_sentence, plan_summary, plan_table, run_table,
-    without_those_that_stay,
-};
-use crate::output::format::{Output, PrintArgs};
-use crate::output::outcome::{EXIT_TRANSFERS_FAILED, Failure, note, print};
-use crate::processes::signals::stop_requested;
 
 /// Longest duration that a gateway accepts.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// An election takes half a second. If a run waits longer than this for a leader, the person is told.
+/// An election takes half a second. A run that waits longer than this for a leader is reported.
 const ELECTION_EXPECTED: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -39,83 +39,83 @@ pub struct RebalanceArgs {
     #[command(subcommand)]
     part: Option<Part>,
     #[command(flatten)]
-    asked: Asked,
-    /// Wait for the run's end, as is done anyway
+    params: RunArgs,
+    /// Wait for the run to end (the default)
     #[arg(long, hide = true, conflicts_with_all = ["no_wait", "dry_run"])]
     wait: bool,
-    /// Start the run, print its id, and leave
+    /// Start the run, print its id, and exit
     #[arg(long, conflicts_with_all = ["watch", "dry_run"])]
     no_wait: bool,
-    /// Show what would be done, ask the leaders whether it could be, and do nothing; exits 0 even if
-    /// partitions would move, so a script should ask `evenkeel health --balanced`
+    /// Show the plan and check it with the leaders, without moving anything; exits 0 even if partitions would
+    /// move, so scripts should use `evenkeel health --balanced`
     #[arg(long, conflicts_with = "watch")]
     dry_run: bool,
     /// Show each partition as it finishes
     #[arg(long)]
     watch: bool,
-    /// How to print the outcome
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// What to do about runs instead of starting one.
+/// Subcommands about existing runs.
 #[derive(Debug, Subcommand)]
 enum Part {
-    /// Show a run by its id; without one, the run under way or, if there is none, the last one
+    /// Show a run by its id; by default the running one, or else the last
     Status(StatusPart),
-    /// Stop the run that is under way: transfers that have begun finish
+    /// Cancel the running rebalance; transfers in flight finish
     Cancel(PrintArgs),
-    /// Show the runs that the cluster remembers
+    /// List past runs
     History(OutputPart),
-    /// Say why partitions would move or be skipped, and what would help; with --output wide also why others
-    /// stay
+    /// Explain why partitions would move or be skipped, and what would help; with --output wide also why the
+    /// others stay
     Explain(explain::ExplainArgs),
 }
 
 #[derive(Args, Debug)]
 struct StatusPart {
-    /// Run's id
+    /// Id of the run
     id: Option<u64>,
     /// Show each partition as it finishes, until the run ends
     #[arg(long)]
     watch: bool,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
 #[derive(Args, Debug)]
 struct OutputPart {
-    /// How to print them
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// What the run is asked for.
+/// The parameters of a run.
 #[derive(Args, Clone, Debug, Default)]
-pub struct Asked {
-    /// Who should lead [default: primary]
+pub struct RunArgs {
+    /// How to choose leaders [default: primary]
     #[arg(long, value_enum)]
-    policy: Option<Policy>,
+    policy: Option<PolicyArg>,
     /// Only these partitions; several, comma-separated
     #[arg(long = "partition", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
     partitions: Vec<u32>,
-    /// Who shall lead a partition, whatever the policy wants; several, comma-separated
+    /// Leader for a partition, overriding the policy; several, comma-separated
     #[arg(long = "target", value_name = "PARTITION=BROKER", value_delimiter = ',', value_parser = target)]
     targets: Vec<(u32, u64)>,
     /// Give no broker more leaderships than this, except to drain another
     #[arg(long, value_name = "N")]
     max_leaders_per_broker: Option<u32>,
-    /// Transfers under way at once, at most; never more than one per hundred partitions
+    /// Most transfers in flight at once [default: one per hundred partitions, from 1 to 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     max_concurrent: Option<u32>,
-    /// Stop once writes have been held back for this long in total, such as 500ms or 2s
+    /// Pause budget: stop once writes have been paused for this long in total, such as 500ms or 2s
     #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
     pause_budget: Option<Duration>,
-    /// How long a partition without a leader may take to elect one, such as 5s [default: 1m]
+    /// How long to wait for a leaderless partition to elect a leader, such as 5s [default: 1m]
     #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
     leader_wait: Option<Duration>,
-    /// Most bytes that a new leader may still have to catch up on at the start, such as 1048576 or 8MiB
+    /// Largest lag of a new leader at the start of a transfer, such as 1048576 or 8MiB
     #[arg(long, value_name = "BYTES", value_parser = size)]
     lag_threshold: Option<u64>,
     /// Start only if the plan still has this fingerprint, which a dry run shows
@@ -123,15 +123,14 @@ pub struct Asked {
     plan: Option<String>,
 }
 
-/// Who should lead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, strum::Display)]
-#[strum(serialize_all = "kebab-case")]
-pub enum Policy {
+/// How to choose leaders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum PolicyArg {
     /// The highest-priority replica that is caught up
     Primary,
-    /// As many partitions on each broker, with the fewest moves
+    /// The same number of leaders on each broker, with the fewest moves
     EvenCount,
-    /// As many records on each broker
+    /// The same number of records led by each broker
     Records,
 }
 
@@ -160,7 +159,7 @@ fn check_targets(targets: &[(u32, u64)]) -> Result<(), Failure> {
 fn up_to_a_day(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(given) if !given.is_zero() && given <= DURATION_MAX => Ok(given),
-        Ok(_) => Err("give more than nothing and at most 1d".to_owned()),
+        Ok(_) => Err("give more than 0 and at most 1d".to_owned()),
         Err(error) => Err(format!("{error}; write a duration such as 500ms or 2s")),
     }
 }
@@ -170,18 +169,23 @@ fn size(text: &str) -> Result<u64, String> {
     parsed.map(|size| size.as_u64()).map_err(|_| "write a size such as 1048576 or 8MiB".to_owned())
 }
 
-impl Asked {
-    fn body(&self) -> RebalanceBody {
-        RebalanceBody {
-            policy: self.policy.map(|policy| policy.to_string()),
-            partitions: (!self.partitions.is_empty()).then(|| self.partitions.clone()),
+impl RunArgs {
+    fn body(&self) -> RebalanceRequest {
+        RebalanceRequest {
+            policy: self.policy.map(|policy| match policy {
+                PolicyArg::Primary => Policy::Primary,
+                PolicyArg::EvenCount => Policy::EvenCount,
+                PolicyArg::Records => Policy::Records,
+            }),
+            partitions: (!self.partitions.is_empty()).then(|| self.partitions.iter().copied().collect()),
             max_concurrent: self.max_concurrent,
             max_leaders_per_broker: self.max_leaders_per_broker,
             targets: self.targets.iter().copied().collect(),
-            pause_budget: self.pause_budget,
-            leader_wait_timeout: self.leader_wait,
+            pause_budget: self.pause_budget.map(iso_8601),
+            leader_wait_timeout: self.leader_wait.map(iso_8601),
             replication_lag_threshold: self.lag_threshold,
             plan: self.plan.clone(),
+            ..RebalanceRequest::default()
         }
     }
 }
@@ -195,42 +199,42 @@ pub async fn run(args: RebalanceArgs, connection: &Connection) -> Result<(), Fai
         Some(Part::Explain(part)) => return explain::run(&part, &api).await,
         None => {}
     }
-    check_targets(&args.asked.targets)?;
-    let body = args.asked.body();
+    check_targets(&args.params.targets)?;
+    let body = args.params.body();
     if args.dry_run {
         return show_plan(&api, &body, args.output).await;
     }
     match start(&api, &body).await? {
         Some(id) if args.no_wait => args.output.show(
-            || format!("rebalance {id} is under way; see `evenkeel rebalance status {id}`"),
+            || format!("rebalance {id} is running; see `evenkeel rebalance status {id}`"),
             || json!({"rebalanceId": id}),
         ),
-        Some(id) => follow_and_tell(&api, id, args.watch, args.output).await,
-        None => args.output.show(|| "led as wanted: nothing to move", || json!({"rebalanceId": null})),
+        Some(id) => follow_and_report(&api, id, args.watch, args.output).await,
+        None => args.output.show(|| "balanced: nothing to move", || json!({"rebalanceId": null})),
     }
 }
 
-/// Asks for a run. Whoever leaves before the answer is told that there may be one all the same.
-pub async fn start(api: &ClusterApi, body: &RebalanceBody) -> Result<Option<u64>, Failure> {
+/// Starts a run. If interrupted before the response, says that the run may have started.
+pub async fn start(api: &ClusterApi, body: &RebalanceRequest) -> Result<Option<u64>, Failure> {
     let stop = stop_requested()?;
     tokio::select! {
         started = api.start(body) => started,
         signal = stop => Err(Failure::new(1, format!(
-            "{signal}: the cluster goes on without this command once it has taken the rebalance in; see \
+    "{signal}: the cluster continues the rebalance if it has accepted it; see \
              `evenkeel rebalance status`, or stop it with `evenkeel rebalance cancel`"
         ))),
     }
 }
 
 /// Prints what a run would do.
-pub async fn show_plan(api: &ClusterApi, body: &RebalanceBody, output: Output) -> Result<(), Failure> {
+pub async fn show_plan(api: &ClusterApi, body: &RebalanceRequest, output: Output) -> Result<(), Failure> {
     let (plan, raw) = api.dry_run(body).await?;
-    let shown = without_those_that_stay(&plan, body, output);
+    let shown = without_balanced(&plan, body, output);
     output.show(|| above(&shown, plan_table(&shown, output), plan_summary(&plan, body)), || raw)
 }
 
-/// Prints a sentence: as output if people read that, as a note on standard error if programs do.
-fn tell(text: &str, output: Output) -> Result<(), Failure> {
+/// Prints a message: to standard output in human-readable formats, otherwise to standard error.
+fn inform(text: &str, output: Output) -> Result<(), Failure> {
     match output {
         Output::Table | Output::Wide => print(text),
         _ => {
@@ -245,10 +249,10 @@ async fn cancel(api: &ClusterApi, output: Output) -> Result<(), Failure> {
     output.show(
         || match was_running {
             true => {
-                "the run under way stops: transfers that have begun finish, the others are left; a drain goes on until \
-                 `evenkeel undrain`"
+"cancelling the rebalance: transfers in flight finish, the others are skipped; a drain continues \
+                 until `evenkeel undrain`"
             }
-            false => "no rebalance was under way",
+            false => "no rebalance was running",
         },
         || json!({"wasRunning": was_running}),
     )
@@ -264,36 +268,41 @@ async fn show(api: &ClusterApi, id: Option<u64>, watch: bool, output: Output) ->
         Some(id) => Some(api.run(id).await?),
         None => api.active_or_last().await?,
     };
-    let Some((run, raw)) = found else { return tell("no rebalance has run yet", output) };
+    let Some((run, raw)) = found else { return inform("no rebalance has run yet", output) };
     if watch {
-        return follow_and_tell(api, run.rebalance_id, true, output).await;
+        return follow_and_report(api, run.rebalance_id, true, output).await;
     }
     output.show(|| above(&run, run_table(&run), outcome_sentence(&run)), || raw)
 }
 
 /// Waits for the run to end and reports the outcome for each partition.
-pub async fn follow_and_tell(api: &ClusterApi, id: u64, watch: bool, output: Output) -> Result<(), Failure> {
-    let (run, raw) = follow_or_leave(api, id, watch).await?;
+pub async fn follow_and_report(
+    api: &ClusterApi,
+    id: u64,
+    watch: bool,
+    output: Output,
+) -> Result<(), Failure> {
+    let (run, raw) = follow_until_interrupted(api, id, watch).await?;
     output.show(|| run_table(&run), || raw)?;
-    verdict(&run, output)
+    report_outcome(&run, output)
 }
 
-/// Success if every partition is led as wanted, otherwise what to do about each one that is not.
-fn verdict(run: &Run, output: Output) -> Result<(), Failure> {
-    if run.went_well() {
-        return tell(&outcome_sentence(run), output);
+/// Succeeds if the run did; otherwise prints the remedies and fails.
+fn report_outcome(run: &Run, output: Output) -> Result<(), Failure> {
+    if run.succeeded() {
+        return inform(&outcome_sentence(run), output);
     }
     for hint in hints(run) {
-        tell(&hint, output)?;
+        inform(&hint, output)?;
     }
     Err(Failure::new(
         EXIT_TRANSFERS_FAILED,
-        format!("{}; clear what stands in their way, then ask for the same again", outcome_sentence(run)),
+        format!("{}; fix the causes, then run it again", outcome_sentence(run)),
     ))
 }
 
-/// Waits for the run to end, or until the person wants to leave; the run goes on then.
-async fn follow_or_leave(api: &ClusterApi, id: u64, watch: bool) -> Result<(Run, Value), Failure> {
+/// Waits for the run to end. If interrupted, the run continues.
+async fn follow_until_interrupted(api: &ClusterApi, id: u64, watch: bool) -> Result<(Run, Value), Failure> {
     let stop = stop_requested()?;
     let followed = async {
         match watch {
@@ -308,16 +317,16 @@ async fn follow_or_leave(api: &ClusterApi, id: u64, watch: bool) -> Result<(Run,
     };
     tokio::select! {
         followed = followed => followed,
-        never = say_who_has_no_leader(api, id) => match never {},
+        never = report_leaderless(api, id) => match never {},
         signal = stop => Err(Failure::new(1, format!(
-            "{signal}: rebalance {id} goes on without this command; see `evenkeel rebalance status {id}`, or stop it \
+    "{signal}: rebalance {id} continues without this command; see `evenkeel rebalance status {id}`, or stop it \
              with `evenkeel rebalance cancel`"
         ))),
     }
 }
 
-/// Says what a run is waiting for if it is not done soon.
-async fn say_who_has_no_leader(api: &ClusterApi, id: u64) -> Infallible {
+/// Reports the leaderless partitions that a run is still waiting for.
+async fn report_leaderless(api: &ClusterApi, id: u64) -> Infallible {
     tokio::time::sleep(ELECTION_EXPECTED).await;
     if let Some(waits) = api.run(id).await.ok().and_then(|(run, _)| leaders_awaited(&run)) {
         note(waits);

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use evenkeel_admin::output::note;
+use evenkeel_admin::rebalance::follow::Watcher;
+use evenkeel_admin::rebalance::report::{counted, partition_line, result_name};
+use evenkeel_api::rebalance::RunPartition;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-
-use crate::cluster::cluster_api::RunPartition;
-use crate::commands::rebalance::follow::Watcher;
-use crate::commands::rebalance::report::{counted, partition_line};
-use crate::output::outcome::note;
 
 /// How often the time shown on the bar is updated.
 const BAR_TICK: Duration = Duration::from_millis(100);
@@ -46,8 +45,7 @@ impl Live {
 
 impl Watcher for Live {
     fn partition_done(&mut self, partition: &RunPartition, done: usize, all: usize) {
-        let result = partition.result.clone().unwrap_or_default();
-        *self.results.entry(result).or_default() += 1;
+        *self.results.entry(result_name(partition)).or_default() += 1;
         match &self.bar {
             Some(bar) => {
                 bar.set_length(all as u64);

@@ -1,21 +1,22 @@
-//! The command against an API with scripted answers.
+//! The command against an API with scripted responses.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use axum::Router;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use clap::Parser;
+use evenkeel_admin::client::http::Http;
+use evenkeel_admin::rebalance::follow::Watcher;
+use evenkeel_admin::testing::{run_json, serve_http};
+use evenkeel_api::rebalance::{RunPartition, RunSummary};
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::*;
-use crate::cluster::cluster_api::RunPartition;
-use crate::cluster::fake_gateway::serve_http;
-use crate::cluster::http::Http;
-use crate::commands::rebalance::follow::Watcher;
 
 #[derive(Debug, Parser)]
 struct Line {
@@ -40,10 +41,12 @@ fn partition(id: u32, result: Option<&str>) -> Value {
     json!({"partitionId": id, "currentLeader": "0", "desiredLeader": "1", "from": "0", "to": "1", "result": result})
 }
 
-fn run_json(result: Option<&str>, partitions: &[Value]) -> Value {
+fn run_17(result: Option<&str>, partitions: &[Value]) -> Value {
     let finished = result.map(|_| "2026-01-01T00:00:01Z");
-    json!({"rebalanceId": 17, "startedAt": "2026-01-01T00:00:00Z", "dryRun": false, "cancelRequested": false,
-           "finishedAt": finished, "result": result, "partitions": partitions})
+    run_json(
+        json!({"rebalanceId": 17, "startedAt": "2026-01-01T00:00:00Z", "dryRun": false, "cancelRequested": false,
+           "finishedAt": finished, "result": result, "partitions": partitions}),
+    )
 }
 
 /// An API whose run has these states, the next one each time that it is requested; the last one stays.
@@ -61,23 +64,23 @@ fn api_with_runs(runs: Vec<Value>) -> Router {
 
 /// Every partition that was reported, in order, with how many were done by then.
 #[derive(Default)]
-struct Told(Vec<(u32, usize, usize)>);
+struct Reported(Vec<(u32, usize, usize)>);
 
-impl Watcher for Told {
+impl Watcher for Reported {
     fn partition_done(&mut self, partition: &RunPartition, done: usize, all: usize) {
         self.0.push((partition.partition_id, done, all));
     }
 }
 
 async fn followed(routes: Router) -> (Run, Vec<(u32, usize, usize)>) {
-    let api = ClusterApi::new(Http::new(), vec![serve_http(routes).await]);
-    let mut told = Told::default();
-    let (run, _) = follow(&api, 17, &mut told).await.unwrap();
-    (run, told.0)
+    let api = ClusterApi::new(Http::default(), vec![serve_http(routes).await]);
+    let mut reported = Reported::default();
+    let (run, _) = follow(&api, 17, &mut reported).await.unwrap();
+    (run, reported.0)
 }
 
 #[test]
-fn what_is_asked_for_goes_into_the_body() {
+fn flags_go_into_the_body() {
     let words = ["--policy", "even-count", "--partition", "1,3", "--partition", "7", "--max-concurrent", "2"];
     let more = ["--pause-budget", "1s 500ms", "--lag-threshold", "1024", "--plan", "00ff"];
     let named =
@@ -86,12 +89,12 @@ fn what_is_asked_for_goes_into_the_body() {
     let expected = json!({"policy": "even-count", "partitions": [1, 3, 7], "maxConcurrent": 2, "pauseBudget": "PT1.5S",
                           "replicationLagThreshold": 1024, "plan": "00ff", "targets": {"1": 2, "3": 0, "7": 1},
                           "maxLeadersPerBroker": 4, "leaderWaitTimeout": "PT5S"});
-    assert_eq!(serde_json::to_value(args.asked.body()).unwrap(), expected);
-    assert_eq!(parsed(&[]).unwrap().asked.body(), RebalanceBody::default());
+    assert_eq!(serde_json::to_value(args.params.body()).unwrap(), expected);
+    assert_eq!(parsed(&[]).unwrap().params.body(), RebalanceRequest::default());
 }
 
 #[test]
-fn sizes_are_taken_as_people_write_them() {
+fn sizes_accept_units() {
     for (given, bytes) in
         [("0", 0), ("1048576", 1 << 20), ("8MiB", 8 << 20), ("1.5 KiB", 1_536), ("2kB", 2_000)]
     {
@@ -115,7 +118,7 @@ fn durations_are_up_to_a_day() {
 }
 
 #[test]
-fn what_cannot_go_together_is_wrong_usage() {
+fn conflicting_flags_are_usage_errors() {
     let wrong: [&[&str]; 12] = [
         &["--policy", "records", "cancel"],
         &["history", "--watch"],
@@ -139,86 +142,87 @@ fn what_cannot_go_together_is_wrong_usage() {
 }
 
 #[tokio::test]
-async fn a_run_is_followed_to_its_end_and_each_partition_told_once() {
+async fn follow_reports_each_partition_once() {
     let runs = vec![
-        run_json(None, &[partition(1, None), partition(2, None)]),
-        run_json(None, &[partition(1, None), partition(2, Some("TRANSFERRED"))]),
-        run_json(Some("COMPLETED"), &[partition(1, Some("TRANSFERRED")), partition(2, Some("TRANSFERRED"))]),
+        run_17(None, &[partition(1, None), partition(2, None)]),
+        run_17(None, &[partition(1, None), partition(2, Some("TRANSFERRED"))]),
+        run_17(Some("COMPLETED"), &[partition(1, Some("TRANSFERRED")), partition(2, Some("TRANSFERRED"))]),
     ];
-    let (run, told) = followed(api_with_runs(runs)).await;
-    assert!(run.went_well());
-    assert_eq!(told, [(2, 1, 2), (1, 2, 2)]);
+    let (run, reported) = followed(api_with_runs(runs)).await;
+    assert!(run.succeeded());
+    assert_eq!(reported, [(2, 1, 2), (1, 2, 2)]);
 }
 
 #[tokio::test]
-async fn a_gateway_that_cannot_answer_for_a_moment_is_asked_again() {
+async fn follow_retries_transient_failures() {
     let asked = Arc::new(AtomicUsize::new(0));
-    let answer = move || {
+    let response = move || {
         let run = match asked.fetch_add(1, Relaxed) {
-            0 => run_json(None, &[partition(1, None)]),
+            0 => run_17(None, &[partition(1, None)]),
             1 | 2 => {
                 return std::future::ready((
                     StatusCode::SERVICE_UNAVAILABLE,
                     axum::Json(json!({"detail": "x"})),
                 ));
             }
-            _ => run_json(Some("COMPLETED"), &[partition(1, Some("TRANSFERRED"))]),
+            _ => run_17(Some("COMPLETED"), &[partition(1, Some("TRANSFERRED"))]),
         };
         std::future::ready((StatusCode::OK, axum::Json(run)))
     };
-    let (run, _) = followed(Router::new().route("/cluster/v2/rebalance/17", get(answer))).await;
-    assert!(run.went_well());
+    let (run, _) = followed(Router::new().route("/cluster/v2/rebalance/17", get(response))).await;
+    assert!(run.succeeded());
 }
 
 #[tokio::test]
-async fn a_run_is_followed_through_another_gateway_when_the_one_that_was_asked_dies() {
+async fn follow_fails_over_when_the_gateway_dies() {
     // Its connections end with it.
     let gateway = tokio::runtime::Runtime::new().unwrap();
     let asked = Arc::new(tokio::sync::Notify::new());
-    let tell = Arc::clone(&asked);
-    let answer = move || {
-        tell.notify_one();
-        std::future::ready(axum::Json(run_json(None, &[partition(1, None)])))
+    let notify = Arc::clone(&asked);
+    let response = move || {
+        notify.notify_one();
+        std::future::ready(axum::Json(run_17(None, &[partition(1, None)])))
     };
-    let routes = Router::new().route("/cluster/v2/rebalance/17", get(answer));
+    let routes = Router::new().route("/cluster/v2/rebalance/17", get(response));
     let first = gateway.spawn(serve_http(routes)).await.unwrap();
-    let ended = run_json(Some("COMPLETED"), &[partition(1, Some("TRANSFERRED"))]);
+    let ended = run_17(Some("COMPLETED"), &[partition(1, Some("TRANSFERRED"))]);
     let second = serve_http(api_with_runs(vec![ended])).await;
-    let api = ClusterApi::new(Http::new(), vec![first, second]);
+    let api = ClusterApi::new(Http::default(), vec![first, second]);
     let dies = async {
         asked.notified().await;
         gateway.shutdown_background();
     };
-    let (ended, ()) = tokio::join!(follow_and_tell(&api, 17, true, Output::Table), dies);
+    let (ended, ()) = tokio::join!(follow_and_report(&api, 17, true, Output::Table), dies);
     ended.unwrap();
 }
 
 #[tokio::test]
-async fn gateways_that_are_away_or_cannot_tell_are_passed_over() {
-    let nobody = format!("http://127.0.0.1:{}", crate::processes::free_ports::free_ports(1).unwrap()[0]);
+async fn unavailable_gateways_are_skipped() {
+    let nobody =
+        format!("http://127.0.0.1:{}", evenkeel_admin::process::free_ports::free_ports(1).unwrap()[0]);
     let starts = || async { (StatusCode::ACCEPTED, [(header::LOCATION, "/cluster/v2/rebalance/17")], "{}") };
     let cannot = || async { (StatusCode::SERVICE_UNAVAILABLE, axum::Json(json!({"detail": "x"}))) };
     let routes = Router::new()
         .route("/cluster/v2/rebalance", post(starts))
         .route("/cluster/v2/rebalance/17", get(cannot));
     let forgetful = serve_http(routes).await;
-    let last = serve_http(api_with_runs(vec![run_json(Some("COMPLETED"), &[])])).await;
-    let api = ClusterApi::new(Http::new(), vec![nobody, forgetful, last]);
-    assert_eq!(api.start(&RebalanceBody::default()).await.unwrap(), Some(17));
-    assert!(follow(&api, 17, &mut ()).await.unwrap().0.went_well());
+    let last = serve_http(api_with_runs(vec![run_17(Some("COMPLETED"), &[])])).await;
+    let api = ClusterApi::new(Http::default(), vec![nobody, forgetful, last]);
+    assert_eq!(api.start(&RebalanceRequest::default()).await.unwrap(), Some(17));
+    assert!(follow(&api, 17, &mut ()).await.unwrap().0.succeeded());
 }
 
 #[tokio::test]
-async fn the_exit_code_tells_how_the_run_ended() {
+async fn exit_code_reflects_the_result() {
     let table =
         [("COMPLETED", "TRANSFERRED", 0), ("FAILED", "LAG_TOO_HIGH", 6), ("CANCELLED", "CANCELLED", 6)];
     for (result, of_partition, expected) in table {
-        let runs = vec![run_json(Some(result), &[partition(1, Some(of_partition))])];
+        let runs = vec![run_17(Some(result), &[partition(1, Some(of_partition))])];
         let url = serve_http(api_with_runs(runs)).await;
         for words in [&[][..], &["--watch"], &["--output", "json"]] {
             let (code, message) = exit_code(&url, words).await;
             assert_eq!(code, expected, "{result} {words:?}: {message}");
-            assert!(code == 0 || message.ends_with("then ask for the same again"), "{message}");
+            assert!(code == 0 || message.ends_with("then run it again"), "{message}");
         }
         // Looking at a run is no failure, however it ended.
         assert_eq!(exit_code(&url, &["status", "17"]).await.0, 0);
@@ -226,18 +230,23 @@ async fn the_exit_code_tells_how_the_run_ended() {
 }
 
 #[tokio::test]
-async fn the_exit_code_tells_why_there_was_no_run() {
+async fn exit_code_reflects_the_refusal() {
     let table = [
         (StatusCode::ACCEPTED, json!({"state": "BALANCED"}), 0, ""),
         (StatusCode::BAD_REQUEST, json!({"detail": "partition 99 does not exist"}), 2, "partition 99"),
-        (StatusCode::CONFLICT, json!({"detail": "paused", "reason": "PAUSED"}), 3, "refused: paused"),
+        (
+            StatusCode::CONFLICT,
+            json!({"detail": "paused", "reason": "PAUSED"}),
+            3,
+            "refused: ownership is paused",
+        ),
         (StatusCode::CONFLICT, json!({"detail": "x", "reason": "PLAN_CHANGED"}), 3, "refused: x"),
         (StatusCode::SERVICE_UNAVAILABLE, json!({"detail": "no broker"}), 3, "no broker"),
         (
             StatusCode::CONFLICT,
             json!({"detail": "x", "reason": "ACTIVE", "rebalanceId": 4}),
             7,
-            "rebalance 4 is under way",
+            "rebalance 4 is running",
         ),
     ];
     for (status, body, expected, said) in table {
@@ -247,7 +256,7 @@ async fn the_exit_code_tells_why_there_was_no_run() {
         assert_eq!(code, expected, "{message}");
         assert!(message.contains(said), "{message}");
     }
-    let port = crate::processes::free_ports::free_ports(1).unwrap()[0];
+    let port = evenkeel_admin::process::free_ports::free_ports(1).unwrap()[0];
     assert_eq!(exit_code(&format!("http://127.0.0.1:{port}"), &[]).await.0, 3);
 }
 
@@ -257,8 +266,9 @@ async fn a_dry_run_starts_nothing() {
     let seen = Arc::clone(&asked);
     let start = move |uri: axum::http::Uri, body: String| async move {
         seen.lock().push((uri.to_string(), body));
-        let plan =
-            json!({"rebalanceId": 0, "dryRun": true, "plan": "00ff", "partitions": [partition(1, None)]});
+        let plan = run_json(
+            json!({"rebalanceId": 0, "dryRun": true, "plan": "00ff", "partitions": [partition(1, None)]}),
+        );
         (StatusCode::ACCEPTED, axum::Json(json!({"state": "UNBALANCED", "runningRebalance": plan})))
     };
     let url = serve_http(Router::new().route("/cluster/v2/rebalance", post(start))).await;
@@ -269,10 +279,10 @@ async fn a_dry_run_starts_nothing() {
 
 #[tokio::test]
 async fn runs_are_shown_listed_and_cancelled() {
-    let last = run_json(Some("FAILED"), &[partition(1, Some("UNREACHABLE"))]);
+    let last = run_17(Some("FAILED"), &[partition(1, Some("UNREACHABLE"))]);
     let balance = json!({"state": "UNBALANCED", "partitions": [], "runningRebalance": null, "lastCompletedRebalance": last});
     let cancel = || async { axum::Json(json!({"wasRunning": false})) };
-    let history = || async { axum::Json(json!({"rebalances": [{"rebalanceId": 1, "startedAt": "x"}]})) };
+    let history = || async { axum::Json(json!({"rebalances": [RunSummary::default()]})) };
     let unknown = || async { (StatusCode::NOT_FOUND, axum::Json(json!({"detail": "run 4 is not known"}))) };
     let routes = Router::new()
         .route("/cluster/v2/rebalance", get(move || async move { axum::Json(balance) }).delete(cancel))
@@ -286,7 +296,7 @@ async fn runs_are_shown_listed_and_cancelled() {
 }
 
 #[tokio::test]
-async fn two_leaders_for_one_partition_are_wrong_usage_and_nothing_is_asked_for() {
+async fn two_targets_for_one_partition_are_a_usage_error() {
     let (code, message) = exit_code("http://127.0.0.1:1", &["--target", "3=0", "--target", "3=1"]).await;
     assert_eq!(code, 2, "{message}");
     assert!(message.contains("both broker 0 and broker 1 for partition 3; name one"), "{message}");

@@ -1,5 +1,5 @@
-//! `evenkeel backup`: writes all records of a running cluster into one file, those of each partition as they
-//! were at one moment.
+//! `evenkeel backup`: writes all records of a running cluster into one file, as a point-in-time snapshot of
+//! each partition.
 //!
 //! A watch of all partitions is opened before the first page is listed, and the changes that it delivers are
 //! written between the pages. A change of a key that is not listed yet is left out. Changes that arrive while
@@ -24,6 +24,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::{bar, note};
+use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, ListQuery, Watch, WatchQuery};
 use evenkeel_protocol::v1::{ListResponse, WatchResponse};
 use futures::StreamExt;
@@ -32,25 +37,19 @@ use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::connection::Connection;
+use crate::commands::polling::poll_until;
 use crate::commands::records::backup_file::{BackupWriter, Header};
-use crate::commands::records::writers::bar;
-use crate::commands::waiting::until;
-use crate::output::format::Output;
-use crate::output::outcome::{Failure, note};
-use crate::processes::signals::stop_requested;
 
-/// As many as gateways return.
+/// The gateway's page limit.
 const PAGE_RECORDS_MAX: u32 = 1000;
-/// How often to ask for a page, each time for as long as a call may take: together as long as a watch waits
-/// for a leader.
+/// Attempts per page, each with the call timeout. Together they last as long as a watch waits for a leader.
 const ATTEMPTS_MAX: u32 = 4;
-/// How long to wait for leaders once something has been written that would be lost.
-const LEADERS_AWAITED: Duration = Duration::from_secs(60);
-/// Most messages of the watch that wait for a page, of 1 MiB or one write each; more wait at the gateway.
+/// How long to wait for leaders once giving up would lose progress.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Most watch messages buffered during a page, of 1 MiB or one write each. The rest wait at the gateway.
 const HELD_MESSAGES_MAX: usize = 32;
-/// How many times a partition is started before giving up, if its changes are lost each time.
-const BEGINNINGS_MAX: u32 = 5;
+/// Most attempts at a partition whose changes keep getting lost.
+const RESTARTS_MAX: u32 = 5;
 /// Partitions report their position every few seconds, so one that is silent for this long has no leader.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// Suffix of a file that is still being written.
@@ -65,9 +64,9 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Args, Debug)]
 pub struct BackupArgs {
-    /// File to write, which is there as a whole or not at all; - writes to standard output
+    /// File to write atomically; - writes to standard output
     file: String,
-    /// How to print the summary
+    /// Output format of the summary
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -88,7 +87,7 @@ pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failur
     };
     bar.finish_and_clear();
     let Counts { listed, changes } = written?;
-    let summary = format!("{listed} records, and {changes} changes made meanwhile");
+    let summary = format!("{listed} records, and {changes} changes made during the backup");
     if args.file == "-" {
         note(summary);
         return Ok(());
@@ -107,17 +106,18 @@ async fn to_file(client: &Client, file: &str, bar: &ProgressBar) -> Result<Count
     let (Some(name), false) = (path.file_name(), path.exists() && !path.is_file()) else {
         return Err(Failure::usage(format!("{file}: no file; name one, or - for standard output")));
     };
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory =
+        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let prefix = format!("{}.", name.display());
-    remove_abandoned(folder, &prefix);
+    remove_abandoned(directory, &prefix);
     let mut new = tempfile::Builder::new();
-    let new = new.prefix(&prefix).rand_bytes(RANDOM_CHARS).suffix(PARTIAL).tempfile_in(folder);
+    let new = new.prefix(&prefix).rand_bytes(RANDOM_CHARS).suffix(PARTIAL).tempfile_in(directory);
     let new = new.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => Failure::new(
             1,
             format!(
-                "{file}: there is no folder {}; create it, then run `evenkeel backup` again",
-                folder.display()
+                "{file}: there is no directory {}; create it, then run `evenkeel backup` again",
+                directory.display()
             ),
         ),
         _ => unwritable(error),
@@ -129,22 +129,22 @@ async fn to_file(client: &Client, file: &str, bar: &ProgressBar) -> Result<Count
     };
     new.as_file().sync_all().map_err(unwritable)?;
     new.persist(&path).map_err(|error| unwritable(error.error))?;
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(unwritable)?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(unwritable)?;
     Ok(counts)
 }
 
 /// Removes what killed backups have left behind.
-fn remove_abandoned(folder: &Path, prefix: &str) {
-    for file in folder.read_dir().into_iter().flatten().flatten() {
+fn remove_abandoned(directory: &Path, prefix: &str) {
+    for file in directory.read_dir().into_iter().flatten().flatten() {
         let name = file.file_name();
         let random = name.to_str().and_then(|name| name.strip_prefix(prefix)?.strip_suffix(PARTIAL));
         let is_partial = random.is_some_and(|random| {
             random.len() == RANDOM_CHARS && random.bytes().all(|byte| byte.is_ascii_alphanumeric())
         });
         let written_at = file.metadata().and_then(|file| file.modified());
-        let silent_for = written_at.ok().and_then(|at| at.elapsed().ok());
-        if is_partial && silent_for > Some(ABANDONED_AFTER) {
-            // If it cannot be removed, it takes up space and does no other harm.
+        let age = written_at.ok().and_then(|at| at.elapsed().ok());
+        if is_partial && age > Some(ABANDONED_AFTER) {
+            // A file that cannot be removed only wastes space.
             let _ = std::fs::remove_file(file.path());
         }
     }
@@ -211,7 +211,7 @@ type Changes = Result<WatchResponse, ClientError>;
 
 struct Backup<'a, W: Write> {
     client: &'a Client,
-    /// Its watches fail if another cluster answers, so that the file never mixes two.
+    /// Its watches fail if another cluster responds, so that the file never mixes two.
     cluster: Option<ClusterUuid>,
     partitions: BTreeMap<u32, Partition>,
     /// Changes of all partitions, until it yields an error.
@@ -331,12 +331,12 @@ impl<W: Write> Backup<'_, W> {
         match (reason, partition.and_then(|id| Some((id, self.partitions.get_mut(&id)?)))) {
             ("POSITION_NOT_AVAILABLE", Some((id, known))) => {
                 *known = Partition { losses: known.losses + 1, ..Partition::default() };
-                if known.losses == BEGINNINGS_MAX {
+                if known.losses == RESTARTS_MAX {
                     return Err(Failure::new(
                         1,
                         format!(
-                            "partition {id}: {BEGINNINGS_MAX} times brokers had dropped changes before they could be written here: \
-                             raise data.changes_retained_max, write to a faster disk, or take the backup while less is written"
+                            "partition {id}: {RESTARTS_MAX} times brokers dropped changes before the backup could save them: \
+                             raise data.changes_retained_max, write to a faster disk, or back up under a lower write load"
                         ),
                     ));
                 }
@@ -359,11 +359,11 @@ impl<W: Write> Backup<'_, W> {
         Ok(())
     }
 
-    /// Opens a watch that knows the position of every partition. Without a leader, a backup that has written
-    /// nothing yet gives up as soon as any other command.
+    /// Opens a watch that knows the position of every partition. Waits for missing leaders only if the backup
+    /// has made progress.
     async fn open_watch(&self, after: BTreeMap<u32, u64>) -> Result<Watch, Failure> {
         let cursor = Cursor { cluster: self.cluster, positions: after };
-        let patience = (self.counts.listed > 0).then_some(LEADERS_AWAITED);
+        let timeout = (self.counts.listed > 0).then_some(LEADER_TIMEOUT);
         let ask = async || {
             self.client.watch_from(cursor.clone(), WatchQuery::default()).await.map_err(Failure::from)
         };
@@ -371,9 +371,9 @@ impl<W: Write> Backup<'_, W> {
             let silent = self.partitions.keys().find(|id| !watch.positions().contains_key(id))?;
             Some(leaderless(*silent).message)
         };
-        let watch = until(patience, ask, awaited).await?;
+        let watch = poll_until(timeout, ask, awaited).await?;
         match awaited(&watch) {
-            Some(told) => Err(Failure::unreachable(told)),
+            Some(message) => Err(Failure::unreachable(message)),
             None => Ok(watch),
         }
     }
@@ -389,7 +389,7 @@ async fn list(client: &Client, query: ListQuery) -> Result<ListResponse, ClientE
     loop {
         match client.list(query.clone()).await {
             Err(error) if error.may_pass() && attempts < ATTEMPTS_MAX => attempts += 1,
-            answer => return answer,
+            response => return response,
         }
     }
 }
@@ -399,11 +399,11 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::sync::atomic::Ordering::Relaxed;
 
+    use evenkeel_admin::testing::FakeGateway;
     use evenkeel_client::Options;
     use xxhash_rust::xxh3::xxh3_64_with_seed;
 
     use super::*;
-    use crate::cluster::fake_gateway::FakeGateway;
     use crate::commands::records::backup_file::Checked;
 
     const KEYS: u64 = 60;
@@ -434,7 +434,7 @@ mod tests {
         let gateway = FakeGateway::default();
         (0..KEYS).for_each(|number| gateway.change(format!("key-{number:02}"), Some("first".into())));
         let mut times = 0;
-        *gateway.meanwhile.lock() = Some(Box::new(move |gateway| {
+        *gateway.on_page.lock() = Some(Box::new(move |gateway| {
             times += 1;
             if times < 30 {
                 (0..5).for_each(|n| change_something(gateway, xxh3_64_with_seed(&[times, n], seed)));
@@ -444,15 +444,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gateway_that_has_yet_to_find_the_cluster_is_not_taken_for_an_empty_one() {
+    async fn waits_for_the_gateway_to_discover_the_cluster() {
         let gateway = FakeGateway::default();
         gateway.change("key", Some("value".into()));
-        gateway.lost_for.store(3, Relaxed);
+        gateway.undiscovered_for.store(3, Relaxed);
         assert_eq!(restored(&backup(&gateway).await.unwrap()), there(&gateway));
     }
 
     #[tokio::test]
-    async fn a_leader_is_waited_for_longer_than_a_call_only_once_something_is_written() {
+    async fn waits_for_a_leader_only_after_progress() {
         let gateway = FakeGateway::default();
         gateway.change("key", Some("value".into()));
         gateway.leaderless_for.store(9, Relaxed);
@@ -463,14 +463,14 @@ mod tests {
         assert_eq!(gateway.leaderless_for.swap(0, Relaxed), 8, "it was asked once");
 
         let leave = |gateway: &FakeGateway| gateway.leaderless_for.store(1, Relaxed);
-        *gateway.meanwhile.lock() = Some(Box::new(leave));
+        *gateway.on_page.lock() = Some(Box::new(leave));
         let mut file = Vec::new();
         back_up(&client, &mut file, "file", &ProgressBar::hidden()).await.unwrap();
         assert_eq!(restored(&file), there(&gateway));
     }
 
     #[tokio::test]
-    async fn whatever_is_written_meanwhile_the_backup_has_each_record_as_it_was_in_the_end() {
+    async fn concurrent_writes_end_up_in_the_backup() {
         for seed in 0..40 {
             let gateway = busy(seed);
             let file = backup(&gateway).await.unwrap();
@@ -481,9 +481,9 @@ mod tests {
     /// As [`busy`], but at these times all changes up to the newest one are dropped.
     fn forgetful(seed: u64, forgets: impl Fn(u32) -> bool + Send + 'static) -> FakeGateway {
         let gateway = busy(seed);
-        let mut change = gateway.meanwhile.lock().take().unwrap();
+        let mut change = gateway.on_page.lock().take().unwrap();
         let mut times = 0;
-        *gateway.meanwhile.lock() = Some(Box::new(move |gateway| {
+        *gateway.on_page.lock() = Some(Box::new(move |gateway| {
             change(gateway);
             times += 1;
             if forgets(times) {
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_partition_whose_changes_were_dropped_is_begun_anew() {
+    async fn partition_restarts_when_changes_are_dropped() {
         for seed in 0..10 {
             let gateway = forgetful(seed, |times| times == 9);
             let file = backup(&gateway).await.unwrap();
@@ -504,19 +504,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_can_never_be_followed_is_given_up_with_the_setting_to_raise() {
+    async fn repeated_losses_name_the_setting_to_raise() {
         let gateway = forgetful(0, |_| true);
         let failure = backup(&gateway).await.unwrap_err();
         assert!(failure.message.contains("data.changes_retained_max"), "{failure}");
     }
 
     #[tokio::test]
-    async fn a_file_is_replaced_as_a_whole_or_left_as_it_was() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("backup.jsonl");
+    async fn file_is_replaced_atomically() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup.jsonl");
         std::fs::write(&path, "yesterday's").unwrap();
         let begun = |name: &str, hours: u32| {
-            let file = File::create(folder.path().join(name)).unwrap();
+            let file = File::create(directory.path().join(name)).unwrap();
             file.set_modified(SystemTime::now() - hours * Duration::from_secs(3600)).unwrap();
         };
         begun("backup.jsonl.killed.partial", 2);
@@ -530,7 +530,7 @@ mod tests {
         let gateway = busy(0);
         write(&gateway).await.unwrap();
         assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
-        let files = folder.path().read_dir().unwrap().map(|file| file.unwrap().file_name());
+        let files = directory.path().read_dir().unwrap().map(|file| file.unwrap().file_name());
         let files: BTreeSet<_> = files.map(|name| name.into_string().unwrap()).collect();
         let expected = ["backup.jsonl", "backup.jsonl.of-tuesday.partial", "backup.jsonl.others.partial"];
         let expected = expected.map(str::to_owned).into();

@@ -20,15 +20,14 @@ use std::io::{self, BufRead, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use evenkeel_admin::import::json_lines::{LastLines, Line, LineError, Lines, in_line};
+use evenkeel_admin::output::records::insert_bytes;
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Record;
 use evenkeel_protocol::v1::watch_event::Kind;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
-
-use crate::commands::records::json_lines::{LastLines, Line, LineError, Lines, in_line};
-use crate::output::record_output::insert_bytes;
 
 /// Format of this version's backups. Another number means that older versions would misread them.
 const FORMAT: u32 = 1;
@@ -117,7 +116,7 @@ impl<W: Write> BackupWriter<W> {
 
     /// Writes the last line, and everything that is still buffered.
     pub fn end(mut self) -> io::Result<()> {
-        let checksum = in_words(self.checksum.digest128());
+        let checksum = hex(self.checksum.digest128());
         self.write(&json!({"event": Event::End, "lines": self.lines, "checksum": checksum}))?;
         self.out.flush()
     }
@@ -132,7 +131,7 @@ impl<W: Write> BackupWriter<W> {
     }
 }
 
-fn in_words(checksum: u128) -> String {
+fn hex(checksum: u128) -> String {
     format!("{checksum:032x}")
 }
 
@@ -200,7 +199,7 @@ impl Entry {
     }
 }
 
-/// A complete backup, and which of its lines count.
+/// A verified backup, and which of its lines are current.
 #[derive(Debug)]
 pub struct Checked {
     pub header: Header,
@@ -246,10 +245,10 @@ impl Checked {
                 Entry::Anew { partition } => {
                     checked.anew.insert(partition, number);
                 }
-                Entry::End { lines: told, checksum: sum } => {
-                    let found = in_words(checksum.digest128());
-                    let problem = if told != before {
-                        format!("there are {before} lines before it, not {told}")
+                Entry::End { lines: expected, checksum: sum } => {
+                    let found = hex(checksum.digest128());
+                    let problem = if expected != before {
+                        format!("there are {before} lines before it, not {expected}")
                     } else if sum != found {
                         format!("a line before it has changed: their checksum is {found}, not {sum}")
                     } else if lines.next_line().is_some() {
@@ -349,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_come_back_as_they_were() {
+    fn arbitrary_bytes_round_trip() {
         let every: Vec<u8> = (0..=255).collect();
         let text = "ü\u{0}\n\"\\\u{2028}\u{7f}".as_bytes();
         let records = [(&b"\n"[..], &b""[..]), (&every, text), (text, &every), (b"\xff", b"\x80")];
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_line_of_a_key_counts_and_a_deletion_is_one() {
+    fn last_line_of_a_key_wins() {
         let file = written(|backup| {
             for key in [b"a", b"b", b"c", b"d"] {
                 backup.record(&record(key, b"listed")).unwrap();
@@ -376,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_partition_that_was_begun_anew_nothing_before_counts() {
+    fn restarted_partition_discards_earlier_lines() {
         let file = written(|backup| {
             for key in [b"a", b"b", b"c"] {
                 backup.record(&record(key, b"old")).unwrap();
@@ -390,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_lacks_its_end_is_refused_wherever_it_was_cut() {
+    fn truncated_file_is_rejected() {
         let file = written(|backup| {
             for key in [b"a", b"b"] {
                 backup.record(&record(key, b"1")).unwrap();
@@ -407,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_cut_short_after_it_was_checked_is_told_wherever_that_was() {
+    fn truncation_after_the_check_is_detected() {
         let file = written(|backup| {
             for key in [b"a", b"b"] {
                 backup.record(&record(key, b"1")).unwrap();
@@ -421,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_which_any_byte_has_changed_is_refused() {
+    fn any_flipped_bit_is_rejected() {
         let file = written(|backup| backup.record(&record(b"a", b"1")).unwrap());
         for at in 0..file.len() {
             let mut damaged = file.clone();
@@ -433,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_and_other_formats_are_told_by_name() {
+    fn other_formats_are_named() {
         assert!(problem(b"{\"id\":1}\n").contains("`evenkeel import`"));
         assert!(problem(b"{\"evenkeelBackup\":2,\"new\":true}\n").contains("a backup of format 2"));
     }

@@ -1,21 +1,20 @@
 //! `evenkeel delete`: deletes one record.
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_client::{Expect, Revision};
 use serde_json::json;
-
-use crate::cluster::connection::Connection;
-use crate::output::format::PrintArgs;
-use crate::output::outcome::Failure;
 
 #[derive(Args, Debug)]
 pub struct DeleteArgs {
     /// Key of the record
     key: String,
-    /// Only when the record has this version
+    /// Only if the record has this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
-    /// Only when the record has this revision, which unlike a version never repeats
+    /// Only if the record has this revision, which unlike a version never repeats
     #[arg(long, value_name = "REVISION", conflicts_with = "if_version")]
     if_revision: Option<Revision>,
     #[command(flatten)]

@@ -3,22 +3,23 @@
 use std::io::IsTerminal;
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::records::{record_json, revision_text};
+use evenkeel_admin::output::{note, print, write_out};
 use evenkeel_protocol::v1::Consistency;
 use serde_json::Value;
-
-use crate::cluster::connection::Connection;
-use crate::output::format::Output;
-use crate::output::outcome::{Failure, note, print, write_out};
-use crate::output::record_output::{record_json, revision_text};
 
 #[derive(Args, Debug)]
 pub struct GetArgs {
     /// Key of the record
     key: String,
-    /// Answer from any replica, possibly behind the leader
+    /// Read from any replica, which may lag behind the leader
     #[arg(long)]
     stale: bool,
-    /// table prints the value alone, wide also its revision to standard error, the others the whole record
+    /// Output format: table prints only the value, wide also its revision to standard error, the others the
+    /// whole record
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -27,10 +28,10 @@ pub async fn run(args: GetArgs, connection: &Connection) -> Result<(), Failure> 
     let consistency = if args.stale { Consistency::Stale } else { Consistency::Linearizable };
     let client = connection.client().await?;
     let Some(record) = client.get(args.key.clone(), consistency).await? else {
-        let message = format!("there is no record {:?}; see what there is with `evenkeel list`", args.key);
+        let message = format!("there is no record {:?}; list records with `evenkeel list`", args.key);
         return Err(Failure::new(1, message));
     };
-    if !args.output.is_for_people() {
+    if !args.output.is_human_readable() {
         return args.output.print(Value::Object(record_json(&record)));
     }
     if args.output == Output::Wide {

@@ -1,15 +1,15 @@
 //! `evenkeel list`: records in key order.
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::records::{readable, record_json, shortened};
+use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_client::{Cursor, ListQuery};
 use evenkeel_protocol::v1::Consistency;
 use serde_json::{Value, json};
-
-use crate::cluster::connection::Connection;
-use crate::output::format::Output;
-use crate::output::outcome::{Failure, is_read, note, print};
-use crate::output::record_output::{readable, record_json, shortened};
-use crate::output::tables::{right_align, table};
 
 const PAGE_RECORDS_MAX: u32 = 1000;
 
@@ -24,13 +24,13 @@ pub struct ListArgs {
     /// Only this partition
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     partition: Option<u32>,
-    /// Answer from any replica, possibly behind the leader
+    /// Read from any replica, which may lag behind the leader
     #[arg(long)]
     stale: bool,
     /// After the records, print the positions at which they were read, for `evenkeel watch --from`
     #[arg(long, conflicts_with = "stale")]
     positions: bool,
-    /// How to print them
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -81,12 +81,12 @@ pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure>
         }
     }
     let listed = args.limit - remaining;
-    if args.output.is_for_people() && listed > 0 {
+    if args.output.is_human_readable() && listed > 0 {
         right_align(&mut rows, &[2, 3]);
         print(rows)?;
     }
     match cursor {
-        Some(cursor) if args.output.is_for_people() => print(format_args!("positions {cursor}"))?,
+        Some(cursor) if args.output.is_human_readable() => print(format_args!("positions {cursor}"))?,
         Some(cursor) => args.output.print_one_of_many(json!({"positions": cursor.to_string()}))?,
         None => {}
     }

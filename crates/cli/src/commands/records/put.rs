@@ -4,27 +4,26 @@ use std::io::Read;
 
 use bytes::Bytes;
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::records::revision_text;
 use evenkeel_client::{Expect, Revision};
 use serde_json::json;
-
-use crate::cluster::connection::Connection;
-use crate::output::format::{Output, PrintArgs};
-use crate::output::outcome::Failure;
-use crate::output::record_output::revision_text;
 
 #[derive(Args, Debug)]
 pub struct PutArgs {
     /// Key of the record
     key: String,
-    /// Its value; - reads it from standard input
+    /// Value; - reads it from standard input
     value: String,
-    /// Only when there is no such record
+    /// Only if the record does not exist
     #[arg(long, conflicts_with = "if_version")]
     if_absent: bool,
-    /// Only when the record has this version
+    /// Only if the record has this version
     #[arg(long, value_name = "N")]
     if_version: Option<u64>,
-    /// Only when the record has this revision, which unlike a version never repeats
+    /// Only if the record has this revision, which unlike a version never repeats
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["if_absent", "if_version"])]
     if_revision: Option<Revision>,
     #[command(flatten)]

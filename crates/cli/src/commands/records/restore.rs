@@ -1,23 +1,24 @@
 //! `evenkeel restore`: writes the records of a backup into a cluster, whatever its partitions.
 //!
-//! The file is read twice: the first pass finds out whether it is complete, and which lines count; the second
-//! one writes them. `writers.rs` explains how an interrupted restore is resumed.
+//! The file is read twice: the first pass verifies it and finds the current lines, and the second writes
+//! them. [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
 use std::fs::File;
 use std::io::{BufReader, Seek};
 use std::sync::Arc;
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::import::writers::{Tally, Writers, lines_bar};
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::records::readable;
+use evenkeel_admin::output::{bar, note};
 use evenkeel_client::{Client, ListQuery};
 use indicatif::ProgressBar;
 use serde_json::json;
 
-use crate::cluster::connection::Connection;
 use crate::commands::records::backup_file::{BackupError, Checked};
-use crate::commands::records::writers::{Tally, Writers, bar, lines_bar};
-use crate::output::format::Output;
-use crate::output::outcome::{Failure, note};
-use crate::output::record_output::readable;
 
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
@@ -26,10 +27,10 @@ pub struct RestoreArgs {
     /// Also restore into a cluster that has records: those with the same keys are replaced, others stay
     #[arg(long)]
     overwrite: bool,
-    /// Writes under way at once
+    /// Writes in flight
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     in_flight: u16,
-    /// How to print the summary
+    /// Output format of the summary
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -79,7 +80,7 @@ impl Restore<'_> {
         written.map_err(|failure| {
             let (said, so_far) = (&failure.message, self.tally.summary());
             let message = format!(
-                "{said}; so far: {so_far}. With --overwrite it goes on: what is there is not written again"
+"{said}; so far: {so_far}. With --overwrite it resumes: existing records are not written again"
             );
             Failure::new(failure.code, message)
         })
@@ -97,7 +98,7 @@ impl Restore<'_> {
         }
     }
 
-    /// Refuses a cluster that has records, unless they may be overwritten: they may be somebody's.
+    /// Refuses a cluster that has records, unless they may be overwritten.
     async fn refuse_records(&self, client: &Client) -> Result<(), Failure> {
         if self.overwrite {
             return Ok(());
@@ -140,12 +141,12 @@ fn unusable(file: &str, error: &BackupError) -> Failure {
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
+    use evenkeel_admin::testing::FakeGateway;
     use evenkeel_protocol::v1::Record;
     use evenkeel_protocol::v1::watch_event::Kind;
     use tempfile::NamedTempFile;
 
     use super::*;
-    use crate::cluster::fake_gateway::FakeGateway;
     use crate::commands::records::backup_file::{BackupWriter, Header};
 
     const RECORDS: usize = 200;
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_cluster_gets_each_record_once_as_it_was_last() {
+    async fn empty_cluster_gets_each_latest_record_once() {
         let gateway = FakeGateway::default();
         let (problem, counts) = restore(&gateway, &backup(), false).await;
         assert_eq!((problem.as_str(), counts), ("", [RECORDS as u64, 0, 0]));
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restore_that_broke_off_goes_on_and_writes_nothing_twice() {
+    async fn resumed_restore_writes_nothing_twice() {
         let gateway = FakeGateway::default();
         gateway.break_at.store(90, Relaxed);
         let (problem, _) = restore(&gateway, &backup(), false).await;
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn records_that_are_there_are_replaced_only_when_that_is_asked_for() {
+    async fn existing_records_need_overwrite() {
         let gateway = FakeGateway::default();
         gateway.change("002", Some("mine".into()));
         gateway.change("other", Some("mine".into()));
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_a_damaged_file_nothing_is_written() {
+    async fn damaged_file_writes_nothing() {
         let file = backup();
         let length = file.as_file().metadata().unwrap().len();
         file.as_file().set_len(length - 10).unwrap();

@@ -1,27 +1,27 @@
 //! `evenkeel watch`: prints changes as they happen, until interrupted.
 
 use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::records::{readable, record_json, shortened};
+use evenkeel_admin::output::{is_read, note, print};
+use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::{Client, Cursor, WatchQuery};
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{Record, WatchEvent};
 use serde_json::{Value, json};
-
-use crate::cluster::connection::Connection;
-use crate::output::format::Output;
-use crate::output::outcome::{Failure, is_read, note, print};
-use crate::output::record_output::{readable, record_json, shortened};
-use crate::processes::signals::stop_requested;
 
 #[derive(Args, Debug)]
 pub struct WatchArgs {
     /// Only keys that begin with this
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Only what follows this cursor, which an earlier watch or `evenkeel list --positions` printed; or this
-    /// PARTITION=POSITION, which may be given for several partitions. Other partitions start now
+    /// Resume after this cursor, printed by an earlier watch or `evenkeel list --positions`; or after
+    /// PARTITION=POSITION, which may be repeated. Other partitions start at their current position
     #[arg(long, value_name = "CURSOR", value_parser = start)]
     from: Vec<Cursor>,
-    /// How to print the changes
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
@@ -125,11 +125,12 @@ fn line(deleted: bool, record: &Record) -> String {
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
+    use evenkeel_admin::testing::FakeGateway;
+
     use super::*;
-    use crate::cluster::fake_gateway::FakeGateway;
 
     #[tokio::test]
-    async fn a_watch_that_fails_tells_how_to_go_on_from_there() {
+    async fn failed_watch_says_how_to_resume() {
         let gateway = FakeGateway::default();
         gateway.change("bob's/1", Some("paid".into()));
         gateway.refused_from.store(1, Relaxed);

@@ -1,0 +1,314 @@
+//! Client of a gateway's admin API: rebalances, brokers, drains, ownership and the audit log.
+//!
+//! An error response becomes a [`Failure`] with the gateway's message and the matching exit code.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use evenkeel_api::audit::AuditEntry;
+use evenkeel_api::brokers::{Broker, BrokerList, Drained, Undrained};
+use evenkeel_api::ownership::{Ownership, Paused};
+use evenkeel_api::rebalance::{Cancelled, PartitionResult, RebalanceRequest, Run, RunSummary};
+use evenkeel_api::restart_risk::RestartRisk;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use http::Method;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::client::errors::accepted;
+use crate::client::http::{Http, HttpResponse, join};
+use crate::failure::{EXIT_AUTH, Failure};
+
+/// The console, which every gateway serves without authentication.
+const PAGE_PATH: &str = "/";
+/// After this long without a response, the next gateway is probed as well.
+const SLOW_AFTER: Duration = Duration::from_millis(500);
+const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
+const BROKERS_PATH: &str = "/cluster/v2/brokers";
+const AUDIT_PATH: &str = "/cluster/v2/audit";
+const OWNERSHIP_PATH: &str = "/ESCManager/internal/ownership";
+
+/// The admin API of a cluster. Requests go to one gateway, and fail over to the next if it does not respond.
+/// Clones use the same gateway.
+#[derive(Clone, Debug)]
+pub struct ClusterApi {
+    http: Http,
+    bases: Arc<[String]>,
+    /// Index of the current gateway, modulo their number.
+    index: Arc<AtomicUsize>,
+}
+
+impl ClusterApi {
+    /// `bases` are the URLs of the gateways' API ports, at least one.
+    pub fn new(http: Http, bases: Vec<String>) -> Self {
+        Self { http, bases: bases.into(), index: Arc::default() }
+    }
+
+    fn url(&self, index: usize, path: &str) -> String {
+        let base = self.bases.get(index % self.bases.len().max(1)).map_or("", String::as_str);
+        join(base, path)
+    }
+
+    /// Switches to the next gateway.
+    pub fn fail_over(&self) {
+        self.index.fetch_add(1, Relaxed);
+    }
+
+    /// Finds a gateway that responds, and stays with it. The probe is read-only: a hung gateway may still
+    /// carry out a request later, and another one would repeat it. A slow gateway is not abandoned, since the
+    /// others may be down.
+    async fn responsive_gateway(&self) -> Result<usize, Failure> {
+        let index = self.index.load(Relaxed);
+        if self.bases.len() < 2 {
+            return Ok(index);
+        }
+        let probe = |index| async move {
+            let url = self.url(index, PAGE_PATH);
+            self.http.send(&Method::HEAD, &url, None).await.map(|_| index)
+        };
+        let (mut others, mut asked) = (index..index + self.bases.len(), FuturesUnordered::new());
+        let mut failure = Failure::unreachable("no gateway responds");
+        loop {
+            asked.extend(others.next().map(probe));
+            match tokio::time::timeout(SLOW_AFTER, asked.next()).await {
+                Ok(Some(Ok(found))) => {
+                    // Another caller may have moved on meanwhile.
+                    let _ = self.index.compare_exchange(index, found, Relaxed, Relaxed);
+                    return Ok(found);
+                }
+                // Rejected credentials are more informative than another gateway being down.
+                Ok(Some(Err(other))) if failure.code != EXIT_AUTH => failure = other,
+                Ok(Some(Err(_))) | Err(_) => {}
+                Ok(None) => return Err(failure),
+            }
+        }
+    }
+
+    /// Sends a request to a responsive gateway. Returns the URL and the successful response.
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(String, HttpResponse), Failure> {
+        let url = self.url(self.responsive_gateway().await?, path);
+        let response = self.http.send(&method, &url, body).await?;
+        accepted(&url, response).map(|response| (url, response))
+    }
+
+    async fn get(&self, path: &str) -> Result<(String, HttpResponse), Failure> {
+        self.request(Method::GET, path, None).await
+    }
+
+    /// The body at this path, unchanged.
+    pub async fn text(&self, path: &str) -> Result<String, Failure> {
+        Ok(self.get(path).await?.1.text())
+    }
+
+    /// Starts a run and returns its id; `None` if there is nothing to do.
+    pub async fn start(&self, body: &RebalanceRequest) -> Result<Option<u64>, Failure> {
+        let (_, response) = self.request(Method::POST, REBALANCE_PATH, Some(&json_of(body)?)).await?;
+        let noop = response.header("rebalance-status") == Some("noop");
+        Ok(response.header("location").and_then(run_id).filter(|_| !noop))
+    }
+
+    /// What a run would do, with its original JSON.
+    pub async fn dry_run(&self, body: &RebalanceRequest) -> Result<(Run, Value), Failure> {
+        let path = format!("{REBALANCE_PATH}?dryRun=true");
+        let (url, response) = self.request(Method::POST, &path, Some(&json_of(body)?)).await?;
+        let planned = field(&url, &response, "runningRebalance")?;
+        let planned =
+            planned.ok_or_else(|| unexpected(&url, "it has no runningRebalance, which is the plan"))?;
+        Ok((from_value(&url, planned.clone())?, planned))
+    }
+
+    /// A run by its id, with its original JSON.
+    pub async fn run(&self, id: u64) -> Result<(Run, Value), Failure> {
+        let (url, response) = self.get(&format!("{REBALANCE_PATH}/{id}")).await?;
+        let raw: Value = read(&url, &response)?;
+        Ok((without_untouched(from_value(&url, raw.clone())?), raw))
+    }
+
+    /// The running rebalance, or otherwise the last one, with its original JSON.
+    pub async fn active_or_last(&self) -> Result<Option<(Run, Value)>, Failure> {
+        let (url, response) = self.get(REBALANCE_PATH).await?;
+        let found = match field(&url, &response, "runningRebalance")? {
+            Some(running) => Some(running),
+            None => field(&url, &response, "lastCompletedRebalance")?,
+        };
+        found.map(|raw| Ok((without_untouched(from_value(&url, raw.clone())?), raw))).transpose()
+    }
+
+    /// The run history, newest first, with its original JSON.
+    pub async fn history(&self) -> Result<(Vec<RunSummary>, Value), Failure> {
+        let (url, response) = self.get(&format!("{REBALANCE_PATH}/history")).await?;
+        let raw =
+            field(&url, &response, "rebalances")?.ok_or_else(|| unexpected(&url, "it has no rebalances"))?;
+        Ok((from_value(&url, raw.clone())?, raw))
+    }
+
+    /// The audit log, newest first, with its original JSON.
+    pub async fn audit(&self, limit: u32) -> Result<(Vec<AuditEntry>, Value), Failure> {
+        let (url, response) = self.get(&format!("{AUDIT_PATH}?limit={limit}")).await?;
+        let raw = field(&url, &response, "entries")?.ok_or_else(|| unexpected(&url, "it has no entries"))?;
+        Ok((from_value(&url, raw.clone())?, raw))
+    }
+
+    /// Cancels the running rebalance. Returns whether there was one.
+    pub async fn cancel(&self) -> Result<bool, Failure> {
+        let (url, response) = self.request(Method::DELETE, REBALANCE_PATH, None).await?;
+        Ok(read::<Cancelled>(&url, &response)?.was_running)
+    }
+
+    /// Every broker.
+    pub async fn brokers(&self) -> Result<Vec<Broker>, Failure> {
+        let (url, response) = self.get(BROKERS_PATH).await?;
+        Ok(read::<BrokerList>(&url, &response)?.brokers)
+    }
+
+    /// What restarting the broker now would cost, with the original JSON.
+    pub async fn restart_risk(&self, node: u64) -> Result<(RestartRisk, Value), Failure> {
+        let (url, response) = self.get(&format!("{BROKERS_PATH}/{node}/restart-risk")).await?;
+        let raw: Value = read(&url, &response)?;
+        Ok((from_value(&url, raw.clone())?, raw))
+    }
+
+    /// Like [`Self::restart_risk`], for a caller that stops the broker if that is safe: for a moment, other
+    /// callers then see it as stopping. Falls back to a plain query on older gateways.
+    pub async fn reserve_restart(&self, node: u64) -> Result<(RestartRisk, Value), Failure> {
+        let url = self.url(self.responsive_gateway().await?, &format!("{BROKERS_PATH}/{node}/restart-risk"));
+        let response = self.http.send(&Method::POST, &url, None).await?;
+        if matches!(response.status.as_u16(), 403 | 405) {
+            return self.restart_risk(node).await;
+        }
+        let raw: Value = read(&url, &accepted(&url, response)?)?;
+        Ok((from_value(&url, raw.clone())?, raw))
+    }
+
+    /// The restart risk that the broker at this monitoring port reports for itself.
+    pub async fn restart_risk_of_broker_at(&self, monitoring: &str) -> Result<RestartRisk, Failure> {
+        let url = join(monitoring, "/actuator/restart-risk");
+        read(&url, &accepted(&url, self.http.get(&url).await?)?)
+    }
+
+    /// Keeps the broker from leading until it is undrained.
+    pub async fn drain(&self, node: u64) -> Result<Drained, Failure> {
+        let (url, response) =
+            self.request(Method::PUT, &format!("{BROKERS_PATH}/{node}/drain"), None).await?;
+        read(&url, &response)
+    }
+
+    /// Lets the broker lead again. Returns whether it was drained.
+    pub async fn undrain(&self, node: u64) -> Result<bool, Failure> {
+        let (url, response) =
+            self.request(Method::DELETE, &format!("{BROKERS_PATH}/{node}/drain"), None).await?;
+        Ok(read::<Undrained>(&url, &response)?.was_drained)
+    }
+
+    /// Whether ownership is paused.
+    pub async fn is_paused(&self) -> Result<bool, Failure> {
+        let (url, response) = self.get(OWNERSHIP_PATH).await?;
+        let paused = read::<Ownership>(&url, &response)?.paused;
+        paused.ok_or_else(|| Failure::unreachable("the gateway cannot read it from the system group"))
+    }
+
+    /// Pauses ownership, or resumes it. Returns whether it is paused now.
+    pub async fn set_paused(&self, paused: bool) -> Result<bool, Failure> {
+        let path = format!("{OWNERSHIP_PATH}/{}", if paused { "pause" } else { "resume" });
+        let (url, response) = self.request(Method::PUT, &path, None).await?;
+        Ok(read::<Paused>(&url, &response)?.paused)
+    }
+}
+
+/// Drops the partitions that had their desired leader from the start. Only a few remain.
+fn without_untouched(mut run: Run) -> Run {
+    run.partitions.retain(|partition| {
+        partition.result != Some(PartitionResult::AlreadyLeader.into()) || partition.to.is_some()
+    });
+    run
+}
+
+/// The id of the run that a `Location` header points to.
+fn run_id(location: &str) -> Option<u64> {
+    location.rsplit('/').next()?.parse().ok()
+}
+
+fn json_of(body: &RebalanceRequest) -> Result<Value, Failure> {
+    serde_json::to_value(body).map_err(|error| Failure::new(1, format!("the request: {error}")))
+}
+
+fn read<T: DeserializeOwned>(url: &str, response: &HttpResponse) -> Result<T, Failure> {
+    serde_json::from_slice(&response.body).map_err(|error| unexpected(url, &error.to_string()))
+}
+
+/// One field of a response, unless it is null.
+fn field(url: &str, response: &HttpResponse, name: &str) -> Result<Option<Value>, Failure> {
+    let mut whole: Value =
+        serde_json::from_slice(&response.body).map_err(|error| unexpected(url, &error.to_string()))?;
+    let found = whole.get_mut(name).map(Value::take);
+    Ok(found.filter(|value| !value.is_null()))
+}
+
+fn from_value<T: DeserializeOwned>(url: &str, value: Value) -> Result<T, Failure> {
+    serde_json::from_value(value).map_err(|error| unexpected(url, &error.to_string()))
+}
+
+fn unexpected(url: &str, detail: &str) -> Failure {
+    Failure::new(1, format!("{url}: unexpected response: {detail}; is that a gateway's API port?"))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::{delete, get};
+    use axum::{Json, Router};
+    use evenkeel_api::rebalance::Policy;
+    use futures::FutureExt;
+    use serde_json::json;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::testing::serve_http;
+
+    /// Routes of a gateway through which broker 1 can be undrained.
+    fn routes() -> Router {
+        let undrain = || async { Json(json!({"nodeId": 1, "wasDrained": true})) };
+        Router::new().route("/cluster/v2/brokers/1/drain", delete(undrain))
+    }
+
+    #[tokio::test]
+    async fn hung_gateway_is_skipped() {
+        // It accepts connections and never responds.
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let hangs = format!("http://{}", silent.local_addr().unwrap());
+        let api = ClusterApi::new(Http::default(), vec![hangs, serve_http(routes()).await]);
+        assert!(api.undrain(1).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn slow_gateway_is_awaited_if_others_are_down() {
+        let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let down = format!("http://{}", other.local_addr().unwrap());
+        // The slow one responds once the other one has been asked and has ended the connection.
+        let asked = async move { drop(other.accept().await) }.shared();
+        let slow = serve_http(routes().route("/", get(move || asked.clone()))).await;
+        let api = ClusterApi::new(Http::default(), vec![slow, down]);
+        assert!(api.undrain(1).await.unwrap());
+    }
+
+    #[test]
+    fn unset_parameters_are_omitted() {
+        let body = RebalanceRequest { policy: Some(Policy::Records), ..RebalanceRequest::default() };
+        assert_eq!(json_of(&body).unwrap().to_string(), r#"{"policy":"records"}"#);
+        assert_eq!(json_of(&RebalanceRequest::default()).unwrap().to_string(), "{}");
+    }
+
+    #[test]
+    fn a_location_names_its_run() {
+        assert_eq!(run_id("/cluster/v2/rebalance/17"), Some(17));
+        assert_eq!(run_id("http://a:1/cluster/v2/rebalance/17"), Some(17));
+        assert_eq!(run_id("/cluster/v2/rebalance/"), None);
+    }
+}

@@ -1,0 +1,248 @@
+//! The global options that say where the cluster is and which credentials to use.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use evenkeel_client::{Client, ClientTls, Options, Token};
+use evenkeel_transport::read_secret;
+use tokio::runtime::Handle;
+
+use crate::GATEWAY_DEFAULT;
+use crate::client::cluster_api::ClusterApi;
+use crate::client::http::{Http, traceparent};
+use crate::failure::Failure;
+
+/// Default ports of a gateway's API and metrics.
+const API_PORT: u16 = 8080;
+const MONITORING_PORT: u16 = 9600;
+
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Connection")]
+pub struct Connection {
+    /// Gateway's gRPC address, host:port; separate several with commas for load balancing and failover
+    #[arg(
+        long,
+        global = true,
+        env = "EVENKEEL_GATEWAY",
+        default_value = GATEWAY_DEFAULT,
+        value_delimiter = ',',
+        value_name = "HOST:PORT"
+    )]
+    pub gateway: Vec<String>,
+    /// Gateway's HTTP API [default: port 8080 on each gateway's host, with failover]
+    #[arg(long, global = true, env = "EVENKEEL_API", value_name = "URL")]
+    pub api: Option<String>,
+    /// Gateway's monitoring port [default: port 9600 on the first gateway's host]
+    #[arg(long, global = true, env = "EVENKEEL_MONITORING", value_name = "URL")]
+    pub monitoring: Option<String>,
+    /// Use TLS, and trust gateway certificates issued by this CA (PEM)
+    #[arg(long, global = true, env = "EVENKEEL_CA", value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+    /// Client certificate (PEM), with --cert-key
+    #[arg(long, global = true, env = "EVENKEEL_CERT", value_name = "FILE")]
+    pub cert: Option<PathBuf>,
+    /// Private key of --cert (PEM)
+    #[arg(
+        id = "private_key",
+        long = "cert-key",
+        global = true,
+        env = "EVENKEEL_CERT_KEY",
+        value_name = "FILE"
+    )]
+    pub key: Option<PathBuf>,
+    /// Named cluster that supplies the options that are not given; see `evenkeel context`
+    #[arg(long, global = true, env = "EVENKEEL_CONTEXT", value_name = "NAME")]
+    pub context: Option<String>,
+    /// File with a bearer token; must not be world-readable
+    #[arg(long, global = true, env = "EVENKEEL_TOKEN_FILE", value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+}
+
+impl Connection {
+    /// The names of these options' environment variables that are set.
+    pub fn variables_set() -> Vec<String> {
+        let options = Self::augment_args(clap::Command::new("evenkeel"));
+        let variables = options.get_arguments().filter_map(|option| option.get_env()?.to_str());
+        variables.filter(|name| std::env::var_os(name).is_some()).map(str::to_owned).collect()
+    }
+
+    /// Connects a client.
+    pub async fn client(&self) -> Result<Client, Failure> {
+        self.client_for(1).await
+    }
+
+    /// Connects a client for many concurrent calls. Calls on one connection share frames and system calls, so
+    /// it opens at most one connection per thread: on one thread, 256 callers achieved a tenth more writes
+    /// with one connection than with eight.
+    pub async fn client_for(&self, concurrency: usize) -> Result<Client, Failure> {
+        Ok(Client::connect_with(self.options_for(concurrency)?).await?)
+    }
+
+    /// The options for [`Self::client_for`].
+    pub fn options_for(&self, concurrency: usize) -> Result<Options, Failure> {
+        let threads = Handle::current().metrics().num_workers();
+        let mut options = Options::new(self.gateway.clone());
+        options.connections_per_gateway = concurrency.div_ceil(CALLS_PER_CONNECTION).min(threads);
+        options.tls = self.tls()?;
+        options.token = self.token()?;
+        options.traceparent = traceparent().and_then(|given| given.to_string().parse().ok());
+        Ok(options)
+    }
+
+    /// The URL of the first gateway's HTTP API.
+    pub fn api(&self) -> String {
+        self.api.as_ref().map_or_else(|| self.beside_first(API_PORT), |api| self.url(api))
+    }
+
+    /// The URLs of all gateways' HTTP APIs, unless one is named.
+    pub fn apis(&self) -> Vec<String> {
+        if self.api.is_some() {
+            return vec![self.api()];
+        }
+        let mut apis: Vec<String> =
+            self.gateway.iter().map(|gateway| self.beside(gateway, API_PORT)).collect();
+        apis.dedup();
+        apis
+    }
+
+    /// The URL of the gateway's monitoring port.
+    pub fn monitoring(&self) -> String {
+        self.monitoring.as_ref().map_or_else(|| self.beside_first(MONITORING_PORT), |named| self.url(named))
+    }
+
+    fn beside_first(&self, port: u16) -> String {
+        self.beside(self.gateway.first().map_or("127.0.0.1", String::as_str), port)
+    }
+
+    /// The URL of another port of a gateway. Naming a gateway selects its cluster, whichever port the command
+    /// uses.
+    fn beside(&self, gateway: &str, port: u16) -> String {
+        let host = gateway.rsplit_once(':').map_or(gateway, |(host, _)| host);
+        self.url(&format!("{host}:{port}"))
+    }
+
+    /// An address, which may be a URL already.
+    fn url(&self, address: &str) -> String {
+        match self.ca {
+            _ if address.contains("://") => address.to_owned(),
+            Some(_) => format!("https://{address}"),
+            None => format!("http://{address}"),
+        }
+    }
+
+    /// For plain requests to the API and the monitoring port.
+    pub fn http(&self) -> Result<Http, Failure> {
+        Ok(Http::with(self.tls()?.as_ref(), self.token()?))
+    }
+
+    /// A client of the gateways' admin API.
+    pub fn cluster_api(&self) -> Result<ClusterApi, Failure> {
+        Ok(ClusterApi::new(self.http()?, self.apis()))
+    }
+
+    /// Connects to an API alone, without credentials.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn to_api(api: impl Into<String>) -> Self {
+        Self {
+            gateway: Vec::new(),
+            api: Some(api.into()),
+            monitoring: None,
+            ca: None,
+            cert: None,
+            key: None,
+            token_file: None,
+            context: None,
+        }
+    }
+
+    fn tls(&self) -> Result<Option<ClientTls>, Failure> {
+        let own = match (&self.cert, &self.key) {
+            (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
+            (None, None) => None,
+            (Some(_), None) => return Err(Failure::usage("--cert is given without --cert-key; give both")),
+            (None, Some(_)) => return Err(Failure::usage("--cert-key is given without --cert; give both")),
+        };
+        match &self.ca {
+            Some(ca) => {
+                let tls = ClientTls::load(ca, own).map_err(|error| Failure::usage(error.to_string()))?;
+                Ok(Some(tls))
+            }
+            None if own.is_some() => Err(Failure::usage(
+                "--cert is given without --ca; name the CA that issued the gateway's certificate",
+            )),
+            None => Ok(None),
+        }
+    }
+
+    fn token(&self) -> Result<Option<Token>, Failure> {
+        self.token_file.as_deref().map(read_token).transpose()
+    }
+}
+
+fn read_token(path: &Path) -> Result<Token, Failure> {
+    let unusable = |problem: &dyn std::fmt::Display| {
+        Failure::usage(format!("--token-file {}: {problem}", path.display()))
+    };
+    let bytes = read_secret(path).map_err(|error| unusable(&error.problem))?;
+    let text = std::str::from_utf8(&bytes).map_err(|_| unusable(&evenkeel_client::NotAToken))?;
+    Token::new(text).map_err(|error| unusable(&error))
+}
+
+/// Fewer concurrent calls need no second connection.
+const CALLS_PER_CONNECTION: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        connection: Connection,
+    }
+
+    fn connection(words: &[&str]) -> Connection {
+        Cli::parse_from(std::iter::once("evenkeel").chain(words.iter().copied())).connection
+    }
+
+    #[test]
+    fn http_ports_default_to_the_gateway_host() {
+        let table: [(&[&str], &str, &str); 6] = [
+            (&[], "http://127.0.0.1:8080", "http://127.0.0.1:9600"),
+            (&["--api", "a:1", "--monitoring", "b:2", "--ca", "ca.crt"], "https://a:1", "https://b:2"),
+            (&["--gateway", "https://a:1"], "https://a:8080", "https://a:9600"),
+            (&["--gateway", "a:1,b:2", "--ca", "ca.crt"], "https://a:8080", "https://a:9600"),
+            (&["--gateway", "[::1]:26500"], "http://[::1]:8080", "http://[::1]:9600"),
+            (&["--gateway", "a:1", "--monitoring", "http://c:3"], "http://a:8080", "http://c:3"),
+        ];
+        for (words, api, monitoring) in table {
+            let connection = connection(words);
+            assert_eq!((connection.api().as_str(), connection.monitoring().as_str()), (api, monitoring));
+        }
+    }
+
+    #[test]
+    fn every_gateway_contributes_its_api() {
+        let apis = |words: &[&str]| connection(words).apis();
+        assert_eq!(apis(&["--gateway", "a:1,b:2"]), ["http://a:8080", "http://b:8080"]);
+        assert_eq!(apis(&["--gateway", "a:1,a:2"]), ["http://a:8080"]);
+        assert_eq!(apis(&["--gateway", "a:1,b:2", "--api", "http://c:3"]), ["http://c:3"]);
+    }
+
+    #[test]
+    fn unusable_credentials_are_rejected() {
+        let table: [(&[&str], &str); 4] = [
+            (&["--cert", "c"], "--cert is given without --cert-key"),
+            (&["--cert-key", "k"], "--cert-key is given without --cert"),
+            (&["--cert", "c", "--cert-key", "k"], "--cert is given without --ca"),
+            (&["--ca", "/nowhere/ca.crt"], "--ca = \"/nowhere/ca.crt\": No such file"),
+        ];
+        for (words, expected) in table {
+            let failure = connection(words).http().unwrap_err();
+            assert_eq!(failure.code, 2);
+            assert!(failure.message.starts_with(expected), "{failure}");
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! Named clusters, stored in a TOML file in the user's configuration directory.
+//!
+//! Flags and variables override a context, which overrides the defaults. A context named on the command line
+//! also overrides variables, and its credentials are sent to any gateway named with it. Otherwise, if a
+//! gateway is given that the context does not list, nothing is taken from the context, so that its
+//! credentials never reach another cluster.
+
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use serde::{Deserialize, Serialize};
+
+use crate::GATEWAY_DEFAULT;
+use crate::client::connection::Connection;
+use crate::failure::Failure;
+
+/// Size limit of the file.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// One cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Context {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gateway: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub monitoring: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cert: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cert_key: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<PathBuf>,
+}
+
+impl Context {
+    /// The connection of a command that is given nothing but this context.
+    pub fn connection(&self) -> Connection {
+        Connection {
+            gateway: self.gateway.clone(),
+            api: self.api.clone(),
+            monitoring: self.monitoring.clone(),
+            ca: self.ca.clone(),
+            cert: self.cert.clone(),
+            key: self.cert_key.clone(),
+            token_file: self.token_file.clone(),
+            context: None,
+        }
+    }
+}
+
+/// The contents of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Contexts {
+    /// Used unless --context names another.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current: Option<String>,
+    pub contexts: BTreeMap<String, Context>,
+}
+
+/// `$XDG_CONFIG_HOME/evenkeel/contexts.toml`, or below `~/.config`.
+pub fn file() -> Result<PathBuf, Failure> {
+    let directory = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let config = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")));
+    let config = config.ok_or_else(|| {
+        Failure::usage(
+            "neither XDG_CONFIG_HOME nor HOME is an absolute path, so there is no place for contexts",
+        )
+    })?;
+    Ok(config.join("evenkeel/contexts.toml"))
+}
+
+impl Contexts {
+    /// Reads the file; empty if there is none.
+    pub fn read(path: &Path) -> Result<Self, Failure> {
+        let unusable = |problem: &dyn std::fmt::Display| {
+            Failure::usage(format!("{}: {problem}; correct it, or move it away", path.display()))
+        };
+        match std::fs::metadata(path) {
+            // systemd denies services access to home directories, so treat that as having no contexts.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+                return Ok(Self::default());
+            }
+            Err(error) => return Err(unusable(&error)),
+            Ok(found) if found.len() > FILE_BYTES_MAX => {
+                return Err(unusable(&format!("larger than {FILE_BYTES_MAX} bytes")));
+            }
+            Ok(_) => {}
+        }
+        let text = std::fs::read_to_string(path).map_err(|error| unusable(&error))?;
+        toml::from_str(&text).map_err(|error| unusable(&error.message().replace('\n', " ")))
+    }
+
+    /// Replaces the file atomically.
+    pub fn write(&self, path: &Path) -> Result<(), Failure> {
+        let unwritable =
+            |problem: &dyn std::fmt::Display| Failure::new(1, format!("{}: {problem}", path.display()));
+        let text = toml::to_string_pretty(self).map_err(|error| unwritable(&error))?;
+        let directory = path.parent().ok_or_else(|| unwritable(&"it has no directory"))?;
+        std::fs::create_dir_all(directory).map_err(|error| unwritable(&error))?;
+        let mut new = tempfile::NamedTempFile::new_in(directory).map_err(|error| unwritable(&error))?;
+        new.write_all(text.as_bytes()).map_err(|error| unwritable(&error))?;
+        new.persist(path).map_err(|error| unwritable(&error.error)).map(drop)
+    }
+
+    /// The context with this name, or an error with the remedy.
+    pub fn find(&self, name: &str) -> Result<&Context, Failure> {
+        self.contexts.get(name).ok_or_else(|| {
+            let known: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
+            let known = if known.is_empty() { "there is none yet".to_owned() } else { known.join(", ") };
+            Failure::usage(format!(
+                "there is no context {name:?} ({known}); add it with `evenkeel context add {name} --gateway HOST:PORT`"
+            ))
+        })
+    }
+}
+
+impl Connection {
+    /// Fills in from the selected context what neither flags nor variables give. A context named on the
+    /// command line takes precedence over variables, which may be stale.
+    pub fn with_context(mut self, matches: &ArgMatches) -> Result<Self, Failure> {
+        let named = self.context.clone();
+        let contexts = match (&named, file()) {
+            (_, Ok(path)) => Contexts::read(&path)?,
+            (Some(_), Err(failure)) => return Err(failure),
+            (None, Err(_)) => return Ok(self),
+        };
+        let Some(name) = named.or_else(|| contexts.current.clone()) else { return Ok(self) };
+        let context = contexts.find(&name)?;
+        let is_typed = matches.value_source("context") == Some(ValueSource::CommandLine);
+        let least = if is_typed { ValueSource::CommandLine } else { ValueSource::EnvVariable };
+        self.fill_from(context, is_typed, |id| matches.value_source(id) >= Some(least));
+        Ok(self)
+    }
+
+    fn fill_from(&mut self, context: &Context, is_typed: bool, is_given: impl Fn(&str) -> bool) {
+        let gateway_is_given = is_given("gateway");
+        let is_its_own = self.gateway.iter().all(|gateway| context.gateway.contains(gateway));
+        if gateway_is_given && !is_its_own && !is_typed {
+            return;
+        }
+        if !gateway_is_given {
+            self.gateway.clone_from(&context.gateway);
+            if self.gateway.is_empty() {
+                self.gateway.push(GATEWAY_DEFAULT.to_owned());
+            }
+        }
+        for (id, own, named) in
+            [("api", &mut self.api, &context.api), ("monitoring", &mut self.monitoring, &context.monitoring)]
+        {
+            if !is_given(id) {
+                // The gateway that is given may not be the context's.
+                *own = named.clone().filter(|_| !gateway_is_given);
+            }
+        }
+        for (id, own, named) in [
+            ("ca", &mut self.ca, &context.ca),
+            ("cert", &mut self.cert, &context.cert),
+            ("private_key", &mut self.key, &context.cert_key),
+            ("token_file", &mut self.token_file, &context.token_file),
+        ] {
+            if !is_given(id) {
+                own.clone_from(named);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use rustix::process::{Uid, geteuid};
+    use rustix::thread::set_thread_uid;
+
+    use super::*;
+
+    #[test]
+    fn context_ranks_between_options_and_defaults() {
+        let context = Context {
+            gateway: vec!["prod:26500".into()],
+            api: Some("https://api:8080".into()),
+            ca: Some("/ca.crt".into()),
+            token_file: Some("/token".into()),
+            ..Context::default()
+        };
+        let local =
+            || Connection { gateway: vec!["127.0.0.1:26500".into()], api: None, ..Connection::to_api("") };
+        let mut connection = local();
+        connection.fill_from(&context, false, |_| false);
+        assert_eq!(connection.gateway, ["prod:26500"]);
+        assert_eq!(connection.api(), "https://api:8080");
+        assert_eq!(connection.monitoring(), "https://prod:9600");
+        assert_eq!(connection.token_file.as_deref(), Some(Path::new("/token")));
+        let mut connection = Connection { api: Some("http://mine:1".into()), ..local() };
+        connection.fill_from(&context, false, |id| id == "api");
+        assert_eq!(connection.api(), "http://mine:1");
+        let own = Connection { gateway: vec!["prod:26500".into()], ..local() };
+        let of_variable = Connection { context: Some("prod".into()), ..local() };
+        for (what, mut connection, is_typed, api, has_token) in [
+            ("another cluster's gateway", local(), false, "http://127.0.0.1:8080", false),
+            ("the same with a variable's context", of_variable, false, "http://127.0.0.1:8080", false),
+            (
+                "the same beside a context's name, as to a forwarded port",
+                local(),
+                true,
+                "https://127.0.0.1:8080",
+                true,
+            ),
+            ("one of the context's gateways", own, false, "https://prod:8080", true),
+        ] {
+            connection.fill_from(&context, is_typed, |id| id == "gateway");
+            assert_eq!(
+                (connection.api().as_str(), connection.token_file.is_some()),
+                (api, has_token),
+                "{what}"
+            );
+        }
+        // A gateway from a variable gets no token from a named context that has no gateway.
+        let mut connection = Connection { gateway: vec!["stranger:26500".into()], ..local() };
+        connection.fill_from(&Context { gateway: Vec::new(), ..context }, true, |_| false);
+        assert_eq!(connection.gateway, ["127.0.0.1:26500"]);
+    }
+
+    #[test]
+    fn file_round_trips_and_rejects_unknown_keys() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("evenkeel/contexts.toml");
+        assert_eq!(Contexts::read(&path).unwrap(), Contexts::default());
+        let context = Context { gateway: vec!["a:1".into()], ..Context::default() };
+        let contexts = Contexts { current: Some("prod".into()), contexts: [("prod".into(), context)].into() };
+        contexts.write(&path).unwrap();
+        assert_eq!(Contexts::read(&path).unwrap(), contexts);
+        assert_eq!(contexts.find("prdo").unwrap_err().code, 2);
+        std::fs::write(&path, "[contexts.a]\ngatewya = []\n").unwrap();
+        let failure = Contexts::read(&path).unwrap_err();
+        assert!(failure.message.contains("gatewya") && failure.code == 2, "{failure}");
+    }
+
+    #[test]
+    fn inaccessible_directory_means_no_contexts() {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(home.path(), PermissionsExt::from_mode(0o600)).unwrap();
+        let path = home.path().join(".config/evenkeel/contexts.toml");
+        let read = move || {
+            // Root can enter every directory.
+            if geteuid().is_root() {
+                set_thread_uid(Uid::from_raw(65_534)).unwrap();
+            }
+            Contexts::read(&path)
+        };
+        let contexts = std::thread::spawn(read).join().unwrap();
+        assert_eq!(contexts.unwrap(), Contexts::default());
+    }
+}

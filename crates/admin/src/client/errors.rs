@@ -1,0 +1,116 @@
+//! Turns the admin API's error responses into failures, with remedies in terms of the command line.
+
+use evenkeel_api::ownership::EscError;
+use evenkeel_api::problem::{Cause, Problem, Reason};
+
+use crate::client::http::HttpResponse;
+use crate::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, Failure};
+
+/// The response if it is a success, otherwise the failure that it reports.
+pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failure> {
+    if response.status.is_success() {
+        return Ok(response);
+    }
+    let message = if let Ok(Problem { cause, detail, .. }) = serde_json::from_slice(&response.body) {
+        if cause.reason == Some(Reason::Active.into()) {
+            return Err(already_active(cause.rebalance_id));
+        }
+        with_command(&cause).unwrap_or(detail)
+    } else if let Ok(EscError { error }) = serde_json::from_slice(&response.body) {
+        error.error_message
+    } else {
+        format!("{url} returned {}; is that a gateway's API port?", response.status)
+    };
+    Err(match response.status.as_u16() {
+        400 => Failure::usage(message),
+        401 | 403 => Failure::new(EXIT_AUTH, message),
+        404 => Failure::not_found(message),
+        409 => Failure::refused(message),
+        // The request may have been carried out, or may still be.
+        504 => Failure::timed_out(message),
+        _ => Failure::unreachable(message),
+    })
+}
+
+/// A message that names a command where the gateway's names a route. `None` for other reasons, and if the
+/// gateway does not send the details, as in release 0.1.0.
+fn with_command(cause: &Cause) -> Option<String> {
+    Some(match cause.reason.as_ref()?.known()? {
+        Reason::Paused => "ownership is paused; resume it with `evenkeel resume`".to_owned(),
+        Reason::UnknownBroker => {
+            format!("broker {} does not exist; `evenkeel status` lists those that do", cause.node_id?)
+        }
+        Reason::UnknownRun => format!(
+            "run {} is not known; `evenkeel rebalance history` lists those that are",
+            cause.rebalance_id?
+        ),
+        Reason::PlanChanged => format!(
+            "the plan is {} now: the cluster has changed since the dry run; review the new one with \
+             `evenkeel rebalance --dry-run`",
+            cause.plan.as_ref()?
+        ),
+        _ => return None,
+    })
+}
+
+fn already_active(id: Option<u64>) -> Failure {
+    let (run, show) = match id {
+        Some(id) => (format!("rebalance {id}"), format!("status {id} --watch")),
+        None => ("a rebalance".to_owned(), "status --watch".to_owned()),
+    };
+    let remedy =
+        format!("follow it with `evenkeel rebalance {show}`, or stop it with `evenkeel rebalance cancel`");
+    Failure::new(EXIT_ALREADY_ACTIVE, format!("{run} is running; {remedy}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+
+    use super::*;
+    use crate::failure::{EXIT_UNREACHABLE, EXIT_USAGE};
+
+    fn response(status: u16, body: &str) -> HttpResponse {
+        HttpResponse {
+            status: StatusCode::from_u16(status).unwrap(),
+            headers: Default::default(),
+            body: body.to_owned().into(),
+        }
+    }
+
+    #[test]
+    fn error_responses_map_to_exit_codes() {
+        let table = [
+            (409, r#"{"detail":"x","reason":"ACTIVE","rebalanceId":17}"#, 7, "status 17 --watch"),
+            (409, r#"{"detail":"x","reason":"ACTIVE"}"#, 7, "rebalance cancel"),
+            (409, r#"{"detail":"ownership is paused","reason":"PAUSED"}"#, 3, "refused: ownership is paused"),
+            (409, r#"{"detail":"the plan is b now","reason":"PLAN_CHANGED"}"#, 3, "the plan is b now"),
+            (409, r#"{"detail":"x","reason":"PAUSED"}"#, 3, "`evenkeel resume`"),
+            (409, r#"{"detail":"x","reason":"PLAN_CHANGED","plan":"b"}"#, 3, "--dry-run"),
+            (400, r#"{"detail":"x","reason":"UNKNOWN_BROKER","nodeId":9}"#, 2, "`evenkeel status` lists"),
+            (404, r#"{"detail":"x","reason":"UNKNOWN_RUN","rebalanceId":4}"#, 1, "rebalance history"),
+            (400, r#"{"detail":"GET /cluster/v2/brokers lists"}"#, 2, "GET /cluster/v2/brokers lists"),
+            (409, r#"{"detail":"as it is","reason":"FROM_THE_FUTURE"}"#, 3, "refused: as it is"),
+            (503, r#"{"detail":"no broker can be reached"}"#, 3, "no broker"),
+            (400, r#"{"detail":"partition 99 does not exist"}"#, 2, "partition 99"),
+            (
+                401,
+                r#"{"detail":"no credentials; send a token","reason":"NO_CREDENTIALS"}"#,
+                4,
+                "no credentials",
+            ),
+            (403, r#"{"detail":"app has the role read and this needs operate"}"#, 4, "needs operate"),
+            (404, r#"{"detail":"run 4 is not known"}"#, 1, "run 4"),
+            (501, r#"{"error":{"error_code":501,"error_message":"one broker"}}"#, 3, "one broker"),
+            (502, "<html>", 3, "http://a:1 returned 502"),
+            (504, r#"{"detail":"the write may or may not have taken effect"}"#, 5, "may or may not"),
+        ];
+        for (status, body, code, said) in table {
+            let failure = accepted("http://a:1", response(status, body)).unwrap_err();
+            assert_eq!(failure.code, code, "{body}");
+            assert!(failure.message.contains(said), "{failure}");
+        }
+        assert_eq!((EXIT_USAGE, EXIT_UNREACHABLE, EXIT_ALREADY_ACTIVE), (2, 3, 7));
+        assert!(accepted("", response(202, "")).is_ok());
+    }
+}

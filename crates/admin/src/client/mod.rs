@@ -1,0 +1,9 @@
+//! How to reach a cluster: connection options, contexts, and clients of its HTTP ports.
+
+pub mod cluster_api;
+pub mod connection;
+pub mod contexts;
+mod errors;
+pub mod http;
+pub mod metrics_text;
+pub mod verify_api;

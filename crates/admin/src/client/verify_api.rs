@@ -1,0 +1,111 @@
+//! The HTTP calls of `evenkeel verify`.
+
+use std::time::Duration;
+
+use evenkeel_api::partitions::PartitionList;
+use evenkeel_api::problem::{Problem, Reason};
+use evenkeel_api::verify::{VerifyLine, VerifyProgress, VerifyResult};
+use futures::StreamExt;
+use futures::future::select_ok;
+use http::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::client::http::{Http, HttpResponse, join};
+use crate::failure::{EXIT_AUTH, Failure};
+
+const PARTITIONS_PATH: &str = "/cluster/v2/partitions";
+/// The gateway reports progress once a second, except while it quarantines replicas.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A result takes a few hundred bytes for each replica.
+const LINE_BYTES_MAX: usize = 1 << 20;
+
+/// A gateway that has discovered its cluster.
+pub struct VerifyApi {
+    http: Http,
+    base: String,
+    partitions_count: u32,
+}
+
+impl VerifyApi {
+    /// Chooses the first of these API ports that names the partitions.
+    pub async fn connect(http: Http, bases: Vec<String>) -> Result<Self, Failure> {
+        if bases.is_empty() {
+            return Err(Failure::usage("no gateway is named; give --gateway or --api"));
+        }
+        let attempts = bases.into_iter().map(|base| Box::pin(Self::connect_to(http.clone(), base)));
+        select_ok(attempts).await.map(|(api, _)| api)
+    }
+
+    async fn connect_to(http: Http, base: String) -> Result<Self, Failure> {
+        let url = join(&base, PARTITIONS_PATH);
+        let response = http.get(&url).await?;
+        let list = serde_json::from_slice::<PartitionList>(&response.body).ok();
+        match list.map(|list| list.partitions.len() as u32) {
+            None => Err(refusal(&url, &response)),
+            Some(0) => Err(Failure::unreachable(format!("the gateway at {base} has reached no broker yet"))),
+            Some(partitions_count) => Ok(Self { http, base, partitions_count }),
+        }
+    }
+
+    pub fn partitions_count(&self) -> u32 {
+        self.partitions_count
+    }
+
+    /// Verifies one partition. Returns the result with its original JSON.
+    pub async fn verify(
+        &self,
+        partition: u32,
+        on_progress: impl Fn(VerifyProgress),
+    ) -> Result<(VerifyResult, Value), Failure> {
+        let url = join(&self.base, &format!("{PARTITIONS_PATH}/{partition}/verify"));
+        let mut body = match self.http.stream(&Method::POST, &url).await? {
+            Ok(body) => body,
+            Err(response) if response.status == StatusCode::NOT_FOUND && !is_unknown_partition(&response) => {
+                return Err(Failure::refused(format!(
+                    "the gateway at {} cannot verify; upgrade it to 0.2",
+                    self.base
+                )));
+            }
+            Err(response) => return Err(refusal(&url, &response)),
+        };
+        let no_result = |why: &dyn std::fmt::Display| {
+            Failure::timed_out(format!(
+                "partition {partition} has no result: {why}; run `evenkeel verify` again"
+            ))
+        };
+        let mut unread = Vec::new();
+        while unread.len() <= LINE_BYTES_MAX {
+            let piece = tokio::time::timeout(SILENCE_MAX, body.next()).await;
+            let piece = piece.map_err(|_| no_result(&"the gateway stopped responding"))?;
+            let piece = piece.ok_or_else(|| no_result(&"the gateway stopped"))?;
+            unread.extend_from_slice(&piece.map_err(|error| no_result(&error))?);
+            while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = unread.drain(..=end).collect();
+                let raw: Value = serde_json::from_slice(&line).map_err(|error| no_result(&error))?;
+                match VerifyLine::deserialize(&raw).map_err(|error| no_result(&error))? {
+                    VerifyLine::Progress(progress) => on_progress(progress),
+                    VerifyLine::Result(verified) => return Ok((verified, raw)),
+                    VerifyLine::Unknown => {}
+                }
+            }
+        }
+        Err(no_result(&"a line of the response is too long"))
+    }
+}
+
+fn is_unknown_partition(response: &HttpResponse) -> bool {
+    let problem = serde_json::from_slice::<Problem>(&response.body);
+    problem.is_ok_and(|problem| problem.cause.reason == Some(Reason::UnknownPartition.into()))
+}
+
+fn refusal(url: &str, response: &HttpResponse) -> Failure {
+    let problem = serde_json::from_slice::<Problem>(&response.body).ok();
+    match (response.status.as_u16(), problem.map(|problem| problem.detail)) {
+        (401 | 403, Some(detail)) => Failure::new(EXIT_AUTH, detail),
+        (_, Some(detail)) => Failure::refused(detail),
+        (_, None) => {
+            Failure::unreachable(format!("{url} returned {}; is that a gateway's API port?", response.status))
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! Assesses a cluster's health from its topology, for `health`, `check`, `top` and `doctor`. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
+use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
+use serde_json::{Value, json};
+
+use crate::health::findings::{self, Finding};
+use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, listed, quorum_remedy, summarize};
+use crate::topology::{
+    damaged, drained, full, hanging, leaders_per_broker, max_lag, misplaced, quorum_margin, replicas,
+    takes_no_writes,
+};
+
+/// Most partitions that a message lists. The rest are counted.
+const PARTITIONS_NAMED_MAX: usize = 10;
+
+/// The cluster's state, best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
+pub enum State {
+    /// Everything works, on every broker.
+    Healthy,
+    /// Everything can be read and written, but with reduced redundancy.
+    Degraded,
+    /// Some data cannot be read or written, or reads may be wrong.
+    Unhealthy,
+}
+
+impl State {
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// A problem, its severity and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    pub state: State,
+    pub what: String,
+    pub fix: String,
+}
+
+/// A cluster's health, and the numbers behind it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Assessment {
+    pub state: State,
+    pub problems: Vec<Problem>,
+    pub brokers: usize,
+    pub brokers_reachable: usize,
+    pub partitions: usize,
+    pub leaderless: usize,
+    pub misplaced: usize,
+    /// The lowest [`quorum_margin`] of any partition.
+    pub quorum_margin_min: i64,
+    /// The lag of the follower that is furthest behind; `None` while any follower's lag is unknown.
+    pub lag_bytes_max: Option<u64>,
+    pub lag_entries_max: Option<u64>,
+    /// By node id.
+    pub leaders: Vec<(u64, usize)>,
+    /// `None` if no gateway reports it.
+    pub paused: Option<bool>,
+    pub drained: usize,
+    pub verdict: String,
+}
+
+impl Assessment {
+    pub fn is_balanced(&self) -> bool {
+        self.misplaced == 0 && self.leaderless == 0 && self.partitions > 0
+    }
+
+    pub fn to_json(&self) -> Value {
+        let problem = |problem: &Problem| json!({"state": problem.state.name(), "what": problem.what, "fix": problem.fix});
+        let leaders: BTreeMap<String, usize> =
+            self.leaders.iter().map(|(node, led)| (node.to_string(), *led)).collect();
+        json!({
+            "state": self.state.name(),
+            "healthy": self.state == State::Healthy,
+            "balanced": self.is_balanced(),
+            "verdict": self.verdict,
+            "problems": self.problems.iter().map(problem).collect::<Vec<_>>(),
+            "brokers": self.brokers,
+            "brokersReachable": self.brokers_reachable,
+            "brokersDrained": self.drained,
+            "partitions": self.partitions,
+            "partitionsLeaderless": self.leaderless,
+            "partitionsMisplaced": self.misplaced,
+            "quorumMarginMin": self.quorum_margin_min,
+            "lagBytesMax": self.lag_bytes_max,
+            "lagEntriesMax": self.lag_entries_max,
+            "leaders": leaders,
+            "paused": self.paused,
+        })
+    }
+}
+
+/// Assesses the cluster.
+pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
+    let partitions = &topology.partitions;
+    let leaderless = named(partitions, |partition| partition.leader.is_none());
+    let checks = [divergence_problems, availability_problems, broker_problems, replica_problems];
+    let problems: Vec<Problem> = checks.iter().flat_map(|check| check(topology)).collect();
+    let followers = || partitions.iter().flat_map(|partition| followers(topology, partition));
+    Assessment {
+        state: problems.iter().map(|problem| problem.state).max().unwrap_or(State::Healthy),
+        problems,
+        brokers: topology.brokers.len(),
+        brokers_reachable: topology.brokers.iter().filter(|broker| broker.reachable).count(),
+        partitions: topology.partitions_count as usize,
+        leaderless: (topology.partitions_count as usize).saturating_sub(partitions.len()) + leaderless.len(),
+        misplaced: misplaced(topology).len(),
+        quorum_margin_min: partitions.iter().map(|p| quorum_margin(topology, p)).min().unwrap_or(0),
+        lag_bytes_max: max_lag(followers().map(|(_, replica)| replica.lag_bytes)),
+        lag_entries_max: max_lag(followers().map(|(_, replica)| replica.lag_entries)),
+        leaders: leaders_per_broker(topology),
+        paused: intent.unknown.is_none().then_some(intent.paused),
+        drained: drained(topology).len(),
+        verdict: summarize(topology, intent),
+    }
+}
+
+fn problem(state: State, what: String, fix: impl Into<String>) -> Problem {
+    Problem { state, what, fix: fix.into() }
+}
+
+fn divergence_problems(topology: &TopologyResponse) -> Vec<Problem> {
+    let disputed = findings::disputed(topology).map(|found| (State::Unhealthy, found));
+    let isolated = findings::quarantined(topology).chain(findings::refused(topology));
+    let all = disputed.into_iter().chain(isolated.map(|found| (State::Degraded, found)));
+    all.map(|(state, Finding { what, fix })| Problem { state, what, fix }).collect()
+}
+
+/// Partitions that cannot be read or written.
+fn availability_problems(topology: &TopologyResponse) -> Vec<Problem> {
+    let partitions = &topology.partitions;
+    let mut problems = Vec::new();
+    let mut add = |what, fix: &str| problems.push(problem(State::Unhealthy, what, fix));
+    if topology.partitions_count == 0 {
+        add(
+            "the gateway knows no partition yet".to_owned(),
+            "start the brokers, and see `cluster.brokers` in `evenkeel config print gateway`",
+        );
+    }
+    let lost: Vec<&Partition> = partitions.iter().filter(|p| quorum_margin(topology, p) < 0).collect();
+    let leaderless = named(partitions, |partition| partition.leader.is_none());
+    if !lost.is_empty() {
+        let ids: Vec<u32> = lost.iter().map(|partition| partition.partition_id).collect();
+        add(format!("{} without a quorum", counted(&ids, topology)), &quorum_remedy(topology, &lost));
+    } else if !leaderless.is_empty() {
+        add(
+            format!("{} without leader", counted(&leaderless, topology)),
+            "wait for the election, half a second; then see the brokers' logs",
+        );
+    }
+    let unwritable = named(partitions, |partition| takes_no_writes(topology, partition));
+    if !unwritable.is_empty() {
+        add(
+            format!("{} without writes", counted(&unwritable, topology)),
+            "fix the disks and brokers named below; writes then resume automatically",
+        );
+    }
+    problems
+}
+
+fn broker_problems(topology: &TopologyResponse) -> Vec<Problem> {
+    // A damaged broker exits by itself, and merely starting it does not help.
+    let is_down = |broker: &&Broker| !broker.reachable && !broker.state_damaged && broker.refused.is_empty();
+    let down: BTreeSet<u64> = topology.brokers.iter().filter(is_down).map(|broker| broker.node_id).collect();
+    let full_remedy = "free space on it or enlarge it; until then the broker leads only if no other can";
+    let checks = [
+        (full(topology), "the disk of broker", "is full", full_remedy),
+        (hanging(topology), "the disk of broker", "hangs", HANGING_REMEDY),
+        (damaged(topology), "broker", "has found damage in its state database", DAMAGED_REMEDY),
+        (down, "broker", "is unreachable", "start it, or see its log"),
+    ];
+    let found = checks.into_iter().filter(|(nodes, ..)| !nodes.is_empty());
+    found
+        .map(|(nodes, subject, fault, fix)| {
+            problem(State::Degraded, format!("{subject} {} {fault}", listed(&nodes)), fix)
+        })
+        .collect()
+}
+
+fn replica_problems(topology: &TopologyResponse) -> Vec<Problem> {
+    let checks = [
+        (
+            inactive_replicas(topology),
+            "inactive replicas",
+            "wait while they recover from their peers, which must be running; otherwise see the brokers' logs",
+        ),
+        (
+            followers_with(topology, LagVerdict::TooHigh),
+            "replicas that lag too far to lead",
+            "wait until they have caught up; `evenkeel status --watch` shows their lag",
+        ),
+        (
+            followers_with(topology, LagVerdict::NotReplicating),
+            "replicas that have not responded to their leader",
+            "wait a second; then see the brokers' logs",
+        ),
+    ];
+    let found = checks.into_iter().filter(|(replicas, ..)| !replicas.is_empty());
+    found
+        .map(|(replicas, what, fix)| {
+            problem(State::Degraded, format!("{what}: {}", replicas.join(", ")), fix)
+        })
+        .collect()
+}
+
+/// Reachable, active followers.
+fn followers<'a>(
+    topology: &'a TopologyResponse,
+    partition: &'a Partition,
+) -> impl Iterator<Item = (&'a Broker, &'a Replica)> {
+    replicas(topology, partition).filter(move |(broker, replica)| {
+        broker.reachable
+            && Some(broker.node_id) != partition.leader
+            && !matches!(replica.role(), Role::Inactive | Role::Leader)
+    })
+}
+
+fn inactive_replicas(topology: &TopologyResponse) -> Vec<String> {
+    let of_partition = |partition| {
+        let mut idle = replicas(topology, partition)
+            .filter(|(broker, replica)| broker.reachable && replica.role() == Role::Inactive)
+            .filter(|(broker, replica)| !broker.quarantined_partitions.contains(&replica.partition_id));
+        let idle: Vec<String> = idle.by_ref().map(|(broker, _)| broker.node_id.to_string()).collect();
+        (!idle.is_empty())
+            .then(|| format!("partition {} on broker {}", partition.partition_id, idle.join(", ")))
+    };
+    shortened(topology.partitions.iter().filter_map(of_partition).collect())
+}
+
+/// The followers whose lag is judged as `verdict`.
+fn followers_with(topology: &TopologyResponse, verdict: LagVerdict) -> Vec<String> {
+    let of_partition = |partition: &Partition| {
+        // Only a leader knows the lag.
+        partition.leader?;
+        let is_so = |replica: &Replica| {
+            judge_lag(replica.lag_entries, replica.lag_bytes, REPLICATION_LAG_BYTES_MAX) == verdict
+        };
+        let found: Vec<String> = followers(topology, partition)
+            .filter(|(_, replica)| is_so(replica))
+            .map(|(broker, _)| broker.node_id.to_string())
+            .collect();
+        (!found.is_empty())
+            .then(|| format!("partition {} on broker {}", partition.partition_id, found.join(", ")))
+    };
+    shortened(topology.partitions.iter().filter_map(of_partition).collect())
+}
+
+fn shortened(mut list: Vec<String>) -> Vec<String> {
+    if list.len() > PARTITIONS_NAMED_MAX {
+        let more = list.len() - PARTITIONS_NAMED_MAX;
+        list.truncate(PARTITIONS_NAMED_MAX);
+        list.push(format!("{more} more"));
+    }
+    list
+}
+
+fn named(partitions: &[Partition], wanted: impl Fn(&Partition) -> bool) -> Vec<u32> {
+    partitions.iter().filter(|p| wanted(p)).map(|partition| partition.partition_id).collect()
+}
+
+fn counted(ids: &[u32], topology: &TopologyResponse) -> String {
+    if ids.len() > 1 && ids.len() == topology.partitions.len() {
+        return format!("all {} partitions", ids.len());
+    }
+    let names = shortened(ids.iter().map(u32::to_string).collect()).join(", ");
+    format!("{} partition(s) ({names})", ids.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_protocol::v1::Health;
+
+    use super::*;
+    use crate::testing::topology;
+
+    fn judged(topology: &TopologyResponse) -> (State, Vec<String>) {
+        let assessment = assess(topology, &Intent::default());
+        (assessment.state, assessment.problems.into_iter().map(|problem| problem.what).collect())
+    }
+
+    #[test]
+    fn worst_problem_decides_the_state() {
+        let healthy = topology(&[Some(0), Some(1), Some(2)]);
+        assert_eq!(judged(&healthy), (State::Healthy, Vec::new()));
+
+        let mut down = topology(&[Some(0), Some(0), Some(2)]);
+        down.brokers[1].reachable = false;
+        assert_eq!(judged(&down), (State::Degraded, vec!["broker 1 is unreachable".to_owned()]));
+
+        down.brokers[2].reachable = false;
+        let (state, problems) = judged(&down);
+        assert_eq!(state, State::Unhealthy);
+        assert_eq!(problems[0], "all 3 partitions without a quorum");
+
+        let headless = topology(&[Some(0), None, Some(2)]);
+        assert_eq!(
+            judged(&headless),
+            (State::Unhealthy, vec!["1 partition(s) (2) without leader".to_owned()])
+        );
+
+        let mut full = healthy.clone();
+        full.brokers[2].disk_full = true;
+        let is_full = "the disk of broker 2 is full".to_owned();
+        assert_eq!(judged(&full), (State::Degraded, vec![is_full.clone()]), "others take over what it leads");
+        full.brokers[2].replicas[2].health = Health::Unhealthy.into();
+        let unwritable = "1 partition(s) (3) without writes".to_owned();
+        assert_eq!(judged(&full), (State::Unhealthy, vec![unwritable, is_full]));
+
+        let mut hanging = healthy.clone();
+        hanging.brokers[1].disk_hangs = true;
+        let hangs = "the disk of broker 1 hangs".to_owned();
+        assert_eq!(judged(&hanging), (State::Degraded, vec![hangs]));
+
+        let mut damaged = healthy.clone();
+        damaged.brokers[1].state_damaged = true;
+        let damage = "broker 1 has found damage in its state database".to_owned();
+        assert_eq!(judged(&damaged), (State::Degraded, vec![damage.clone()]));
+        damaged.brokers[1].reachable = false;
+        damaged.partitions[1].leader = Some(2);
+        assert_eq!(judged(&damaged), (State::Degraded, vec![damage]), "starting it is not the remedy");
+
+        let mut late = healthy.clone();
+        late.brokers[1].replicas[0].lag_bytes = Some(REPLICATION_LAG_BYTES_MAX + 1);
+        assert_eq!(
+            judged(&late),
+            (State::Degraded, vec!["replicas that lag too far to lead: partition 1 on broker 1".to_owned()])
+        );
+
+        let mut idle = healthy;
+        idle.brokers[2].replicas[0].role = Role::Inactive.into();
+        assert_eq!(
+            judged(&idle),
+            (State::Degraded, vec!["inactive replicas: partition 1 on broker 2".to_owned()])
+        );
+        idle.brokers[1].replicas[0].role = Role::Inactive.into();
+        let lost = assess(&idle, &Intent::default()).problems.swap_remove(0);
+        assert_eq!(lost.what, "1 partition(s) (1) without a quorum");
+        assert!(lost.fix.starts_with("most replicas are inactive"), "no broker is down: {lost:?}");
+        assert_eq!(judged(&TopologyResponse::default()).0, State::Unhealthy);
+    }
+
+    #[test]
+    fn numbers_are_those_of_the_worst_partition() {
+        let mut skewed = topology(&[Some(0), Some(0), Some(2)]);
+        let numbers = assess(&skewed, &Intent::default());
+        assert_eq!((numbers.misplaced, numbers.quorum_margin_min, numbers.is_balanced()), (1, 1, false));
+        assert_eq!((numbers.lag_entries_max, numbers.lag_bytes_max), (Some(20), Some(2_000)));
+        assert_eq!(numbers.leaders, [(0, 2), (1, 0), (2, 1)]);
+        // The leader's log no longer holds everything that this replica is missing.
+        let behind = &mut skewed.brokers[1].replicas[0];
+        (behind.lag_entries, behind.lag_bytes) = (Some(900_000), None);
+        let numbers = assess(&skewed, &Intent::default());
+        assert_eq!((numbers.lag_entries_max, numbers.lag_bytes_max), (Some(900_000), None));
+        skewed.brokers[1].reachable = false;
+        let numbers = assess(&skewed, &Intent::default());
+        assert_eq!((numbers.quorum_margin_min, numbers.brokers_reachable), (0, 2));
+    }
+}

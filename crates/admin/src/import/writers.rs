@@ -1,0 +1,308 @@
+//! Concurrent, resumable writing of lines as records, for `import` and `restore`.
+//!
+//! The cluster itself records the progress. A line is written on condition that its key does not exist. If it
+//! does, the record is read: the same value means that an earlier run wrote it. So a run that was killed at
+//! any moment, even with writes in flight, is resumed by running it again: every record is written once and
+//! keeps version 1. Reruns are cheap: once a line turns out to exist, the next ones are read first and
+//! written only if missing.
+//!
+//! A record with another value is updated, whoever wrote it, on condition that it still has the version that
+//! was read.
+//!
+//! Each key belongs to one writer, which waits for a response before it sends the next write. All writers
+//! share one stream to the cluster.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use evenkeel_client::{Client, ClientError, Condition, Pipeline, Refusal};
+use evenkeel_protocol::v1::Consistency;
+use indicatif::ProgressBar;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tonic::Code;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::failure::Failure;
+use crate::import::json_lines::Line;
+use crate::output::records::readable;
+use crate::output::{bar, note};
+
+/// Most lines that wait for one writer.
+const QUEUE_LINES_MAX: usize = 16;
+/// Most bytes read but not yet acknowledged; a larger line goes alone. A write's deadline also runs while it
+/// is queued, and the connection may be slow. More would not help over a long distance: gateways accept 512
+/// KiB of a stream per round trip.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+/// Most attempts to update a record that another writer keeps changing.
+const CONTENDED_ATTEMPTS_MAX: u32 = 10;
+
+/// A progress bar for lines, whose number is set once it is known.
+pub fn lines_bar() -> ProgressBar {
+    bar("{bar:30} {pos}/{len} lines  {per_sec}  {elapsed} of {duration}")
+}
+
+/// How many lines had which outcome.
+#[derive(Debug, Default)]
+pub struct Tally {
+    pub written: AtomicU64,
+    pub already_there: AtomicU64,
+    pub updated: AtomicU64,
+    pub replaced_by_later_line: AtomicU64,
+    pub skipped: AtomicU64,
+    /// Skipped lines that are too large for this cluster, by number, each with the longest value that another
+    /// line with the same key may have.
+    pub too_large: Mutex<HashMap<u64, usize>>,
+    /// The last line that an import has read. Lines appended later are not written.
+    pub last_read: AtomicU64,
+}
+
+impl Tally {
+    pub fn summary(&self) -> String {
+        let [written, there, updated, replaced, skipped] = self.counts();
+        let mut text = format!("{written} written, {there} already there, {updated} updated");
+        for (count, what) in
+            [(replaced, "replaced by a later line with the same key"), (skipped, "bad lines skipped")]
+        {
+            if count > 0 {
+                text.push_str(&format!(", {count} {what}"));
+            }
+        }
+        text
+    }
+
+    pub fn counts(&self) -> [u64; 5] {
+        [&self.written, &self.already_there, &self.updated, &self.replaced_by_later_line, &self.skipped]
+            .map(|count| count.load(Relaxed))
+    }
+}
+
+/// A pool of writers for one input.
+#[derive(Clone, Debug)]
+pub struct Writers {
+    pub count: usize,
+    /// Whether a record with another value is updated; otherwise it ends the work.
+    pub overwrite: bool,
+    /// Whether a line that is too large for this cluster is left out; otherwise it ends the work.
+    pub skip_too_large: bool,
+    pub bar: ProgressBar,
+    pub tally: Arc<Tally>,
+}
+
+impl Writers {
+    /// Writes these lines, in order for each key, up to the first one that cannot be read or written.
+    ///
+    /// Nothing may catch SIGINT here: a shell ends a loop over several files only if the command dies of it.
+    pub async fn write(
+        &self,
+        client: &Client,
+        lines: impl Iterator<Item = Result<Line, Failure>> + Send + 'static,
+    ) -> Result<(), Failure> {
+        let read_first = Arc::new(AtomicBool::new(false));
+        let pipeline = client.pipeline(self.count);
+        let mut writers = JoinSet::new();
+        let mut queues = Vec::with_capacity(self.count);
+        for _ in 0..self.count.max(1) {
+            let (queue, lines) = mpsc::channel(QUEUE_LINES_MAX);
+            queues.push(queue);
+            let writer = Writer {
+                client: client.clone(),
+                pipeline: pipeline.clone(),
+                read_first: Arc::clone(&read_first),
+                shared: self.clone(),
+            };
+            writers.spawn(writer.write(lines));
+        }
+        let (exit_sender, reader) = oneshot::channel();
+        let runtime = Handle::current();
+        // On a thread of its own: waiting for standard input must not keep the program from ending.
+        std::thread::spawn(move || {
+            let _ = exit_sender.send(runtime.block_on(dispatch(lines, &queues)));
+        });
+        // The first failure ends the others: a writer that ends closes its queue, and when the reader ends,
+        // all queues close.
+        let mut failure = None;
+        while let Some(result) = writers.join_next().await {
+            let result = result.map_err(|error| Failure::new(1, format!("a writer stopped: {error}")));
+            if let Err(error) = result.and_then(|result| result) {
+                failure.get_or_insert(error);
+                writers.abort_all();
+            }
+        }
+        match failure {
+            Some(failure) => Err(failure),
+            None => reader.await.map_err(|_| Failure::new(1, "the reader stopped"))?,
+        }
+    }
+}
+
+/// A line, and its permit from the in-flight budget.
+type Queued = (Line, OwnedSemaphorePermit);
+
+/// Gives each line to the writer of its key, so that writes of one key stay in order.
+async fn dispatch(
+    lines: impl Iterator<Item = Result<Line, Failure>>,
+    queues: &[mpsc::Sender<Queued>],
+) -> Result<(), Failure> {
+    let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
+    for line in lines {
+        let line = line?;
+        let bytes = (line.key.len() + line.value.len()).min(IN_FLIGHT_BYTES_MAX) as u32;
+        let Ok(permit) = Arc::clone(&budget).acquire_many_owned(bytes).await else { break };
+        let writer = (xxh3_64(&line.key) % queues.len() as u64) as usize;
+        if queues[writer].send((line, permit)).await.is_err() {
+            // That writer has failed, and reports why.
+            break;
+        }
+    }
+    Ok(())
+}
+
+struct Writer {
+    client: Client,
+    pipeline: Pipeline,
+    /// Whether lines seem to exist already: a read is cheaper than a failed precondition.
+    read_first: Arc<AtomicBool>,
+    shared: Writers,
+}
+
+impl Writer {
+    async fn write(self, mut lines: mpsc::Receiver<Queued>) -> Result<(), Failure> {
+        while let Some((line, _permit)) = lines.recv().await {
+            let number = line.number;
+            self.write_line(line).await.map_err(|failure| {
+                Failure::new(failure.code, format!("line {number}: {}", failure.message))
+            })?;
+            self.shared.bar.inc(1);
+        }
+        Ok(())
+    }
+
+    async fn write_line(&self, line: Line) -> Result<(), Failure> {
+        let tally = &self.shared.tally;
+        let mut read = self.read_first.load(Relaxed);
+        for _ in 0..CONTENDED_ATTEMPTS_MAX {
+            let current = if read {
+                match self.client.get(line.key.clone(), Consistency::Linearizable).await {
+                    Ok(current) => current,
+                    Err(error) => return self.refused(&line, error),
+                }
+            } else {
+                None
+            };
+            let (condition, count) = match &current {
+                Some(record) if record.value == line.value => {
+                    self.read_first.store(true, Relaxed);
+                    tally.already_there.fetch_add(1, Relaxed);
+                    return Ok(());
+                }
+                Some(_) if !self.shared.overwrite => {
+                    let key = readable(&line.key);
+                    let message =
+                        format!("there is a record {key:?} with another value; --overwrite replaces it");
+                    return Err(Failure::new(1, message));
+                }
+                Some(record) => (Condition::VersionEquals(record.version), &tally.updated),
+                None => {
+                    if read {
+                        self.read_first.store(false, Relaxed);
+                    }
+                    (Condition::MustNotExist, &tally.written)
+                }
+            };
+            match self.pipeline.put(line.key.clone(), line.value.clone(), Some(condition)).await {
+                Ok(_) => {
+                    count.fetch_add(1, Relaxed);
+                    return Ok(());
+                }
+                Err(error) if error.is_precondition_failed() => read = true,
+                Err(error) => return self.refused(&line, error),
+            }
+        }
+        let key = readable(&line.key);
+        Err(Failure::new(
+            1,
+            format!("{key:?} keeps changing while it is written here; stop its other writers"),
+        ))
+    }
+
+    /// Decides whether a refusal ends the work.
+    fn refused(&self, line: &Line, error: ClientError) -> Result<(), Failure> {
+        let Writers { skip_too_large, bar, tally, .. } = &self.shared;
+        let bytes_max = error.refusal().and_then(|refusal| value_bytes_max(refusal, line.value.len()));
+        let Some(bytes_max) = bytes_max.filter(|_| *skip_too_large) else { return Err(error.into()) };
+        tally.skipped.fetch_add(1, Relaxed);
+        tally.too_large.lock().insert(line.number, bytes_max);
+        bar.suspend(|| note(format_args!("skipped line {}: {error}", line.number)));
+        Ok(())
+    }
+}
+
+/// How long a value with the same key may be, if one of `bytes` was refused as too large for this cluster.
+fn value_bytes_max(refusal: &Refusal, bytes: usize) -> Option<usize> {
+    let limit = match refusal.reason.as_str() {
+        "KEY_TOO_LARGE" => Some(0),
+        "VALUE_TOO_LARGE" => refusal.metadata.get("limit").and_then(|limit| limit.parse().ok()),
+        // `OutOfRange` means that the message was so large that the gateway did not even read it.
+        reason if reason.ends_with("_TOO_LARGE") || refusal.code == Code::OutOfRange => None,
+        _ => return None,
+    };
+    // Always less than that, so that this value is not tried again.
+    Some(limit.unwrap_or(usize::MAX).min(bytes.saturating_sub(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use evenkeel_client::{CARRIED_BYTES_PER_S_MIN, Options};
+
+    use super::*;
+    use crate::testing::FakeGateway;
+
+    #[test]
+    fn in_flight_budget_fits_the_timeout_on_a_slow_link() {
+        let whole_s = IN_FLIGHT_BYTES_MAX.div_ceil(CARRIED_BYTES_PER_S_MIN) as u64;
+        let timeout_s = Options::new(["127.0.0.1:1"]).call_timeout.as_secs();
+        assert!(whole_s <= timeout_s * 2 / 3, "{whole_s} s of {timeout_s} s");
+    }
+
+    #[test]
+    fn only_shorter_values_follow_a_too_large_one() {
+        let limit = |code, reason: &str, limit: &str| {
+            let metadata = [("limit".to_owned(), limit.to_owned())].into();
+            value_bytes_max(&Refusal { code, message: String::new(), reason: reason.into(), metadata }, 100)
+        };
+        assert_eq!(limit(Code::InvalidArgument, "VALUE_TOO_LARGE", "8"), Some(8));
+        assert_eq!(limit(Code::InvalidArgument, "VALUE_TOO_LARGE", "800"), Some(99));
+        assert_eq!(limit(Code::InvalidArgument, "KEY_TOO_LARGE", "8"), Some(0));
+        assert_eq!(limit(Code::OutOfRange, "", ""), Some(99));
+        assert_eq!(limit(Code::InvalidArgument, "EMPTY_KEY", ""), None);
+    }
+
+    #[tokio::test]
+    async fn large_lines_respect_the_in_flight_budget() {
+        let gateway = FakeGateway::default();
+        let value = Bytes::from(vec![0; 1 << 20]);
+        let (puts, in_flight_max) = (Arc::clone(&gateway.puts), Arc::<AtomicU64>::default());
+        let seen = Arc::clone(&in_flight_max);
+        let lines = (0..64u64).map(move |number| {
+            seen.fetch_max(number.saturating_sub(puts.load(Relaxed)), Relaxed);
+            Ok(Line { number, key: number.to_string().into(), value: value.clone() })
+        });
+        let writers = Writers {
+            count: 64,
+            overwrite: false,
+            skip_too_large: false,
+            bar: ProgressBar::hidden(),
+            tally: Arc::default(),
+        };
+        writers.write(&gateway.client().await, lines).await.unwrap();
+        let most = in_flight_max.load(Relaxed) << 20;
+        assert!(most <= IN_FLIGHT_BYTES_MAX as u64, "{most} bytes were without a response");
+        assert_eq!(gateway.records.lock().len(), 64);
+    }
+}

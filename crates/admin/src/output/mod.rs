@@ -1,0 +1,53 @@
+//! Writes to the terminal: data to standard output, messages and progress to standard error.
+
+pub mod format;
+pub mod records;
+pub mod tables;
+
+use std::fmt;
+use std::io::{self, Write};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::failure::Failure;
+
+/// Set once the reader of standard output has gone, as `| head` does.
+static UNREAD: AtomicBool = AtomicBool::new(false);
+
+/// Writes data to standard output, a line or more.
+pub fn print(text: impl fmt::Display) -> Result<(), Failure> {
+    write_out(&format!("{text}\n").into_bytes())
+}
+
+/// Writes bytes to standard output as they are. A reader that has gone away is no failure: the command
+/// carries on without it and exits with the code for what it did. Commands whose output never ends check
+/// [`is_read`].
+pub fn write_out(bytes: &[u8]) -> Result<(), Failure> {
+    let mut out = io::stdout().lock();
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            UNREAD.store(true, Relaxed);
+            Ok(())
+        }
+        result => result.map_err(|error| Failure::new(1, format!("standard output: {error}"))),
+    }
+}
+
+/// Whether standard output still had a reader at the last write.
+pub fn is_read() -> bool {
+    !UNREAD.load(Relaxed)
+}
+
+/// Writes a message to standard error.
+pub fn note(text: impl fmt::Display) {
+    // A closed standard error is no reason to stop.
+    let _ = writeln!(io::stderr(), "{text}");
+}
+
+/// A progress bar with this template.
+pub fn bar(template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::no_length().with_style(style)
+}

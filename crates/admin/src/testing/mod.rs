@@ -1,0 +1,92 @@
+//! Fakes and fixtures for the tests of this crate and of the commands built on it.
+#![allow(clippy::unwrap_used)]
+
+mod fake_gateway;
+
+use evenkeel_api::brokers;
+use evenkeel_api::rebalance::{Run, RunPartition};
+use evenkeel_api::restart_risk::{GroupRisk, RestartRisk};
+use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
+use serde::Serialize;
+use serde_json::Value;
+
+pub use self::fake_gateway::{FakeGateway, serve_http};
+
+/// Three brokers. `leaders[p-1]` leads partition p; partition p's primary is broker (p-1) mod 3.
+pub fn topology(leaders: &[Option<u64>]) -> TopologyResponse {
+    let partitions = leaders.iter().zip(1u32..).map(|(leader, partition_id)| Partition {
+        partition_id,
+        leader: *leader,
+        primary: Some(u64::from(partition_id - 1) % 3),
+        term: 1,
+        ..Partition::default()
+    });
+    let partitions: Vec<Partition> = partitions.collect();
+    let brokers = (0..3u64).map(|node_id| {
+        let replicas = partitions.iter().map(|partition| {
+            let leads = partition.leader == Some(node_id);
+            let lag = if leads { 0 } else { node_id };
+            Replica {
+                partition_id: partition.partition_id,
+                role: if leads { Role::Leader } else { Role::Follower }.into(),
+                priority: if partition.primary == Some(node_id) { 3 } else { 1 },
+                lag_entries: Some(lag * 10),
+                lag_bytes: Some(lag * 1_000),
+                ..Replica::default()
+            }
+        });
+        Broker {
+            node_id,
+            host: "h".into(),
+            port: 1,
+            reachable: true,
+            replicas: replicas.collect(),
+            ..Broker::default()
+        }
+    });
+    TopologyResponse {
+        brokers: brokers.collect(),
+        partitions_count: partitions.len() as u32,
+        partitions,
+        cluster_size: 3,
+        replication_factor: 3,
+        priority_election: true,
+        ..TopologyResponse::default()
+    }
+}
+
+/// The JSON of a default `T`, with these fields replaced.
+pub fn complete<T: Default + Serialize>(fields: Value) -> Value {
+    let mut whole = serde_json::to_value(T::default()).unwrap();
+    whole.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    whole
+}
+
+/// Like [`complete`], and completes each element of the field `list` as an `Item`.
+pub fn complete_list<T: Default + Serialize, Item: Default + Serialize>(list: &str, fields: Value) -> Value {
+    let mut whole = complete::<T>(fields);
+    for item in whole[list].as_array_mut().unwrap() {
+        *item = complete::<Item>(item.take());
+    }
+    whole
+}
+
+/// A whole run, given the fields that matter.
+pub fn run_json(fields: Value) -> Value {
+    complete_list::<Run, RunPartition>("partitions", fields)
+}
+
+/// A run, given the fields that matter as JSON text.
+pub fn parse_run(fields: &str) -> Run {
+    serde_json::from_value(run_json(fields.parse().unwrap())).unwrap()
+}
+
+/// A whole restart risk, given the fields that matter.
+pub fn risk_json(fields: Value) -> Value {
+    complete_list::<RestartRisk, GroupRisk>("partitions", fields)
+}
+
+/// A whole list of brokers, given the fields that matter.
+pub fn brokers_json(fields: Value) -> Value {
+    complete_list::<brokers::BrokerList, brokers::Broker>("brokers", fields)
+}

@@ -1,0 +1,139 @@
+//! A server's log: the filter from `EVENKEEL_LOG`, and the last line.
+
+use std::io::{IsTerminal, StderrLock, stderr};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::fmt::writer::OptionalWriter;
+
+/// The filter that `EVENKEEL_LOG` extends. Libraries stay this quiet unless it names them: at `debug` they log
+/// every message between processes, which buries Evenkeel's own lines.
+const LOG_DEFAULT: &str = "info,lsm_tree=warn,openraft=error,openraft::raft=off,h2=warn,hyper=warn";
+
+/// Targets of release 0.1.0, and where their code is. A directive for the first also applies to the second.
+const MOVED_TARGETS: &[(&str, &str)] = &[
+    ("evenkeel_security", "evenkeel_transport"),
+    ("evenkeel_http_server", "evenkeel_server::http"),
+    ("evenkeel_process_metrics", "evenkeel_server::process_metrics"),
+    ("evenkeel_supervision", "evenkeel_server::supervision"),
+    ("evenkeel_traces", "evenkeel_server::traces"),
+    ("evenkeel::processes::serve", "evenkeel::serve"),
+    ("evenkeel::processes", "evenkeel::serve"),
+    ("evenkeel::processes", "evenkeel_admin::process"),
+];
+
+/// Set once the final error is printed. It stays the last line, whatever other threads still log.
+static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// Installs the global subscriber, which logs to standard error.
+pub fn start_logging() -> Result<(), Failure> {
+    let directives = std::env::var("EVENKEEL_LOG").unwrap_or_default();
+    let filter = log_filter(&directives).map_err(|error| {
+        Failure::usage(format!(
+            "environment variable EVENKEEL_LOG = {directives:?}: {error}; write for example info"
+        ))
+    })?;
+    let logging = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(log_writer)
+        .with_ansi(stderr().is_terminal());
+    // A line that cannot be written, because of a full disk or a closed pipe, is lost. Reporting that on
+    // standard error would fail as well, and panic in the code that was logging.
+    logging.log_internal_errors(false).init();
+    Ok(())
+}
+
+/// Prints why the process exits. Nothing is logged afterwards.
+pub fn log_final_error(failure: &Failure) {
+    // While this is locked, no other line can come in between.
+    let _lock = stderr().lock();
+    IS_CLOSED.store(true, Ordering::Relaxed);
+    note(format_args!("error: {failure}"));
+}
+
+fn log_writer() -> OptionalWriter<StderrLock<'static>> {
+    let stderr = stderr().lock();
+    (!IS_CLOSED.load(Ordering::Relaxed)).then_some(stderr).into()
+}
+
+/// Of two directives for one target the later wins, so the user's own come last.
+fn log_filter(directives: &str) -> Result<EnvFilter, ParseError> {
+    let moved = directives.split(',').flat_map(|directive| {
+        MOVED_TARGETS
+            .iter()
+            .filter_map(move |(old, new)| Some(format!("{new}{},", directive.trim().strip_prefix(old)?)))
+    });
+    EnvFilter::try_new(format!("{LOG_DEFAULT},{}{directives}", moved.collect::<String>()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::{Level, enabled};
+
+    use super::*;
+
+    fn with_filter<T>(directives: &str, check: impl FnOnce() -> T) -> T {
+        let subscriber = tracing_subscriber::fmt().with_env_filter(log_filter(directives).unwrap()).finish();
+        tracing::subscriber::with_default(subscriber, check)
+    }
+
+    #[test]
+    fn libraries_stay_quiet_until_they_are_named() {
+        for (directives, expected) in [
+            ("", [false, false]),
+            ("debug", [true, false]),
+            ("evenkeel=debug", [true, false]),
+            ("h2=debug", [false, true]),
+        ] {
+            let logged = with_filter(directives, || {
+                [
+                    enabled!(target: "evenkeel_broker::election", Level::DEBUG),
+                    enabled!(target: "h2::codec::framed_write", Level::DEBUG),
+                ]
+            });
+            assert_eq!(logged, expected, "{directives}");
+        }
+    }
+
+    #[test]
+    fn filters_of_the_previous_release_follow_moved_code() {
+        for (directives, expected) in [
+            ("evenkeel=debug", [true, true, true, true]),
+            ("evenkeel_security=debug,evenkeel_http_server", [true, true, false, false]),
+            ("evenkeel_gateway=debug", [false, false, true, false]),
+            ("evenkeel_transport=warn,evenkeel_security=debug", [false; 4]),
+            ("evenkeel::processes::signals=debug", [false, false, false, true]),
+        ] {
+            let logged = with_filter(directives, || {
+                [
+                    enabled!(target: "evenkeel_transport::tls", Level::DEBUG),
+                    enabled!(target: "evenkeel_server::http", Level::DEBUG),
+                    enabled!(target: "evenkeel_gateway_controller::runs", Level::DEBUG),
+                    enabled!(target: "evenkeel_admin::process::signals", Level::DEBUG),
+                ]
+            });
+            assert_eq!(logged, expected, "{directives}");
+        }
+    }
+
+    #[tokio::test]
+    async fn final_error_is_the_last_line() {
+        const NAME: &str = "serve::logging::tests::final_error_is_the_last_line";
+        const ENDS: &str = "THIS_PROCESS_ENDS";
+        if std::env::var_os(ENDS).is_some() {
+            start_logging().unwrap();
+            tracing::warn!("logged before");
+            log_final_error(&Failure::new(1, "this is why"));
+            std::thread::spawn(|| tracing::warn!("logged after")).join().unwrap();
+            return;
+        }
+        let mut server = tokio::process::Command::new(std::env::current_exe().unwrap());
+        server.args(["--exact", NAME, "--nocapture"]).env(ENDS, "1").env_remove("EVENKEEL_LOG");
+        let log = String::from_utf8(server.output().await.unwrap().stderr).unwrap();
+        assert!(log.contains("logged before"), "{log}");
+        assert_eq!(log.lines().last(), Some("error: this is why"), "{log}");
+    }
+}

@@ -1,0 +1,99 @@
+//! `evenkeel broker rebuild`: discards replicas of a stopped broker, so that it fetches them from its peers.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use clap::Args;
+use evenkeel_admin::failure::{EXIT_USAGE, Failure};
+use evenkeel_admin::output::note;
+use evenkeel_broker::{Affected, Options, Others};
+use evenkeel_protocol::NodeId;
+use evenkeel_settings::{SettingsArgs, environment};
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+
+use crate::runtime;
+
+/// Which replicas, of which broker.
+#[derive(Args, Debug)]
+pub struct RebuildArgs {
+    /// TOML file with the broker's settings
+    #[arg(long, value_name = "FILE", env = "EVENKEEL_CONFIG")]
+    config: Option<PathBuf>,
+    /// Partition whose replica to fetch from its peers, 0 for the system group; may be repeated [default: the
+    /// damaged ones]
+    #[arg(long, value_name = "N")]
+    partition: Vec<u32>,
+    /// Every replica of this broker
+    #[arg(long, conflicts_with = "partition")]
+    all: bool,
+    /// Skip checking that the other brokers have the data. Use this only if they have it but are down:
+    /// otherwise the partition is lost
+    #[arg(long)]
+    others_are_whole: bool,
+    /// A broker that still has the data, if a majority of replicas is lost permanently; may be repeated.
+    /// Writes that only the lost replicas had are gone and their positions are reused: restart watches and
+    /// exporters from scratch
+    #[arg(long, value_name = "BROKER", conflicts_with = "others_are_whole")]
+    rely_on: Vec<u64>,
+    #[command(flatten)]
+    settings: SettingsArgs<Options>,
+}
+
+pub fn run(args: RebuildArgs) -> Result<(), Failure> {
+    let options: Options = args
+        .settings
+        .load(args.config.as_deref(), environment())
+        .map_err(|error| Failure::usage(error.to_string()))?;
+    let named = if args.all { Affected::All } else { Affected::Groups(args.partition.into_iter().collect()) };
+    let others = match args.others_are_whole {
+        true => Others::Whole,
+        false if args.rely_on.is_empty() => Others::Asked,
+        false => Others::LostBut(args.rely_on.into_iter().map(NodeId).collect()),
+    };
+    // On threads of its own, since the user is set for each thread.
+    let rebuilt = std::thread::spawn(move || {
+        let directory = &options.data.directory;
+        become_owner(directory).map_err(|error| {
+            Failure::new(1, format!("data directory {directory}: {error}; run the command as its owner"))
+        })?;
+        runtime::start(0)?.block_on(evenkeel_broker::rebuild(options, named, others)).map_err(|error| {
+            Failure::new(if error.is_configuration() { EXIT_USAGE } else { 1 }, error.to_string())
+        })
+    });
+    let forgotten = rebuilt.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    let groups: Vec<String> = forgotten.groups.iter().map(ToString::to_string).collect();
+    let (done, then) = match groups.is_empty() {
+        true => ("no replica lost anything; the WAL was rewritten".to_owned(), "start the broker"),
+        false => (
+            format!("discarded the replicas of partitions {}; 0 is the system group", groups.join(", ")),
+            "start the broker: it recovers them from its peers and does not vote in them until then",
+        ),
+    };
+    note(done);
+    for directory in forgotten.kept {
+        note(format_args!(
+            "the previous data is in {}; delete it once the broker has recovered",
+            directory.display()
+        ));
+    }
+    note(then);
+    Ok(())
+}
+
+/// Makes this thread, and those that it starts, write as the directory's owner. The broker's user often has no
+/// shell, so root runs the command, and the broker could not read files that belong to root.
+fn become_owner(directory: &str) -> io::Result<()> {
+    let owner = match std::fs::metadata(directory) {
+        Ok(directory) => directory,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    if !geteuid().is_root() || owner.uid() == 0 {
+        return Ok(());
+    }
+    set_thread_groups(&[])?;
+    set_thread_gid(Gid::from_raw(owner.gid()))?;
+    Ok(set_thread_uid(Uid::from_raw(owner.uid()))?)
+}

@@ -1,0 +1,119 @@
+//! Temporary clusters for benchmarks.
+
+use std::time::Duration;
+
+use clap::Args;
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::http::Http;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::process::signals::stopped_early;
+use evenkeel_admin::rebalance::follow::follow;
+use evenkeel_admin::topology::{all_led, is_balanced, lags_are_known};
+use evenkeel_api::rebalance::RebalanceRequest;
+use evenkeel_client::Client;
+use evenkeel_protocol::v1::TopologyResponse;
+use tokio::time::Instant;
+
+use crate::local_cluster::{LocalCluster, Member, Plan, automatic_ports};
+
+/// How long to keep rebalancing: on a busy machine, new elections may undo a rebalance.
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
+const REBALANCE_PAUSE: Duration = Duration::from_millis(100);
+
+/// The cluster and its load.
+#[derive(Args, Debug)]
+pub struct LoadedCluster {
+    /// Brokers of the cluster
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=20))]
+    pub brokers: u32,
+    /// Partitions of the cluster
+    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub partitions: u32,
+    /// Writers, each with one write in flight
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub clients: u32,
+    /// Size of each value
+    #[arg(long, default_value_t = 256)]
+    pub value_bytes: usize,
+}
+
+/// Starts a new cluster, measures it, and stops it however that ended.
+pub async fn on_own_cluster<T>(
+    brokers: u32,
+    partitions: u32,
+    start: impl FnOnce(Plan) -> anyhow::Result<LocalCluster>,
+    measure: impl AsyncFnOnce(&mut LocalCluster) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let directory = tempfile::Builder::new().prefix("evenkeel-bench-").tempdir()?;
+    let plan = Plan {
+        partitions,
+        replication_factor: brokers.min(3),
+        data_dir: directory.path().to_owned(),
+        ports: automatic_ports(brokers)?,
+    };
+    let stopped_early = stopped_early()?;
+    let mut cluster = start(plan)?;
+    let measured = tokio::select! {
+        measured = Box::pin(measure(&mut cluster)) => measured,
+        failure = stopped_early => Err(failure),
+    };
+    let stopped = cluster.stop().await;
+    let measured = measured?;
+    stopped?;
+    Ok(measured)
+}
+
+/// Rebalances until every partition is led by its primary. A new cluster needs this too: if a primary is slow
+/// to start, another replica is elected.
+pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<(), Failure> {
+    let api = ClusterApi::new(Http::default(), vec![cluster.api_url()]);
+    let settled = |topology: &TopologyResponse| all_led(topology) && lags_are_known(topology);
+    let deadline = Instant::now() + BALANCE_TIMEOUT;
+    loop {
+        let (topology, _) = cluster.wait_for(client, "leaders", |_| true, settled).await?;
+        if is_balanced(&topology) {
+            return Ok(());
+        }
+        // The system group, which keeps the runs, may have no leader yet.
+        let asked = match api.start(&RebalanceRequest::default()).await {
+            Ok(Some(id)) => follow(&api, id, &mut ()).await.map(drop),
+            asked => asked.map(drop),
+        };
+        if Instant::now() > deadline {
+            asked?;
+            return Err(Failure::new(
+                1,
+                format!("still not balanced after {BALANCE_TIMEOUT:?} of rebalances"),
+            ));
+        }
+        tokio::time::sleep(REBALANCE_PAUSE).await;
+    }
+}
+
+/// Kills a broker with SIGKILL. Returns the partitions that it led.
+pub async fn kill_broker(
+    cluster: &LocalCluster,
+    client: &Client,
+    victim: usize,
+) -> Result<Vec<u32>, Failure> {
+    let node = victim as u64;
+    let topology = client.topology().await?;
+    let led = topology.partitions.iter().filter(|p| p.leader == Some(node)).map(|p| p.partition_id).collect();
+    cluster.brokers[victim].process.kill().await?;
+    Ok(led)
+}
+
+/// Waits until other brokers lead a killed broker's partitions. Returns how long that took.
+pub async fn until_replaced(
+    cluster: &LocalCluster,
+    client: &Client,
+    victim: usize,
+) -> Result<Duration, Failure> {
+    let node = victim as u64;
+    let name = format!("broker {victim}");
+    let survives = |member: &Member| member.name != name;
+    let abandoned = |topology: &TopologyResponse| {
+        all_led(topology) && topology.partitions.iter().all(|p| p.leader != Some(node))
+    };
+    Ok(cluster.wait_for(client, "leaders on the other brokers", survives, abandoned).await?.1)
+}

@@ -1,0 +1,474 @@
+//! Write load. Each client has one write in flight, and sends the next when that completes and, if paced, is
+//! due. Or it has many writes in flight on a stream ([`streamed`]).
+//!
+//! Every client writes keys of its own, so that afterwards it knows exactly what each must hold (`ledger`).
+//! The loader shares a machine with what it measures, so it keeps a few connections, shares the value's
+//! bytes, and does no work per write beyond a random number, some short locks and a histogram entry.
+
+mod ack_gap;
+pub mod pacing;
+mod streamed;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::time::{Duration, Instant};
+
+use anyhow::anyhow;
+use bytes::Bytes;
+use evenkeel_client::{Client, ClientError};
+use evenkeel_protocol::partition_of;
+use hdrhistogram::Histogram;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::load::ack_gap::AckGap;
+use crate::load::pacing::Pace;
+
+/// Keys that a client has in each partition.
+const KEYS_PER_PARTITION: usize = 4;
+/// Longest latency that the histogram distinguishes, in microseconds.
+const LATENCY_US_MAX: u64 = 120_000_000;
+/// Pause after a failure, so that a cluster that refuses is not asked again at once.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
+
+/// What to write.
+#[derive(Clone, Debug)]
+pub struct LoadPlan {
+    pub clients: usize,
+    pub value_bytes: usize,
+    pub partitions: u32,
+    /// Prefix of every key.
+    pub key_prefix: String,
+    /// Total writes per second; `None` for as fast as the cluster responds.
+    pub per_second: Option<f64>,
+    /// Writes that each client has in flight on a stream of its own; `None` for one call after the other.
+    /// Paced or streamed, not both.
+    pub in_flight: Option<usize>,
+}
+
+/// Which histogram a latency goes to. A write that spans several phases counts for the last in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Phase {
+    Steady,
+    /// Not counted.
+    Unmeasured,
+    /// A rebalance or failover is in progress.
+    Change,
+}
+
+impl Phase {
+    fn from_number(number: u8) -> Self {
+        match number {
+            0 => Self::Steady,
+            2 => Self::Change,
+            _ => Self::Unmeasured,
+        }
+    }
+}
+
+/// What is known of a key that only one client writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyLedger {
+    /// Acknowledged writes.
+    pub acknowledged: u64,
+    /// Writes whose outcome is unknown.
+    pub unknown: u64,
+}
+
+/// Longest gaps of one phase, in microseconds.
+#[derive(Clone, Debug, Default)]
+pub struct Gaps {
+    pub overall_us: u64,
+    /// By partition id, for those that were written to.
+    pub partitions_us: BTreeMap<u32, u64>,
+}
+
+impl Gaps {
+    /// The worst partition's gap.
+    pub fn worst_us(&self) -> u64 {
+        self.partitions_us.values().copied().max().unwrap_or(0)
+    }
+}
+
+/// What all clients did together.
+#[derive(Debug)]
+pub struct LoadReport {
+    /// Microseconds, of the writes that were measured while nothing was done to the cluster.
+    pub latencies: Histogram<u64>,
+    /// The same, while something was done to it.
+    pub latencies_in_change: Histogram<u64>,
+    pub acknowledged: u64,
+    pub failed: u64,
+    /// The message of the last failure.
+    pub last_failure: Option<String>,
+    /// By key.
+    pub ledger: BTreeMap<Bytes, KeyLedger>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    epoch: Instant,
+    is_stopped: watch::Sender<bool>,
+    /// A [`Phase`].
+    phase: AtomicU8,
+    acknowledged: AtomicU64,
+    failed: AtomicU64,
+    last_failure: Mutex<Option<String>>,
+    overall: Mutex<AckGap>,
+    /// Index 0 is partition 1.
+    partitions: Vec<Mutex<AckGap>>,
+}
+
+impl Shared {
+    fn now_us(&self) -> u64 {
+        u64::try_from(self.epoch.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn phase(&self) -> Phase {
+        Phase::from_number(self.phase.load(Relaxed))
+    }
+
+    fn is_stopped(&self) -> bool {
+        *self.is_stopped.borrow()
+    }
+
+    /// Records the start of a write to the partition with this index.
+    fn sent(&self, partition: usize) -> Sent {
+        let sent = Sent { partition, phase: self.phase(), at_us: self.now_us() };
+        self.partitions[partition].lock().sent(sent.at_us);
+        self.overall.lock().sent(sent.at_us);
+        sent
+    }
+
+    /// Records the end of a write. Returns whether it was acknowledged.
+    fn completed<T>(
+        &self,
+        sent: &Sent,
+        result: Result<T, ClientError>,
+        now_us: u64,
+        report: &mut ClientReport,
+    ) -> bool {
+        if let Err(error) = result {
+            self.partitions[sent.partition].lock().failed();
+            self.overall.lock().failed();
+            self.failed.fetch_add(1, Relaxed);
+            *self.last_failure.lock() = Some(error.to_string());
+            return false;
+        }
+        self.partitions[sent.partition].lock().acknowledged(now_us);
+        self.overall.lock().acknowledged(now_us);
+        self.acknowledged.fetch_add(1, Relaxed);
+        let latency_us = now_us.saturating_sub(sent.at_us);
+        match sent.phase.max(self.phase()) {
+            Phase::Steady => report.latencies.saturating_record(latency_us),
+            Phase::Unmeasured => {}
+            Phase::Change => report.latencies_in_change.saturating_record(latency_us),
+        }
+        true
+    }
+}
+
+/// A write in flight.
+struct Sent {
+    partition: usize,
+    /// The time that its latency counts from.
+    at_us: u64,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+struct ClientReport {
+    latencies: Histogram<u64>,
+    latencies_in_change: Histogram<u64>,
+    ledger: BTreeMap<Bytes, KeyLedger>,
+}
+
+impl ClientReport {
+    fn new() -> anyhow::Result<Self> {
+        Ok(Self {
+            latencies: new_histogram()?,
+            latencies_in_change: new_histogram()?,
+            ledger: BTreeMap::new(),
+        })
+    }
+}
+
+/// A running load; dropping it stops it.
+#[derive(Debug)]
+pub struct Load {
+    shared: Arc<Shared>,
+    tasks: Vec<JoinHandle<anyhow::Result<ClientReport>>>,
+}
+
+impl Load {
+    /// Starts every client. Nothing is measured before [`Load::begin_measuring`].
+    pub fn start(client: &Client, plan: &LoadPlan) -> anyhow::Result<Self> {
+        if plan.partitions == 0 {
+            return Err(anyhow!("the cluster has no partitions to write to; see `evenkeel status`"));
+        }
+        let shared = Arc::new(Shared {
+            epoch: Instant::now(),
+            is_stopped: watch::Sender::new(false),
+            phase: AtomicU8::new(Phase::Unmeasured as u8),
+            acknowledged: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
+            last_failure: Mutex::new(None),
+            overall: Mutex::new(AckGap::default()),
+            partitions: (0..plan.partitions).map(|_| Mutex::new(AckGap::default())).collect(),
+        });
+        let value = Bytes::from(vec![b'x'; plan.value_bytes]);
+        let pace = match plan.per_second {
+            None => None,
+            Some(per_second) => Some(Pace::new(per_second, plan.clients).ok_or_else(|| {
+                anyhow!("{per_second} writes/s of {} clients is no load; give more of both", plan.clients)
+            })?),
+        };
+        if pace.is_some() && plan.in_flight.is_some() {
+            return Err(anyhow!("a streamed load cannot be paced; choose one"));
+        }
+        let mut tasks = Vec::with_capacity(plan.clients);
+        for number in 0..plan.clients {
+            let keys = keys_by_partition(&format!("{}{number}-", plan.key_prefix), plan.partitions);
+            let (client, shared, value) = (client.clone(), Arc::clone(&shared), value.clone());
+            if let Some(in_flight) = plan.in_flight {
+                let pipeline = client.pipeline(in_flight);
+                let writing = streamed::write_streamed(pipeline, shared, keys, value, in_flight);
+                tasks.push(tokio::spawn(writing));
+                continue;
+            }
+            let schedule = pace.map(|pace| Schedule { pace, client: number, next: 0 });
+            tasks.push(tokio::spawn(write_in_a_loop(client, shared, keys, value, schedule)));
+        }
+        Ok(Self { shared, tasks })
+    }
+
+    /// From now on latencies count, and gaps are measured from scratch.
+    pub fn begin_measuring(&self) {
+        self.take_gaps();
+        self.begin(Phase::Steady);
+    }
+
+    /// From now on latencies count as this phase's.
+    pub fn begin(&self, phase: Phase) {
+        self.shared.phase.store(phase as u8, Relaxed);
+    }
+
+    /// Writes acknowledged since the start.
+    pub fn acknowledged(&self) -> u64 {
+        self.shared.acknowledged.load(Relaxed)
+    }
+
+    /// Writes that were acknowledged or have failed since the start.
+    pub fn responded(&self) -> u64 {
+        self.acknowledged() + self.shared.failed.load(Relaxed)
+    }
+
+    /// The longest gaps since the last call.
+    pub fn take_gaps(&self) -> Gaps {
+        let now_us = self.shared.now_us();
+        let partitions = self.shared.partitions.iter().zip(1..);
+        let gap_of = |(gap, id): (&Mutex<AckGap>, u32)| Some((id, gap.lock().take_longest(now_us)?));
+        Gaps {
+            overall_us: self.shared.overall.lock().take_longest(now_us).unwrap_or(0),
+            partitions_us: partitions.filter_map(gap_of).collect(),
+        }
+    }
+
+    /// Lets every client finish its write, and gathers what they did.
+    pub async fn stop(mut self) -> anyhow::Result<LoadReport> {
+        self.shared.is_stopped.send_replace(true);
+        let (mut latencies, mut latencies_in_change) = (new_histogram()?, new_histogram()?);
+        let mut ledger = BTreeMap::new();
+        for task in std::mem::take(&mut self.tasks) {
+            let report = task.await??;
+            latencies.add(report.latencies)?;
+            latencies_in_change.add(report.latencies_in_change)?;
+            ledger.extend(report.ledger);
+        }
+        let last_failure = self.shared.last_failure.lock().take();
+        Ok(LoadReport {
+            latencies,
+            latencies_in_change,
+            acknowledged: self.acknowledged(),
+            failed: self.shared.failed.load(Relaxed),
+            last_failure,
+            ledger,
+        })
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.shared.is_stopped.send_replace(true);
+    }
+}
+
+/// A histogram of latencies in microseconds.
+pub fn new_histogram() -> anyhow::Result<Histogram<u64>> {
+    Ok(Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)?)
+}
+
+/// One client's writes in a schedule.
+struct Schedule {
+    pace: Pace,
+    client: usize,
+    next: u64,
+}
+
+impl Schedule {
+    /// Waits until the next write is due, unless the load is stopped before. Does not wait if it is due
+    /// already. Returns when it is due, in microseconds.
+    async fn wait(&mut self, shared: &Shared) -> u64 {
+        let due = self.pace.due(self.client, self.next);
+        self.next += 1;
+        let mut is_stopped = shared.is_stopped.subscribe();
+        let stopped = is_stopped.wait_for(|is_stopped| *is_stopped);
+        let _ = tokio::time::timeout_at((shared.epoch + due).into(), stopped).await;
+        u64::try_from(due.as_micros()).unwrap_or(u64::MAX)
+    }
+}
+
+async fn write_in_a_loop(
+    client: Client,
+    shared: Arc<Shared>,
+    keys: Vec<Vec<Bytes>>,
+    value: Bytes,
+    mut schedule: Option<Schedule>,
+) -> anyhow::Result<ClientReport> {
+    let mut report = ClientReport::new()?;
+    loop {
+        let due_us = match &mut schedule {
+            Some(schedule) => Some(schedule.wait(&shared).await),
+            None => None,
+        };
+        if shared.is_stopped() {
+            return Ok(report);
+        }
+        let partition = rand::random_range(0..keys.len());
+        let key = &keys[partition][rand::random_range(0..keys[partition].len())];
+        let mut sent = shared.sent(partition);
+        sent.at_us = due_us.unwrap_or(sent.at_us);
+        let result = client.put(key.clone(), value.clone(), None).await;
+        let is_acknowledged = shared.completed(&sent, result, shared.now_us(), &mut report);
+        let entry = report.ledger.entry(key.clone()).or_default();
+        if is_acknowledged {
+            entry.acknowledged += 1;
+        } else {
+            entry.unknown += 1;
+            tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+        }
+    }
+}
+
+/// Keys that begin with `prefix`, some for each partition; index 0 is partition 1.
+pub fn keys_by_partition(prefix: &str, partitions: u32) -> Vec<Vec<Bytes>> {
+    let mut keys = vec![Vec::with_capacity(KEYS_PER_PARTITION); partitions as usize];
+    let mut lacking = keys.len();
+    for number in 0u64.. {
+        if lacking == 0 {
+            break;
+        }
+        let key = format!("{prefix}{number}");
+        let of_partition = &mut keys[partition_of(key.as_bytes(), partitions).0 as usize - 1];
+        if of_partition.len() < KEYS_PER_PARTITION {
+            of_partition.push(Bytes::from(key));
+            lacking -= usize::from(of_partition.len() == KEYS_PER_PARTITION);
+        }
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_admin::testing::FakeGateway;
+
+    use super::*;
+
+    #[test]
+    fn every_partition_gets_its_keys() {
+        let keys = keys_by_partition("p-", 7);
+        assert_eq!(keys.len(), 7);
+        for (index, keys) in keys.iter().enumerate() {
+            assert_eq!(keys.len(), KEYS_PER_PARTITION);
+            assert!(keys.iter().all(|key| partition_of(key, 7).0 as usize == index + 1));
+        }
+    }
+
+    fn plan(per_second: Option<f64>) -> LoadPlan {
+        let key_prefix = "t-".into();
+        let in_flight = None;
+        LoadPlan { clients: 4, value_bytes: 16, partitions: 3, key_prefix, per_second, in_flight }
+    }
+
+    async fn until_acknowledged(load: &Load, writes: u64) {
+        while load.acknowledged() < writes {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn paced_load_keeps_its_rate_and_separates_phases() {
+        let gateway = FakeGateway::default();
+        let (began, per_second) = (Instant::now(), 400.0);
+        let load = Load::start(&gateway.client().await, &plan(Some(per_second))).unwrap();
+        until_acknowledged(&load, 20).await;
+        load.begin_measuring();
+        until_acknowledged(&load, 40).await;
+        load.begin(Phase::Change);
+        until_acknowledged(&load, 60).await;
+        let report = load.stop().await.unwrap();
+        let due = began.elapsed().as_secs_f64() * per_second;
+        assert!(report.acknowledged as f64 <= due + 4.0, "{} where {due} were due", report.acknowledged);
+        assert!(!report.latencies.is_empty() && !report.latencies_in_change.is_empty());
+        let measured = report.latencies.len() + report.latencies_in_change.len();
+        assert!(measured <= report.acknowledged - 16, "{measured} of {}", report.acknowledged);
+        assert!(Load::start(&gateway.client().await, &plan(Some(0.0))).is_err());
+    }
+
+    #[tokio::test]
+    async fn stop_does_not_wait_for_the_next_due_write() {
+        let gateway = FakeGateway::default();
+        // The second is due after 100 s.
+        let load = Load::start(&gateway.client().await, &plan(Some(0.01))).unwrap();
+        until_acknowledged(&load, 1).await;
+        let stopped = tokio::time::timeout(Duration::from_secs(30), load.stop()).await;
+        assert_eq!(stopped.unwrap().unwrap().acknowledged, 1);
+    }
+
+    #[tokio::test]
+    async fn a_streamed_load_counts_every_write_once() {
+        let gateway = FakeGateway::default();
+        let plan = LoadPlan { in_flight: Some(8), ..plan(None) };
+        let load = Load::start(&gateway.client().await, &plan).unwrap();
+        load.begin_measuring();
+        until_acknowledged(&load, 500).await;
+        let report = load.stop().await.unwrap();
+        assert_eq!((report.failed, report.last_failure), (0, None));
+        assert_eq!(gateway.puts.load(Relaxed), report.acknowledged);
+        assert_eq!(gateway.records.lock().values().map(|r| r.version).sum::<u64>(), report.acknowledged);
+        assert!(report.latencies.len() <= report.acknowledged);
+        assert!(Load::start(&gateway.client().await, &LoadPlan { per_second: Some(9.0), ..plan }).is_err());
+    }
+
+    #[tokio::test]
+    async fn ledger_matches_the_stored_versions() {
+        let gateway = FakeGateway::default();
+        let load = Load::start(&gateway.client().await, &plan(None)).unwrap();
+        load.begin_measuring();
+        until_acknowledged(&load, 200).await;
+        assert_eq!(load.take_gaps().partitions_us.len(), 3);
+        let report = load.stop().await.unwrap();
+        assert_eq!((report.failed, report.last_failure), (0, None));
+        assert!(!report.latencies.is_empty());
+        let records = gateway.records.lock();
+        assert_eq!(records.len(), report.ledger.len());
+        for (key, known) in &report.ledger {
+            assert_eq!(records[key].version, known.acknowledged, "{key:?}");
+        }
+        assert_eq!(report.ledger.values().map(|known| known.acknowledged).sum::<u64>(), report.acknowledged);
+    }
+}

@@ -1,0 +1,45 @@
+//! A client that has many writes in flight on one stream.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use evenkeel_client::Pipeline;
+use evenkeel_protocol::v1::{BatchOperation, BatchPut, batch_operation};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+
+use super::{ClientReport, PAUSE_AFTER_FAILURE, Shared};
+
+/// Keeps `in_flight` writes in flight. Keeps no ledger, since writes of one key may overtake each other.
+pub(super) async fn write_streamed(
+    pipeline: Pipeline,
+    shared: Arc<Shared>,
+    keys: Vec<Vec<Bytes>>,
+    value: Bytes,
+    in_flight: usize,
+) -> anyhow::Result<ClientReport> {
+    let mut report = ClientReport::new()?;
+    let mut pending = FuturesUnordered::new();
+    loop {
+        while pending.len() < in_flight && !shared.is_stopped() {
+            let partition = rand::random_range(0..keys.len());
+            let key = keys[partition][rand::random_range(0..keys[partition].len())].clone();
+            let put = BatchPut { key, value: value.clone(), precondition: None };
+            let operation = BatchOperation { operation: Some(batch_operation::Operation::Put(put)) };
+            let sent = shared.sent(partition);
+            let submitted = pipeline.submit(vec![operation]).await;
+            pending.push(submitted.map(move |result| (sent, result)));
+        }
+        let Some((sent, result)) = pending.next().await else { break };
+        // Answers arrive many at a time, and the writes that follow them leave together.
+        let now_us = shared.now_us();
+        let mut all_acknowledged = shared.completed(&sent, result, now_us, &mut report);
+        while let Some(Some((sent, result))) = pending.next().now_or_never() {
+            all_acknowledged &= shared.completed(&sent, result, now_us, &mut report);
+        }
+        if !all_acknowledged {
+            tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+        }
+    }
+    Ok(report)
+}
