@@ -1,26 +1,27 @@
-//! What operators did: who, what, when, from where, and with what result. The last thousand entries are in
-//! the system group.
+//! The audit log: who did what, when, from where, and with what result. The last thousand entries are in the
+//! system group.
 //!
 //! ```text
 //! audit/last          number of the newest entry
 //! audit/entry/SLOT    an entry; SLOT is its number modulo the most that are kept
 //! ```
 //!
-//! Both are written together, so numbers have no gaps, whichever gateways write. A request is answered once
-//! its entry is stored, or after [`STORED_WAIT`]: then the entry is stored as soon as the system group can
-//! take it, and is in the log at once. A refused request waits no longer than [`REFUSED_WAIT`]: nothing was
-//! done that must not be forgotten. A gateway that stops waits for entries that are not stored yet, and
-//! reports how many it had to leave.
+//! Both are written together, so numbers have no gaps, whichever gateways write. An entry is logged at once.
+//! Its request gets a response once the entry is stored, or after [`STORED_WAIT`], and storing continues in
+//! the background. A refused request changed nothing, so it waits only for [`REFUSED_WAIT`]. A stopping
+//! gateway waits for pending entries, and reports how many it lost.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use evenkeel_api::audit::AuditEntry;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use crate::clock::timestamp;
 use crate::metric_definitions;
 use crate::system_store::{Batch, Expect, SystemStore, SystemStoreError, Versioned};
 
@@ -30,19 +31,19 @@ const ENTRIES: &str = "audit/entry/";
 pub const ENTRIES_KEPT_MAX: u64 = 1_000;
 /// How many entries may wait for the system group. Operators do not act faster than that for long.
 const QUEUE_ENTRIES_MAX: usize = 256;
-/// Most actions carried out at once. They go on when a client hangs up, so connections do not bound them.
+/// Most actions in flight. They continue when a client disconnects, so connections do not bound them.
 pub const ACTIONS_MAX: usize = 256;
 /// How long a request waits for its entry.
 pub const STORED_WAIT: Duration = Duration::from_secs(1);
 /// How long a refused request waits for its entry.
 pub const REFUSED_WAIT: Duration = Duration::from_millis(10);
-/// An entry that could not be stored for this long is given up. The log has it.
-const STORE_TIME_MAX: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// An entry that cannot be stored within this time is dropped. It remains in the process's log.
+const STORE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest text of an entry.
 const TEXT_CHARS_MAX: usize = 300;
 
-/// One thing that was done, or refused.
+/// One action, done or refused. Stored, so the field names are fixed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Entry {
@@ -54,9 +55,11 @@ pub struct Entry {
     pub who: String,
     /// Address of the caller.
     pub source: Option<String>,
+    /// What was done.
     pub action: String,
     /// What it was done to, if not to the whole cluster.
     pub target: Option<String>,
+    /// How it ended.
     pub outcome: String,
     /// The rebalance that it started or concerned.
     pub rebalance_id: Option<u64>,
@@ -65,8 +68,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Something that this cluster did by itself.
-    pub fn automatic(who: &str, action: &str, rebalance_id: u64) -> Self {
+    /// An action that the controller took by itself.
+    pub(crate) fn automatic(who: &str, action: &str, rebalance_id: u64) -> Self {
         Self {
             who: who.to_owned(),
             action: action.to_owned(),
@@ -76,9 +79,9 @@ impl Entry {
         }
     }
 
-    /// Adds the time, and cuts each text to the length that is kept.
+    /// Adds the time, and truncates the texts.
     fn stamped(mut self, now: SystemTime) -> Self {
-        self.at = humantime::format_rfc3339_millis(now).to_string();
+        self.at = timestamp(now);
         for text in [&mut self.who, &mut self.action, &mut self.outcome] {
             shorten(text);
         }
@@ -86,6 +89,13 @@ impl Entry {
             shorten(text);
         }
         self
+    }
+}
+
+impl From<Entry> for AuditEntry {
+    fn from(entry: Entry) -> Self {
+        let Entry { number, at, who, source, action, target, outcome, rebalance_id, detail } = entry;
+        Self { number, at, who, source, action, target, outcome, rebalance_id, detail }
     }
 }
 
@@ -102,36 +112,36 @@ fn slot_key(number: u64) -> String {
 
 type Queued = (Entry, oneshot::Sender<()>, TaskTrackerToken);
 
-/// Takes entries. Cheap to clone.
+/// Accepts entries. Cheap to clone.
 #[derive(Clone)]
 pub struct Audit {
-    /// What operators request is carried out in these tasks, to the end even if they hang up. A gateway that
-    /// stops waits for them.
+    /// Operators' actions run in these tasks, to the end even if the client disconnects. A stopping gateway
+    /// waits for them.
     pub actions: TaskTracker,
     /// Each of these tasks holds a permit.
     pub permits: Arc<Semaphore>,
     queue: mpsc::Sender<Queued>,
-    /// Entries that have been neither stored nor given up.
-    unsettled: TaskTracker,
+    /// Entries that have been neither stored nor dropped.
+    pending: TaskTracker,
     store: SystemStore,
 }
 
 /// Stores entries one after another.
-pub struct AuditWriter {
+pub(crate) struct AuditWriter {
     queue: mpsc::Receiver<Queued>,
     store: SystemStore,
 }
 
 impl Audit {
-    pub fn new(store: SystemStore, actions: TaskTracker) -> (Self, AuditWriter) {
+    pub(crate) fn new(store: SystemStore, actions: TaskTracker) -> (Self, AuditWriter) {
         let (queue, queued) = mpsc::channel(QUEUE_ENTRIES_MAX);
         let writer = AuditWriter { queue: queued, store: store.clone() };
         let permits = Arc::new(Semaphore::new(ACTIONS_MAX));
-        (Self { actions, permits, queue, unsettled: TaskTracker::new(), store }, writer)
+        (Self { actions, permits, queue, pending: TaskTracker::new(), store }, writer)
     }
 
-    /// Records an entry, and waits until it is stored, for `patience` at most.
-    pub async fn record(&self, entry: Entry, patience: Duration) {
+    /// Records an entry, and waits at most `wait_max` for it to be stored.
+    pub async fn record(&self, entry: Entry, wait_max: Duration) {
         let entry = entry.stamped(SystemTime::now());
         let Entry { who, source, action, target, outcome, rebalance_id, detail, .. } = &entry;
         tracing::info!(
@@ -140,34 +150,33 @@ impl Audit {
             detail = detail.as_deref(), "operator action"
         );
         let (stored, wait) = oneshot::channel();
-        match self.queue.try_send((entry, stored, self.unsettled.token())) {
-            // It is stored later, or the writer gives it up and says so.
-            Ok(()) => drop(timeout(patience, wait).await),
-            Err(_) => lost(1, "too many wait for the system group"),
+        match self.queue.try_send((entry, stored, self.pending.token())) {
+            // On a timeout the writer stores it later, or reports it as lost.
+            Ok(()) => drop(timeout(wait_max, wait).await),
+            Err(_) => lost(1, "too many are waiting for the system group"),
         }
     }
 
-    /// Returns once every entry has been stored or given up.
+    /// Returns once every entry has been stored or dropped.
     pub async fn flush(&self) {
-        self.unsettled.close();
-        self.unsettled.wait().await;
+        self.pending.close();
+        self.pending.wait().await;
     }
 
-    /// Reports the entries that are left, when nobody can wait for them any longer.
+    /// Reports the entries that are still pending as lost. Called just before the process exits.
     pub fn report_lost(&self) {
-        let left = self.unsettled.len();
+        let left = self.pending.len();
         if left > 0 {
-            lost(left, "the gateway ends before the system group has taken them");
+            lost(left, "the gateway stopped before they were stored");
         }
     }
 
     /// The newest entries, the newest first.
-    pub async fn newest(&self, limit: usize) -> Result<Vec<Entry>, SystemStoreError> {
+    pub async fn newest(&self, limit: usize) -> Result<Vec<AuditEntry>, SystemStoreError> {
         let stored: Vec<(String, Versioned<Entry>)> = self.store.list(ENTRIES).await?;
         let mut entries: Vec<Entry> = stored.into_iter().map(|(_, entry)| entry.value).collect();
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.number));
-        entries.truncate(limit);
-        Ok(entries)
+        Ok(entries.into_iter().take(limit).map(AuditEntry::from).collect())
     }
 }
 
@@ -177,10 +186,10 @@ fn lost(entries: usize, why: &str) {
 }
 
 impl AuditWriter {
-    /// Runs until nobody can record anything any more.
-    pub async fn run(mut self) {
-        while let Some((entry, stored, _unsettled)) = self.queue.recv().await {
-            match self.keep_trying(entry).await {
+    /// Runs until every [`Audit`] is dropped.
+    pub(crate) async fn run(mut self) {
+        while let Some((entry, stored, _pending)) = self.queue.recv().await {
+            match self.store_with_retries(entry).await {
                 Ok(()) => metric_definitions::audit_entries("stored").increment(1),
                 Err(error) => lost(1, &error.to_string()),
             }
@@ -189,22 +198,21 @@ impl AuditWriter {
         }
     }
 
-    async fn keep_trying(&self, mut entry: Entry) -> Result<(), SystemStoreError> {
-        let deadline = Instant::now() + STORE_TIME_MAX;
+    async fn store_with_retries(&self, mut entry: Entry) -> Result<(), SystemStoreError> {
+        let deadline = Instant::now() + STORE_TIMEOUT;
         loop {
             match self.store_next(&mut entry).await {
                 Ok(()) => return Ok(()),
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(error) if error.is_conflict() => {}
-                Err(_) => sleep(RETRY_PAUSE).await,
+                Err(_) => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     async fn store_next(&self, entry: &mut Entry) -> Result<(), SystemStoreError> {
         let last: Option<Versioned<u64>> = self.store.get(LAST_KEY).await?;
-        let (last, expect) =
-            last.map_or((0, Expect::Absent), |last| (last.value, Expect::Version(last.version)));
+        let expect = Expect::unchanged(&last);
         // An earlier attempt may have stored it, although its outcome is unknown. If that takes effect only
         // now, this attempt conflicts with it.
         if entry.number > 0 {
@@ -213,7 +221,7 @@ impl AuditWriter {
                 return Ok(());
             }
         }
-        entry.number = last + 1;
+        entry.number = last.map_or(1, |last| last.value + 1);
         let mut batch = Batch::default();
         batch.put(LAST_KEY, &entry.number, expect)?;
         batch.put(&slot_key(entry.number), entry, Expect::Anything)?;
@@ -226,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_bounded_and_the_oldest_gives_its_place_to_the_newest() {
+    fn entries_are_truncated_and_slots_wrap_around() {
         let long = "é".repeat(TEXT_CHARS_MAX + 1);
         let entry = Entry { who: long.clone(), detail: Some(long), ..Entry::default() };
         let entry = entry.stamped(SystemTime::UNIX_EPOCH);
@@ -239,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_another_version_is_still_read() {
+    fn entries_of_other_versions_are_readable() {
         let entry: Entry = serde_json::from_str(r#"{"number":3,"who":"ops","more":true}"#).unwrap();
         assert_eq!((entry.number, entry.who.as_str(), entry.outcome.as_str()), (3, "ops", ""));
     }

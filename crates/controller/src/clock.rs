@@ -1,6 +1,15 @@
-//! Wall-clock times as they are stored and shown.
+//! Timestamps as they are stored and shown, and the ticker of polling loops.
 
 use std::time::{Duration, SystemTime};
+
+use tokio::time::{Interval, MissedTickBehavior};
+
+/// Ticks at once and then at this interval, without making up for missed ticks.
+pub(crate) fn ticker(interval: Duration) -> Interval {
+    let mut ticker = tokio::time::interval(interval);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker
+}
 
 /// RFC 3339, the form in which every time is shown and stored.
 pub fn timestamp(at: SystemTime) -> String {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use strum::VariantNames;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -10,7 +11,7 @@ use tokio_util::task::TaskTracker;
 use crate::audit::Audit;
 use crate::cluster::Cluster;
 use crate::runs::Rebalancer;
-use crate::runs::plan::PartitionResult;
+use crate::steps::outcome::PartitionResult;
 use crate::system_store::SystemStore;
 use crate::triggers::automatic::decisions::Skipped;
 use crate::triggers::automatic::{self, AutomaticRebalancer};
@@ -48,19 +49,21 @@ impl Controller {
         let store = SystemStore::new(Arc::clone(&cluster));
         let topology = cluster.topology().clone();
         let rebalancer = Rebalancer::new(Arc::clone(&cluster), tasks.clone(), stopping.clone());
-        background.spawn(rebalancer.clone().watch_over());
+        background.spawn(rebalancer.clone().watch_for_takeover());
         let (audit, audit_writer) = Audit::new(store.clone(), tasks.clone());
         background.spawn(audit_writer.run());
         let drains = Drains::new(Arc::clone(&cluster), rebalancer.clone(), audit.clone(), stopping.clone());
-        background.spawn(drains.clone().show());
-        background.spawn(drains.clone().keep());
+        background.spawn(drains.clone().publish_drained());
+        background.spawn(drains.clone().reconcile());
         if let Some(config) = automatic {
             let (rebalancer, audit) = (rebalancer.clone(), audit.clone());
             background.spawn(
                 AutomaticRebalancer::new(config, rebalancer, audit, topology.clone(), stopping.clone()).run(),
             );
         }
-        background.spawn(pause_gauge::run(store.clone(), topology, stopping.clone()));
+        background.spawn(
+            stopping.clone().run_until_cancelled_owned(pause_gauge::run(store.clone(), topology)).map(drop),
+        );
         let ownership = EscOwnership::new(cluster, rebalancer.clone(), tasks.clone());
         Self { rebalancer, drains, ownership, audit, store }
     }

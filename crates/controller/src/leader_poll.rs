@@ -1,5 +1,4 @@
-//! Asks leaders how far their followers lag, for callers that need newer answers than leaders push by
-//! themselves.
+//! Polls leaders for their followers' lag, for callers that need fresher data than the topology has.
 
 use std::time::Duration;
 
@@ -10,63 +9,58 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
-use crate::leader_reports::LeadersNow;
+use crate::leader_reports::LeaderReports;
 
-/// How long brokers may take to report their followers' lag. They may be 300 ms away, there and back.
-const ANSWERS_TIMEOUT: Duration = Duration::from_millis(400);
-/// Brokers speak at least once a second. One that has been silent for this long most likely hangs, and does
-/// not keep those waiting who ask everybody.
+/// Allows for a round trip of 300 ms.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
+/// Brokers report at least once a second. One that has not for this long most likely hangs, so a poll of all brokers
+/// gives it only [`OVERDUE_RESPONSE_TIMEOUT`].
 const OVERDUE_AFTER: Duration = Duration::from_secs(2);
-const OVERDUE_ANSWER_TIMEOUT: Duration = Duration::from_millis(20);
-/// With probes: how long each broker may wait for the others before it answers. It waits no longer than
-/// before a transfer, which is usually far less.
+const OVERDUE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(20);
+/// The longest that a broker may probe its followers. It waits no longer than before a transfer, usually far less.
 const PROBE_MS_MAX: u32 = 5_000;
-/// How many statuses a broker sends to a new watcher: the one that it published last, and then the current
-/// one.
-const STATUSES_ASKED: usize = 2;
+/// A broker sends a new watcher the status that it published last, and then the current one.
+const STATUSES_PER_POLL: usize = 2;
 
-/// How leaders are asked about their followers.
+/// Which brokers to poll, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Thoroughly {
-    /// They say what they know. A process that hangs is found by the transfer's own probe.
-    No,
-    /// The same, and brokers that lead nothing are asked, too: any that hangs is known before others plan to
-    /// hand over to it.
-    Everybody,
-    /// They probe their followers first, so that a plan that is or was shown says what the run would find.
-    WithProbes,
+pub(crate) enum Poll {
+    /// Leaders report what they know. A follower that hangs is found later, by the transfer's probe.
+    Leaders,
+    /// Brokers that lead nothing are polled too, so that one that hangs is not planned as a target.
+    AllBrokers,
+    /// Leaders probe their followers first, so that a plan that operators see matches what a run would find.
+    LeadersWithProbes,
 }
 
-/// Asks every broker that leads anything how far its followers lag now, and which of them it reaches. A
-/// broker that does not begin to answer in time is assumed to hang.
-pub async fn ask_leaders(cluster: &dyn Cluster, thoroughly: Thoroughly) -> LeadersNow {
+/// Asks brokers how far their followers lag, and which they reach. A broker whose response does not begin in time is
+/// reported as unresponsive.
+pub(crate) async fn poll_leaders(cluster: &dyn Cluster, poll: Poll) -> LeaderReports {
     let topology = cluster.topology().borrow().clone();
     let leads = |node| topology.partitions.iter().any(|partition| partition.leader == Some(node));
-    let is_asked = |node| thoroughly == Thoroughly::Everybody || leads(node);
-    let asked = topology.brokers.iter().filter(|broker| broker.reachable && is_asked(broker.node));
-    let latest = Mutex::new(LeadersNow::default());
-    let probe_ms = match thoroughly {
-        Thoroughly::No | Thoroughly::Everybody => 0,
-        Thoroughly::WithProbes => PROBE_MS_MAX,
-    };
-    let patience = ANSWERS_TIMEOUT + Duration::from_millis(probe_ms.into());
-    let ask = asked.map(|broker| async {
+    let polled = topology
+        .brokers
+        .iter()
+        .filter(|broker| broker.reachable && (poll == Poll::AllBrokers || leads(broker.node)));
+    let reports = Mutex::new(LeaderReports::default());
+    let probe_ms = if poll == Poll::LeadersWithProbes { PROBE_MS_MAX } else { 0 };
+    let polls = polled.map(|broker| async {
         let node = broker.node;
-        latest.lock().asked(node);
-        let asked = cluster.watch_status(node, WatchStatusRequest { probe_ms, partial: false });
-        let is_overdue = thoroughly == Thoroughly::Everybody && cluster.status_age(node) >= OVERDUE_AFTER;
-        let begins_within = if is_overdue { OVERDUE_ANSWER_TIMEOUT } else { ANSWERS_TIMEOUT };
-        // A broker begins to answer before it probes.
-        let Ok(Ok(statuses)) = timeout(begins_within, asked).await else { return };
-        latest.lock().answers(node);
-        let mut statuses = statuses.take(STATUSES_ASKED);
+        reports.lock().polled(node);
+        let is_overdue = poll == Poll::AllBrokers && cluster.status_age(node) >= OVERDUE_AFTER;
+        let limit = if is_overdue { OVERDUE_RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
+        // The response begins before the broker probes.
+        let request = WatchStatusRequest { probe_ms, partial: false };
+        let Ok(Ok(statuses)) = timeout(limit, cluster.watch_status(node, request)).await else { return };
+        reports.lock().responded(node);
+        let mut statuses = statuses.take(STATUSES_PER_POLL);
         while let Some(Ok(status)) = statuses.next().await {
-            latest.lock().take(&status);
+            reports.lock().add(&status);
         }
     });
-    // Whatever arrived before the timeout counts.
-    let _ = timeout(patience, join_all(ask)).await;
-    latest.into_inner()
+    // Whatever arrives before the timeout counts.
+    let _ = timeout(RESPONSE_TIMEOUT + Duration::from_millis(probe_ms.into()), join_all(polls)).await;
+    reports.into_inner()
 }
 
 #[cfg(test)]
@@ -79,18 +73,17 @@ mod tests {
     use crate::cluster::tests::Hanging;
 
     #[tokio::test(start_paused = true)]
-    async fn a_broker_is_given_less_time_to_answer_once_its_statuses_are_overdue() {
-        let shown = Topology { brokers: vec![BrokerView::reachable(0)], ..Topology::default() };
-        let (_publish, topology) = watch::channel(SharedTopology::new(shown));
+    async fn an_overdue_broker_gets_a_shorter_timeout() {
+        let view = Topology { brokers: vec![BrokerView::reachable(0)], ..Topology::default() };
+        let (_publish, topology) = watch::channel(SharedTopology::new(view));
         let cluster = Hanging::cluster(topology);
-        let given = async || {
+        let waited = async || {
             let began = Instant::now();
-            let now = ask_leaders(&*cluster, Thoroughly::Everybody).await;
-            assert!(now.misses_somebody());
+            assert!(poll_leaders(&*cluster, Poll::AllBrokers).await.has_unresponsive());
             began.elapsed()
         };
-        assert!(given().await >= ANSWERS_TIMEOUT);
+        assert!(waited().await >= RESPONSE_TIMEOUT);
         sleep(OVERDUE_AFTER).await;
-        assert!(given().await < ANSWERS_TIMEOUT);
+        assert!(waited().await < RESPONSE_TIMEOUT);
     }
 }

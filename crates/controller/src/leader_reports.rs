@@ -1,5 +1,4 @@
-//! The planner's picture of the cluster, drawn from the topology and from what leaders have just answered.
-//! Pure.
+//! Builds the planner's view of the cluster from the topology and from leaders' fresh reports. Pure.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,104 +9,105 @@ use evenkeel_protocol::{Epoch, NodeId, PartitionId, Priority};
 
 use crate::planner::{BrokerState, ClusterView, PartitionState, ReplicaState};
 
-/// What a leader says about one follower.
+/// What a leader reports about one follower.
 #[derive(Clone, Copy, Debug)]
-struct Follower {
+struct FollowerReport {
     lag_entries: Option<u64>,
     lag_bytes: Option<u64>,
     /// The leader is connected to it.
     reachable: bool,
-    /// It did not answer the leader's probe.
-    silent: bool,
-    setbacks: u32,
+    /// It did not respond to the leader's probe.
+    unresponsive: bool,
+    penalty: u32,
 }
 
-/// What a leader says about its partition.
+/// What a leader reports about its partition.
 #[derive(Debug)]
-struct Led {
+struct Report {
     records: u64,
     /// Whether the records include everything that earlier leaders acknowledged.
-    counted: bool,
-    followers: HashMap<NodeId, Follower>,
+    caught_up: bool,
+    followers: HashMap<NodeId, FollowerReport>,
 }
 
-/// What leaders have just answered, by leadership. Statuses are pushed once a second; lag and records change
-/// faster.
+/// What leaders have just reported, by epoch. Brokers push their status once a second, but lag and record
+/// counts change faster.
 #[derive(Debug, Default)]
-pub struct LeadersNow {
-    by_epoch: HashMap<(PartitionId, Epoch), Led>,
-    /// Brokers that were asked and have not answered: they hang, or will soon be seen to be gone.
-    silent: BTreeSet<NodeId>,
+pub(crate) struct LeaderReports {
+    by_epoch: HashMap<(PartitionId, Epoch), Report>,
+    /// Brokers that were polled and have not responded. They hang, or are down and not yet shown so.
+    unresponsive: BTreeSet<NodeId>,
 }
 
-impl LeadersNow {
-    /// Notes that a broker has been asked.
-    pub fn asked(&mut self, node: NodeId) {
-        self.silent.insert(node);
+impl LeaderReports {
+    /// Counts the broker as unresponsive until it has [`responded`](Self::responded).
+    pub(crate) fn polled(&mut self, node: NodeId) {
+        self.unresponsive.insert(node);
     }
 
-    /// Notes that a broker has begun to answer. Its report on thousands of partitions may take longer than
-    /// anybody waits.
-    pub fn answers(&mut self, node: NodeId) {
-        self.silent.remove(&node);
+    /// The broker's response has begun. Its report on thousands of partitions may not arrive within the
+    /// timeout.
+    pub(crate) fn responded(&mut self, node: NodeId) {
+        self.unresponsive.remove(&node);
     }
 
-    /// Takes in what a broker says about the partitions that it leads.
-    pub fn take(&mut self, status: &BrokerStatus) {
+    /// Adds a broker's reports on the partitions that it leads.
+    pub(crate) fn add(&mut self, status: &BrokerStatus) {
         for replica in status.replicas.iter().filter(|replica| replica.role() == Role::Leader) {
             let epoch = Epoch { term: replica.term, node: NodeId(status.node_id) };
-            let setbacks = |node: u64| replica.setbacks.iter().find(|told| told.node_id == node);
-            let followers = replica.followers.iter().map(|told| {
-                let follower = Follower {
-                    lag_entries: told.entries,
-                    lag_bytes: told.bytes,
-                    reachable: !told.unreachable,
-                    silent: told.silent,
-                    setbacks: setbacks(told.node_id).map_or(0, |told| told.count),
+            let penalty = |node: u64| replica.setbacks.iter().find(|reported| reported.node_id == node);
+            let followers = replica.followers.iter().map(|reported| {
+                let follower = FollowerReport {
+                    lag_entries: reported.entries,
+                    lag_bytes: reported.bytes,
+                    reachable: !reported.unreachable,
+                    unresponsive: reported.silent,
+                    penalty: penalty(reported.node_id).map_or(0, |reported| reported.count),
                 };
-                (NodeId(told.node_id), follower)
+                (NodeId(reported.node_id), follower)
             });
-            let (records, counted) = (replica.records, !replica.catching_up);
-            let led = Led { records, counted, followers: followers.collect() };
-            self.by_epoch.insert((PartitionId(replica.partition_id), epoch), led);
+            let (records, caught_up) = (replica.records, !replica.catching_up);
+            let report = Report { records, caught_up, followers: followers.collect() };
+            self.by_epoch.insert((PartitionId(replica.partition_id), epoch), report);
         }
     }
 
-    /// Whether a broker that was asked has not answered.
-    pub fn misses_somebody(&self) -> bool {
-        !self.silent.is_empty()
+    /// Whether a polled broker has not responded.
+    pub(crate) fn has_unresponsive(&self) -> bool {
+        !self.unresponsive.is_empty()
     }
 
-    /// The topology with the record counts that leaders reported. Brokers that did not answer are shown as
-    /// away, and what they led as not taken over yet.
-    pub fn counted(&self, topology: &Topology) -> Topology {
-        let mut counted = topology.clone();
-        for broker in &mut counted.brokers {
-            broker.reachable &= !self.silent.contains(&broker.node);
+    /// The topology with the reported record counts. Unresponsive brokers are shown as unreachable, and their
+    /// partitions as leaderless.
+    pub(crate) fn applied_to(&self, topology: &Topology) -> Topology {
+        let mut updated = topology.clone();
+        for broker in &mut updated.brokers {
+            broker.reachable &= !self.unresponsive.contains(&broker.node);
         }
-        for partition in counted.partitions.iter_mut().chain(&mut counted.system) {
-            if partition.leader.is_some_and(|leader| self.silent.contains(&leader)) {
+        for partition in updated.partitions.iter_mut().chain(&mut updated.system) {
+            if partition.leader.is_some_and(|leader| self.unresponsive.contains(&leader)) {
                 (partition.leader, partition.leader_caught_up) = (None, false);
-            } else if let Some(led) = self.of(partition) {
-                (partition.records, partition.leader_caught_up) = (led.records, led.counted);
+            } else if let Some(report) = self.of(partition) {
+                (partition.records, partition.leader_caught_up) = (report.records, report.caught_up);
             }
         }
-        counted
+        updated
     }
 
-    fn of(&self, partition: &PartitionView) -> Option<&Led> {
+    fn of(&self, partition: &PartitionView) -> Option<&Report> {
         self.by_epoch.get(&(partition.id, partition.epoch?))
     }
 }
 
 /// The cluster in the form that the planner needs.
-pub fn cluster_view(topology: &Topology, now: &LeadersNow) -> ClusterView {
+pub(crate) fn cluster_view(topology: &Topology, reports: &LeaderReports) -> ClusterView {
     let broker = |broker: &BrokerView| BrokerState {
         node: broker.node,
         healthy: broker.reachable,
         drained: broker.stopping || broker.is_deprioritized(),
     };
-    let partitions = topology.partitions.iter().map(|partition| partition_state(topology, now, partition));
+    let partitions =
+        topology.partitions.iter().map(|partition| partition_state(topology, reports, partition));
     ClusterView {
         brokers: topology.brokers.iter().map(broker).collect(),
         partitions: partitions.collect(),
@@ -115,36 +115,42 @@ pub fn cluster_view(topology: &Topology, now: &LeadersNow) -> ClusterView {
     }
 }
 
-fn partition_state(topology: &Topology, now: &LeadersNow, partition: &PartitionView) -> PartitionState {
-    let led = now.of(partition);
+fn partition_state(
+    topology: &Topology,
+    reports: &LeaderReports,
+    partition: &PartitionView,
+) -> PartitionState {
+    let report = reports.of(partition);
     let replica = |node: &NodeId| {
         let broker = topology.broker(*node)?;
         let at = broker.replicas.binary_search_by_key(&partition.id, |replica| replica.partition).ok()?;
         let replica = broker.replicas.get(at)?;
-        let told = led.and_then(|led| led.followers.get(node).copied()).unwrap_or(Follower {
-            lag_entries: replica.lag_entries,
-            lag_bytes: replica.lag_bytes,
-            reachable: true,
-            silent: false,
-            setbacks: 0,
-        });
+        let reported =
+            report.and_then(|report| report.followers.get(node).copied()).unwrap_or(FollowerReport {
+                lag_entries: replica.lag_entries,
+                lag_bytes: replica.lag_bytes,
+                reachable: true,
+                unresponsive: false,
+                penalty: 0,
+            });
         Some(ReplicaState {
             node: *node,
             priority: Priority(replica.priority),
             // Reachable both for this gateway and for the leader that would hand over to it.
-            reachable: broker.reachable && told.reachable,
-            // A follower's broker answers its leader. Only we ask the leader's broker.
-            silent: told.silent || partition.leader == Some(*node) && now.silent.contains(node),
-            lag_entries: told.lag_entries,
-            lag_bytes: told.lag_bytes,
-            setbacks: told.setbacks,
+            reachable: broker.reachable && reported.reachable,
+            // Followers are probed by their leader, and the leader by the poll.
+            unresponsive: reported.unresponsive
+                || partition.leader == Some(*node) && reports.unresponsive.contains(node),
+            lag_entries: reported.lag_entries,
+            lag_bytes: reported.lag_bytes,
+            penalty: reported.penalty,
         })
     };
     PartitionState {
         id: partition.id,
         leader: partition.leader,
         term: partition.epoch.map_or(0, |epoch| epoch.term),
-        records: led.map_or(partition.records, |led| led.records),
+        records: report.map_or(partition.records, |report| report.records),
         replicas: partition.replicas.iter().filter_map(replica).collect(),
         priority_election: topology.priority_election,
     }

@@ -21,6 +21,7 @@ mod leader_reports;
 mod metric_definitions;
 mod pause_gauge;
 pub mod planner;
+mod run_settings;
 pub mod runs;
 mod steps;
 pub mod system_store;

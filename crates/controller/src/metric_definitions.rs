@@ -42,7 +42,7 @@ pub const HISTOGRAM_BUCKETS: [(&str, &[f64]); 2] =
     [(REBALANCE_GAP_SECONDS, &GAP_SECONDS_BUCKETS), (REBALANCE_RUN_SECONDS, &RUN_SECONDS_BUCKETS)];
 
 /// Describes the metrics, and creates each counter at 0 so that a rate sees its first increment.
-pub fn register(skip_reasons: &[&'static str], partition_results: &[&'static str]) {
+pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'static str]) {
     describe_counter!(
         REBALANCE_RUNS,
         "Rebalance requests that were refused or had nothing to do, and finished runs, by result; those that \
@@ -96,42 +96,42 @@ pub fn register(skip_reasons: &[&'static str], partition_results: &[&'static str
     }
 }
 
-pub fn rebalance_runs(result: &'static str) -> Counter {
+pub(crate) fn rebalance_runs(result: &'static str) -> Counter {
     counter!(REBALANCE_RUNS, "result" => result)
 }
 
-pub fn rebalance_partition_results(result: &'static str) -> Counter {
+pub(crate) fn rebalance_partition_results(result: &'static str) -> Counter {
     counter!(REBALANCE_PARTITIONS, "result" => result)
 }
 
-pub fn rebalance_run_seconds() -> Histogram {
+pub(crate) fn rebalance_run_seconds() -> Histogram {
     histogram!(REBALANCE_RUN_SECONDS)
 }
 
-pub fn rebalance_gap_seconds() -> Histogram {
+pub(crate) fn rebalance_gap_seconds() -> Histogram {
     histogram!(REBALANCE_GAP_SECONDS)
 }
 
-pub fn automatic_rounds(outcome: &'static str) -> Counter {
+pub(crate) fn automatic_rounds(outcome: &'static str) -> Counter {
     counter!(AUTOMATIC_ROUNDS, "outcome" => outcome)
 }
 
-pub fn append_rate() -> Gauge {
+pub(crate) fn append_rate() -> Gauge {
     gauge!(APPEND_RATE)
 }
 
-pub fn ownership_paused(paused: bool) {
+pub(crate) fn ownership_paused(paused: bool) {
     gauge!(OWNERSHIP_PAUSED).set(f64::from(u8::from(paused)));
 }
 
-pub fn rebalance_active(active: bool) {
+pub(crate) fn rebalance_active(active: bool) {
     gauge!(REBALANCE_ACTIVE).set(f64::from(u8::from(active)));
 }
 
-pub fn audit_entries(outcome: &'static str) -> Counter {
+pub(crate) fn audit_entries(outcome: &'static str) -> Counter {
     counter!(AUDIT_ENTRIES, "outcome" => outcome)
 }
 
-pub fn ownership_rebalances(outcome: &'static str) -> Counter {
+pub(crate) fn ownership_rebalances(outcome: &'static str) -> Counter {
     counter!(OWNERSHIP_REBALANCES, "outcome" => outcome)
 }

@@ -1,10 +1,9 @@
 //! The cluster's own state, kept in the system group: JSON values under a few keys, changed by
 //! compare-and-set.
 //!
-//! Any gateway may write any key at any time, so a change that depends on what was read says so with
-//! [`Expect`]. The gateway that comes second gets [`SystemStoreError::Conflict`] and reads again. Reads are
-//! linearizable. A write is repeated with the same request id until its outcome is known, so a gateway never
-//! conflicts with itself.
+//! Any gateway may write any key at any time, so a change that depends on a read states that with [`Expect`].
+//! The loser of a race gets [`SystemStoreError::Conflict`] and reads again. Reads are linearizable. A write
+//! is retried with the same request id until its outcome is known, so a gateway never conflicts with itself.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::clock::timestamp;
 use crate::cluster::{Cluster, Unavailable, Written};
 
 /// Whether ownership is paused, and since when: [`Ownership`].
@@ -34,7 +34,7 @@ const LIST_RECORDS_MAX: usize = 100_000;
 /// How many times a change is tried if another gateway keeps changing the same record.
 pub const CHANGE_ATTEMPTS_MAX: u32 = 5;
 
-/// Why the system group did not do what was requested.
+/// Why an access to the system group failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SystemStoreError {
     /// Nothing was written: the record was not what the change expected.
@@ -65,7 +65,7 @@ impl SystemStoreError {
     }
 }
 
-/// What a record has to be like for a change to take effect.
+/// The precondition of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
     /// Anything, or nothing.
@@ -74,6 +74,13 @@ pub enum Expect {
     Absent,
     /// It must have this version.
     Version(u64),
+}
+
+impl Expect {
+    /// Requires that a record is still as it was read.
+    pub fn unchanged<T>(read: &Option<Versioned<T>>) -> Self {
+        read.as_ref().map_or(Self::Absent, |read| Self::Version(read.version))
+    }
 }
 
 /// A value, and the version to expect when changing it.
@@ -118,6 +125,11 @@ impl Batch {
         self.push(key, batch_operation::Operation::Delete(delete));
     }
 
+    /// Makes the batch fail if the record exists. The conditional delete that does this never deletes anything.
+    pub fn require_absent(&mut self, key: &str) {
+        self.delete(key, Expect::Absent);
+    }
+
     /// Adds all changes of another batch.
     pub fn append(&mut self, other: Self) {
         self.operations.extend(other.operations);
@@ -146,7 +158,7 @@ pub struct SystemStore {
 }
 
 impl SystemStore {
-    pub fn new(cluster: Arc<dyn Cluster>) -> Self {
+    pub(crate) fn new(cluster: Arc<dyn Cluster>) -> Self {
         Self { cluster }
     }
 
@@ -169,7 +181,7 @@ impl SystemStore {
         self.list_after(prefix, "").await
     }
 
-    /// The same, but only those whose key is greater than `after`.
+    /// Like [`list`](Self::list), but only the keys greater than `after`.
     pub async fn list_after<T: DeserializeOwned>(
         &self,
         prefix: &str,
@@ -191,7 +203,7 @@ impl SystemStore {
     }
 
     async fn page(&self, prefix: &str, after_key: Bytes, deadline: Instant) -> Result<Page, Unavailable> {
-        let ask = BrokerListRequest {
+        let request = BrokerListRequest {
             partition_id: SYSTEM_GROUP.0,
             prefix: Bytes::copy_from_slice(prefix.as_bytes()),
             after_key,
@@ -199,7 +211,7 @@ impl SystemStore {
             bytes_max: LIST_PAGE_BYTES_MAX,
             ..BrokerListRequest::default()
         };
-        self.cluster.list(ask, deadline).await
+        self.cluster.list(request, deadline).await
     }
 
     /// Writes a record if it is as expected, and returns its new version.
@@ -211,16 +223,16 @@ impl SystemStore {
     ) -> Result<u64, SystemStoreError> {
         let mut batch = Batch::default();
         batch.put(key, value, expect)?;
-        Ok(self.commit(batch).await?.into_iter().next().unwrap_or_default())
+        self.commit(batch).await
     }
 
-    /// Makes all changes or, if one record is not as expected, none. Returns the records' new versions, with
-    /// 0 for a deleted one.
-    pub async fn commit(&self, batch: Batch) -> Result<Vec<u64>, SystemStoreError> {
+    /// Applies all changes or, if a precondition fails, none. Returns the new version of the batch's first
+    /// record, or 0 if that was deleted.
+    pub async fn commit(&self, batch: Batch) -> Result<u64, SystemStoreError> {
         let deadline = Instant::now() + ACCESS_TIMEOUT;
         let Batch { operations, keys } = batch;
         match self.cluster.write(operations, deadline).await? {
-            Written::Applied(versions) => Ok(versions),
+            Written::Applied(versions) => Ok(versions.first().copied().unwrap_or_default()),
             Written::Conflict { operation, current_version } => {
                 let key = keys.get(operation).cloned().unwrap_or_default();
                 Err(SystemStoreError::Conflict { key, current_version })
@@ -233,12 +245,12 @@ impl SystemStore {
         Ok(self.get(OWNERSHIP_KEY).await?.map(|stored| stored.value).unwrap_or_default())
     }
 
-    /// A condition to make part of any change that moves ownership, so that the change fails if ownership is
-    /// paused in the meantime. `None` if it is paused now. The condition rewrites the record, even if there
-    /// was none: of two such changes made at once, the second fails too.
+    /// A precondition for any change that moves leaders, which fails if ownership is paused meanwhile. `None`
+    /// if it is paused now. It rewrites the record, even if there was none, so the second of two concurrent
+    /// changes fails too.
     pub async fn not_paused(&self) -> Result<Option<Batch>, SystemStoreError> {
         let stored: Option<Versioned<Ownership>> = self.get(OWNERSHIP_KEY).await?;
-        let expect = stored.as_ref().map_or(Expect::Absent, |stored| Expect::Version(stored.version));
+        let expect = Expect::unchanged(&stored);
         let ownership = stored.map(|stored| stored.value).unwrap_or_default();
         if ownership.paused {
             return Ok(None);
@@ -248,15 +260,15 @@ impl SystemStore {
         Ok(Some(condition))
     }
 
-    /// Pauses or resumes ownership, durably, and returns the state from now on. Requesting the present state
-    /// changes nothing.
+    /// Pauses or resumes ownership durably, and returns the new state. Requesting the current state changes
+    /// nothing.
     pub async fn set_ownership_paused(
         &self,
         paused: bool,
         by: &str,
         now: SystemTime,
     ) -> Result<Ownership, SystemStoreError> {
-        let since = humantime::format_rfc3339_millis(now).to_string();
+        let since = timestamp(now);
         let wanted = Ownership { paused, since: Some(since), by: Some(by.to_owned()) };
         let changed = self.change(OWNERSHIP_KEY, |stored: Option<&Ownership>| {
             stored.is_none_or(|stored| stored.paused != paused).then(|| wanted.clone())
@@ -264,8 +276,8 @@ impl SystemStore {
         Ok(changed.await?.unwrap_or_default())
     }
 
-    /// Changes a record to what `to` makes of it, or leaves it as it is if that is `None`. Returns the
-    /// resulting value.
+    /// Reads, modifies and writes a record, retrying on conflict. Nothing is written if `to` returns `None`.
+    /// Returns the resulting value.
     pub async fn change<T: Serialize + DeserializeOwned>(
         &self,
         key: &str,
@@ -274,7 +286,7 @@ impl SystemStore {
         let mut attempt = 1;
         loop {
             let stored: Option<Versioned<T>> = self.get(key).await?;
-            let expect = stored.as_ref().map_or(Expect::Absent, |stored| Expect::Version(stored.version));
+            let expect = Expect::unchanged(&stored);
             let stored = stored.map(|stored| stored.value);
             let Some(wanted) = to(stored.as_ref()) else { return Ok(stored) };
             match self.put(key, &wanted, expect).await {
@@ -286,12 +298,12 @@ impl SystemStore {
     }
 }
 
-/// Whether ownership may be moved.
+/// Whether leaders may be moved. Stored, so the field names are fixed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
     /// Nothing is rebalanced until resumed.
     pub paused: bool,
-    /// Since when that is so, in RFC 3339; `None` if it was never changed.
+    /// When it was last changed, in RFC 3339; `None` if never.
     pub since: Option<String>,
     /// Who changed it.
     pub by: Option<String>,

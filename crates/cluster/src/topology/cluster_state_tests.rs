@@ -1,7 +1,12 @@
-use evenkeel_protocol::internal::v1::BrokerStatus;
+use std::time::Duration;
+
+use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::internal::v1::{BrokerStatus, FollowerLag, ReplicaPriority, ReplicaStatus};
+use evenkeel_protocol::v1::Health;
 use proptest::prelude::*;
 
 use super::*;
+use crate::topology::STATUS_TIMEOUT;
 
 fn contacts() -> Vec<Contact> {
     (0..3).map(|node| Contact { node: NodeId(node), host: "b".into(), port: 26510 + node as u16 }).collect()
@@ -90,16 +95,16 @@ fn the_leader_is_the_reachable_claimant_of_the_highest_epoch() {
 }
 
 #[test]
-fn an_earlier_leader_is_believed_only_when_every_replica_is_there_and_follows_it() {
+fn an_earlier_epoch_needs_every_replica() {
     // A leader is one that a majority has elected. A replica that has only voted knows none.
-    let told = |node: u64, leader: Option<u64>, term| {
+    let report = |node: u64, leader: Option<u64>, term| {
         let role = if leader == Some(node) { Role::Leader } else { Role::Follower };
         let mut status = raw_status(node, role, term);
         status.replicas[0].leader = leader;
         Event::Status(Box::new(status.into()))
     };
-    let follows = |node, leader, term| told(node, Some(leader), term);
-    let (voted, empty) = (|node, term| told(node, None, term), |node| told(node, None, 0));
+    let follows = |node, leader, term| report(node, Some(leader), term);
+    let (voted, empty) = (|node, term| report(node, None, term), |node| report(node, None, 0));
     let lost = |node| Event::Lost(NodeId(node));
     let anew = [follows(0, 2, 41), follows(1, 2, 41), follows(2, 2, 41)];
     let and_then = |more: &[Event]| [&anew[..], more].concat();
@@ -136,7 +141,7 @@ fn an_earlier_leader_is_believed_only_when_every_replica_is_there_and_follows_it
 }
 
 #[test]
-fn a_partition_with_one_replica_begins_anew_on_an_empty_disk_while_other_brokers_go_on() {
+fn a_sole_replica_restarts_its_terms_on_an_empty_disk() {
     let alone = |uuid: &str, term| {
         let mut status = raw_status(0, Role::Leader, term);
         status.broker_uuid = uuid.into();
@@ -151,7 +156,7 @@ fn a_partition_with_one_replica_begins_anew_on_an_empty_disk_while_other_brokers
 }
 
 #[test]
-fn a_silent_broker_is_unreachable_after_three_seconds() {
+fn a_broker_is_unreachable_after_three_seconds() {
     let start = Instant::now();
     let mut state = ClusterState::new(&contacts());
     state.apply(status(0, Role::Leader, 5), start).unwrap();
@@ -169,7 +174,7 @@ fn a_silent_broker_is_unreachable_after_three_seconds() {
 }
 
 #[test]
-fn a_broker_that_stopped_in_order_is_away_like_one_that_was_killed() {
+fn a_stopped_broker_is_down_and_not_stopping() {
     let now = Instant::now();
     let view_without = |draining| {
         let mut state = ClusterState::new(&contacts());
@@ -184,7 +189,7 @@ fn a_broker_that_stopped_in_order_is_away_like_one_that_was_killed() {
 }
 
 #[test]
-fn who_is_drained_is_what_is_wished_whatever_brokers_say_and_what_they_say_until_that_is_known() {
+fn the_stored_drains_override_reported_flags() {
     let now = Instant::now();
     let mut state = ClusterState::new(&contacts());
     let says = |node, drained| {
@@ -202,18 +207,18 @@ fn who_is_drained_is_what_is_wished_whatever_brokers_say_and_what_they_say_until
         state.apply(says(node, drained), now).unwrap();
     }
     assert_eq!(shown(&state), (vec![true, false, false], Some(NodeId(1))));
-    let wished = Event::Drained([NodeId(1)].into());
-    // Both were away when that was wished, and now return.
-    for event in [wished, Event::Lost(NodeId(0)), Event::Lost(NodeId(1)), says(0, true), says(1, false)] {
+    let drained = Event::Drained([NodeId(1)].into());
+    // Both were down during the change, and now return.
+    for event in [drained, Event::Lost(NodeId(0)), Event::Lost(NodeId(1)), says(0, true), says(1, false)] {
         state.apply(event, now).unwrap();
         assert_eq!(shown(&state), (vec![false, true, false], Some(NodeId(0))));
     }
     let said: Vec<bool> = state.view(now).brokers.iter().map(|broker| broker.reports_drained).collect();
-    assert_eq!(said, [true, false, false], "by this they are known to have yet to be told");
+    assert_eq!(said, [true, false, false], "their flags are outdated");
 }
 
 #[test]
-fn a_broker_with_a_damaged_state_database_is_no_primary_and_nobodys_target_also_when_it_has_ended() {
+fn a_damaged_broker_stays_deprioritized_while_down() {
     let now = Instant::now();
     let mut state = ClusterState::new(&contacts());
     state.apply(status(1, Role::Leader, 5), now).unwrap();
@@ -231,11 +236,11 @@ fn a_broker_with_a_damaged_state_database_is_no_primary_and_nobodys_target_also_
     state.apply(Event::Lost(NodeId(0)), now).unwrap();
     assert_eq!(shown(&state), (true, true, Some(NodeId(1))));
     state.apply(Event::Status(Box::new(of_primary(false).into())), now).unwrap();
-    assert_eq!(shown(&state), (false, false, Some(NodeId(0))), "it was mended");
+    assert_eq!(shown(&state), (false, false, Some(NodeId(0))), "it was repaired");
 }
 
 #[test]
-fn a_broker_never_heard_shows_with_the_replicas_that_others_know_of() {
+fn a_broker_without_status_has_the_replicas_that_others_report() {
     let now = Instant::now();
     let mut state = ClusterState::new(&contacts());
     state.apply(status(1, Role::Leader, 5), now).unwrap();
@@ -246,7 +251,7 @@ fn a_broker_never_heard_shows_with_the_replicas_that_others_know_of() {
 }
 
 #[test]
-fn lag_is_what_the_leader_says() {
+fn lag_comes_from_the_leader() {
     let now = Instant::now();
     let mut leader = raw_status(0, Role::Leader, 5);
     leader.replicas[0].followers = vec![
@@ -261,12 +266,13 @@ fn lag_is_what_the_leader_says() {
 }
 
 #[test]
-fn replicas_that_share_the_highest_priority_are_no_primary() {
+fn tied_priorities_give_no_preferred_leader() {
     let set = |priorities: &[u32]| -> Vec<ReplicaPriority> {
         (0..).zip(priorities).map(|(node_id, &priority)| ReplicaPriority { node_id, priority }).collect()
     };
-    let primary =
-        |priorities: &[u32], drained: &[u64]| primary_of(&set(priorities), |node| drained.contains(&node));
+    let primary = |priorities: &[u32], drained: &[u64]| {
+        group::preferred_leader(&set(priorities), |node| drained.contains(&node))
+    };
     assert_eq!(primary(&[1, 3, 2], &[]), Some(NodeId(1)));
     assert_eq!(primary(&[1, 3, 2], &[1]), Some(NodeId(2)));
     assert_eq!(primary(&[1, 1, 1], &[]), None);
@@ -295,19 +301,19 @@ fn a_broker_of_another_cluster_or_partition_count_is_refused() {
 }
 
 #[test]
-fn a_broker_that_was_given_a_longer_list_is_not_believed_and_keeps_nobody_else_from_being() {
+fn a_broker_with_a_longer_list_is_refused_alone() {
     let now = Instant::now();
     let mut state = ClusterState::new(&contacts());
-    let told = |node, size, role, term, leader| {
+    let report = |node, size, role, term, leader| {
         let mut status = raw_status(node, role, term);
         (status.cluster_size, status.replicas[0].leader) = (size, leader);
         Event::Status(Box::new(status.into()))
     };
     // Nobody lets it take part, so it knows no leader.
-    state.apply(told(2, 5, Role::Inactive, 0, None), now).unwrap();
-    state.apply(told(0, 3, Role::Leader, 5, Some(0)), now).unwrap();
-    state.apply(told(1, 3, Role::Follower, 5, Some(0)), now).unwrap();
-    let refused = state.apply(told(2, 5, Role::Leader, 9, Some(2)), now).unwrap_err();
+    state.apply(report(2, 5, Role::Inactive, 0, None), now).unwrap();
+    state.apply(report(0, 3, Role::Leader, 5, Some(0)), now).unwrap();
+    state.apply(report(1, 3, Role::Follower, 5, Some(0)), now).unwrap();
+    let refused = state.apply(report(2, 5, Role::Leader, 9, Some(2)), now).unwrap_err();
     assert_eq!(refused, StatusRefused::ClusterSize { node: NodeId(2), theirs: 5, ours: 3 });
     assert_eq!(state.view(now).partitions[0].leader, Some(NodeId(0)));
 }
@@ -329,7 +335,7 @@ fn a_new_cluster_at_the_old_addresses_begins_with_its_own_terms() {
 }
 
 #[test]
-fn the_cluster_is_the_one_that_most_addresses_lead_to_whoever_is_heard_first() {
+fn most_addresses_decide_the_cluster_in_any_order() {
     let (old, new, wrong, lost) = ("old", "new", "wrong", "");
     let all_lost = [(0, lost), (1, lost), (2, lost)];
     let with_wrong_address = [(0, old), (1, old), (2, wrong)];
@@ -360,7 +366,7 @@ fn the_cluster_is_the_one_that_most_addresses_lead_to_whoever_is_heard_first() {
 }
 
 #[test]
-fn a_cluster_that_begins_anew_on_empty_disks_begins_with_its_own_terms_although_its_name_is_the_same() {
+fn a_cluster_on_empty_disks_has_its_own_terms() {
     let now = Instant::now();
     let reported = |node, role, term, uuid: &str| {
         let mut status = raw_status(node, role, term);
@@ -420,7 +426,7 @@ fn records_are_what_the_leader_has_applied() {
 
 /// Something that brokers may report about partitions 1 to 3 and the system group, or stop reporting.
 #[derive(Clone, Debug)]
-enum Told {
+enum Report {
     /// Some partitions, reported again. One that is reported unchanged shares its status.
     Status {
         node: u64,
@@ -438,13 +444,13 @@ enum Told {
     Silence,
 }
 
-fn told() -> impl Strategy<Value = Told> {
+fn report() -> impl Strategy<Value = Report> {
     let role = prop_oneof![Just(Role::Leader), Just(Role::Follower), Just(Role::Candidate)];
     let partitions = proptest::sample::subsequence(vec![0, 1, 2, 3], 0..=4);
     let cluster = prop_oneof![9 => Just("c"), 1 => Just("other")];
     let rarely = || proptest::bool::weighted(0.1);
     let status = (0..3u64, partitions, role, 1..6u64, 0..3u64, rarely(), rarely(), cluster).prop_map(
-        |(node, partitions, role, term, records, drained, damaged, cluster)| Told::Status {
+        |(node, partitions, role, term, records, drained, damaged, cluster)| Report::Status {
             node,
             partitions,
             role,
@@ -455,41 +461,41 @@ fn told() -> impl Strategy<Value = Told> {
             cluster,
         },
     );
-    let drained = proptest::sample::subsequence(vec![0, 1, 2], 0..=3).prop_map(Told::Drained);
-    prop_oneof![8 => status, 1 => (0..3u64).prop_map(Told::Lost), 1 => drained, 1 => Just(Told::Silence)]
+    let drained = proptest::sample::subsequence(vec![0, 1, 2], 0..=3).prop_map(Report::Drained);
+    prop_oneof![8 => status, 1 => (0..3u64).prop_map(Report::Lost), 1 => drained, 1 => Just(Report::Silence)]
 }
 
 proptest! {
     #[test]
-    fn a_view_that_took_all_news_is_the_view_of_everything(told in proptest::collection::vec(told(), 1..40)) {
+    fn deltas_add_up_to_the_full_view(report in proptest::collection::vec(report(), 1..40)) {
         let mut now = Instant::now();
         let mut state = ClusterState::new(&contacts());
         let mut known: HashMap<u64, ReportedStatus> = HashMap::new();
         let mut view = Topology::default();
-        for told in told {
-            match told {
-                Told::Status { node, partitions, role, term, records, drained, damaged, cluster } => {
-                    let mut news = raw_status(node, role, term);
-                    let mut replica = news.replicas.remove(0);
+        for report in report {
+            match report {
+                Report::Status { node, partitions, role, term, records, drained, damaged, cluster } => {
+                    let mut delta = raw_status(node, role, term);
+                    let mut replica = delta.replicas.remove(0);
                     replica.leader = Some(term % 3);
                     let of = |partition_id| ReplicaStatus { partition_id, records, ..replica.clone() };
-                    news.replicas = partitions.into_iter().map(of).collect();
-                    (news.partitions_count, news.drained, news.partial) = (3, drained, records > 0);
-                    (news.cluster_id, news.state_damaged) = (cluster.into(), damaged);
+                    delta.replicas = partitions.into_iter().map(of).collect();
+                    (delta.partitions_count, delta.drained, delta.partial) = (3, drained, records > 0);
+                    (delta.cluster_id, delta.state_damaged) = (cluster.into(), damaged);
                     let status = known.entry(node).or_default();
-                    status.update(news);
+                    status.update(delta);
                     // A broker of another cluster is refused while most are of this one.
                     let _ = state.apply(Event::Status(Box::new(status.clone())), now);
                 }
-                Told::Lost(node) => state.apply(Event::Lost(NodeId(node)), now).unwrap(),
-                Told::Drained(nodes) => {
+                Report::Lost(node) => state.apply(Event::Lost(NodeId(node)), now).unwrap(),
+                Report::Drained(nodes) => {
                     state.apply(Event::Drained(nodes.into_iter().map(NodeId).collect()), now).unwrap();
                 }
-                Told::Silence => now += STATUS_TIMEOUT,
+                Report::Silence => now += STATUS_TIMEOUT,
             }
-            if let Some(news) = state.delta(&view, now) {
+            if let Some(delta) = state.delta(&view, now) {
                 let before = view.clone();
-                view.apply(news);
+                view.apply(delta);
                 prop_assert_ne!(&before, &view, "no news that changes nothing");
             }
             prop_assert_eq!(&view, &state.view(now));

@@ -68,7 +68,7 @@ pub struct ForeignBroker {
     ours: String,
 }
 
-/// What a status that is accepted means for everything heard before.
+/// What a status that is accepted means for earlier statuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Accepted {
     SameCluster,
@@ -79,7 +79,7 @@ pub(super) enum Accepted {
 #[derive(Clone, Debug)]
 struct Reported {
     claim: Claim,
-    folder: String,
+    broker_uuid: String,
     accepted: bool,
 }
 
@@ -101,20 +101,20 @@ impl Identity {
 
     pub(super) fn check(&mut self, status: &BrokerStatus, now: Instant) -> Result<Accepted, ForeignBroker> {
         let (node, claim) = (NodeId(status.node_id), Claim::of(status));
-        let reported = |accepted| Reported { claim, folder: status.broker_uuid.clone(), accepted };
+        let reported = |accepted| Reported { claim, broker_uuid: status.broker_uuid.clone(), accepted };
         let before = self.reported.insert(node, reported(false));
-        let is_same_folder =
-            before.is_some_and(|before| before.accepted && before.folder == status.broker_uuid);
+        let is_same_directory =
+            before.is_some_and(|before| before.accepted && before.broker_uuid == status.broker_uuid);
         let ours = self.ours.unwrap_or(claim);
         let is_adopting = self.adopted_at.is_some_and(|at| now.saturating_duration_since(at) < ADOPTION_MAX);
         let support =
             |claim: Claim| self.reported.values().filter(|r| r.claim.merge(claim).is_some()).count();
         let (merged, accepted) = match (ours.merge(claim), ours, claim) {
             (Some(merged), ..) => (merged, Accepted::SameCluster),
-            (None, Claim::NoUuidYet | Claim::Legacy, Claim::Member(..)) if is_same_folder => {
+            (None, Claim::NoUuidYet | Claim::Legacy, Claim::Member(..)) if is_same_directory => {
                 (claim, Accepted::SameCluster)
             }
-            (None, Claim::Member(..), Claim::NoUuidYet) if is_same_folder && is_adopting => {
+            (None, Claim::Member(..), Claim::NoUuidYet) if is_same_directory && is_adopting => {
                 (ours, Accepted::SameCluster)
             }
             _ if support(claim) > support(ours) => (claim, Accepted::OtherCluster),
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     /// Each step is a node id and letters: `x`, `y` its cluster, at version 0.2 unless `h`; `o` release 0.1.0;
-    /// `n` another data folder; `l` much later. Returns `.` for accepted, `!` for refused, `*` for a change of
+    /// `n` another data directory; `l` much later. Returns `.` for accepted, `!` for refused, `*` for a change of
     /// cluster.
     fn outcomes(steps: &str) -> String {
         let (mut identity, mut now) = (Identity::default(), Instant::now());
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_of_strangers_is_refused() {
+    fn a_foreign_minority_is_refused() {
         assert_eq!(outcomes("0x 1x 2x 2yn 2n 2on 2xn"), "...!!!.");
         assert_eq!(outcomes("0o 1o 2xn"), "..!");
         assert_eq!(outcomes("0 1 2 0x 1x 2l"), ".....!");

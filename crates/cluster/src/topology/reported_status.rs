@@ -21,16 +21,16 @@ impl From<BrokerStatus> for ReportedStatus {
 }
 
 impl ReportedStatus {
-    /// Takes in news: a whole status, or only the replicas that are different.
-    pub fn update(&mut self, news: BrokerStatus) {
-        let partial = news.partial;
-        let news = Self::from(news);
-        self.head = BrokerStatus { partial: false, ..news.head };
+    /// Applies a whole status, or a partial one that has only the changed replicas.
+    pub fn update(&mut self, delta: BrokerStatus) {
+        let partial = delta.partial;
+        let delta = Self::from(delta);
+        self.head = BrokerStatus { partial: false, ..delta.head };
         if !partial {
-            self.replicas = news.replicas;
+            self.replicas = delta.replicas;
             return;
         }
-        for replica in news.replicas {
+        for replica in delta.replicas {
             match self.replicas.binary_search_by_key(&replica.partition_id, |known| known.partition_id) {
                 Ok(at) => self.replicas[at] = replica,
                 Err(at) => self.replicas.insert(at, replica),
@@ -44,23 +44,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_partial_status_leaves_out_is_as_it_was() {
+    fn a_partial_status_keeps_omitted_replicas() {
         let replica = |partition_id, term| ReplicaStatus { partition_id, term, ..Default::default() };
-        let mut told = ReportedStatus::from(BrokerStatus {
+        let mut reported = ReportedStatus::from(BrokerStatus {
             replicas: vec![replica(0, 1), replica(3, 1), replica(7, 1)],
             ..Default::default()
         });
-        told.update(BrokerStatus {
+        reported.update(BrokerStatus {
             replicas: vec![replica(7, 2), replica(5, 1)],
             partial: true,
             draining: true,
             ..Default::default()
         });
         let expected = [replica(0, 1), replica(3, 1), replica(5, 1), replica(7, 2)].map(Arc::new);
-        assert_eq!(told.replicas, expected);
-        assert!(told.head.draining && !told.head.partial);
+        assert_eq!(reported.replicas, expected);
+        assert!(reported.head.draining && !reported.head.partial);
         let whole = BrokerStatus { replicas: vec![replica(9, 1)], ..Default::default() };
-        told.update(whole.clone());
-        assert_eq!(told, whole.into());
+        reported.update(whole.clone());
+        assert_eq!(reported, whole.into());
     }
 }

@@ -1,12 +1,12 @@
 //! Assigns partitions to brokers at the lowest total price: a minimum-cost flow.
 //!
 //! Every partition is assigned to one of its options, at a cost. Every broker has a price for its 1st, 2nd,
-//! 3rd … partition, which never falls. [`Assignment::settle`] minimises the sum of all costs and prices.
+//! 3rd … partition, which never falls. [`Assignment::minimize`] minimises the sum of all costs and prices.
 //!
 //! **Algorithm.** Steepest descent along shortest paths. It starts from an assignment in which every
-//! partition has its cheapest option. A path a → v → … → b hands one partition over on each arc: a ends up
+//! partition has its cheapest option. A path a → v → … → b moves one partition along each arc: a ends up
 //! with one less, b with one more, and the rest are unchanged. Bellman-Ford runs from all brokers at once, on
-//! a graph of brokers only (an arc costs what its cheapest partition costs to hand over), and finds the path
+//! a graph of brokers only (an arc costs what its cheapest partition costs to move), and finds the path
 //! that saves most. That path is taken, and so on until no path saves anything.
 //!
 //! **Why the result is minimal.** At the start costs are the lowest possible for these loads, and augmenting
@@ -21,14 +21,14 @@
 
 use std::collections::BTreeSet;
 
-/// No partition can be handed over here.
+/// No partition can move along this arc.
 const NO_ARC: i64 = i64::MAX;
 
 /// The part (one in this many) of the difference between the two ends of a path that is moved at once: enough
 /// to need few rounds, little enough to leave room for better paths.
 const SHARE_AT_ONCE: u64 = 4;
 
-/// An assignment under way.
+/// An assignment that is being improved.
 pub(super) struct Assignment {
     brokers: usize,
     /// For each partition, its possible brokers with their costs.
@@ -36,11 +36,11 @@ pub(super) struct Assignment {
     /// For each partition, an index into its options.
     chosen: Vec<usize>,
     loads: Vec<u64>,
-    /// At `from * brokers + to`: the partitions that can be handed over, with what that costs.
+    /// At `from * brokers + to`: the partitions that can move that way, with their costs.
     arcs: Vec<BTreeSet<(i64, usize)>>,
     /// At `from * brokers + to`: the cheapest of them.
     cheapest: Vec<i64>,
-    /// For each broker, those to which it may ever hand something over.
+    /// For each broker, those to which it can ever move a partition.
     neighbours: Vec<Vec<usize>>,
 }
 
@@ -83,7 +83,7 @@ impl Assignment {
 
     /// Makes the total as small as possible. `price(broker, n)` is the price of a broker's nth partition, and
     /// must not fall with n.
-    pub(super) fn settle(&mut self, price: impl Fn(usize, u64) -> i64) {
+    pub(super) fn minimize(&mut self, price: impl Fn(usize, u64) -> i64) {
         while let Some(path) = self.best_path(&price) {
             let [first, .., last] = path[..] else { return };
             let gap = self.loads[first].saturating_sub(self.loads[last]);
@@ -97,7 +97,7 @@ impl Assignment {
                     break;
                 }
                 for arc in path.windows(2) {
-                    self.hand_over(arc[0], arc[1]);
+                    self.reassign(arc[0], arc[1]);
                 }
                 self.loads[first] -= 1;
                 self.loads[last] += 1;
@@ -150,7 +150,7 @@ impl Assignment {
         self.cheapest[from * self.brokers + to]
     }
 
-    fn hand_over(&mut self, from: usize, to: usize) {
+    fn reassign(&mut self, from: usize, to: usize) {
         let Some((_, partition)) = self.arcs[from * self.brokers + to].first().copied() else { return };
         self.leave(partition);
         let option = self.options[partition].iter().position(|(broker, _)| *broker == to);

@@ -1,4 +1,4 @@
-//! What a plan is based on: the cluster as its leaders report it.
+//! The planner's input: the cluster as its leaders report it.
 
 use evenkeel_protocol::{NodeId, PartitionId, Priority};
 
@@ -18,9 +18,9 @@ pub struct ClusterView {
 pub struct BrokerState {
     /// Its node id.
     pub node: NodeId,
-    /// It answers and works.
+    /// It is reachable.
     pub healthy: bool,
-    /// It gives every leadership away and receives none.
+    /// It should lead nothing: it is drained, stopping or damaged.
     pub drained: bool,
 }
 
@@ -51,13 +51,12 @@ pub struct ReplicaState {
     pub priority: Priority,
     /// It is connected to the leader.
     pub reachable: bool,
-    /// It did not answer a probe, if there was one: it hangs. For the leader: it did not answer the gateway
-    /// that wants this plan.
-    pub silent: bool,
+    /// It did not respond to its leader's probe or, if it is the leader, to the gateway's poll.
+    pub unresponsive: bool,
     /// How many log entries it lags by; `None` while unknown.
     pub lag_entries: Option<u64>,
     /// How many bytes it lags by; `None` while unknown.
     pub lag_bytes: Option<u64>,
-    /// How far behind the others its leader ranks it, after recently asking it to lead in vain. Usually 0.
-    pub setbacks: u32,
+    /// How far its leader has demoted it as a target, after recent failed transfers to it. Usually 0.
+    pub penalty: u32,
 }

@@ -1,4 +1,4 @@
-//! What a plan says.
+//! The planner's output.
 
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,8 @@ pub struct Plan {
     /// Records per broker if evenly owned: the total that brokers own, divided by the number of brokers that
     /// may own any, rounded up.
     pub records_optimal: u64,
-    /// Names this plan, with 16 hexadecimal digits. The same topology and request give the same name,
-    /// whatever the lag, as long as no replica crosses the threshold. See `fingerprint`.
+    /// Identifies this plan with 16 hexadecimal digits. The same topology and request give the same
+    /// fingerprint, as long as no replica's lag crosses the threshold.
     pub fingerprint: String,
 }
 
@@ -26,6 +26,17 @@ impl Plan {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.transfers.is_empty()
+    }
+
+    /// The decisions about the requested partitions: first the transfers in their order, then the rest by id.
+    pub(crate) fn in_execution_order(&self) -> impl Iterator<Item = &PartitionDecision> {
+        let moves = self.transfers.iter().filter_map(|transfer| {
+            let at =
+                self.decisions.binary_search_by_key(&transfer.partition, |decided| decided.partition).ok()?;
+            self.decisions.get(at)
+        });
+        let rest = self.decisions.iter().filter(|decided| !matches!(decided.decision, Decision::Move { .. }));
+        moves.chain(rest).filter(|decided| decided.reason != Reason::Filtered)
     }
 }
 
@@ -36,11 +47,10 @@ pub struct PartitionDecision {
     pub partition: PartitionId,
     /// Who leads now.
     pub current: Option<NodeId>,
-    /// Who should lead: the target of a move, the leader that stays, or, for a skipped partition, the broker
-    /// that the request wants and cannot have now. `None` if that is nobody in particular. A broker that the
-    /// leader recently asked in vain should still lead: the move goes to the next best, with this one as an
-    /// alternative. A broker that the request names should still lead, too, if it cannot take over and
-    /// another one relieves a drained broker of the partition.
+    /// The broker that should lead: the target of a move, the leader that stays, or the blocked target of a
+    /// skipped partition. `None` if no broker in particular. It differs from the first target in two cases. A
+    /// broker with a penalty stays desired, but is tried after the next best. A broker that the request names
+    /// stays desired even if another has to take the partition off a drained broker.
     pub desired: Option<NodeId>,
     /// How many log entries the desired leader lags by; 0 for the current leader.
     pub lag_entries: Option<u64>,
@@ -50,19 +60,30 @@ pub struct PartitionDecision {
     pub decision: Decision,
     /// Why, in a form for programs.
     pub reason: Reason,
-    /// With [`Reason::NoCandidate`]: what stops the other replica that comes closest to taking over.
-    pub hindrance: Option<Hindrance>,
+    /// With [`Reason::NoCandidate`]: what blocks the replica that comes closest to being eligible.
+    pub blocker: Option<Blocker>,
     /// Why, in a sentence for people: partition, brokers, numbers, and the remedy if there is one.
     pub detail: String,
 }
 
-/// What keeps a replica from taking over. The later ones pass more easily.
+impl PartitionDecision {
+    /// Whether the desired leader leads. If no broker in particular is desired, any leader will do.
+    pub(crate) fn is_balanced(&self) -> bool {
+        match self.decision {
+            Decision::Stay => true,
+            Decision::Skip => matches!(self.reason, Reason::NoPrimary | Reason::PriorityElectionDisabled),
+            Decision::Move { .. } => false,
+        }
+    }
+}
+
+/// What makes a replica ineligible. Later variants clear more easily.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Hindrance {
-    /// It is away, or drained.
+pub enum Blocker {
+    /// It is down, or drained.
     Unavailable,
-    /// It has not answered its leader.
+    /// It has not responded to its leader.
     NotReplicating,
     /// It lags too far behind.
     Lagging,
@@ -72,13 +93,13 @@ pub enum Hindrance {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Decision {
-    /// Hand it over.
+    /// Transfer its leadership.
     Move {
         /// Who leads now.
         from: NodeId,
-        /// Who is asked first to lead.
+        /// The first target.
         to: NodeId,
-        /// Whom to ask if `to` fails, in this order. Each would still be an improvement. Empty if the move
+        /// The targets to try if `to` fails, in order. Each would still be an improvement. Empty if the move
         /// evens out loads.
         alternatives: Vec<NodeId>,
     },
@@ -88,14 +109,15 @@ pub enum Decision {
     Skip,
 }
 
-/// Why a partition is moved, stays or is skipped.
+/// Why a partition is moved, stays or is skipped. Stored with runs and shown by the API, so the names are
+/// fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum Reason {
     /// The desired leader already leads.
     AlreadyLeader,
-    /// Its primary does not lead it.
+    /// Its preferred leader does not lead it.
     Misplaced,
     /// A broker leads more partitions than another one. It gives this one away, or passes it on in a chain.
     Uneven,
@@ -104,21 +126,21 @@ pub enum Reason {
     Overloaded,
     /// Leaders, or records, are already as even as requested.
     EvenAlready,
-    /// The primary lags too far behind.
+    /// The preferred leader lags too far.
     PrimaryLagging,
-    /// The primary or its broker does not answer.
+    /// The preferred leader is unreachable.
     PrimaryUnreachable,
     /// The requested broker, or the one that would make things more even, lags too far behind.
     TargetLagging,
-    /// The requested broker, or the one that would make things more even, does not answer.
+    /// The requested broker, or the one that would make things more even, is unreachable.
     TargetUnreachable,
-    /// The desired leader has not answered the current one yet, so its lag is unknown.
+    /// The desired leader has not responded to the current one yet, so its lag is unknown.
     NotReplicating,
     /// The requested broker holds no replica.
     NotMember,
     /// Several replicas share the highest priority.
     NoPrimary,
-    /// Nobody leads it, or the leader does not answer.
+    /// It has no leader, or the leader is unresponsive.
     NoLeader,
     /// It should leave its broker, but no other replica can take it over, or none would make things more
     /// even.
@@ -129,7 +151,7 @@ pub enum Reason {
     Drained,
     /// Ownership is paused.
     Paused,
-    /// The cap of leaders per broker stands in the way.
+    /// The cap on leaders per broker prevents the best move.
     Capped,
     /// It is not among the requested partitions.
     Filtered,

@@ -4,44 +4,42 @@ use std::collections::BTreeSet;
 
 use evenkeel_protocol::NodeId;
 
+use super::constraints::{Constraints, Mobility, Obstacle, highest_priority, obstacle};
 use super::decisions::{Decision, Reason};
+use super::evaluator::Evaluator;
 use super::plan_request::Policy;
-use super::standing::{Freedom, Obstacle, Standing, at_the_top, obstacle};
-use super::verdict::Court;
 
 /// What a sentence is based on.
 pub(super) struct Explanation<'a, 'b> {
-    pub(super) court: &'a Court<'b>,
-    pub(super) standing: &'a Standing<'a>,
+    pub(super) evaluator: &'a Evaluator<'b>,
+    pub(super) constraints: &'a Constraints<'a>,
     pub(super) desired: Option<NodeId>,
 }
 
 impl Explanation<'_, '_> {
     pub(super) fn sentence(&self, decision: &Decision, reason: Reason) -> String {
-        let said = match decision {
+        let text = match decision {
             Decision::Move { from, to, .. } => self.moves(*from, *to, reason),
             Decision::Stay => self.stays(reason),
             Decision::Skip => self.skipped(reason),
         };
-        format!("partition {}: {said}", self.standing.partition.id)
+        format!("partition {}: {text}", self.constraints.partition.id)
     }
 
     fn moves(&self, from: NodeId, to: NodeId, reason: Reason) -> String {
-        let taker = self.standing.partition.replicas.iter().find(|replica| replica.node == to);
-        let lacks = lacks(taker.map_or((None, None), |taker| (taker.lag_entries, taker.lag_bytes)));
-        let takes_over = format!("broker {to}, which lacks {lacks}, takes over from broker {from}");
+        let target = self.constraints.partition.replicas.iter().find(|replica| replica.node == to);
+        let lag = lag_text(target.map_or((None, None), |target| (target.lag_entries, target.lag_bytes)));
+        let takes_over = format!("broker {to}, which lags by {lag}, takes over from broker {from}");
         match reason {
-            Reason::Misplaced => match self.wanted().filter(|wanted| *wanted != to) {
+            Reason::Misplaced => match self.preferred().filter(|wanted| *wanted != to) {
                 Some(wanted) => {
-                    format!(
-                        "broker {wanted} was lately asked to lead in vain; {takes_over}, as the next best"
-                    )
+                    format!("broker {wanted} failed a recent transfer; {takes_over}, as the next best")
                 }
                 None => format!(
-                    "broker {to} has the highest priority, lacks {lacks} and takes over from broker {from}"
+                    "broker {to} has the highest priority, lags by {lag} and takes over from broker {from}"
                 ),
             },
-            Reason::Drained => match self.unmet_wish() {
+            Reason::Drained => match self.target_obstacle() {
                 Some(obstacle) => {
                     format!("broker {from} is drained and gives it to another; {}", self.skipped(obstacle))
                 }
@@ -51,55 +49,60 @@ impl Explanation<'_, '_> {
             Reason::Uneven | Reason::Overloaded | Reason::Capped => {
                 format!("{}; {takes_over}", self.loads_of(from, to, reason))
             }
-            _ => format!("{}; {takes_over}, as the next best", self.obstacles(self.wanted()).0),
+            _ => format!("{}; {takes_over}, as the next best", self.obstacles(self.preferred()).0),
         }
     }
 
     /// Why the partition cannot go to the broker that the request names.
-    fn unmet_wish(&self) -> Option<Reason> {
-        match self.standing.named(self.standing.named?, self.court.brokers, self.court.request) {
-            Freedom::Fixed(obstacle) => Some(obstacle),
-            Freedom::Named(_) | Freedom::Free => None,
+    fn target_obstacle(&self) -> Option<Reason> {
+        match self.constraints.named(self.constraints.named?, self.evaluator.brokers, self.evaluator.request)
+        {
+            Mobility::Fixed(obstacle) => Some(obstacle),
+            Mobility::Pinned(_) | Mobility::Free => None,
         }
     }
 
     fn loads_of(&self, from: NodeId, to: NodeId, reason: Reason) -> String {
-        let court = self.court;
-        let led = |node: NodeId| court.brokers.find(node).map_or(0, |broker| court.before.leaders[broker]);
-        let owned = |node: NodeId| court.brokers.find(node).map_or(0, |broker| court.before.records[broker]);
+        let evaluator = self.evaluator;
+        let led =
+            |node: NodeId| evaluator.brokers.find(node).map_or(0, |broker| evaluator.before.leaders[broker]);
+        let owned =
+            |node: NodeId| evaluator.brokers.find(node).map_or(0, |broker| evaluator.before.records[broker]);
         let passed_on = format!("broker {from} passes it on for another that it is given");
         match reason {
             Reason::Uneven if led(from) <= led(to).saturating_add(1) => passed_on,
             Reason::Uneven => {
                 format!("broker {from} leads {} partition(s) and broker {to} {}", led(from), led(to))
             }
-            Reason::Overloaded if owned(from) <= court.records_optimal => passed_on,
+            Reason::Overloaded if owned(from) <= evaluator.records_optimal => passed_on,
             Reason::Overloaded => format!(
                 "broker {from} owns {} records and broker {to} {}, where {} are optimal",
                 owned(from),
                 owned(to),
-                court.records_optimal
+                evaluator.records_optimal
             ),
             _ => format!("no broker may lead more than {} partition(s)", self.cap()),
         }
     }
 
     fn stays(&self, reason: Reason) -> String {
-        let court = self.court;
-        let Some(leader) = self.standing.leader else { return String::new() };
-        let node = court.brokers.at(leader).node;
-        let (leaders, records) = (court.after.leaders[leader], court.after.records[leader]);
-        let load = match court.request.policy {
-            Policy::Records => format!("owns {records} records, where {} are optimal", court.records_optimal),
+        let evaluator = self.evaluator;
+        let Some(leader) = self.constraints.leader else { return String::new() };
+        let node = evaluator.brokers.at(leader).node;
+        let (leaders, records) = (evaluator.after.leaders[leader], evaluator.after.records[leader]);
+        let load = match evaluator.request.policy {
+            Policy::Records => {
+                format!("owns {records} records, where {} are optimal", evaluator.records_optimal)
+            }
             _ => format!(
                 "leads {leaders} partition(s), where the fewest of any broker are {}",
-                court.least_led()
+                evaluator.least_led()
             ),
         };
         match reason {
             Reason::Drained => {
-                let primary = court.drained_primary(self.standing).unwrap_or(node);
-                format!("its primary, broker {primary}, is drained, and broker {node} is the next best")
+                let preferred = evaluator.drained_preferred(self.constraints).unwrap_or(node);
+                format!("its primary, broker {preferred}, is drained, and broker {node} is the next best")
             }
             Reason::Capped => format!(
                 "broker {node} keeps it, since no better broker may lead more than {} partition(s); raise the cap to \
@@ -110,20 +113,20 @@ impl Explanation<'_, '_> {
             Reason::NoCandidate => format!(
                 "broker {node} keeps it: it {load}, but nothing that its replicas allow now makes this more even"
             ),
-            _ => format!("broker {node} leads it, as wanted"),
+            _ => format!("broker {node} already leads it"),
         }
     }
 
     fn skipped(&self, reason: Reason) -> String {
-        let partition = self.standing.partition;
+        let partition = self.constraints.partition;
         let desired = self.desired.map_or_else(|| "none".to_owned(), |node| node.to_string());
         match (reason, partition.leader) {
             (Reason::Paused, _) => {
                 format!("ownership is paused, so broker {desired} does not get it; resume ownership to go on")
             }
-            (Reason::Filtered, _) => "not among the partitions asked for".to_owned(),
+            (Reason::Filtered, _) => "not among the requested partitions".to_owned(),
             (Reason::NoLeader, Some(leader)) => {
-                format!("broker {leader} leads it but does not answer; start it, or wait for an election")
+                format!("broker {leader} leads it but does not respond; start it, or wait for an election")
             }
             (Reason::NoLeader, None) => format!(
                 "nobody leads it; wait for its election, for which most of the brokers {} must run",
@@ -132,7 +135,7 @@ impl Explanation<'_, '_> {
             (Reason::PriorityElectionDisabled, _) => {
                 "priority election is switched off; set raft.priority_election = true to rebalance".to_owned()
             }
-            (Reason::NoPrimary, _) => match at_the_top(partition)[..] {
+            (Reason::NoPrimary, _) => match highest_priority(partition)[..] {
                 [] => "it has no replicas that anybody reports; start its brokers".to_owned(),
                 ref top => format!(
                     "brokers {} share the highest priority, so it has no primary; give one of them the highest in \
@@ -145,7 +148,7 @@ impl Explanation<'_, '_> {
                 list(partition.replicas.iter().map(|replica| replica.node))
             ),
             (Reason::Capped, Some(leader)) if self.desired == Some(leader) => format!(
-                "broker {leader} leads more than {} partition(s), and no other broker that could lead this one has room; \
+                "broker {leader} leads more than {} partition(s), and no other broker that could lead this one is below the cap; \
                  raise the cap",
                 self.cap()
             ),
@@ -166,73 +169,73 @@ impl Explanation<'_, '_> {
                         "broker {leader} is drained but holds the only replica; raise cluster.replication_factor"
                     );
                 }
-                format!("broker {leader} is drained but nobody can take over: {}", self.remedied(others))
+                format!("broker {leader} is drained but nobody can take over: {}", self.with_remedy(others))
             }
-            _ => self.remedied(self.desired),
+            _ => self.with_remedy(self.desired),
         }
     }
 
     fn cap(&self) -> u32 {
-        self.court.request.leaders_per_broker_max.unwrap_or(u32::MAX)
+        self.evaluator.request.leaders_per_broker_max.unwrap_or(u32::MAX)
     }
 
-    fn wanted(&self) -> Option<NodeId> {
-        match self.standing.freedom {
-            Freedom::Free => self.standing.wanted(self.court.brokers).map(|replica| replica.node),
+    fn preferred(&self) -> Option<NodeId> {
+        match self.constraints.mobility {
+            Mobility::Free => self.constraints.preferred(self.evaluator.brokers).map(|replica| replica.node),
             _ => self.desired,
         }
     }
 
-    /// What stands in the way of each replica, and what to do about it.
-    fn remedied(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        let (obstacles, helps) = self.obstacles(nodes);
-        let remedy = match helps {
-            Helps::LessLag => {
+    /// Each replica's obstacle, and the remedy.
+    fn with_remedy(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
+        let (obstacles, best_remedy) = self.obstacles(nodes);
+        let remedy = match best_remedy {
+            Remedy::LessLag => {
                 "wait until atomix_non_replicated_entries falls, or raise replicationLagThreshold"
             }
-            Helps::Time => "wait until it takes entries from the leader, then ask again",
-            Helps::Repair => "start it or restore its connection, then ask again",
+            Remedy::Time => "wait until it takes entries from the leader, then ask again",
+            Remedy::Repair => "start it or restore its connection, then ask again",
         };
         format!("{obstacles}; {remedy}")
     }
 
-    /// What stands in the way of each replica, and what helps most.
-    fn obstacles(&self, nodes: impl IntoIterator<Item = NodeId>) -> (String, Helps) {
-        let lag_bytes_max = self.court.request.replication_lag_bytes_max;
-        let mut said = Vec::new();
-        let mut helps = Helps::Repair;
+    /// Each replica's obstacle, and the easiest remedy.
+    fn obstacles(&self, nodes: impl IntoIterator<Item = NodeId>) -> (String, Remedy) {
+        let lag_bytes_max = self.evaluator.request.replication_lag_bytes_max;
+        let mut text = Vec::new();
+        let mut best_remedy = Remedy::Repair;
         for node in nodes.into_iter().collect::<BTreeSet<_>>() {
-            let Some(replica) = self.standing.partition.replicas.iter().find(|r| r.node == node) else {
+            let Some(replica) = self.constraints.partition.replicas.iter().find(|r| r.node == node) else {
                 continue;
             };
             let lag = (replica.lag_entries, replica.lag_bytes);
-            let (what, best) = match obstacle(replica, self.court.brokers, lag_bytes_max) {
+            let (what, best) = match obstacle(replica, self.evaluator.brokers, lag_bytes_max) {
                 None => continue,
-                Some(Obstacle::Unreachable) => ("does not answer".to_owned(), Helps::Repair),
-                Some(Obstacle::Drained) => ("is drained".to_owned(), Helps::Repair),
+                Some(Obstacle::Unreachable) => ("is unreachable".to_owned(), Remedy::Repair),
+                Some(Obstacle::Drained) => ("is drained".to_owned(), Remedy::Repair),
                 Some(Obstacle::NotReplicating) => {
-                    ("has not answered this leader yet".to_owned(), Helps::Time)
+                    ("has not responded to this leader yet".to_owned(), Remedy::Time)
                 }
                 Some(Obstacle::Lag) => {
-                    (format!("lacks {} (at most {lag_bytes_max})", lacks(lag)), Helps::LessLag)
+                    (format!("lags by {} (at most {lag_bytes_max})", lag_text(lag)), Remedy::LessLag)
                 }
             };
-            helps = helps.max(best);
-            said.push(format!("broker {node} (priority {}) {what}", replica.priority));
+            best_remedy = best_remedy.max(best);
+            text.push(format!("broker {node} (priority {}) {what}", replica.priority));
         }
-        (said.join(", "), helps)
+        (text.join(", "), best_remedy)
     }
 }
 
-/// What would enable a replica to lead. The later ones are easier.
+/// What would make a replica eligible. Later variants are easier.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Helps {
+enum Remedy {
     Repair,
     Time,
     LessLag,
 }
 
-fn lacks(lag: (Option<u64>, Option<u64>)) -> String {
+fn lag_text(lag: (Option<u64>, Option<u64>)) -> String {
     match lag {
         (Some(0), None | Some(0)) => "nothing".to_owned(),
         (Some(entries), Some(bytes)) => format!("{entries} entries, {bytes} bytes"),

@@ -1,5 +1,5 @@
-//! Names a plan by what it depends on and what it decides, so that a run can be refused if the cluster is no
-//! longer the one that the dry run showed.
+//! Hashes a plan's inputs and decisions, so that a run can be refused if the cluster has changed since the
+//! dry run.
 //!
 //! Included are the request; pause; brokers with health and drain; partitions with leader, term and replicas;
 //! for each replica its priority, and whether and why it cannot take over; and every decision with its
@@ -9,16 +9,16 @@
 use xxhash_rust::xxh3::Xxh3;
 
 use super::cluster_view::ClusterView;
+use super::constraints::{Brokers, Constraints, Obstacle, obstacle};
 use super::decisions::{Decision, PartitionDecision};
 use super::plan_request::{PlanRequest, Policy};
-use super::standing::{Brokers, Obstacle, Standing, obstacle};
 
 /// Returns 16 hexadecimal digits.
 pub(super) fn fingerprint(
     cluster: &ClusterView,
     request: &PlanRequest,
     brokers: &Brokers,
-    standings: &[Standing<'_>],
+    all_constraints: &[Constraints<'_>],
     decisions: &[PartitionDecision],
 ) -> String {
     let mut hash = Fields(Xxh3::new());
@@ -29,9 +29,9 @@ pub(super) fn fingerprint(
         hash.number(broker.node.0);
         hash.number(u64::from(broker.healthy) << 1 | u64::from(broker.drained));
     }
-    hash.count(standings.len());
-    for (standing, decision) in standings.iter().zip(decisions) {
-        hash.standing(standing, brokers, request);
+    hash.count(all_constraints.len());
+    for (constraints, decision) in all_constraints.iter().zip(decisions) {
+        hash.constraints(constraints, brokers, request);
         hash.decision(decision);
     }
     format!("{:016x}", hash.0.digest())
@@ -73,8 +73,8 @@ impl Fields {
         }
     }
 
-    fn standing(&mut self, standing: &Standing<'_>, brokers: &Brokers, request: &PlanRequest) {
-        let partition = standing.partition;
+    fn constraints(&mut self, constraints: &Constraints<'_>, brokers: &Brokers, request: &PlanRequest) {
+        let partition = constraints.partition;
         self.number(u64::from(partition.id.0));
         self.optional(partition.leader.map(|node| node.0));
         self.number(partition.term);

@@ -1,43 +1,48 @@
 //! The rebalance planner: who should lead which partition, and which transfers achieve that. Pure.
 //!
-//! [`plan`] serves every caller: manual and automatic rebalances, drains, and Cisco ESC's ownership
-//! rebalance. A plan is made in steps: `standing` says who could take over each partition and which ones must
-//! not be touched, `placement` gives each a leader according to the [`Policy`], `verdict` and `explanation`
-//! say what that means for each and why, and `fingerprint` names the whole.
+//! [`plan`] serves manual and automatic rebalances, drains, and Cisco ESC's ownership rebalance. It works in
+//! stages. `constraints` finds each partition's eligible replicas, and the partitions that must not move.
+//! `placement` assigns leaders according to the [`Policy`]. `evaluator` and `explanation` turn that into
+//! decisions with reasons, and `fingerprint` hashes the result.
 //!
-//! What is true of every plan:
+//! # Adding a policy
+//!
+//! Add a variant to [`Policy`], and its costs to `placement`. The compiler then points at the other matches: the
+//! reasons in `evaluator`, the number in `fingerprint`, and the conversions from and to the HTTP API's enums. Add a
+//! script to `testdata/planner`, and the policy to the property tests in `tests/planner`.
+//!
+//! # Guarantees
+//!
 //! - A move goes to a replica that is reachable and within the lag limit, on a healthy broker that is not
 //!   drained.
 //! - A drained broker keeps a leadership only if nobody can take it over or the request left it out.
 //! - No broker is given more leaderships than the cap, except to drain another.
-//! - What moves to even out counts or records goes to its target or stays: any other broker would make them
-//!   uneven.
-//! - If the plan is made again after every move was carried out, nothing is left to move. The current leaders
-//!   matter only to save moves, so plans cannot chase each other: without a change of topology, at most one
-//!   plan moves anything. The exception is a partition that went to the next best because its leader had
-//!   recently asked the best in vain: it moves once more. All the while the best should lead, unless the
-//!   partition had to leave a drained broker.
+//! - A move that evens out counts or records has no alternative targets: any other would leave them uneven.
+//! - After a plan is executed, the next one is empty. Current leaders matter only to save moves, so plans
+//!   cannot oscillate. The exception is a partition that went to the next best replica because the best had a
+//!   penalty: it moves once more. The best stays the desired leader throughout, unless the partition had to
+//!   leave a drained broker.
 
 mod assignment;
 mod cluster_view;
+mod constraints;
 mod decisions;
+mod evaluator;
 mod explanation;
 mod fingerprint;
 mod placement;
 mod plan_request;
 mod records;
-mod standing;
-mod verdict;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 pub use cluster_view::{BrokerState, ClusterView, PartitionState, ReplicaState};
-pub use decisions::{BrokerLoad, Decision, Hindrance, PartitionDecision, Plan, Reason, Transfer};
+use constraints::{Brokers, Constraints};
+pub use decisions::{Blocker, BrokerLoad, Decision, PartitionDecision, Plan, Reason, Transfer};
+use evaluator::{Evaluator, Loads};
 use evenkeel_protocol::NodeId;
 pub use plan_request::{PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX};
-use standing::{Brokers, Standing};
-use verdict::{Court, Loads};
 
 /// Decides what to do with every partition. The same arguments give the same plan, in whatever order brokers,
 /// partitions and replicas are listed.
@@ -46,16 +51,16 @@ pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
     let brokers = Brokers::new(cluster);
     let mut partitions: Vec<&PartitionState> = cluster.partitions.iter().collect();
     partitions.sort_by_key(|partition| partition.id);
-    let standings: Vec<Standing<'_>> =
-        partitions.into_iter().map(|partition| Standing::new(partition, &brokers, request)).collect();
+    let all_constraints: Vec<Constraints<'_>> =
+        partitions.into_iter().map(|partition| Constraints::new(partition, &brokers, request)).collect();
 
-    let now: Vec<Option<usize>> = standings.iter().map(|standing| standing.leader).collect();
-    let before = Loads::of(&standings, &now, brokers.len());
+    let now: Vec<Option<usize>> = all_constraints.iter().map(|constraints| constraints.leader).collect();
+    let before = Loads::of(&all_constraints, &now, brokers.len());
     let records_optimal = records_optimal(&before, &brokers);
-    let placement = placement::place(&standings, &brokers, request, records_optimal);
-    let after = Loads::of(&standings, &placement.goal, brokers.len());
+    let placement = placement::place(&all_constraints, &brokers, request, records_optimal);
+    let after = Loads::of(&all_constraints, &placement.goal, brokers.len());
 
-    let court = Court {
+    let evaluator = Evaluator {
         brokers: &brokers,
         request,
         placement: &placement,
@@ -64,24 +69,25 @@ pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
         records_optimal,
         paused: cluster.paused,
     };
-    let (mut room, mut hoped) = (court.room(), after.clone());
-    let decisions: Vec<PartitionDecision> = standings
+    let (mut headroom, mut projected) = (evaluator.headroom(), after.clone());
+    let decisions: Vec<PartitionDecision> = all_constraints
         .iter()
         .enumerate()
-        .map(|(i, standing)| court.decide(i, standing, &mut room, &mut hoped))
+        .map(|(i, constraints)| evaluator.decide(i, constraints, &mut headroom, &mut projected))
         .collect();
-    let fingerprint = fingerprint::fingerprint(cluster, request, &brokers, &standings, &decisions);
-    let reached: Vec<Option<usize>> = standings
+    let fingerprint = fingerprint::fingerprint(cluster, request, &brokers, &all_constraints, &decisions);
+    let reached: Vec<Option<usize>> = all_constraints
         .iter()
         .zip(&decisions)
-        .map(|(standing, decided)| match &decided.decision {
+        .map(|(constraints, decided)| match &decided.decision {
             Decision::Move { to, .. } => brokers.find(*to),
-            Decision::Stay | Decision::Skip => standing.leader,
+            Decision::Stay | Decision::Skip => constraints.leader,
         })
         .collect();
-    let after = Loads::of(&standings, &reached, brokers.len());
-    let brokers = broker_loads(&brokers, &standings, &reached, &before, &after);
+    let after = Loads::of(&all_constraints, &reached, brokers.len());
+    let brokers = broker_loads(&brokers, &all_constraints, &reached, &before, &after);
     let transfers = spread_out(decisions.iter().filter_map(transfer));
+    debug_assert!(!cluster.paused || transfers.is_empty(), "nothing moves during a pause");
     Plan { decisions, transfers, brokers, records_optimal, fingerprint }
 }
 
@@ -94,8 +100,8 @@ fn transfer(decision: &PartitionDecision) -> Option<Transfer> {
     }
 }
 
-/// The order in which to carry out the moves. Neighbours in it share neither source nor target where that can
-/// be avoided, so that transfers under way at the same time load different brokers.
+/// Orders the moves. Where possible, neighbours share neither source nor target, so that concurrent transfers
+/// load different brokers.
 fn spread_out(moves: impl Iterator<Item = Transfer>) -> Vec<Transfer> {
     let mut left: BTreeMap<(NodeId, NodeId), VecDeque<Transfer>> = BTreeMap::new();
     for transfer in moves {
@@ -120,15 +126,15 @@ fn records_optimal(before: &Loads, brokers: &Brokers) -> u64 {
 
 fn broker_loads(
     brokers: &Brokers,
-    standings: &[Standing<'_>],
+    all_constraints: &[Constraints<'_>],
     reached: &[Option<usize>],
     before: &Loads,
     after: &Loads,
 ) -> Vec<BrokerLoad> {
     let mut requested = vec![0_u64; brokers.len()];
-    for (standing, to) in standings.iter().zip(reached) {
-        if let Some(from) = standing.leader.filter(|_| standing.leader != *to) {
-            requested[from] = requested[from].saturating_add(standing.partition.records);
+    for (constraints, to) in all_constraints.iter().zip(reached) {
+        if let Some(from) = constraints.leader.filter(|_| constraints.leader != *to) {
+            requested[from] = requested[from].saturating_add(constraints.partition.records);
         }
     }
     let load = |(i, broker): (usize, &BrokerState)| BrokerLoad {

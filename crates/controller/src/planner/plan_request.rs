@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Most bytes by which a new leader may lag, unless the request says otherwise.
 pub const REPLICATION_LAG_BYTES_MAX: u64 = 8 << 20;
 
-/// Who should lead.
+/// Which brokers should lead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Policy {
@@ -21,10 +21,10 @@ pub enum Policy {
     Records,
 }
 
-/// A request for a plan. The default is a rebalance to the primaries.
+/// A request for a plan. The default moves leaders to the preferred replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRequest {
-    /// Who should lead.
+    /// Which brokers should lead.
     pub policy: Policy,
     /// Most bytes by which a new leader may lag.
     pub replication_lag_bytes_max: u64,

@@ -6,11 +6,11 @@
 //!    Among partitions of about the same weight it takes one whose best replica is there: priorities are laid
 //!    out so that a broker that fails leaves as much to each of the others, and this keeps that roughly true;
 //! 2. a chain: a partition to a neighbour, which passes on another one of about that size, and so on;
-//! 3. a swap of a larger partition for a smaller one, if that relieves the giver by more than 5 % of the
+//! 3. a swap of a larger partition for a smaller one, if that relieves the source by more than 5 % of the
 //!    optimal count.
 //!
-//! A step counts only if the giver owns less afterwards, and every other broker that it touched owns less
-//! than the giver did, by more than the tolerance. So the loads, sorted from the largest, fall with every
+//! A step counts only if the source owns less afterwards, and every other broker that it touched owns less
+//! than the source did, by more than the tolerance. So the loads, sorted from the largest, fall with every
 //! step: the search ends, and where it ends a second plan finds nothing to do.
 //!
 //! **Bound.** At the end, no broker above the optimal count and the tolerance has a partition of w records
@@ -21,7 +21,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::standing::{Freedom, Standing};
+use super::constraints::{Constraints, Mobility};
 
 /// Unevenness that is not worth a transfer, as a divisor of the optimal count: 1 %, and nothing below 100
 /// records.
@@ -38,20 +38,20 @@ pub(super) fn tolerance(records_optimal: u64) -> u64 {
 
 /// Changes `goal` for free partitions so that no broker owns more than it has to.
 pub(super) fn even_out(
-    standings: &[Standing<'_>],
+    all_constraints: &[Constraints<'_>],
     brokers: usize,
     goal: &mut [Option<usize>],
     records_optimal: u64,
     cap: u64,
 ) {
-    let mut search = Search::new(standings, brokers, goal, records_optimal, cap);
-    let mut steps_left = STEPS_PER_PARTITION_MAX * standings.len();
+    let mut search = Search::new(all_constraints, brokers, goal, records_optimal, cap);
+    let mut steps_left = STEPS_PER_PARTITION_MAX * all_constraints.len();
     loop {
-        let mut givers: Vec<usize> = (0..brokers).filter(|broker| search.must_give(*broker)).collect();
-        givers.sort_by_key(|broker| (std::cmp::Reverse(search.owned[*broker]), *broker));
+        let mut sources: Vec<usize> = (0..brokers).filter(|broker| search.is_overloaded(*broker)).collect();
+        sources.sort_by_key(|broker| (std::cmp::Reverse(search.owned[*broker]), *broker));
         let mut improved = false;
-        for giver in givers {
-            while steps_left > 0 && search.relieve(giver) {
+        for source in sources {
+            while steps_left > 0 && search.relieve(source) {
                 steps_left -= 1;
                 improved = true;
             }
@@ -68,15 +68,15 @@ pub(super) fn even_out(
 struct Search {
     brokers: usize,
     weights: Vec<u64>,
-    seats: Vec<Vec<usize>>,
+    candidates: Vec<Vec<usize>>,
     goal: Vec<Option<usize>>,
     owned: Vec<u64>,
     leaders: Vec<u64>,
-    /// At `from * brokers + to`: partitions that could be handed over, by weight. Among equals, those that
+    /// At `from * brokers + to`: partitions that could move, by weight. Among equals, those that
     /// are moving already come last.
     arcs: Vec<BTreeSet<(u64, bool, usize)>>,
-    /// Of these, the partitions whose best seat is the one to which they would go.
-    homeward: Vec<BTreeSet<(u64, usize)>>,
+    /// Of these, the partitions whose best candidate is the one to which they would go.
+    to_preferred: Vec<BTreeSet<(u64, usize)>>,
     leaders_now: Vec<Option<usize>>,
     optimal: u64,
     tolerance: u64,
@@ -84,27 +84,30 @@ struct Search {
 }
 
 /// A partition and where it goes.
-type Handover = (usize, usize);
+type Move = (usize, usize);
 
 impl Search {
     fn new(
-        standings: &[Standing<'_>],
+        all_constraints: &[Constraints<'_>],
         brokers: usize,
         goal: &[Option<usize>],
         optimal: u64,
         cap: u64,
     ) -> Self {
-        let free = |standing: &Standing<'_>| standing.freedom == Freedom::Free;
+        let free = |constraints: &Constraints<'_>| constraints.mobility == Mobility::Free;
         let mut search = Self {
             brokers,
-            weights: standings.iter().map(|standing| standing.partition.records).collect(),
-            seats: standings.iter().map(|s| if free(s) { s.seats() } else { Vec::new() }).collect(),
+            weights: all_constraints.iter().map(|constraints| constraints.partition.records).collect(),
+            candidates: all_constraints
+                .iter()
+                .map(|s| if free(s) { s.candidates() } else { Vec::new() })
+                .collect(),
             goal: goal.to_vec(),
-            leaders_now: standings.iter().map(|standing| standing.leader).collect(),
+            leaders_now: all_constraints.iter().map(|constraints| constraints.leader).collect(),
             owned: vec![0; brokers],
             leaders: vec![0; brokers],
             arcs: vec![BTreeSet::new(); brokers * brokers],
-            homeward: vec![BTreeSet::new(); brokers * brokers],
+            to_preferred: vec![BTreeSet::new(); brokers * brokers],
             optimal,
             tolerance: tolerance(optimal),
             cap,
@@ -117,16 +120,16 @@ impl Search {
         search
     }
 
-    fn must_give(&self, broker: usize) -> bool {
+    fn is_overloaded(&self, broker: usize) -> bool {
         self.owned[broker] > self.optimal.saturating_add(self.tolerance)
     }
 
     /// Takes one step that relieves the broker, if there is one.
-    fn relieve(&mut self, giver: usize) -> bool {
-        if self.owned[giver] <= self.optimal.saturating_add(self.tolerance / 2) {
+    fn relieve(&mut self, source: usize) -> bool {
+        if self.owned[source] <= self.optimal.saturating_add(self.tolerance / 2) {
             return false;
         }
-        let step = self.direct(giver).or_else(|| self.chain(giver)).or_else(|| self.swap(giver));
+        let step = self.direct(source).or_else(|| self.chain(source)).or_else(|| self.swap(source));
         let Some(step) = step else { return false };
         for (partition, to) in step {
             self.leave(partition);
@@ -135,7 +138,7 @@ impl Search {
         true
     }
 
-    fn has_room(&self, broker: usize) -> bool {
+    fn has_headroom(&self, broker: usize) -> bool {
         self.leaders[broker] < self.cap
     }
 
@@ -145,81 +148,94 @@ impl Search {
         self.leaders[broker] <= self.cap
     }
 
-    /// Whether a broker that owns this much afterwards is clearly better off than the giver was.
-    fn better(&self, owned: u64, giver: usize) -> bool {
-        owned.saturating_add(self.tolerance) < self.owned[giver]
+    /// Whether a broker that owns this much afterwards is clearly better off than the source was.
+    fn better(&self, owned: u64, source: usize) -> bool {
+        owned.saturating_add(self.tolerance) < self.owned[source]
     }
 
-    fn direct(&self, giver: usize) -> Option<Vec<Handover>> {
-        let mut takers: Vec<usize> = (0..self.brokers).filter(|taker| self.has_room(*taker)).collect();
-        takers.sort_by_key(|taker| (self.owned[*taker], *taker));
-        takers.into_iter().find_map(|taker| {
-            let deficit = self.optimal.saturating_sub(self.owned[taker]);
-            let wish = deficit.min(self.owned[giver] - self.optimal);
+    fn direct(&self, source: usize) -> Option<Vec<Move>> {
+        let mut targets: Vec<usize> = (0..self.brokers).filter(|target| self.has_headroom(*target)).collect();
+        targets.sort_by_key(|target| (self.owned[*target], *target));
+        targets.into_iter().find_map(|target| {
+            let deficit = self.optimal.saturating_sub(self.owned[target]);
+            let target_weight = deficit.min(self.owned[source] - self.optimal);
             let fits =
-                |(weight, _): &(u64, usize)| self.better(self.owned[taker].saturating_add(*weight), giver);
+                |(weight, _): &(u64, usize)| self.better(self.owned[target].saturating_add(*weight), source);
             // Whether there is a step depends on weights alone, so that a second plan finds none either.
-            let best = self.about(giver, taker, wish, true).filter(fits)?;
-            let (_, partition) = self.going_home(giver, taker, wish, best).filter(fits).unwrap_or(best);
-            Some(vec![(partition, taker)])
+            let best = self.about(source, target, target_weight, true).filter(fits)?;
+            let (_, partition) =
+                self.toward_preferred(source, target, target_weight, best).filter(fits).unwrap_or(best);
+            Some(vec![(partition, target)])
         })
     }
 
-    /// A partition that weighs about as much as the best match for the wish, and whose best replica is where
+    /// A partition that weighs about as much as the best match for `target_weight`, and whose best replica is where
     /// it would go. `None` if the best match is moving already.
-    fn going_home(&self, from: usize, to: usize, wish: u64, best: (u64, usize)) -> Option<(u64, usize)> {
+    fn toward_preferred(
+        &self,
+        from: usize,
+        to: usize,
+        target_weight: u64,
+        best: (u64, usize),
+    ) -> Option<(u64, usize)> {
         let (weight, partition) = best;
         let least = weight.saturating_sub(self.tolerance).max(1);
-        let most = weight.max(wish.saturating_add(self.tolerance));
-        let mut alike = self.homeward[from * self.brokers + to].range((least, 0)..=(most, usize::MAX));
+        let most = weight.max(target_weight.saturating_add(self.tolerance));
+        let mut alike = self.to_preferred[from * self.brokers + to].range((least, 0)..=(most, usize::MAX));
         alike.next_back().copied().filter(|_| self.leaders_now[partition] == Some(from))
     }
 
     /// A partition on the arc of about the desired weight: the heaviest up to it, or otherwise the lightest
     /// above it. Partitions that move anyway are taken first; empty ones change nothing, so they are left
     /// out.
-    fn about(&self, from: usize, to: usize, wish: u64, up_to_first: bool) -> Option<(u64, usize)> {
+    fn about(&self, from: usize, to: usize, target_weight: u64, up_to_first: bool) -> Option<(u64, usize)> {
         let arc = &self.arcs[from * self.brokers + to];
         let last_of = |weight: u64| arc.range(..=(weight, true, usize::MAX)).next_back();
-        let wish = wish.max(1);
-        let up_to = last_of(wish).filter(|(weight, ..)| *weight > 0);
-        let above =
-            arc.range((wish.saturating_add(1), false, 0)..).next().and_then(|(weight, ..)| last_of(*weight));
+        let target_weight = target_weight.max(1);
+        let up_to = last_of(target_weight).filter(|(weight, ..)| *weight > 0);
+        let above = arc
+            .range((target_weight.saturating_add(1), false, 0)..)
+            .next()
+            .and_then(|(weight, ..)| last_of(*weight));
         let chosen = match (up_to, above) {
-            (Some(up_to), Some(above)) if !up_to_first && above.0 - wish < wish - up_to.0 => above,
+            (Some(up_to), Some(above))
+                if !up_to_first && above.0 - target_weight < target_weight - up_to.0 =>
+            {
+                above
+            }
             (Some(up_to), _) => up_to,
             (None, above) => above?,
         };
         Some((chosen.0, chosen.2))
     }
 
-    /// Searches the brokers breadth first from the giver. Each passes on a partition of about the weight that
+    /// Searches the brokers breadth first from the source. Each passes on a partition of about the weight that
     /// it got.
-    fn chain(&self, giver: usize) -> Option<Vec<Handover>> {
+    fn chain(&self, source: usize) -> Option<Vec<Move>> {
         // How each broker was reached: from which broker, with which partition, of what weight.
         let mut reached: Vec<Option<(usize, usize, u64)>> = vec![None; self.brokers];
         let mut queue = VecDeque::new();
-        let excess = self.owned[giver] - self.optimal;
+        let excess = self.owned[source] - self.optimal;
         for (next, first) in reached.iter_mut().enumerate().filter(|(next, _)| self.may_exchange(*next)) {
-            if let Some((weight, partition)) = self.about(giver, next, excess, true) {
-                *first = Some((giver, partition, weight));
+            if let Some((weight, partition)) = self.about(source, next, excess, true) {
+                *first = Some((source, partition, weight));
                 queue.push_back(next);
             }
         }
         while let Some(broker) = queue.pop_front() {
             let Some((_, _, got)) = reached[broker] else { continue };
-            for next in (0..self.brokers).filter(|next| *next != giver) {
+            for next in (0..self.brokers).filter(|next| *next != source) {
                 if reached[next].is_some() {
                     continue;
                 }
                 let Some((weight, partition)) = self.about(broker, next, got, false) else { continue };
                 let keeps = (self.owned[broker].saturating_add(got)).saturating_sub(weight);
-                if !self.better(keeps, giver) {
+                if !self.better(keeps, source) {
                     continue;
                 }
                 reached[next] = Some((broker, partition, weight));
-                if self.has_room(next) && self.better(self.owned[next].saturating_add(weight), giver) {
-                    return Some(Self::path(&reached, giver, next));
+                if self.has_headroom(next) && self.better(self.owned[next].saturating_add(weight), source) {
+                    return Some(Self::path(&reached, source, next));
                 }
                 if self.may_exchange(next) {
                     queue.push_back(next);
@@ -229,10 +245,10 @@ impl Search {
         None
     }
 
-    fn path(reached: &[Option<(usize, usize, u64)>], giver: usize, last: usize) -> Vec<Handover> {
+    fn path(reached: &[Option<(usize, usize, u64)>], source: usize, last: usize) -> Vec<Move> {
         let mut path = Vec::new();
         let mut at = last;
-        while let Some((from, partition, _)) = reached[at].filter(|_| at != giver) {
+        while let Some((from, partition, _)) = reached[at].filter(|_| at != source) {
             path.push((partition, at));
             at = from;
         }
@@ -240,27 +256,27 @@ impl Search {
     }
 
     /// The swap after which the larger of the two loads is smallest.
-    fn swap(&self, giver: usize) -> Option<Vec<Handover>> {
-        if !self.may_exchange(giver) {
+    fn swap(&self, source: usize) -> Option<Vec<Move>> {
+        if !self.may_exchange(source) {
             return None;
         }
-        let mut best: Option<(u64, Vec<Handover>)> = None;
+        let mut best: Option<(u64, Vec<Move>)> = None;
         for other in 0..self.brokers {
-            if self.owned[other] >= self.owned[giver] || !self.may_exchange(other) {
+            if self.owned[other] >= self.owned[source] || !self.may_exchange(other) {
                 continue;
             }
-            let half_gap = (self.owned[giver] - self.owned[other]) / 2;
-            for (given, _, partition) in &self.arcs[giver * self.brokers + other] {
-                let wish = given.saturating_sub(half_gap);
-                let Some((taken, back)) = self.about(other, giver, wish, false) else { continue };
+            let half_gap = (self.owned[source] - self.owned[other]) / 2;
+            for (given, _, partition) in &self.arcs[source * self.brokers + other] {
+                let target_weight = given.saturating_sub(half_gap);
+                let Some((taken, back)) = self.about(other, source, target_weight, false) else { continue };
                 if taken >= *given {
                     continue;
                 }
                 let differs = given - taken;
-                let larger = (self.owned[giver] - differs).max(self.owned[other].saturating_add(differs));
+                let larger = (self.owned[source] - differs).max(self.owned[other].saturating_add(differs));
                 let beats = best.as_ref().is_none_or(|(least, _)| larger < *least);
-                if beats && larger.saturating_add(self.optimal / SWAP_DIVISOR) < self.owned[giver] {
-                    best = Some((larger, vec![(*partition, other), (back, giver)]));
+                if beats && larger.saturating_add(self.optimal / SWAP_DIVISOR) < self.owned[source] {
+                    best = Some((larger, vec![(*partition, other), (back, source)]));
                 }
             }
         }
@@ -273,11 +289,11 @@ impl Search {
         self.goal[partition] = Some(broker);
         self.owned[broker] = self.owned[broker].saturating_add(weight);
         self.leaders[broker] += 1;
-        for (rank, to) in self.seats[partition].iter().enumerate().filter(|(_, to)| **to != broker) {
+        for (rank, to) in self.candidates[partition].iter().enumerate().filter(|(_, to)| **to != broker) {
             let arc = broker * self.brokers + to;
             self.arcs[arc].insert((weight, moves, partition));
             if rank == 0 {
-                self.homeward[arc].insert((weight, partition));
+                self.to_preferred[arc].insert((weight, partition));
             }
         }
     }
@@ -288,10 +304,10 @@ impl Search {
         let moves = self.leaders_now[partition] != Some(broker);
         self.owned[broker] = self.owned[broker].saturating_sub(weight);
         self.leaders[broker] -= 1;
-        for to in self.seats[partition].iter().filter(|to| **to != broker) {
+        for to in self.candidates[partition].iter().filter(|to| **to != broker) {
             let arc = broker * self.brokers + to;
             self.arcs[arc].remove(&(weight, moves, partition));
-            self.homeward[arc].remove(&(weight, partition));
+            self.to_preferred[arc].remove(&(weight, partition));
         }
     }
 }

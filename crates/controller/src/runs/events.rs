@@ -6,31 +6,33 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_api::rebalance as api;
 use futures::Stream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::model::{Run, Transition};
+use super::response;
 use super::store::RunStore;
-use crate::runs::model::{PartitionRunJson, Run, RunJson, Transition, partition_of_run};
 use crate::system_store::SystemStoreError;
 
 /// Most streams open at once: each of them reads the system group.
-pub const STREAMS_MAX: usize = 64;
-/// How often a stream looks for news.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// A stream that cannot read the run for this long ends, and its client asks again.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
+const STREAMS_MAX: usize = 64;
+/// How often a stream polls the journal.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A stream that cannot read the run for this long ends, and its client reconnects.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An event of a run.
 #[derive(Clone, Debug)]
 pub enum RunEvent {
     /// The whole run when the stream begins. Always the first event.
-    Snapshot(RunJson),
+    Snapshot(api::Run),
     /// A partition whose state has changed.
-    Partition(PartitionRunJson),
+    Partition(api::RunPartition),
     /// The whole run at its end. Always the last event.
-    Finished(RunJson),
+    Finished(api::Run),
 }
 
 /// Finds runs, and limits the streams that follow them. Cheap to clone.
@@ -53,7 +55,7 @@ pub enum NoEvents {
 }
 
 impl RunEvents {
-    pub fn new(runs: RunStore, stopping: CancellationToken) -> Self {
+    pub(super) fn new(runs: RunStore, stopping: CancellationToken) -> Self {
         Self { runs, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stopping }
     }
 
@@ -61,34 +63,35 @@ impl RunEvents {
     pub async fn follow(&self, id: u64) -> Result<impl Stream<Item = RunEvent> + use<>, NoEvents> {
         let Ok(permit) = Arc::clone(&self.streams).try_acquire_owned() else { return Err(NoEvents::TooMany) };
         let active = self.runs.active().await?.map(|active| active.value);
-        let (run, next) = self.runs.load_with_journal(id).await?.ok_or(NoEvents::Unknown(id))?;
-        let mut follower = Follower {
+        let (mut run, next) = self.runs.load_with_journal(id).await?.ok_or(NoEvents::Unknown(id))?;
+        run.head.merge_active(active.as_ref());
+        let mut stream = EventStream {
             runs: self.runs.clone(),
-            run: run.under_way_as(active.as_ref()),
+            run,
             next,
-            waiting: VecDeque::new(),
+            queue: VecDeque::new(),
             finished: false,
             stopping: self.stopping.clone(),
             _permit: permit,
         };
-        follower.waiting.push_back(RunEvent::Snapshot(RunJson::of(&follower.run)));
-        follower.finished = follower.tell_finished();
-        Ok(follower.events())
+        stream.queue.push_back(RunEvent::Snapshot(response::run(&stream.run)));
+        stream.finished = stream.queue_finished();
+        Ok(stream.events())
     }
 }
 
-struct Follower {
+struct EventStream {
     runs: RunStore,
     run: Run,
     /// The journal from this beat on is not in `run` yet.
     next: u64,
-    waiting: VecDeque<RunEvent>,
+    queue: VecDeque<RunEvent>,
     finished: bool,
     stopping: CancellationToken,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Follower {
+impl EventStream {
     fn events(self) -> impl Stream<Item = RunEvent> {
         futures::stream::unfold(self, |mut this| async move { Some((this.next_event().await?, this)) })
     }
@@ -96,7 +99,7 @@ impl Follower {
     async fn next_event(&mut self) -> Option<RunEvent> {
         let mut read_at = Instant::now();
         loop {
-            if let Some(event) = self.waiting.pop_front() {
+            if let Some(event) = self.queue.pop_front() {
                 return Some(event);
             }
             if self.finished {
@@ -104,12 +107,15 @@ impl Follower {
             }
             tokio::select! {
                 () = self.stopping.cancelled() => return None,
-                () = sleep(LOOK_INTERVAL) => {}
+                () = sleep(POLL_INTERVAL) => {}
             }
-            match self.look().await {
+            match self.poll().await {
                 Ok(()) => read_at = Instant::now(),
-                Err(error) if read_at.elapsed() >= GIVE_UP_AFTER => {
-                    tracing::warn!(run = self.run.head.id, "events of a rebalance end early: {error}");
+                Err(error) if read_at.elapsed() >= READ_TIMEOUT => {
+                    tracing::warn!(
+                        run = self.run.head.id,
+                        "ending a stream of rebalance events early: {error}"
+                    );
                     return None;
                 }
                 Err(_) => {}
@@ -117,34 +123,34 @@ impl Follower {
         }
     }
 
-    async fn look(&mut self) -> Result<(), SystemStoreError> {
+    async fn poll(&mut self) -> Result<(), SystemStoreError> {
         let id = self.run.head.id;
         // Read the head first: if the run has finished by then, its journal is complete.
         let head = self.runs.head(id).await?;
         let part = self.runs.journal(id, self.next).await?;
         self.next = part.next;
         for transition in part.transitions {
-            let is_news = !matches!(transition, Transition::Next(_));
-            let partition = self.run.take(transition);
-            if let Some(shown) = partition_of_run(&self.run, partition).filter(|_| is_news) {
-                self.waiting.push_back(RunEvent::Partition(shown));
+            let is_visible = !matches!(transition, Transition::Next(_));
+            let partition = self.run.apply(transition);
+            if let Some(changed) = response::partition(&self.run, partition).filter(|_| is_visible) {
+                self.queue.push_back(RunEvent::Partition(changed));
             }
         }
         match head {
             Some(head) => {
                 self.run.head = head;
-                self.finished = self.tell_finished();
+                self.finished = self.queue_finished();
             }
-            // The run has been forgotten.
+            // The run has been pruned.
             None => self.finished = true,
         }
         Ok(())
     }
 
-    fn tell_finished(&mut self) -> bool {
+    fn queue_finished(&mut self) -> bool {
         let finished = self.run.head.finished_at.is_some();
         if finished {
-            self.waiting.push_back(RunEvent::Finished(RunJson::of(&self.run)));
+            self.queue.push_back(RunEvent::Finished(response::run(&self.run)));
         }
         finished
     }

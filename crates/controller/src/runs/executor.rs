@@ -1,14 +1,11 @@
-//! Carries out a run: hands over its partitions, each in its turn.
+//! Executes a run: journals each partition's step, runs it, and stores the result.
 //!
-//! Partitions come last if the plan had to leave them open, or if they have lost their leader by their turn,
-//! mostly because a broker has just died or come back. If nobody leads a partition, an election may be under
-//! way, and the run waits for that as long as the request allows. A target that cannot be reached, or that
-//! its leader does not hear, may recover in a moment. Each of these partitions is planned again as soon as
-//! that is possible.
+//! Some partitions are deferred until the others are done: those that the plan had to leave open, and those whose
+//! step is stale by its turn. The usual cause is a broker that has just died or returned. The executor plans them
+//! again until the obstacle is gone or has proved lasting, and waits for an election as long as the run allows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_cluster::topology::Topology;
@@ -16,265 +13,230 @@ use evenkeel_protocol::PartitionId;
 use futures::StreamExt;
 use futures::stream::iter;
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::settling::Settling;
+use super::debounce::Debouncer;
+use super::journal::{Journal, OwnershipLost};
+use super::limiter::Limiter;
+use super::model::{Run, RunResult, Transition};
+use super::step_runner::StepRunner;
 use crate::cluster::Cluster;
 use crate::metric_definitions;
 use crate::planner::Reason;
-use crate::runs::journal::{Journal, Lost};
-use crate::runs::limiter::Turns;
-use crate::runs::model::{Asked, Run, Transition, outcome_of_plan};
-use crate::runs::plan::{Outcome, PlannedPartition, RunResult};
-use crate::steps::transfer_leader::{LEADER_SHOWN_TIMEOUT, Transfers, micros};
+use crate::steps::outcome::Outcome;
+use crate::steps::planned::PlannedPartition;
+use crate::steps::{Context, Sent, Step, TOPOLOGY_TIMEOUT};
 
-/// One in this many partitions may be without a leader for a moment, and at least one in any case.
-const PARTITIONS_PER_TRANSFER: u32 = 100;
-/// How many partitions are journalled as next before their turn comes. That way their turn need not wait for
-/// the journal, and one write holds many of them.
+/// How many partitions are journalled before their turn. They share one write, and their steps need not wait for it.
 const JOURNALLED_AHEAD: usize = 16;
+/// How often deferred partitions are planned again.
+const REPLAN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often to look at partitions that have yet to settle.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// A run that this gateway is carrying out.
-pub struct Execution<'a> {
+/// Executes a run that this gateway owns.
+pub(super) struct Executor<'a> {
+    /// As it was when this gateway became its owner.
     run: &'a Run,
-    /// When this gateway began with it.
     began: Instant,
     journal: &'a Journal,
     stopping: &'a CancellationToken,
-    transfers: Transfers,
-    at_once_max: u32,
+    steps: StepRunner,
     outcomes: Mutex<BTreeMap<PartitionId, Outcome>>,
-    /// Partitions that had no leader at their turn, or one about which the plan knew nothing. They wait until
-    /// the others are done with. `None` once nothing is put off any more.
-    put_off: Mutex<Option<Vec<PlannedPartition>>>,
+    /// Partitions whose step was stale at its turn. `None` once nothing is deferred any more.
+    stale: Mutex<Option<Vec<PlannedPartition>>>,
 }
 
-impl<'a> Execution<'a> {
-    /// `stopping` means that this gateway leaves the run to another one.
-    pub fn new(
+impl<'a> Executor<'a> {
+    /// Once `stopping` is cancelled, the executor releases the run to another gateway.
+    pub(super) fn new(
         run: &'a Run,
         journal: &'a Journal,
         cluster: Arc<dyn Cluster>,
         stopping: &'a CancellationToken,
     ) -> Self {
-        let settings = run.head.settings.clone();
-        let partitions_count = cluster.topology().borrow().partitions_count;
-        let at_once_max = at_once_max(settings.concurrent_max, partitions_count);
+        let settings = &run.head.settings;
+        let cx = Context::new(cluster, settings.clone(), run.frozen());
+        let limiter = Limiter::new(run.plan.len(), settings.concurrent_max);
         Self {
             run,
             began: Instant::now(),
             journal,
             stopping,
-            transfers: Transfers {
-                cluster,
-                settings,
-                journal: journal.clone(),
-                turns: Turns::new(run.plan.len(), at_once_max),
-                frozen_us: AtomicU64::new(micros(run.frozen())),
-                cancelled_by: OnceCell::new(),
-            },
-            at_once_max,
+            steps: StepRunner::new(cx, limiter, journal.clone()),
             outcomes: Mutex::default(),
-            put_off: Mutex::new(Some(Vec::new())),
+            stale: Mutex::new(Some(Vec::new())),
         }
     }
 
-    /// Returns how the run ended, and how many partitions took part. `None` if this gateway stops and leaves
-    /// it to another one.
-    pub async fn carry_out(self) -> Result<Option<(RunResult, usize)>, Lost> {
+    /// Returns the run's result, or `None` if this gateway is stopping and has released the run.
+    pub(super) async fn execute(self) -> Result<Option<RunResult>, OwnershipLost> {
         let run = self.run;
         let open = run.plan.iter().filter(|planned| run.outcome(planned.partition).is_none()).cloned();
-        let (unsettled, mut settled): (Vec<_>, Vec<_>) = open.partition(PlannedPartition::is_unsettled);
-        settled.sort_by_key(|planned| run.asked(planned.partition) == Asked::No);
-        self.hand_over(settled).await;
-        self.see_settled(unsettled).await;
+        let (deferred, mut ready): (Vec<_>, Vec<_>) = open.partition(PlannedPartition::is_deferred);
+        // What a previous owner may have begun comes first.
+        ready.sort_by_key(|planned| run.sent(planned.partition) == Sent::No);
+        self.run_all(ready).await;
+        self.run_deferred(deferred).await;
 
         let mut ended = run.clone();
         for (partition, outcome) in std::mem::take(&mut *self.outcomes.lock()) {
-            ended.take(Transition::Ended(partition, outcome));
+            ended.apply(Transition::Ended(partition, outcome));
         }
-        if run.plan.iter().any(|planned| ended.outcome(planned.partition).is_none()) {
-            // Partitions are left out only if this gateway stops, or if the journal is lost.
-            if !self.stopping.is_cancelled() {
-                return Err(Lost);
-            }
-            self.journal.release().await?;
-            return Ok(None);
+        if ended.is_complete() {
+            return self.finish(ended).await.map(Some);
         }
-        // If the system group has to be waited for, wait now: leaders may change in the meantime, and the
-        // result must be true when it is stored.
-        self.journal.beat().await?;
-        for (partition, outcome) in overtaken_at_the_end(&*self.transfers.cluster, &ended).await {
-            tracing::warn!(run = run.head.id, %partition, result = outcome.result.name(), "{}", outcome.detail);
-            let transition = Transition::Ended(partition, outcome);
-            self.journal.note(transition.clone()).await?;
-            ended.take(transition);
+        // A partition is left out only if this gateway is stopping or has lost the run.
+        if !self.stopping.is_cancelled() {
+            return Err(OwnershipLost);
         }
-        let result = ended.end(SystemTime::now(), self.journal.cancelled.is_cancelled());
-        self.journal.finish(ended.head).await?;
-        Ok(Some((result, run.plan.len())))
+        self.journal.release().await?;
+        Ok(None)
     }
 
-    /// Plans partitions again until what held them up is gone, or has lasted long enough to be reported. All
-    /// leaders are waited for together: since the run began, or since partitions were put off.
-    async fn see_settled(&self, mut unsettled: Vec<PlannedPartition>) {
-        let patience = self.transfers.settings.leader_wait_timeout;
-        let mut leaders_by = self.began + patience;
-        let mut topology = self.transfers.cluster.topology().clone();
-        let mut settling = Settling::default();
-        for planned in &unsettled {
-            settling.believes(planned, self.began);
+    async fn finish(&self, mut run: Run) -> Result<RunResult, OwnershipLost> {
+        // If the system group is slow, wait for it before checking the outcomes: they must be true when stored.
+        self.journal.flush().await?;
+        for (partition, outcome) in final_corrections(&*self.steps.cx.cluster, &run).await {
+            tracing::warn!(run = run.head.id, %partition, result = outcome.result.name(), "{}", outcome.detail);
+            let transition = Transition::Ended(partition, outcome);
+            self.journal.enqueue(transition.clone()).await?;
+            run.apply(transition);
+        }
+        let result = run.end(SystemTime::now(), self.journal.cancelled.is_cancelled());
+        self.journal.finish(run.head).await?;
+        Ok(result)
+    }
+
+    /// All deferred partitions share one deadline for their elections. It starts again when more are deferred.
+    async fn run_deferred(&self, mut deferred: Vec<PlannedPartition>) {
+        let cx = &self.steps.cx;
+        let mut election_deadline = self.began + cx.settings.leader_wait_timeout;
+        let mut topology = cx.cluster.topology().clone();
+        let mut debouncer = Debouncer::default();
+        for planned in &deferred {
+            debouncer.is_stable(planned, self.began);
         }
         loop {
-            // The others are where they should be by now, so all of them together end up as the policy wants.
-            let put_off = self.put_off.lock().as_mut().map(std::mem::take).unwrap_or_default();
-            if !put_off.is_empty() {
-                leaders_by = Instant::now() + patience;
-                unsettled.extend(put_off);
+            // The others are in place by now, so the new plan balances the cluster as a whole.
+            let stale = self.stale.lock().as_mut().map(std::mem::take).unwrap_or_default();
+            if !stale.is_empty() {
+                election_deadline = Instant::now() + cx.settings.leader_wait_timeout;
+                deferred.extend(stale);
             }
-            if unsettled.is_empty() || self.transfers.halted().is_some() {
+            if deferred.is_empty() || self.steps.halt().is_some() {
                 break;
             }
-            let any_led =
-                topology.wait_for(|view| unsettled.iter().any(|planned| is_led(view, planned.partition)));
+            let any_led = topology.wait_for(|view| {
+                deferred.iter().any(|planned| has_reachable_leader(view, planned.partition))
+            });
             tokio::select! {
                 biased;
                 () = self.journal.cancelled.cancelled() => break,
                 () = self.stopping.cancelled() => break,
-                shown = any_led => if shown.is_err() { break },
-                () = sleep_until(leaders_by) => {}
+                led = any_led => if led.is_err() { break },
+                () = sleep_until(election_deadline) => {}
             }
-            let partitions = unsettled.iter().map(|planned| planned.partition).collect();
-            let planned = self.transfers.plan_anew(partitions).await;
+            let replanned = cx.replan(deferred.iter().map(|planned| planned.partition).collect()).await;
             let now = Instant::now();
-            // A partition that gets a leader in time is planned, even if it takes another second to settle.
-            let is_given_up =
-                |planned: &PlannedPartition| planned.reason == Reason::NoLeader && now >= leaders_by;
-            let (clear, open): (Vec<_>, _) = planned
+            // A partition that gets a leader in time is debounced, even past the deadline.
+            let timed_out =
+                |planned: &PlannedPartition| planned.reason == Reason::NoLeader && now >= election_deadline;
+            let (ready, open): (Vec<_>, _) = replanned
                 .into_iter()
-                .partition(|planned| settling.believes(planned, now) || is_given_up(planned));
-            if clear.is_empty() {
-                sleep(LOOK_INTERVAL).await;
+                .partition(|planned| debouncer.is_stable(planned, now) || timed_out(planned));
+            if ready.is_empty() {
+                sleep(REPLAN_INTERVAL).await;
             }
-            unsettled = open;
-            self.hand_over(clear).await;
+            deferred = open;
+            self.run_all(ready).await;
         }
         // Only a run that was stopped has any left.
-        *self.put_off.lock() = None;
-        unsettled.iter_mut().for_each(|planned| planned.result = None);
-        self.hand_over(unsettled).await;
+        *self.stale.lock() = None;
+        deferred.iter_mut().for_each(|planned| planned.result = None);
+        self.run_all(deferred).await;
     }
 
-    async fn hand_over(&self, partitions: Vec<PlannedPartition>) {
-        let at_once = self.at_once_max as usize + JOURNALLED_AHEAD;
-        iter(partitions).for_each_concurrent(at_once, |planned| self.see_and_tell(planned)).await;
+    async fn run_all(&self, partitions: Vec<PlannedPartition>) {
+        let window = self.steps.cx.settings.concurrent_max as usize + JOURNALLED_AHEAD;
+        iter(partitions).for_each_concurrent(window, |planned| self.run_and_record(planned)).await;
     }
 
-    async fn see_and_tell(&self, planned: PlannedPartition) {
-        // Losing the journal ends the whole run.
-        let Ok(Some(outcome)) = self.see_through(&planned).await else { return };
-        told(self.run.head.id, &planned, &outcome);
-        self.outcomes.lock().insert(planned.partition, outcome.clone());
-        let _ = self.journal.note(Transition::Ended(planned.partition, outcome)).await;
+    /// Journal errors are ignored here: losing the run drops the whole executor.
+    async fn run_and_record(&self, planned: PlannedPartition) {
+        let partition = planned.partition;
+        let Ok(Some(outcome)) = self.run_one(planned).await else { return };
+        report(self.run.head.id, partition, &outcome);
+        let earlier = self.outcomes.lock().insert(partition, outcome.clone());
+        debug_assert!(earlier.is_none(), "partition {partition} was run twice");
+        let _ = self.journal.enqueue(Transition::Ended(partition, outcome)).await;
     }
 
-    /// Returns what becomes of a partition; `None` if that is left to another gateway, or to later.
-    async fn see_through(&self, planned: &PlannedPartition) -> Result<Option<Outcome>, Lost> {
+    /// Returns the partition's outcome; `None` if it is deferred, or left to another gateway.
+    async fn run_one(&self, planned: PlannedPartition) -> Result<Option<Outcome>, OwnershipLost> {
         if self.stopping.is_cancelled() {
             return Ok(None);
         }
-        if let Some(outcome) = outcome_of_plan(planned) {
+        if let Some(outcome) = planned.known_outcome() {
             return Ok(Some(outcome));
         }
-        let asked = self.run.asked(planned.partition);
-        if asked != Asked::No {
-            // A gateway that has died since may have asked its leader. Then another broker is about to lead,
-            // or the same one again. There may be many such partitions, and all are waited for together.
-            self.transfers.until_led(planned.partition, self.began + LEADER_SHOWN_TIMEOUT).await;
+        let (cx, partition) = (&self.steps.cx, planned.partition);
+        let (step, sent) = (Step::new(planned), self.run.sent(partition));
+        if sent != Sent::No {
+            // The previous owner's command may have left it leaderless for a moment. All of them share this deadline.
+            cx.wait_for_leader(partition, None, self.began + TOPOLOGY_TIMEOUT).await;
         }
-        if let Some(stopped) = self.stopped(planned).await {
-            return Ok(Some(stopped));
+        // A step that a previous owner began is finished in any case.
+        let halt = || self.steps.halt().filter(|_| sent != Sent::Yes);
+        if let Some(halt) = halt() {
+            return Ok(Some(self.steps.skip(&step, halt, sent).await));
         }
-        if asked == Asked::No {
-            self.journal.write(Transition::Next(planned.partition)).await?;
+        if sent == Sent::No {
+            self.journal.write(Transition::Next(partition)).await?;
         }
-        let turn = self.transfers.turns.next().await;
+        let permit = self.steps.limiter.acquire().await;
         if self.stopping.is_cancelled() {
             return Ok(None);
         }
-        if let Some(stopped) = self.stopped(planned).await {
-            return Ok(Some(stopped));
+        if let Some(halt) = halt() {
+            return Ok(Some(self.steps.skip(&step, halt, sent).await));
         }
-        if self.transfers.is_out_of_date(planned)
-            && let Some(put_off) = &mut *self.put_off.lock()
+        if step.is_stale(cx)
+            && let Some(stale) = &mut *self.stale.lock()
         {
-            put_off.push(planned.clone());
+            stale.push(step.planned().clone());
             return Ok(None);
         }
-        self.journal.note(Transition::Begun(planned.partition)).await?;
-        Ok(Some(self.transfers.hand_over(planned, asked, turn).await))
-    }
-
-    /// Why the partition's turn will not come any more. What a gateway that died had begun is seen through;
-    /// what it only may have begun is waited for if it is under way.
-    async fn stopped(&self, planned: &PlannedPartition) -> Option<Outcome> {
-        let asked = self.run.asked(planned.partition);
-        let halt = self.transfers.halted().filter(|_| asked != Asked::Yes)?;
-        Some(self.transfers.stopped(planned, halt, asked).await)
+        self.journal.enqueue(Transition::Begun(partition)).await?;
+        Ok(Some(self.steps.run(step, sent, permit).await))
     }
 }
 
-/// See [`Run::overtaken`].
-pub async fn overtaken_at_the_end(cluster: &dyn Cluster, ended: &Run) -> Vec<(PartitionId, Outcome)> {
-    // There may be a leader that is not shown yet, say because its broker has only just been reconnected.
+/// [`Run::corrections`], after waiting briefly for leaders that the topology may not show yet, for instance because
+/// their broker has just reconnected.
+pub(super) async fn final_corrections(cluster: &dyn Cluster, run: &Run) -> Vec<(PartitionId, Outcome)> {
     let mut topology = cluster.topology().clone();
-    let all_led = topology
-        .wait_for(|view| ended.overtaken(view).iter().all(|(_, overtaken)| overtaken.leader.is_some()));
-    let _ = timeout(LEADER_SHOWN_TIMEOUT, all_led).await;
-    ended.overtaken(&topology.borrow())
+    let all_led =
+        topology.wait_for(|view| run.corrections(view).iter().all(|(_, outcome)| outcome.leader.is_some()));
+    let _ = timeout(TOPOLOGY_TIMEOUT, all_led).await;
+    run.corrections(&topology.borrow())
 }
 
-/// How many partitions may be handed over at once, given how many were requested.
-fn at_once_max(asked_for: u32, partitions_count: u32) -> u32 {
-    asked_for.min((partitions_count / PARTITIONS_PER_TRANSFER).max(1))
-}
-
-/// Whether the partition has a leader that can be asked about it.
-fn is_led(topology: &Topology, partition: PartitionId) -> bool {
+fn has_reachable_leader(topology: &Topology, partition: PartitionId) -> bool {
     let leader = topology.partition(partition).and_then(|partition| partition.leader);
     leader.and_then(|leader| topology.broker(leader)).is_some_and(|broker| broker.reachable)
 }
 
-fn told(run: u64, planned: &PlannedPartition, outcome: &Outcome) {
+fn report(run: u64, partition: PartitionId, outcome: &Outcome) {
     metric_definitions::rebalance_partition_results(outcome.result.name()).increment(1);
     if let Some(us) = outcome.frozen_us {
         metric_definitions::rebalance_gap_seconds().record(Duration::from_micros(us));
     }
     tracing::info!(
         run,
-        partition = %planned.partition,
+        %partition,
         result = outcome.result.name(),
         from = ?outcome.from.map(|node| node.0),
         to = ?outcome.to.map(|node| node.0),
         "{}", outcome.detail
     );
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn of_a_hundred_partitions_one_at_a_time_is_handed_over_however_many_are_asked_for() {
-        let table = [(4, 24, 1), (4, 250, 2), (64, 10_000, 64), (2, 10_000, 2)];
-        for (asked_for, partitions_count, expected) in table {
-            let at_once = at_once_max(asked_for, partitions_count);
-            assert_eq!(at_once, expected, "{asked_for} asked for, of {partitions_count}");
-        }
-    }
 }

@@ -1,49 +1,49 @@
-//! What the owner of a run writes about it, and its signs of life. There is one writer, so that writes keep
-//! their order.
+//! The owner's journal writes and heartbeats. One task does all of them, so they keep their order.
 //!
-//! Every write also changes the record of the active run, at the version that this gateway wrote last. So a
-//! gateway that was taken for dead and replaced cannot write any more: it notices, and stops. Entries that
-//! come together are written together, under the beat of that write. Beats keep growing from owner to owner.
+//! Every write also changes the active run's record, at the version that this gateway wrote last. That fences
+//! a replaced owner: its next write fails, and it stops. Entries are batched, and stored under the beat of
+//! their write. Beats keep growing from owner to owner.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::model::{ActiveRun, RunHead, Transition};
 use super::store::{RunStore, cancel_key, change_active, end_active, head_key, journal_key};
-use crate::runs::model::{ActiveRun, RunHead, Transition};
+use crate::clock::ticker;
 use crate::system_store::{Expect, SystemStoreError, Versioned};
 
-/// How often an owner gives a sign of life.
-pub const BEAT_INTERVAL: Duration = Duration::from_millis(200);
-/// An owner that has written within this time cannot have been taken for dead since.
-const OWNED_FOR: Duration = BEAT_INTERVAL.saturating_mul(3);
+/// The longest time between two writes of an owner.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+/// An owner that has written within this time cannot have been replaced. Shorter than the takeover's timeout.
+const OWNERSHIP_LEASE: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 /// Entries that may wait to be written; also the most that one write holds.
-const WAITING_MAX: usize = 256;
-/// How long to gather entries after a write: each write costs three brokers a sync, and partitions are
-/// journalled long before their turn.
-const GATHER: Duration = Duration::from_millis(60);
-/// Pause before a failed write is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A journal that cannot be written for this long gives up. Another gateway carries the run on, or this one
-/// does so later.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+const QUEUE_ENTRIES_MAX: usize = 256;
+/// How long to batch entries after a write. Each write costs every replica an fsync, and partitions are
+/// journalled well before their turn.
+const BATCH_DELAY: Duration = Duration::from_millis(60);
+/// The wait before a failed write is retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// After this long without a successful write, the owner gives up. Any gateway can then take over, this one
+/// included.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 enum Entry {
     Transition(Transition, Option<oneshot::Sender<()>>),
-    /// Nothing but a sign of life.
-    Beat(oneshot::Sender<()>),
-    /// The run has ended, with this head if there is anything to say about it.
+    /// Only a heartbeat.
+    Flush(oneshot::Sender<()>),
+    /// The run has ended. An abandoned run has no head.
     Finish(Option<Box<RunHead>>, oneshot::Sender<()>),
-    /// Another gateway should carry the run on.
+    /// Another gateway should take over.
     Release(oneshot::Sender<()>),
 }
 
 impl Entry {
-    /// Whether the whole run waits for it. Then it should not wait for entries that may follow.
+    /// Whether the whole run waits for it, so that it should not be delayed for batching.
     fn is_urgent(&self) -> bool {
         !matches!(self, Self::Transition(..))
     }
@@ -51,12 +51,12 @@ impl Entry {
 
 /// A handle to a run's journal. Cheap to clone.
 #[derive(Clone)]
-pub struct Journal {
+pub(crate) struct Journal {
     entries: mpsc::Sender<Entry>,
     /// Cancelled once the run has to stop.
-    pub cancelled: CancellationToken,
-    /// Cancelled once this gateway no longer owns the run.
-    pub lost: CancellationToken,
+    pub(crate) cancelled: CancellationToken,
+    /// Cancelled once the writer has exited: the run was finished, released or lost.
+    pub(crate) closed: CancellationToken,
     /// When the last write that succeeded began.
     written_at: Arc<Mutex<Option<Instant>>>,
 }
@@ -64,68 +64,67 @@ pub struct Journal {
 /// This gateway no longer owns the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("another gateway has taken the run over")]
-pub struct Lost;
+pub(crate) struct OwnershipLost;
 
 impl Journal {
-    /// Starts writing the journal of a run that this gateway owns, and giving signs of life.
-    pub fn start(store: RunStore, active: Versioned<ActiveRun>) -> Self {
-        let (entries, waiting) = mpsc::channel(WAITING_MAX);
-        let (cancelled, lost, written_at) = Default::default();
-        let journal = Self { entries, cancelled, lost, written_at };
+    /// Starts the writer and its heartbeats. They end when the last handle is dropped.
+    pub(crate) fn start(store: RunStore, active: Versioned<ActiveRun>) -> Self {
+        let (entries, waiting) = mpsc::channel(QUEUE_ENTRIES_MAX);
+        let (cancelled, closed, written_at) = Default::default();
+        let journal = Self { entries, cancelled, closed, written_at };
         if active.value.cancel_requested {
             journal.cancelled.cancel();
         }
-        let Journal { cancelled, lost, written_at, .. } = journal.clone();
+        let Journal { cancelled, closed, written_at, .. } = journal.clone();
         let Versioned { value: active, version } = active;
-        tokio::spawn(Writer { store, active, version, cancelled, lost, written_at }.run(waiting));
+        tokio::spawn(Writer { store, active, version, cancelled, closed, written_at }.run(waiting));
         journal
     }
 
     /// Writes an entry, and returns once it is durable.
-    pub async fn write(&self, transition: Transition) -> Result<(), Lost> {
+    pub(crate) async fn write(&self, transition: Transition) -> Result<(), OwnershipLost> {
         self.written(|done| Entry::Transition(transition, Some(done))).await
     }
 
-    /// Writes an entry without waiting for it. It will be durable soon, and before anything that is written
-    /// later.
-    pub async fn note(&self, transition: Transition) -> Result<(), Lost> {
-        self.entries.send(Entry::Transition(transition, None)).await.map_err(|_| Lost)
+    /// Queues an entry. It becomes durable before any later one.
+    pub(crate) async fn enqueue(&self, transition: Transition) -> Result<(), OwnershipLost> {
+        self.entries.send(Entry::Transition(transition, None)).await.map_err(|_| OwnershipLost)
     }
 
-    /// Returns once the system group has accepted a sign of life, and everything that was noted before.
-    pub async fn beat(&self) -> Result<(), Lost> {
-        self.written(Entry::Beat).await
+    /// Writes a heartbeat, and returns once it and all earlier entries are durable.
+    pub(crate) async fn flush(&self) -> Result<(), OwnershipLost> {
+        self.written(Entry::Flush).await
     }
 
     /// Ends the run, durably.
-    pub async fn finish(&self, head: RunHead) -> Result<(), Lost> {
+    pub(crate) async fn finish(&self, head: RunHead) -> Result<(), OwnershipLost> {
+        assert!(head.finished_at.is_some() && head.result.is_some(), "a finished run has a result");
         self.written(|done| Entry::Finish(Some(Box::new(head)), done)).await
     }
 
-    /// Ends a run that nobody can carry out, durably.
-    pub async fn give_up(&self) -> Result<(), Lost> {
+    /// Ends a run that no gateway can execute, durably.
+    pub(crate) async fn abandon(&self) -> Result<(), OwnershipLost> {
         self.written(|done| Entry::Finish(None, done)).await
     }
 
-    /// Leaves the run to another gateway.
-    pub async fn release(&self) -> Result<(), Lost> {
+    /// Releases the run to another gateway.
+    pub(crate) async fn release(&self) -> Result<(), OwnershipLost> {
         self.written(Entry::Release).await
     }
 
-    /// Returns once it is certain that this gateway owns the run: at once, if it wrote something a moment
-    /// ago. A gateway that slept may have been replaced, and the run may be over. Then this never returns:
-    /// whatever carries out the run is dropped when the run is lost.
-    pub async fn until_owned(&self) {
-        let is_owned = self.written_at.lock().is_some_and(|at| at.elapsed() < OWNED_FOR);
-        if !is_owned && self.beat().await.is_err() {
+    /// Returns once this gateway certainly owns the run: at once within the lease, otherwise after a write. A
+    /// gateway that slept may have been replaced. Then this never returns, and the executor is dropped.
+    pub(crate) async fn confirm_ownership(&self) {
+        let is_owned = self.written_at.lock().is_some_and(|at| at.elapsed() < OWNERSHIP_LEASE);
+        if !is_owned && self.flush().await.is_err() {
             std::future::pending().await
         }
     }
 
-    async fn written(&self, entry: impl FnOnce(oneshot::Sender<()>) -> Entry) -> Result<(), Lost> {
+    async fn written(&self, entry: impl FnOnce(oneshot::Sender<()>) -> Entry) -> Result<(), OwnershipLost> {
         let (done, is_done) = oneshot::channel();
-        self.entries.send(entry(done)).await.map_err(|_| Lost)?;
-        is_done.await.map_err(|_| Lost)
+        self.entries.send(entry(done)).await.map_err(|_| OwnershipLost)?;
+        is_done.await.map_err(|_| OwnershipLost)
     }
 }
 
@@ -134,48 +133,47 @@ struct Writer {
     active: ActiveRun,
     version: u64,
     cancelled: CancellationToken,
-    lost: CancellationToken,
+    closed: CancellationToken,
     written_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Writer {
     async fn run(mut self, mut waiting: mpsc::Receiver<Entry>) {
         // A caller that waits for a write that never comes sees its sender dropped.
-        let _lost_at_the_end = self.lost.clone().drop_guard();
-        let mut beat = interval(BEAT_INTERVAL);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let _close_on_exit = self.closed.clone().drop_guard();
+        let mut heartbeat = ticker(HEARTBEAT_INTERVAL);
         let mut entries = Vec::new();
-        let mut gathered_at = Instant::now();
+        let mut batch_deadline = Instant::now();
         loop {
-            let room = WAITING_MAX - entries.len();
+            let capacity = QUEUE_ENTRIES_MAX - entries.len();
             tokio::select! {
                 biased;
-                received = waiting.recv_many(&mut entries, room), if room > 0 => {
+                received = waiting.recv_many(&mut entries, capacity), if capacity > 0 => {
                     if received == 0 {
                         return;
                     }
-                    if Instant::now() < gathered_at && !entries.iter().any(Entry::is_urgent) {
+                    if Instant::now() < batch_deadline && !entries.iter().any(Entry::is_urgent) {
                         continue;
                     }
                 }
-                () = sleep_until(gathered_at), if !entries.is_empty() => {}
-                _ = beat.tick() => {}
+                () = sleep_until(batch_deadline), if !entries.is_empty() => {}
+                _ = heartbeat.tick() => {}
             }
             match self.write(std::mem::take(&mut entries)).await {
                 Ok(true) => {
-                    beat.reset();
-                    gathered_at = Instant::now() + GATHER;
+                    heartbeat.reset();
+                    batch_deadline = Instant::now() + BATCH_DELAY;
                 }
                 Ok(false) => return,
                 Err(error) => {
-                    tracing::warn!(run = self.active.id, "this gateway leaves the rebalance: {error}");
+                    tracing::warn!(run = self.active.id, "this gateway gives up the rebalance: {error}");
                     return;
                 }
             }
         }
     }
 
-    /// Returns whether the run goes on here.
+    /// Returns whether this gateway still executes the run.
     async fn write(&mut self, entries: Vec<Entry>) -> Result<bool, WriteError> {
         let mut transitions = Vec::new();
         let mut waiting = Vec::new();
@@ -187,9 +185,9 @@ impl Writer {
                     transitions.push(transition);
                     waiting.extend(done);
                 }
-                Entry::Beat(done) => waiting.push(done),
-                Entry::Finish(told, done) => {
-                    (finish, head) = (true, told);
+                Entry::Flush(done) => waiting.push(done),
+                Entry::Finish(last_head, done) => {
+                    (finish, head) = (true, last_head);
                     waiting.push(done);
                 }
                 Entry::Release(done) => {
@@ -204,7 +202,7 @@ impl Writer {
             ..self.active.clone()
         };
         let began = Instant::now();
-        self.until_written(next, &transitions, finish, head.as_deref()).await?;
+        self.commit(next, &transitions, finish, head.as_deref()).await?;
         *self.written_at.lock() = Some(began);
         for done in waiting {
             // The caller that waited may be gone.
@@ -213,22 +211,20 @@ impl Writer {
         Ok(!(finish || release))
     }
 
-    async fn until_written(
+    async fn commit(
         &mut self,
         mut next: ActiveRun,
         transitions: &[Transition],
         finish: bool,
         head: Option<&RunHead>,
     ) -> Result<(), WriteError> {
+        assert!(next.id == self.active.id && next.beat > self.active.beat, "journal keys are never reused");
         let since = Instant::now();
         loop {
-            let mut batch = match finish {
-                false => change_active(&next, self.version)?,
-                true => end_active(next.id, self.version)?,
-            };
+            let mut batch =
+                if finish { end_active(next.id, self.version)? } else { change_active(&next, self.version)? };
             if !next.cancel_requested {
-                // This deletes nothing. It makes sure that nobody has asked to cancel the run.
-                batch.delete(&cancel_key(next.id), Expect::Absent);
+                batch.require_absent(&cancel_key(next.id));
             }
             if !transitions.is_empty() {
                 batch.put(&journal_key(next.id, next.beat), &transitions, Expect::Anything)?;
@@ -238,28 +234,31 @@ impl Writer {
                 batch.put(&head_key(next.id), &head, Expect::Anything)?;
             }
             match self.store.store.commit(batch).await {
-                Ok(versions) => {
-                    self.version = versions.first().copied().unwrap_or_default();
+                Ok(version) => {
+                    self.version = version;
                     self.active = next;
                     return Ok(());
                 }
                 Err(SystemStoreError::Conflict { .. }) => {}
-                Err(error) if since.elapsed() >= GIVE_UP_AFTER => return Err(error.into()),
+                Err(error) if since.elapsed() >= WRITE_TIMEOUT => return Err(error.into()),
                 Err(error) => {
-                    tracing::warn!(run = next.id, "journal of the rebalance: {error}");
-                    sleep(RETRY_PAUSE).await;
+                    tracing::warn!(
+                        run = next.id,
+                        "could not write the rebalance's journal; retrying: {error}"
+                    );
+                    sleep(RETRY_INTERVAL).await;
                     continue;
                 }
             }
-            if self.look_again(&mut next, finish).await? {
+            if self.resolve_conflict(&mut next, finish).await? {
                 return Ok(());
             }
         }
     }
 
-    /// After a conflict, finds out whether the write took effect all the same. The cause may also be that
-    /// somebody has asked to cancel the run.
-    async fn look_again(&mut self, next: &mut ActiveRun, finishing: bool) -> Result<bool, WriteError> {
+    /// After a conflict, returns whether the write took effect anyway. If the cause was the cancel marker,
+    /// this cancels the run.
+    async fn resolve_conflict(&mut self, next: &mut ActiveRun, finishing: bool) -> Result<bool, WriteError> {
         let stored = self.store.active().await?;
         match stored {
             Some(mut stored) if stored.value.id == next.id && stored.value.owner == self.active.owner => {
@@ -284,7 +283,7 @@ impl Writer {
             stored if finishing && stored.as_ref().is_none_or(|stored| stored.value.id != next.id) => {
                 Ok(true)
             }
-            _ => Err(WriteError::Lost(Lost)),
+            _ => Err(WriteError::OwnershipLost(OwnershipLost)),
         }
     }
 }
@@ -292,7 +291,7 @@ impl Writer {
 #[derive(Debug, thiserror::Error)]
 enum WriteError {
     #[error(transparent)]
-    Lost(#[from] Lost),
+    OwnershipLost(#[from] OwnershipLost),
     #[error(transparent)]
     Store(#[from] SystemStoreError),
 }

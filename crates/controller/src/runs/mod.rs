@@ -1,21 +1,36 @@
-//! Rebalance runs.
+//! Rebalance runs. A run is stored in the system group, so any gateway can show it, cancel it, or take it over. At most
+//! one is active in the cluster.
+//!
+//! In the order of a run's life:
+//!
+//! 1. `request` parses what is wanted, and `plan` decides which partitions take part.
+//! 2. `start` creates the run in the `store`, in the form that `model` defines.
+//! 3. Its `owner` spawns an `executor`, which writes the `journal` and gives each step to the `step_runner`.
+//! 4. If the owner dies, `takeover` continues the run on another gateway.
+//!
+//! [`Rebalancer`] is the entry point. `response` and `events` present runs to the HTTP API.
 
+mod debounce;
 mod events;
 mod executor;
-pub(crate) mod journal;
-pub(crate) mod limiter;
-pub(crate) mod model;
-pub(crate) mod plan;
+mod journal;
+mod limiter;
+mod model;
+mod owner;
+mod plan;
 mod rebalancer;
-pub(crate) mod request;
-mod settling;
+mod request;
+mod response;
 mod start;
+mod step_runner;
 mod store;
 mod takeover;
 
 pub use events::{NoEvents, RunEvent, RunEvents};
-pub use model::{BalanceJson, PartitionRunJson, RunHead, RunJson};
 pub use plan::RefusedBecause;
+pub(crate) use plan::check_policy;
 pub use rebalancer::Rebalancer;
-pub use request::{BadRequest, RebalanceRequest, RunSettings};
+pub use request::{BadRequest, RebalanceRequest};
 pub use start::{Accepted, NotStarted};
+
+pub use crate::run_settings::RunSettings;

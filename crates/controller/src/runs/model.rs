@@ -1,8 +1,7 @@
-//! A run as it is stored, and as the API shows it. Pure.
+//! A run as it is stored. Pure. The names of serialized fields and variants are fixed.
 //!
-//! What is stored is a head, the plan in chunks that never change, and a journal of what happened to
-//! partitions, whose records are only ever added. So a run of 10,000 partitions never rewrites more than a
-//! few of them. [`Run`] puts all of that together.
+//! A run consists of a head, an immutable plan, and an append-only journal of what happened to its partitions. So
+//! even with 10,000 partitions, progress never rewrites more than a few records. [`Run`] assembles the three.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
@@ -10,80 +9,46 @@ use std::time::{Duration, SystemTime};
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 use crate::clock::timestamp;
 use crate::planner::{Policy, Reason};
-use crate::runs::plan::{LeftAlone, Outcome, PartitionResult, Phases, PlannedPartition, RunResult};
-use crate::runs::request::RunSettings;
+use crate::run_settings::RunSettings;
+use crate::steps::Sent;
+use crate::steps::outcome::{Outcome, PartitionResult};
+use crate::steps::planned::PlannedPartition;
 
-/// The run that is under way in the cluster, and which gateway carries it out.
+/// The run that is active in the cluster, and its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ActiveRun {
-    pub id: u64,
-    /// The gateway. Empty if the last one has stopped in order.
-    pub owner: String,
-    /// Grows for as long as the owner lives, and continues from there with the next one.
-    pub beat: u64,
-    pub cancel_requested: bool,
+pub(crate) struct ActiveRun {
+    pub(crate) id: u64,
+    /// The gateway that executes it. Empty if the last owner has released it.
+    pub(crate) owner: String,
+    /// Counts the owners' writes, heartbeats included. The next owner continues from it.
+    pub(crate) beat: u64,
+    pub(crate) cancel_requested: bool,
 }
 
-/// What there is to say about a run as a whole.
+/// A run's summary.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RunHead {
-    pub id: u64,
+pub(crate) struct RunHead {
+    pub(crate) id: u64,
     /// RFC 3339.
-    pub started_at: String,
-    pub settings: RunSettings,
+    pub(crate) started_at: String,
+    pub(crate) settings: RunSettings,
     /// Fingerprint of the plan.
-    pub fingerprint: String,
-    pub cancel_requested: bool,
-    pub finished_at: Option<String>,
-    pub result: Option<RunResult>,
-    /// Partitions by result; empty until the run has ended.
-    pub results: BTreeMap<String, u64>,
-}
-
-/// One entry of a run's journal.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Transition {
-    /// Its turn comes soon. A gateway that takes the run over cannot tell whether it has come.
-    Next(PartitionId),
-    /// Its leader is being asked.
-    Begun(PartitionId),
-    /// The run is done with it.
-    Ended(PartitionId, Outcome),
-}
-
-/// A run, assembled from what is stored.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Run {
-    pub head: RunHead,
-    /// In the order in which it is carried out.
-    pub plan: Vec<PlannedPartition>,
-    pub left_alone: Vec<LeftAlone>,
-    pub states: HashMap<PartitionId, PartitionRunState>,
-}
-
-/// How far a partition has got. Those to which nothing has happened have no state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PartitionRunState {
-    Next,
-    Begun,
-    Ended(Outcome),
-}
-
-/// Whether the run has asked a partition's leader to hand over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asked {
-    No,
-    /// By a gateway that is gone and had no time to note it, if at all.
-    Perhaps,
-    Yes,
+    pub(crate) fingerprint: String,
+    /// Stored only when the run ends. Until then [`ActiveRun`] has it.
+    pub(crate) cancel_requested: bool,
+    pub(crate) finished_at: Option<String>,
+    pub(crate) result: Option<RunResult>,
+    /// The number of partitions with each result; empty until the run has ended.
+    pub(crate) results: BTreeMap<String, u64>,
 }
 
 impl RunHead {
-    /// The head of a run that begins.
-    pub fn new(id: u64, settings: &RunSettings, fingerprint: &str, now: SystemTime) -> Self {
+    /// The head of a new run.
+    pub(crate) fn new(id: u64, settings: &RunSettings, fingerprint: &str, now: SystemTime) -> Self {
         Self {
             id,
             started_at: timestamp(now),
@@ -96,94 +61,156 @@ impl RunHead {
         }
     }
 
-    /// Adds what the record of the active run says about it. The head of a run says that it has to stop only
-    /// once it has stopped.
-    pub fn under_way_as(mut self, active: Option<&ActiveRun>) -> Self {
+    /// Takes over a request to cancel from the active run's record, if that is about this run.
+    pub(crate) fn merge_active(&mut self, active: Option<&ActiveRun>) {
         self.cancel_requested |= active.is_some_and(|active| active.id == self.id && active.cancel_requested);
-        self
     }
 }
 
+/// How a run ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum RunResult {
+    /// Every partition is balanced.
+    Completed,
+    /// It was stopped early.
+    Cancelled,
+    /// At least one partition is unbalanced.
+    Failed,
+}
+
+impl RunResult {
+    pub(crate) fn of(outcomes: &[&Outcome], cancel_requested: bool) -> Self {
+        let was_halted = |outcome: &&Outcome| {
+            outcome.result == PartitionResult::Cancelled
+                && (cancel_requested || outcome.reason == Some(Reason::BudgetSpent))
+        };
+        if outcomes.iter().any(was_halted) {
+            Self::Cancelled
+        } else if outcomes.iter().all(|outcome| outcome.result.is_success()) {
+            Self::Completed
+        } else {
+            Self::Failed
+        }
+    }
+
+    /// The name in metrics and logs.
+    pub(crate) fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// Balanced partitions with one leader and reason. There may be thousands, so only their ids are stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Unchanged {
+    pub(crate) leader: NodeId,
+    pub(crate) reason: Reason,
+    pub(crate) partitions: Vec<PartitionId>,
+}
+
+/// One entry of a run's journal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Transition {
+    /// The partition's step may begin at any moment. Durable before its command is sent.
+    Next(PartitionId),
+    /// The step has begun. The command does not wait for this entry, so a takeover may miss it.
+    Begun(PartitionId),
+    /// The step has ended. A later entry of this kind corrects an earlier one.
+    Ended(PartitionId, Outcome),
+}
+
+/// The furthest [`Transition`] of a partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum StepState {
+    Next,
+    Begun,
+    Ended(Outcome),
+}
+
+/// A run, assembled from its stored records.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Run {
+    pub(crate) head: RunHead,
+    /// In the order of execution.
+    pub(crate) plan: Vec<PlannedPartition>,
+    pub(crate) unchanged: Vec<Unchanged>,
+    states: HashMap<PartitionId, StepState>,
+}
+
 impl Run {
-    /// Assembles a run from what is stored. The journal has to be in order.
-    pub fn assemble(
+    /// `journal` must be in order.
+    pub(crate) fn assemble(
         head: RunHead,
         plan: Vec<PlannedPartition>,
         journal: impl IntoIterator<Item = Transition>,
     ) -> Self {
-        let decided = plan.iter().filter_map(|planned| {
-            Some((planned.partition, PartitionRunState::Ended(outcome_of_plan(planned)?)))
-        });
-        let states = decided.collect();
-        let mut run = Self { head, plan, left_alone: Vec::new(), states };
+        let known = |planned: &PlannedPartition| {
+            Some((planned.partition, StepState::Ended(planned.known_outcome()?)))
+        };
+        let states = plan.iter().filter_map(known).collect();
+        let mut run = Self { head, plan, unchanged: Vec::new(), states };
         for transition in journal {
-            run.take(transition);
+            run.apply(transition);
         }
         run
     }
 
-    /// See [`RunHead::under_way_as`].
-    pub fn under_way_as(self, active: Option<&ActiveRun>) -> Self {
-        Self { head: self.head.under_way_as(active), ..self }
-    }
-
-    /// Takes in an entry of the journal, and returns the partition that it is about.
-    pub fn take(&mut self, transition: Transition) -> PartitionId {
+    /// Applies a journal entry, and returns its partition. A partition's state never goes back.
+    pub(crate) fn apply(&mut self, transition: Transition) -> PartitionId {
         match transition {
             Transition::Next(partition) => {
-                self.states.entry(partition).or_insert(PartitionRunState::Next);
+                self.states.entry(partition).or_insert(StepState::Next);
                 partition
             }
             Transition::Begun(partition) => {
                 if self.outcome(partition).is_none() {
-                    self.states.insert(partition, PartitionRunState::Begun);
+                    self.states.insert(partition, StepState::Begun);
                 }
                 partition
             }
             Transition::Ended(partition, outcome) => {
-                self.states.insert(partition, PartitionRunState::Ended(outcome));
+                self.states.insert(partition, StepState::Ended(outcome));
                 partition
             }
         }
     }
 
-    /// Ends the run at this time. All partitions that took part must be done with.
-    pub fn end(&mut self, at: SystemTime, cancel_requested: bool) -> RunResult {
-        let result = RunResult::of(&self.outcomes().collect::<Vec<_>>(), cancel_requested);
+    /// Whether every partition of the plan has an outcome.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.plan.iter().all(|planned| self.outcome(planned.partition).is_some())
+    }
+
+    /// Fills in the head's result.
+    pub(crate) fn end(&mut self, at: SystemTime, cancel_requested: bool) -> RunResult {
+        assert!(self.is_complete(), "a run ends only when every partition has an outcome");
+        let outcomes: Vec<&Outcome> =
+            self.states.keys().filter_map(|partition| self.outcome(*partition)).collect();
+        let result = RunResult::of(&outcomes, cancel_requested);
+        let unchanged = self.unchanged.iter().flat_map(|group| &group.partitions);
+        let uncorrected = unchanged.filter(|partition| self.outcome(**partition).is_none());
+        let mut results = BTreeMap::new();
+        for result in outcomes
+            .iter()
+            .map(|outcome| outcome.result)
+            .chain(uncorrected.map(|_| PartitionResult::AlreadyLeader))
+        {
+            *results.entry(result.name().to_owned()).or_default() += 1;
+        }
         self.head.finished_at = Some(timestamp(at));
         self.head.result = Some(result);
-        self.head.results = self.results();
+        self.head.results = results;
         result
     }
 
-    /// Partitions by result, once all that took part have one.
-    pub fn results(&self) -> BTreeMap<String, u64> {
-        let left_alone = self.left_alone.iter().flat_map(|group| &group.partitions);
-        let still_so = left_alone.filter(|partition| self.outcome(**partition).is_none());
-        let still_so = still_so.map(|_| PartitionResult::AlreadyLeader);
-        let mut results = BTreeMap::new();
-        for result in self.outcomes().map(|outcome| outcome.result).chain(still_so) {
-            *results.entry(result.name().to_owned()).or_default() += 1;
-        }
-        results
-    }
-
-    /// What became of all partitions that are done with.
-    pub fn outcomes(&self) -> impl Iterator<Item = &Outcome> {
-        self.states.values().filter_map(|state| match state {
-            PartitionRunState::Ended(outcome) => Some(outcome),
-            PartitionRunState::Next | PartitionRunState::Begun => None,
-        })
-    }
-
-    /// Partitions that have got another leader, or lost theirs, since they were done with or left alone, and
-    /// what to say about them instead, so that the run does not contradict the topology at its end.
-    pub fn overtaken(&self, topology: &Topology) -> Vec<(PartitionId, Outcome)> {
-        let taking_part = self.plan.iter().filter_map(|planned| {
+    /// New outcomes for the partitions whose leader has changed since their step ended, or since they were planned as
+    /// unchanged. With them, the run's result does not contradict the topology.
+    pub(crate) fn corrections(&self, topology: &Topology) -> Vec<(PartitionId, Outcome)> {
+        let planned = self.plan.iter().filter_map(|planned| {
             let outcome = self.outcome(planned.partition)?.clone();
             Some((planned.partition, outcome.desired.or(planned.desired), outcome))
         });
-        let left_alone = self.left_alone.iter().flat_map(|group| {
+        let unchanged = self.unchanged.iter().flat_map(|group| {
             let outcome = Outcome {
                 result: PartitionResult::AlreadyLeader,
                 reason: Some(group.reason),
@@ -197,335 +224,86 @@ impl Run {
             };
             group.partitions.iter().map(move |partition| (*partition, Some(group.leader), outcome.clone()))
         });
-        let overtaken = taking_part.chain(left_alone).filter_map(|(partition, desired, outcome)| {
-            let leader = topology.partition(partition).and_then(|shown| shown.leader);
-            let was_well_led = outcome.result.is_success();
-            let believed = outcome.to.filter(|_| was_well_led).or(outcome.leader);
-            // It may have got a leader at the very moment that this was reported.
-            let was_given_up = outcome.result == PartitionResult::NoLeader && leader.is_some();
-            if leader == believed && !was_given_up {
-                return None;
-            }
-            let since = leader.map_or_else(
-                || "it has no leader since".to_owned(),
-                |leader| format!("broker {leader} leads it since"),
-            );
-            let detail = match believed.filter(|_| was_well_led) {
-                Some(believed) => format!("partition {partition} was led by broker {believed}, and {since}"),
-                None => format!("{}; {since}", outcome.detail),
-            };
-            let anybody_will_do =
-                matches!(outcome.reason, Some(Reason::NoPrimary | Reason::PriorityElectionDisabled));
-            let result = match leader {
-                Some(_) if anybody_will_do || leader == desired => PartitionResult::AlreadyLeader,
-                _ if was_well_led || was_given_up => PartitionResult::LeaderChanged,
-                _ => outcome.result,
-            };
-            let reason = match (result, leader) {
-                (PartitionResult::AlreadyLeader, _) if !anybody_will_do => Some(Reason::AlreadyLeader),
-                (PartitionResult::LeaderChanged, Some(_)) => Some(match self.head.settings.policy {
-                    Policy::Primary => Reason::Misplaced,
-                    Policy::EvenCount => Reason::Uneven,
-                    Policy::Records => Reason::Overloaded,
-                }),
-                (PartitionResult::LeaderChanged, None) => Some(Reason::NoLeader),
-                _ => outcome.reason,
-            };
-            Some((partition, Outcome { result, reason, detail, to: None, leader, ..outcome }))
+        let corrected = planned.chain(unchanged).filter_map(|(partition, desired, outcome)| {
+            let leader = topology.partition(partition).and_then(|partition| partition.leader);
+            Some((partition, self.correct(partition, outcome, desired, leader)?))
         });
-        overtaken.collect()
+        corrected.collect()
     }
 
-    /// What became of the partition, once it is done with.
-    pub fn outcome(&self, partition: PartitionId) -> Option<&Outcome> {
-        match self.states.get(&partition) {
-            Some(PartitionRunState::Ended(outcome)) => Some(outcome),
-            Some(PartitionRunState::Next | PartitionRunState::Begun) | None => None,
+    /// The outcome to report now that `leader` leads; `None` if `outcome` still holds.
+    fn correct(
+        &self,
+        partition: PartitionId,
+        outcome: Outcome,
+        desired: Option<NodeId>,
+        leader: Option<NodeId>,
+    ) -> Option<Outcome> {
+        let was_balanced = outcome.result.is_success();
+        let reported = outcome.to.filter(|_| was_balanced).or(outcome.leader);
+        // It may have got a leader at the very moment that the step gave up.
+        let elected_late = outcome.result == PartitionResult::NoLeader && leader.is_some();
+        if leader == reported && !elected_late {
+            return None;
+        }
+        let now = leader.map_or_else(
+            || "it has no leader now".to_owned(),
+            |leader| format!("broker {leader} leads it now"),
+        );
+        let detail = match reported.filter(|_| was_balanced) {
+            Some(reported) => format!("partition {partition} was led by broker {reported}, but {now}"),
+            None => format!("{}; {now}", outcome.detail),
+        };
+        let any_will_do =
+            matches!(outcome.reason, Some(Reason::NoPrimary | Reason::PriorityElectionDisabled));
+        let result = match leader {
+            Some(_) if any_will_do || leader == desired => PartitionResult::AlreadyLeader,
+            _ if was_balanced || elected_late => PartitionResult::LeaderChanged,
+            _ => outcome.result,
+        };
+        let reason = match (result, leader) {
+            (PartitionResult::AlreadyLeader, _) if !any_will_do => Some(Reason::AlreadyLeader),
+            (PartitionResult::LeaderChanged, Some(_)) => Some(match self.head.settings.policy {
+                Policy::Primary => Reason::Misplaced,
+                Policy::EvenCount => Reason::Uneven,
+                Policy::Records => Reason::Overloaded,
+            }),
+            (PartitionResult::LeaderChanged, None) => Some(Reason::NoLeader),
+            _ => outcome.reason,
+        };
+        Some(Outcome { result, reason, detail, to: None, leader, ..outcome })
+    }
+
+    /// `None` until something has happened to the partition.
+    pub(crate) fn state(&self, partition: PartitionId) -> Option<&StepState> {
+        self.states.get(&partition)
+    }
+
+    pub(crate) fn outcome(&self, partition: PartitionId) -> Option<&Outcome> {
+        match self.state(partition)? {
+            StepState::Ended(outcome) => Some(outcome),
+            StepState::Next | StepState::Begun => None,
         }
     }
 
-    /// Whether the leader of a partition that is not done with has been asked, as far as the journal tells.
-    pub fn asked(&self, partition: PartitionId) -> Asked {
-        match self.states.get(&partition) {
-            Some(PartitionRunState::Next) => Asked::Perhaps,
-            Some(PartitionRunState::Begun) => Asked::Yes,
-            Some(PartitionRunState::Ended(_)) | None => Asked::No,
+    /// What the journal says about the command of a step that has not ended.
+    pub(crate) fn sent(&self, partition: PartitionId) -> Sent {
+        match self.state(partition) {
+            Some(StepState::Next) => Sent::Maybe,
+            Some(StepState::Begun) => Sent::Yes,
+            Some(StepState::Ended(_)) | None => Sent::No,
         }
     }
 
-    /// How long all transfers so far have held writes back.
-    pub fn frozen(&self) -> Duration {
-        let frozen = self.plan.iter().filter_map(|planned| self.outcome(planned.partition)?.frozen_us);
-        Duration::from_micros(frozen.sum())
-    }
-}
-
-/// The outcome of a partition about which the plan left nothing open.
-pub fn outcome_of_plan(planned: &PlannedPartition) -> Option<Outcome> {
-    Some(Outcome {
-        result: planned.result?,
-        reason: Some(planned.reason),
-        detail: planned.detail.clone(),
-        from: planned.leader,
-        to: None,
-        leader: planned.leader,
-        desired: planned.desired,
-        frozen_us: None,
-        phases: None,
-    })
-}
-
-/// Zeebe 8.10 names the tenant of every partition; we have only one.
-const PHYSICAL_TENANT: &str = "default";
-
-/// One run, as the API shows it.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RunJson {
-    rebalance_id: u64,
-    started_at: String,
-    dry_run: bool,
-    cancel_requested: bool,
-    partitions: Vec<PartitionRunJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    finished_at: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    result: Option<RunResult>,
-    policy: serde_json::Value,
-    /// Fingerprint of the plan.
-    plan: String,
-}
-
-/// One partition of a run, as the API shows it.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PartitionRunJson {
-    partition_id: u32,
-    physical_tenant_id: &'static str,
-    current_leader: Option<String>,
-    desired_leader: String,
-    progress: Progress,
-    result: Option<PartitionResult>,
-    lag_entries: Option<u64>,
-    lag_bytes: Option<u64>,
-    from: Option<String>,
-    to: Option<String>,
-    gap_ms: Option<f64>,
-    phases: Option<PhasesJson>,
-    reason: Option<Reason>,
-    detail: Option<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PhasesJson {
-    probe_ms: f64,
-    catch_up_ms: f64,
-    freeze_ms: f64,
-    election_ms: f64,
-}
-
-impl From<Phases> for PhasesJson {
-    fn from(phases: Phases) -> Self {
-        Self {
-            probe_ms: millis(phases.probe_us),
-            catch_up_ms: millis(phases.catch_up_us),
-            freeze_ms: millis(phases.freeze_us),
-            election_ms: millis(phases.election_us),
-        }
-    }
-}
-
-fn millis(us: u64) -> f64 {
-    us as f64 / 1000.0
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Progress {
-    Pending,
-    Transferring,
-    Completed,
-}
-
-fn text(node: NodeId) -> String {
-    node.to_string()
-}
-
-impl RunJson {
-    /// A stored run.
-    pub fn of(run: &Run) -> Self {
-        let taking_part =
-            run.plan.iter().map(|planned| partition_json(planned, run.states.get(&planned.partition)));
-        let left_alone = run.left_alone.iter().flat_map(|group| {
-            let partitions = group.partitions.iter();
-            partitions.map(|partition| left_alone_json(*partition, group, run.outcome(*partition)))
-        });
-        let mut partitions: Vec<PartitionRunJson> = taking_part.chain(left_alone).collect();
-        partitions.sort_by_key(|partition| partition.partition_id);
-        let head = &run.head;
-        Self {
-            rebalance_id: head.id,
-            started_at: head.started_at.clone(),
-            dry_run: false,
-            cancel_requested: head.cancel_requested,
-            partitions,
-            finished_at: head.finished_at.clone(),
-            result: head.result,
-            policy: head.settings.policy_shown(),
-            plan: head.fingerprint.clone(),
-        }
+    /// The outcomes of the plan's partitions, as far as their steps have ended.
+    pub(crate) fn planned_outcomes(&self) -> impl Iterator<Item = (PartitionId, &Outcome)> {
+        self.plan.iter().filter_map(|planned| Some((planned.partition, self.outcome(planned.partition)?)))
     }
 
-    /// A run that will not take place: id 0, nothing begun.
-    pub fn dry(
-        settings: &RunSettings,
-        fingerprint: &str,
-        plan: Vec<PlannedPartition>,
-        now: SystemTime,
-    ) -> Self {
-        let head = RunHead::new(0, settings, fingerprint, now);
-        Self { dry_run: true, ..Self::of(&Run::assemble(head, plan, [])) }
-    }
-}
-
-/// How far the partition has got, if the run includes it.
-pub fn partition_of_run(run: &Run, partition: PartitionId) -> Option<PartitionRunJson> {
-    if let Some(planned) = run.plan.iter().find(|planned| planned.partition == partition) {
-        return Some(partition_json(planned, run.states.get(&partition)));
-    }
-    let group = run.left_alone.iter().find(|group| group.partitions.contains(&partition))?;
-    Some(left_alone_json(partition, group, run.outcome(partition)))
-}
-
-/// `overtaken` is what has happened to it since.
-fn left_alone_json(
-    partition: PartitionId,
-    group: &LeftAlone,
-    overtaken: Option<&Outcome>,
-) -> PartitionRunJson {
-    PartitionRunJson {
-        partition_id: partition.0,
-        physical_tenant_id: PHYSICAL_TENANT,
-        current_leader: overtaken.map_or(Some(group.leader), |outcome| outcome.leader).map(text),
-        desired_leader: text(group.leader),
-        progress: Progress::Completed,
-        result: Some(overtaken.map_or(PartitionResult::AlreadyLeader, |outcome| outcome.result)),
-        lag_entries: Some(0),
-        lag_bytes: Some(0),
-        from: Some(text(group.leader)),
-        to: None,
-        gap_ms: None,
-        phases: None,
-        reason: overtaken.and_then(|outcome| outcome.reason).or(Some(group.reason)),
-        detail: Some(overtaken.map_or_else(|| still_led(partition, group), |outcome| outcome.detail.clone())),
-    }
-}
-
-/// Why nothing was done. What the plan said about each of these partitions is not stored, since there may be
-/// thousands.
-fn still_led(partition: PartitionId, LeftAlone { leader, reason, .. }: &LeftAlone) -> String {
-    let why = match reason {
-        Reason::NoPrimary | Reason::PriorityElectionDisabled => "may lead it, as others may",
-        Reason::Drained => "is the next best, since its primary is drained",
-        Reason::Capped => "keeps it, since no better broker may lead more",
-        Reason::EvenAlready | Reason::NoCandidate => "keeps it: no move would make this more even",
-        _ => "leads it, as wanted",
-    };
-    format!("partition {partition}: broker {leader} {why}")
-}
-
-fn partition_json(planned: &PlannedPartition, state: Option<&PartitionRunState>) -> PartitionRunJson {
-    let outcome = match state {
-        Some(PartitionRunState::Ended(outcome)) => Some(outcome),
-        Some(PartitionRunState::Next | PartitionRunState::Begun) | None => None,
-    };
-    // Also a broker that has come to lead without being asked.
-    let leads_now = outcome.filter(|outcome| outcome.result.is_success()).and_then(|outcome| outcome.to);
-    let current = outcome.map_or(planned.leader, |outcome| leads_now.or(outcome.leader));
-    let planned_for = planned.desired.or(planned.leader);
-    let wanted = outcome.and_then(|outcome| outcome.desired).or(planned_for);
-    // This is the lag of the broker that the plan names.
-    let lag = |lag: Option<u64>| lag.filter(|_| wanted == planned_for);
-    PartitionRunJson {
-        partition_id: planned.partition.0,
-        physical_tenant_id: PHYSICAL_TENANT,
-        current_leader: current.map(text),
-        desired_leader: wanted.map_or_else(String::new, text),
-        progress: match state {
-            None | Some(PartitionRunState::Next) => Progress::Pending,
-            Some(PartitionRunState::Begun) => Progress::Transferring,
-            Some(PartitionRunState::Ended(_)) => Progress::Completed,
-        },
-        result: outcome.map(|outcome| outcome.result),
-        lag_entries: lag(planned.lag_entries),
-        lag_bytes: lag(planned.lag_bytes),
-        from: outcome.map_or(planned.leader, |outcome| outcome.from).map(text),
-        to: outcome.map_or(planned.candidates.first().copied(), |outcome| outcome.to).map(text),
-        gap_ms: outcome.and_then(|outcome| outcome.frozen_us).map(millis),
-        phases: outcome.and_then(|outcome| outcome.phases).map(PhasesJson::from),
-        reason: outcome.and_then(|outcome| outcome.reason).or(Some(planned.reason)),
-        detail: outcome
-            .map_or_else(|| Some(planned.detail.clone()), |outcome| Some(outcome.detail.clone()))
-            .filter(|detail| !detail.is_empty()),
-    }
-}
-
-/// `GET /cluster/v2/rebalance`.
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct BalanceJson {
-    state: &'static str,
-    partitions: Vec<PartitionBalance>,
-    /// In the answer to a dry run: what a run would do, as in Zeebe.
-    pub running_rebalance: Option<RunJson>,
-    last_completed_rebalance: Option<RunJson>,
-}
-
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PartitionBalance {
-    partition_id: u32,
-    physical_tenant_id: &'static str,
-    current_leader: Option<String>,
-    desired_leader: String,
-    state: &'static str,
-}
-
-/// How balanced the cluster is, and what is being done about it.
-pub fn balance(topology: &Topology, running: Option<&Run>, last: Option<&Run>) -> BalanceJson {
-    let transferring = |partition: PartitionId| running.is_some_and(|run| run.asked(partition) == Asked::Yes);
-    let partitions: Vec<PartitionBalance> = topology
-        .partitions
-        .iter()
-        .map(|partition| PartitionBalance {
-            partition_id: partition.id.0,
-            physical_tenant_id: PHYSICAL_TENANT,
-            current_leader: partition.leader.map(text),
-            desired_leader: partition
-                .desired_leader(topology.priority_election)
-                .map_or_else(String::new, text),
-            state: if transferring(partition.id) {
-                "TRANSFERRING"
-            } else if partition.is_balanced(topology.priority_election) {
-                "BALANCED"
-            } else {
-                "UNBALANCED"
-            },
-        })
-        .collect();
-    let state = if running.is_some_and(|run| run.head.finished_at.is_none()) {
-        "BALANCING"
-    } else if partitions.iter().all(|partition| partition.state == "BALANCED") {
-        "BALANCED"
-    } else {
-        "UNBALANCED"
-    };
-    BalanceJson {
-        state,
-        partitions,
-        running_rebalance: running.map(RunJson::of),
-        last_completed_rebalance: last.map(RunJson::of),
+    /// How long the steps that have ended froze writes.
+    pub(crate) fn frozen(&self) -> Duration {
+        let frozen = self.planned_outcomes().filter_map(|(_, outcome)| outcome.frozen_us);
+        Duration::from_micros(frozen.fold(0, u64::saturating_add))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::runs::plan::tests::{outcome, planned_of, topology};
+use crate::runs::response::{self, balance};
 
 fn head() -> RunHead {
     RunHead {
@@ -17,7 +18,7 @@ fn head() -> RunHead {
 }
 
 #[test]
-fn at_its_end_a_run_tells_who_leads_then() {
+fn outcomes_are_corrected_by_the_final_topology() {
     use PartitionResult::{AlreadyLeader, Cancelled, LeaderChanged, NoLeader, Transferred, Unreachable};
     let skewed = topology(&[(Some(0), Some(1))]);
     // The result and the leader that were reported, the leader now, and what is reported then.
@@ -36,14 +37,14 @@ fn at_its_end_a_run_tells_who_leads_then() {
         (NoLeader, Some(0), Some(0), Some(LeaderChanged)),
         (NoLeader, Some(0), None, Some(NoLeader)),
     ];
-    for (result, told, now, expected) in table {
-        let outcome = Outcome { leader: told.map(NodeId), ..outcome(result, None) };
+    for (result, reported, now, expected) in table {
+        let outcome = Outcome { leader: reported.map(NodeId), ..outcome(result, None) };
         let ended = Transition::Ended(PartitionId(1), outcome);
         let run = Run::assemble(head(), planned_of(&skewed), [ended]);
-        let overtaken = run.overtaken(&topology(&[(now, Some(1))])).pop().map(|(_, outcome)| outcome);
-        let name = format!("{result:?}, {told:?}, {now:?}: {overtaken:?}");
-        assert_eq!(overtaken.as_ref().map(|outcome| outcome.result), expected, "{name}");
-        let Some(outcome) = overtaken else { continue };
+        let corrected = run.corrections(&topology(&[(now, Some(1))])).pop().map(|(_, outcome)| outcome);
+        let name = format!("{result:?}, {reported:?}, {now:?}: {corrected:?}");
+        assert_eq!(corrected.as_ref().map(|outcome| outcome.result), expected, "{name}");
+        let Some(outcome) = corrected else { continue };
         assert_eq!(outcome.leader, now.map(NodeId), "{name}");
         let reason = match (outcome.result, now) {
             (AlreadyLeader, _) => Some(Reason::AlreadyLeader),
@@ -101,7 +102,7 @@ fn a_run_has_the_wire_shape_of_the_cluster_api() {
         "policy": "primary",
         "plan": "00ff",
     });
-    assert_eq!(serde_json::to_value(RunJson::of(&run)).unwrap(), expected);
+    assert_eq!(serde_json::to_value(response::run(&run)).unwrap(), expected);
     let shown = serde_json::to_value(balance(&skewed, None, Some(&run))).unwrap();
     assert_eq!(
         (shown["state"].as_str(), shown["partitions"][0]["state"].as_str()),
@@ -111,4 +112,30 @@ fn a_run_has_the_wire_shape_of_the_cluster_api() {
     let shown = serde_json::to_value(balance(&by_chance, None, None)).unwrap();
     let partition = &shown["partitions"][0];
     assert_eq!((&shown["state"], &partition["desiredLeader"]), (&"BALANCED".into(), &"0".into()), "{shown}");
+}
+
+#[test]
+fn stored_records_keep_their_format() {
+    fn round_trip<T: Serialize + serde::de::DeserializeOwned>(stored: &str) {
+        let stored: String = stored.split_whitespace().collect();
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<T>(&stored).unwrap()).unwrap(), stored);
+    }
+    round_trip::<ActiveRun>(r#"{"id":1,"owner":"a","beat":9,"cancel_requested":false}"#);
+    round_trip::<RunHead>(
+        r#"{"id":1,"started_at":"t","settings":{"policy":"even-count","replication_lag_bytes_max":1,
+        "replication_timeout":{"secs":10,"nanos":0},"leader_wait_timeout":{"secs":60,"nanos":0},
+        "transfer_attempts_max":3,"concurrent_max":4,"partitions":[2],"leaders_per_broker_max":null,
+        "targets":{"2":1},"pause_budget":null,"is_drain":false},"fingerprint":"f","cancel_requested":false,
+        "finished_at":"t","result":"COMPLETED","results":{"TRANSFERRED":1}}"#,
+    );
+    round_trip::<PlannedPartition>(
+        r#"{"partition":2,"leader":0,"term":4,"desired":1,"candidates":[1],"lag_entries":0,"lag_bytes":0,
+        "reason":"MISPLACED","detail":"d","result":null}"#,
+    );
+    round_trip::<Unchanged>(r#"{"leader":0,"reason":"ALREADY_LEADER","partitions":[1]}"#);
+    round_trip::<Vec<Transition>>(
+        r#"[{"Next":2},{"Begun":2},{"Ended":[2,{"result":"TRANSFERRED","reason":"MISPLACED","detail":"d",
+        "from":0,"to":1,"leader":1,"desired":1,"frozen_us":5,
+        "phases":{"probe_us":1,"catch_up_us":2,"freeze_us":3,"election_us":4}}]}]"#,
+    );
 }

@@ -1,86 +1,30 @@
-//! What a rebalance request can say: the body of `POST /cluster/v2/rebalance`, with Zeebe 8.10's fields and
-//! ours. Pure.
+//! Parses and checks the body of `POST /cluster/v2/rebalance`. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use evenkeel_api::rebalance as api;
 use evenkeel_protocol::{NodeId, PartitionId};
-use serde::{Deserialize, Serialize};
 
-use crate::planner::{PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX};
+use crate::planner::Policy;
+use crate::run_settings::RunSettings;
 
-/// Transfers under way at once, unless the request says otherwise.
-const CONCURRENT_DEFAULT: u32 = 4;
 const CONCURRENT_MAX: u32 = 64;
-const TRANSFER_ATTEMPTS_DEFAULT: u32 = 3;
+/// By default a run has one step in flight for every hundred partitions, up to [`CONCURRENT_DEFAULT_MAX`]. So only a
+/// small share of the partitions is frozen at once.
+const PARTITIONS_PER_STEP: u32 = 100;
+const CONCURRENT_DEFAULT_MAX: u32 = 4;
 const TRANSFER_ATTEMPTS_MAX: u32 = 100;
-const REPLICATION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-const LEADER_WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// How to carry out a run. Stored with the run, so that any gateway that carries it on does the same.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunSettings {
-    pub policy: Policy,
-    pub replication_lag_bytes_max: u64,
-    pub replication_timeout: Duration,
-    pub leader_wait_timeout: Duration,
-    pub transfer_attempts_max: u32,
-    pub concurrent_max: u32,
-    /// Only these partitions; `None` for all.
-    pub partitions: Option<BTreeSet<PartitionId>>,
-    /// Most leaderships that a broker may be given.
-    pub leaders_per_broker_max: Option<u32>,
-    /// Who should lead these partitions, whatever the policy wants.
-    pub targets: BTreeMap<PartitionId, NodeId>,
-    /// For how long writes may be held back in total.
-    pub pause_budget: Option<Duration>,
-    /// Whether this only moves away what drained brokers lead. Earlier versions do not store it.
-    #[serde(default)]
-    pub is_drain: bool,
-}
-
-impl Default for RunSettings {
-    fn default() -> Self {
-        Self {
-            policy: Policy::default(),
-            replication_lag_bytes_max: REPLICATION_LAG_BYTES_MAX,
-            replication_timeout: REPLICATION_TIMEOUT_DEFAULT,
-            leader_wait_timeout: LEADER_WAIT_TIMEOUT_DEFAULT,
-            transfer_attempts_max: TRANSFER_ATTEMPTS_DEFAULT,
-            concurrent_max: CONCURRENT_DEFAULT,
-            partitions: None,
-            leaders_per_broker_max: None,
-            targets: BTreeMap::new(),
-            pause_budget: None,
-            is_drain: false,
-        }
-    }
-}
-
-impl RunSettings {
-    pub fn plan_request(&self) -> PlanRequest {
-        PlanRequest {
-            policy: self.policy,
-            replication_lag_bytes_max: self.replication_lag_bytes_max,
-            leaders_per_broker_max: self.leaders_per_broker_max,
-            partitions: self.partitions.clone(),
-            targets: self.targets.clone(),
-        }
-    }
-
-    /// The policy as the API shows it. Nobody can ask for a drain here, but whoever looks for the reason of a
-    /// move has to be told.
-    pub fn policy_shown(&self) -> serde_json::Value {
-        if self.is_drain { "drain".into() } else { serde_json::json!(self.policy) }
-    }
-}
-
-/// A parsed request.
+/// A checked request for a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RebalanceRequest {
+    /// How to execute the run.
     pub settings: RunSettings,
-    /// Go on only if the plan still has this fingerprint.
+    /// Most steps in flight; `None` for the default.
+    pub concurrent_max: Option<u32>,
+    /// Start only if the plan still has this fingerprint.
     pub plan: Option<String>,
     /// The same key gives the same run.
     pub idempotency_key: Option<String>,
@@ -93,37 +37,35 @@ pub struct RebalanceRequest {
 #[error("{0}")]
 pub struct BadRequest(pub String);
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Body {
-    replication_lag_threshold: Option<u64>,
-    replication_timeout: Option<String>,
-    leader_wait_timeout: Option<String>,
-    max_transfer_attempts: Option<u32>,
-    policy: Option<Policy>,
-    max_concurrent: Option<u32>,
-    partitions: Option<BTreeSet<PartitionId>>,
-    max_leaders_per_broker: Option<u32>,
-    #[serde(default)]
-    targets: BTreeMap<PartitionId, NodeId>,
-    pause_budget: Option<String>,
-    plan: Option<String>,
-}
-
 impl RebalanceRequest {
     /// Parses a body: nothing, or a JSON object, whatever its content type says.
+    ///
+    /// # Errors
+    /// The first field that is malformed or out of range.
     pub fn parse(body: &[u8]) -> Result<Self, BadRequest> {
-        let body: Option<Body> = match body.trim_ascii() {
-            b"" | b"null" => None,
-            object => Some(parse_object(object)?),
-        };
-        let body = body.unwrap_or_default();
-        let or = RunSettings::default();
-        let bounded = |name: &str, given: Option<u32>, default: u32, max: u32| match given {
-            None => Ok(default),
-            Some(given) if (1..=max).contains(&given) => Ok(given),
-            Some(given) => Err(BadRequest(format!("{name} = {given}: give 1 to {max}"))),
-        };
+        match body.trim_ascii() {
+            b"" | b"null" => Ok(Self::default()),
+            object => parse_object(object)?.try_into(),
+        }
+    }
+
+    /// The settings to store for a run on a cluster with this many partitions.
+    pub(super) fn settings_for(&self, partitions_count: u32) -> RunSettings {
+        let default = (partitions_count / PARTITIONS_PER_STEP).clamp(1, CONCURRENT_DEFAULT_MAX);
+        RunSettings { concurrent_max: self.concurrent_max.unwrap_or(default), ..self.settings.clone() }
+    }
+}
+
+impl From<RunSettings> for RebalanceRequest {
+    fn from(settings: RunSettings) -> Self {
+        Self { settings, ..Self::default() }
+    }
+}
+
+impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
+    type Error = BadRequest;
+
+    fn try_from(body: api::RebalanceRequest) -> Result<Self, BadRequest> {
         if body.partitions.as_ref().is_some_and(BTreeSet::is_empty) {
             return Err(BadRequest("partitions = []: name at least one, or leave the field out".into()));
         }
@@ -134,33 +76,49 @@ impl RebalanceRequest {
                 "targets: partition {left_out} is not among partitions; add it there, or leave its target out"
             )));
         }
-        // It will be repeated in the log.
+        // It may be logged later.
         if let Some(plan) = body.plan.as_ref().filter(|plan| !is_fingerprint(plan)) {
             return Err(BadRequest(format!(
-                "plan = {plan:?} is no fingerprint; take the 16 hexadecimal digits that a dry run tells as its plan"
+                "plan = {plan:?} is no fingerprint; take the 16 hexadecimal digits that a dry run reports as its plan"
             )));
         }
+        let default = RunSettings::default();
         let settings = RunSettings {
-            policy: body.policy.unwrap_or_default(),
-            replication_lag_bytes_max: body.replication_lag_threshold.unwrap_or(or.replication_lag_bytes_max),
+            policy: match body.policy.unwrap_or_default() {
+                api::Policy::Primary => Policy::Primary,
+                api::Policy::EvenCount => Policy::EvenCount,
+                api::Policy::Records => Policy::Records,
+            },
+            replication_lag_bytes_max: body
+                .replication_lag_threshold
+                .unwrap_or(default.replication_lag_bytes_max),
             replication_timeout: duration("replicationTimeout", body.replication_timeout.as_deref())?
-                .unwrap_or(or.replication_timeout),
+                .unwrap_or(default.replication_timeout),
             leader_wait_timeout: duration("leaderWaitTimeout", body.leader_wait_timeout.as_deref())?
-                .unwrap_or(or.leader_wait_timeout),
-            transfer_attempts_max: bounded(
+                .unwrap_or(default.leader_wait_timeout),
+            transfer_attempts_max: count(
                 "maxTransferAttempts",
                 body.max_transfer_attempts,
-                or.transfer_attempts_max,
                 TRANSFER_ATTEMPTS_MAX,
-            )?,
-            concurrent_max: bounded("maxConcurrent", body.max_concurrent, or.concurrent_max, CONCURRENT_MAX)?,
-            partitions: body.partitions,
+            )?
+            .unwrap_or(default.transfer_attempts_max),
+            partitions: body.partitions.map(|ids| ids.into_iter().map(PartitionId).collect()),
             leaders_per_broker_max: body.max_leaders_per_broker,
-            targets: body.targets,
+            targets: body.targets.into_iter().map(|(id, node)| (PartitionId(id), NodeId(node))).collect(),
             pause_budget: duration("pauseBudget", body.pause_budget.as_deref())?,
-            is_drain: false,
+            ..default
         };
-        Ok(Self { settings, plan: body.plan, ..Self::default() })
+        let concurrent_max = count("maxConcurrent", body.max_concurrent, CONCURRENT_MAX)?;
+        Ok(Self { settings, concurrent_max, plan: body.plan, ..Self::default() })
+    }
+}
+
+fn count(name: &str, given: Option<u32>, max: u32) -> Result<Option<u32>, BadRequest> {
+    match given {
+        Some(given) if !(1..=max).contains(&given) => {
+            Err(BadRequest(format!("{name} = {given}: give 1 to {max}")))
+        }
+        _ => Ok(given),
     }
 }
 
@@ -170,7 +128,7 @@ fn is_fingerprint(text: &str) -> bool {
 }
 
 /// Parses an object. The error names the field that is not understood.
-fn parse_object(text: &[u8]) -> Result<Body, BadRequest> {
+fn parse_object(text: &[u8]) -> Result<api::RebalanceRequest, BadRequest> {
     let bad = |what: &str, problem: String| BadRequest(format!("{what}: {problem}"));
     let not_an_object = |problem: String| bad("body", format!("{problem}; send nothing or a JSON object"));
     // serde would also accept a list of values in the order of the fields.
@@ -279,7 +237,27 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_taken_over() {
+    fn only_the_default_concurrency_depends_on_the_partition_count() {
+        let table = [
+            (None, 24, 1),
+            (None, 250, 2),
+            (None, 10_000, 4),
+            (Some(4), 24, 4),
+            (Some(64), 10_000, 64),
+            (Some(2), 10_000, 2),
+        ];
+        for (concurrent_max, partitions, expected) in table {
+            let request = RebalanceRequest { concurrent_max, ..RebalanceRequest::default() };
+            assert_eq!(
+                request.settings_for(partitions).concurrent_max,
+                expected,
+                "{concurrent_max:?} of {partitions}"
+            );
+        }
+    }
+
+    #[test]
+    fn every_field_is_parsed() {
         let body = r#"{"replicationLagThreshold": 1024, "replicationTimeout": "PT2S", "leaderWaitTimeout": "PT3S",
             "maxTransferAttempts": 2, "policy": "even-count", "maxConcurrent": 7, "partitions": [3, 1],
             "maxLeadersPerBroker": 5, "targets": {"3": 2}, "pauseBudget": "PT0.5S", "plan": "00000000000000ff"}"#;
@@ -297,11 +275,11 @@ mod tests {
             pause_budget: Some(Duration::from_millis(500)),
             is_drain: false,
         };
-        assert_eq!((request.settings, request.plan.as_deref()), (expected, Some("00000000000000ff")));
+        assert_eq!((request.settings_for(3), request.plan.as_deref()), (expected, Some("00000000000000ff")));
     }
 
     #[test]
-    fn what_cannot_be_understood_is_named() {
+    fn errors_name_the_invalid_field() {
         let table = [
             (r#"{"replicationLagTreshold": 1}"#, "replicationLagTreshold"),
             (r#"{"policy": "fair"}"#, "policy: unknown variant `fair`"),

@@ -1,45 +1,56 @@
-//! How a run begins: what may prevent it, what it would do, and how it is stored before anything moves.
+//! Starts a run: checks the request, plans, and stores the run before anything moves.
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use evenkeel_api::rebalance as api;
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::{NodeId, PartitionId};
 
+use super::executor::final_corrections;
+use super::journal::Journal;
+use super::model::{Run, RunHead, Transition};
+use super::plan::{RefusedBecause, check_plan, check_policy, unbalanced, unchanged};
 use super::rebalancer::Rebalancer;
-use crate::leader_poll::{Thoroughly, ask_leaders};
-use crate::leader_reports::{LeadersNow, cluster_view};
+use super::request::RebalanceRequest;
+use super::response;
+use super::store::{KeyUse, UnusedKey};
+use crate::leader_poll::{Poll, poll_leaders};
+use crate::leader_reports::{LeaderReports, cluster_view};
 use crate::metric_definitions;
-use crate::planner::Plan;
-use crate::runs::executor::overtaken_at_the_end;
-use crate::runs::journal::Journal;
-use crate::runs::model::{ActiveRun, BalanceJson, Run, RunHead, RunJson, Transition, outcome_of_plan};
-use crate::runs::plan::{Decision, RefusedBecause, all_planned, decide, left_alone, refused, refused_with};
-use crate::runs::request::{RebalanceRequest, RunSettings};
-use crate::runs::store::KeyUse;
-use crate::system_store::{Batch, SystemStoreError, Versioned};
+use crate::planner::{self, ClusterView, Plan};
+use crate::run_settings::RunSettings;
+use crate::steps::planned::{PlannedPartition, all_planned};
+use crate::system_store::{Batch, SystemStoreError};
 
-/// How many times a run may be in the way of a request and yet be over when it is looked at.
+/// How often to try if the run that was in the way has ended by the time that it is looked up.
 const START_ATTEMPTS_MAX: u32 = 3;
 
-/// The outcome of a request.
+/// The outcome of a request that was not refused.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Accepted {
-    Started {
-        id: u64,
-    },
-    /// The same request has started this run before.
-    StartedBefore {
-        id: u64,
-    },
-    /// There is nothing to do. `run` is the run that says so, if the request wants one.
-    Noop {
-        run: Option<u64>,
-    },
+    /// The request started a run.
+    Started { id: u64 },
+    /// An earlier request with the same idempotency key started this run.
+    StartedBefore { id: u64 },
+    /// There is nothing to do. `run` records that, if the request asked for a run in any case.
+    Noop { run: Option<u64> },
+}
+
+impl Accepted {
+    /// The run to look at, if there is one.
+    pub fn run(&self) -> Option<u64> {
+        match *self {
+            Self::Started { id } | Self::StartedBefore { id } => Some(id),
+            Self::Noop { run } => run,
+        }
+    }
 }
 
 /// Why no run was started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotStarted {
-    #[error("rebalance {id} is under way; wait for it, or cancel it with DELETE /cluster/v2/rebalance")]
+    #[error("rebalance {id} is running; wait for it, or cancel it with DELETE /cluster/v2/rebalance")]
     Active { id: u64 },
     #[error("ownership is paused; resume it with PUT /ESCManager/internal/ownership/resume")]
     Paused,
@@ -58,13 +69,16 @@ pub enum NotStarted {
 }
 
 impl Rebalancer {
-    /// Starts a run, unless there is nothing to do, nothing can be done, or one is under way.
+    /// Starts a run, unless the cluster is balanced.
+    ///
+    /// # Errors
+    /// If the request cannot work, another run is active, or ownership is paused.
     pub async fn start(&self, request: &RebalanceRequest) -> Result<Accepted, NotStarted> {
-        let started = self.start_once(request).await;
+        let started = self.start_idempotently(request).await;
         match &started {
             Ok(Accepted::Noop { .. }) => {
                 metric_definitions::rebalance_runs("noop").increment(1);
-                tracing::info!("rebalance: nothing to do, every partition is led as wanted");
+                tracing::info!("rebalance: nothing to do, every partition is balanced");
             }
             Ok(_) | Err(NotStarted::Active { .. }) => {}
             Err(because) => {
@@ -75,152 +89,151 @@ impl Rebalancer {
         started
     }
 
-    /// The same key gives the same run, even if two gateways get it at once. The second may find the first
-    /// one's run active, or done with and nothing left to do.
-    async fn start_once(&self, request: &RebalanceRequest) -> Result<Accepted, NotStarted> {
+    /// One key gives one run, even if two gateways get it at once. The second may find the first one's run active, or
+    /// finished with nothing left to do.
+    async fn start_idempotently(&self, request: &RebalanceRequest) -> Result<Accepted, NotStarted> {
         let mut attempt = 1;
         let started = loop {
             match self.try_start(request).await {
-                // What was in the way is already gone.
                 Err(NotStarted::Store(error)) if error.is_conflict() && attempt < START_ATTEMPTS_MAX => {
-                    attempt += 1;
+                    attempt += 1
                 }
                 started => break started,
             }
         };
-        match (&started, &request.idempotency_key) {
-            (Ok(Accepted::Noop { run: None }) | Err(_), Some(key)) => {
-                match self.0.runs.key_use(key, SystemTime::now()).await {
-                    Ok(KeyUse::Gave(id)) => Ok(Accepted::StartedBefore { id }),
-                    Ok(KeyUse::Unused(_)) | Err(_) => started,
-                }
-            }
-            _ => started,
+        if let (Ok(Accepted::Noop { run: None }) | Err(_), Some(key)) = (&started, &request.idempotency_key)
+            && let Ok(KeyUse::Used(id)) = self.runs().key_use(key, SystemTime::now()).await
+        {
+            return Ok(Accepted::StartedBefore { id });
         }
+        started
     }
 
     async fn try_start(&self, request: &RebalanceRequest) -> Result<Accepted, NotStarted> {
-        let settings = &request.settings;
-        let runs = &self.0.runs;
-        self.check_names(settings)?;
+        self.check_ids(&request.settings)?;
         let now = SystemTime::now();
         let key = match &request.idempotency_key {
             None => None,
-            Some(key) => match runs.key_use(key, now).await? {
-                KeyUse::Gave(id) => return Ok(Accepted::StartedBefore { id }),
-                KeyUse::Unused(expect) => Some((key.as_str(), expect)),
+            Some(key) => match self.runs().key_use(key, now).await? {
+                KeyUse::Used(id) => return Ok(Accepted::StartedBefore { id }),
+                KeyUse::Unused(unused) => Some(unused),
             },
         };
-        let conditions = self.check_free().await?;
-        let thoroughly = if request.plan.is_some() { Thoroughly::WithProbes } else { Thoroughly::No };
-        let latest = ask_leaders(&*self.0.cluster, thoroughly).await;
-        let topology = self.topology();
-        let (decision, plan) = decide(&topology, &cluster_view(&topology, &latest), settings);
-        let (left_alone, fingerprint) = (left_alone(&plan), plan.fingerprint);
-        if let Some(given) = request.plan.as_ref().filter(|given| **given != fingerprint) {
-            return Err(NotStarted::PlanChanged { given: given.clone(), now: fingerprint });
-        }
-        let plan = match decision {
-            Decision::Balanced if !request.always_a_run => return Ok(Accepted::Noop { run: None }),
-            Decision::Balanced => Vec::new(),
-            Decision::Refused(because) => return Err(because.into()),
-            Decision::Run(plan) => plan,
-        };
-        let head = RunHead::new(0, settings, &fingerprint, now);
-        let mut run = Run { left_alone, ..Run::assemble(head, plan, []) };
-        if run.plan.is_empty() {
+        let not_paused = self.check_may_start().await?;
+        let poll = if request.plan.is_some() { Poll::LeadersWithProbes } else { Poll::Leaders };
+        let (topology, plan) = self.checked_plan(request, poll, false).await?;
+        let head = RunHead::new(0, &request.settings_for(topology.partitions_count), &plan.fingerprint, now);
+        let mut run = Run::assemble(head, unbalanced(&plan, &topology), []);
+        run.unchanged = unchanged(&plan);
+        if !run.plan.is_empty() {
+            self.create_active(run, not_paused, key).await
+        } else if request.always_a_run {
             run.end(now, false);
-            return match runs.create_ended(&mut run, key, now).await {
-                Ok(_) => {
-                    let this = self.clone();
-                    self.0.tasks.spawn(async move { this.forget_old().await });
-                    Ok(self.still_so(run).await?)
-                }
-                Err(error) => Err(self.not_created(error).await),
-            };
-        }
-        match runs.create(&mut run, &self.0.me, conditions, key, now).await {
-            Ok(version) => {
-                let id = run.head.id;
-                tracing::info!(run = id, partitions = run.plan.len(), "rebalance started");
-                for outcome in run.plan.iter().filter_map(outcome_of_plan) {
-                    metric_definitions::rebalance_partition_results(outcome.result.name()).increment(1);
-                }
-                let value = ActiveRun { id, owner: self.0.me.clone(), beat: 0, cancel_requested: false };
-                self.drive(run, Journal::start(runs.clone(), Versioned { value, version }));
-                Ok(Accepted::Started { id })
-            }
-            Err(error) => Err(self.not_created(error).await),
+            self.create_ended(run, key).await
+        } else {
+            Ok(Accepted::Noop { run: None })
         }
     }
 
-    /// Looks at the leaders again after a run that had nothing to do was stored. Storing it may have meant
-    /// waiting for the system group, and leaders may have changed in the meantime: then the run says so.
-    async fn still_so(&self, mut run: Run) -> Result<Accepted, SystemStoreError> {
+    /// Plans from fresh reports, and checks the plan against the request. Also returns the topology that it used.
+    async fn checked_plan(
+        &self,
+        request: &RebalanceRequest,
+        poll: Poll,
+        paused: bool,
+    ) -> Result<(SharedTopology, Plan), NotStarted> {
+        let reports = poll_leaders(&*self.owner.cluster, poll).await;
+        let topology = self.owner.topology();
+        let view = ClusterView { paused, ..cluster_view(&topology, &reports) };
+        let plan = planner::plan(&view, &request.settings.plan_request());
+        if let Some(given) = request.plan.as_ref().filter(|given| **given != plan.fingerprint) {
+            return Err(NotStarted::PlanChanged { given: given.clone(), now: plan.fingerprint });
+        }
+        check_plan(&plan, &topology, &request.settings)?;
+        Ok((topology, plan))
+    }
+
+    async fn create_active(
+        &self,
+        mut run: Run,
+        not_paused: Batch,
+        key: Option<UnusedKey>,
+    ) -> Result<Accepted, NotStarted> {
+        let active = match self.runs().create(&mut run, &self.owner.name, not_paused, key).await {
+            Ok(active) => active,
+            Err(error) => return Err(self.explain_conflict(error).await),
+        };
         let id = run.head.id;
-        let overtaken = overtaken_at_the_end(&*self.0.cluster, &run).await;
-        if overtaken.is_empty() {
-            return Ok(Accepted::Noop { run: Some(id) });
+        tracing::info!(run = id, partitions = run.plan.len(), "rebalance started");
+        for outcome in run.plan.iter().filter_map(PlannedPartition::known_outcome) {
+            metric_definitions::rebalance_partition_results(outcome.result.name()).increment(1);
         }
-        let since: Vec<Transition> =
-            overtaken.into_iter().map(|(partition, outcome)| Transition::Ended(partition, outcome)).collect();
-        for transition in &since {
-            run.take(transition.clone());
-        }
-        let result = run.end(SystemTime::now(), false);
-        self.0.runs.correct_ended(&run.head, &since).await?;
-        metric_definitions::rebalance_runs(result.name()).increment(1);
-        tracing::info!(
-            run = id,
-            result = result.name(),
-            "rebalance: leaders have changed since it was planned"
-        );
+        self.owner.execute(run, Journal::start(self.runs().clone(), active));
         Ok(Accepted::Started { id })
     }
 
-    /// If a run could not be stored because of what somebody else has done in the meantime, says what that
-    /// was.
-    async fn not_created(&self, error: SystemStoreError) -> NotStarted {
+    /// Stores a run that has nothing to do. Leaders may change while that waits for the system group, so the run is
+    /// checked against the topology afterwards, and corrected.
+    async fn create_ended(&self, mut run: Run, key: Option<UnusedKey>) -> Result<Accepted, NotStarted> {
+        if let Err(error) = self.runs().create_ended(&mut run, key).await {
+            return Err(self.explain_conflict(error).await);
+        }
+        let (id, owner) = (run.head.id, Arc::clone(&self.owner));
+        self.owner.tasks.spawn(async move { owner.prune().await });
+        let corrections = final_corrections(&*self.owner.cluster, &run).await.into_iter();
+        let corrections: Vec<_> =
+            corrections.map(|(partition, outcome)| Transition::Ended(partition, outcome)).collect();
+        if corrections.is_empty() {
+            return Ok(Accepted::Noop { run: Some(id) });
+        }
+        for transition in &corrections {
+            run.apply(transition.clone());
+        }
+        let result = run.end(SystemTime::now(), false).name();
+        self.runs().correct_ended(&run.head, &corrections).await?;
+        metric_definitions::rebalance_runs(result).increment(1);
+        tracing::info!(run = id, result, "rebalance: leaders have changed since it was planned");
+        Ok(Accepted::Started { id })
+    }
+
+    /// Names the active run, if that is why a run could not be stored.
+    async fn explain_conflict(&self, error: SystemStoreError) -> NotStarted {
         if !error.is_conflict() {
             return error.into();
         }
-        match self.0.runs.active().await {
+        match self.runs().active().await {
             Ok(Some(active)) => NotStarted::Active { id: active.value.id },
             Ok(None) => error.into(),
-            Err(away) => away.into(),
+            Err(unavailable) => unavailable.into(),
         }
     }
 
-    /// Checks that nothing stands in the way of a run: no other run, and no pause. Returns the conditions
-    /// under which to store the run, so that it cannot begin if there has been a pause since.
-    pub async fn check_free(&self) -> Result<Batch, NotStarted> {
-        if let Some(active) = self.0.runs.active().await? {
+    /// Checks that no run is active and that ownership is not paused. Returns the precondition that makes a write fail
+    /// if there has been a pause since.
+    pub(crate) async fn check_may_start(&self) -> Result<Batch, NotStarted> {
+        if let Some(active) = self.runs().active().await? {
             return Err(NotStarted::Active { id: active.value.id });
         }
-        self.0.runs.store.not_paused().await?.ok_or(NotStarted::Paused)
+        self.runs().store.not_paused().await?.ok_or(NotStarted::Paused)
     }
 
     /// The plan that a run would make now.
-    pub async fn plan_now(&self, settings: &RunSettings) -> Result<Plan, NotStarted> {
-        if let Some(because) = refused(&self.topology(), settings.policy) {
-            return Err(because.into());
-        }
-        self.check_free().await?;
-        let latest = ask_leaders(&*self.0.cluster, Thoroughly::WithProbes).await;
-        let view = cluster_view(&self.topology(), &latest);
-        Ok(crate::planner::plan(&view, &settings.plan_request()))
+    pub(crate) async fn plan_now(&self, settings: &RunSettings) -> Result<Plan, NotStarted> {
+        check_policy(&self.owner.topology(), settings.policy)?;
+        self.check_may_start().await?;
+        let reports = poll_leaders(&*self.owner.cluster, Poll::LeadersWithProbes).await;
+        Ok(planner::plan(&cluster_view(&self.owner.topology(), &reports), &settings.plan_request()))
     }
 
-    /// Whether a run would move anything, going by the topology alone. Nobody is asked.
-    pub fn would_move(&self, settings: &RunSettings) -> bool {
-        let view = cluster_view(&self.topology(), &LeadersNow::default());
-        !crate::planner::plan(&view, &settings.plan_request()).is_empty()
+    /// Whether a run would move anything, judging by the topology alone.
+    pub(crate) fn would_move(&self, settings: &RunSettings) -> bool {
+        let view = cluster_view(&self.owner.topology(), &LeaderReports::default());
+        !planner::plan(&view, &settings.plan_request()).is_empty()
     }
 
-    /// Checks that every partition and broker that the request names exists, as far as a broker can be
-    /// reached to tell.
-    fn check_names(&self, settings: &RunSettings) -> Result<(), NotStarted> {
-        let topology = self.topology();
+    /// Checks that the partitions and brokers that the request names exist.
+    fn check_ids(&self, settings: &RunSettings) -> Result<(), NotStarted> {
+        let topology = self.owner.topology();
         if !topology.is_reachable() {
             return Err(RefusedBecause::NoBroker.into());
         }
@@ -236,25 +249,16 @@ impl Rebalancer {
         }
     }
 
-    /// What a run would do now. Nothing is stored.
-    pub async fn dry_run(&self, request: &RebalanceRequest) -> Result<BalanceJson, NotStarted> {
-        self.check_names(&request.settings)?;
-        let paused = self.0.runs.store.ownership().await?.paused;
-        let latest = ask_leaders(&*self.0.cluster, Thoroughly::WithProbes).await;
-        let topology = self.topology();
-        let mut view = cluster_view(&topology, &latest);
-        view.paused = paused;
-        let plan = crate::planner::plan(&view, &request.settings.plan_request());
-        if let Some(given) = request.plan.as_ref().filter(|given| **given != plan.fingerprint) {
-            return Err(NotStarted::PlanChanged { given: given.clone(), now: plan.fingerprint });
-        }
-        if let Some(because) = refused_with(&plan, &topology, &request.settings) {
-            return Err(because.into());
-        }
-        let planned = all_planned(&topology, &plan);
-        let dry = RunJson::dry(&request.settings, &plan.fingerprint, planned, SystemTime::now());
-        let mut shown = self.balance(None).await?;
-        shown.running_rebalance = Some(dry);
-        Ok(shown)
+    /// Shows what a run would do now, as the running rebalance with id 0, like Zeebe. Nothing is stored.
+    pub async fn dry_run(&self, request: &RebalanceRequest) -> Result<api::Balance, NotStarted> {
+        self.check_ids(&request.settings)?;
+        let paused = self.runs().store.ownership().await?.paused;
+        let (topology, plan) = self.checked_plan(request, Poll::LeadersWithProbes, paused).await?;
+        let head = RunHead::new(0, &request.settings, &plan.fingerprint, SystemTime::now());
+        let run = response::run(&Run::assemble(head, all_planned(&topology, &plan), []));
+        Ok(api::Balance {
+            running_rebalance: Some(api::Run { dry_run: true, ..run }),
+            ..self.balance(None).await?
+        })
     }
 }

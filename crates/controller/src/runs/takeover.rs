@@ -1,48 +1,141 @@
-//! When the owner of a run is considered dead. Pure.
+//! Takes over a run whose owner has died or has released it.
 //!
-//! While it lives, it changes the active run's record every 200 ms. It cannot do so while the system group
-//! has no leader, but does as soon as there is one again.
+//! A live owner changes the active run's record every 200 ms. It cannot while the system group has no leader, but does
+//! as soon as there is one again. Every gateway polls the record, and claims it by compare-and-set once it is stale.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-/// How often a gateway checks the record of another gateway's run.
-pub const LOOK_CLOSELY_INTERVAL: Duration = Duration::from_millis(100);
-/// An owner that gives no sign of life for this long is replaced. That is three beats; with the look before
-/// it, it takes less than a second.
-pub const SILENT_MAX: Duration = Duration::from_millis(700);
-/// No more of that time than this may pass without an answered look: the system group may have had no leader,
-/// or may be far away.
-const UNHEARD_MAX: Duration = Duration::from_millis(400);
+use super::journal::Journal;
+use super::model::ActiveRun;
+use super::owner::Owner;
+use crate::metric_definitions;
+use crate::system_store::{SystemStoreError, Versioned};
 
-/// How long the record has been the same.
+/// How often a gateway polls for an active run.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The same while another gateway owns a run, or while that is unknown.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// An owner is replaced after missing three heartbeats. With the poll before that, a takeover takes under a second.
+pub(super) const OWNER_TIMEOUT: Duration = Duration::from_millis(700);
+/// The most of [`OWNER_TIMEOUT`] that may pass in slow polls. The system group may have been leaderless, or may be far
+/// away.
+const UNOBSERVED_MAX: Duration = Duration::from_millis(400);
+
+/// How long the active run's record has been unchanged. Pure.
 #[derive(Clone, Copy, Debug)]
-pub struct Silence {
+struct Staleness {
     run: u64,
     version: u64,
-    seen_at: Instant,
-    lasts: Duration,
+    polled_at: Instant,
+    age: Duration,
 }
 
-impl Silence {
-    /// The silence after a look that has just found this run at this version of the record. Each run begins
-    /// with version 1.
-    pub fn after(before: Option<Self>, run: u64, version: u64, now: Instant) -> Self {
-        let lasts = match before.filter(|before| (before.run, before.version) == (run, version)) {
+impl Staleness {
+    /// The staleness after a poll has found this run and version. Versions start at 1 with each run.
+    fn after(before: Option<Self>, run: u64, version: u64, now: Instant) -> Self {
+        let age = match before.filter(|before| (before.run, before.version) == (run, version)) {
             None => Duration::ZERO,
-            Some(Self { seen_at, lasts, .. }) => {
-                let most = UNHEARD_MAX.max(lasts + LOOK_CLOSELY_INTERVAL);
-                most.min(lasts + now.saturating_duration_since(seen_at))
+            Some(Self { polled_at, age, .. }) => {
+                let most = UNOBSERVED_MAX.max(age + FAST_POLL_INTERVAL);
+                most.min(age + now.saturating_duration_since(polled_at))
             }
         };
-        Self { run, version, seen_at: now, lasts }
+        Self { run, version, polled_at: now, age }
     }
 
-    /// Whether the owner has to be replaced.
-    pub fn is_too_long(&self) -> bool {
-        self.lasts >= SILENT_MAX
+    fn is_expired(&self) -> bool {
+        self.age >= OWNER_TIMEOUT
     }
+}
+
+/// Takes over orphaned runs until the gateway stops. The same polls keep the metric of an active run current.
+pub(super) async fn watch(owner: Arc<Owner>) {
+    let mut staleness: Option<Staleness> = None;
+    // The first poll is urgent: this gateway may have owned a run before it restarted.
+    let mut has_polled = false;
+    while !owner.stopping.is_cancelled() {
+        let interval = if has_polled && staleness.is_none() { POLL_INTERVAL } else { FAST_POLL_INTERVAL };
+        tokio::select! {
+            () = owner.stopping.cancelled() => return,
+            () = sleep(interval) => {}
+        }
+        if owner.is_executing() {
+            metric_definitions::rebalance_active(true);
+            staleness = None;
+            continue;
+        }
+        if !owner.topology().has_system_leader() {
+            continue;
+        }
+        let active = match owner.runs.active().await {
+            Ok(active) => active,
+            Err(error) => {
+                tracing::debug!("could not poll for an active rebalance: {error}");
+                continue;
+            }
+        };
+        metric_definitions::rebalance_active(active.is_some());
+        has_polled = true;
+        let before = staleness.take();
+        let Some(active) = active else { continue };
+        let now = Staleness::after(before, active.value.id, active.version, Instant::now());
+        if active.value.owner.is_empty() || now.is_expired() {
+            take_over(&owner, active).await;
+        } else {
+            staleness = Some(now);
+        }
+    }
+}
+
+async fn take_over(owner: &Arc<Owner>, orphan: Versioned<ActiveRun>) {
+    let id = orphan.value.id;
+    // Claim the run before reading its journal, so that nobody else appends to it.
+    let claimed = match claim(owner, orphan).await {
+        Ok(claimed) => claimed,
+        Err(error) if error.is_conflict() => return,
+        Err(error) => return tracing::warn!(run = id, "could not take over the rebalance: {error}"),
+    };
+    // Start the heartbeats now: reading the run may take longer than the owner timeout.
+    let journal = Journal::start(owner.runs.clone(), claimed);
+    let because = match owner.runs.load(id).await {
+        Ok(Some(run)) => {
+            tracing::warn!(run = id, "the owner of this rebalance is gone: taking over");
+            return owner.execute(run, journal);
+        }
+        Ok(None) => "its plan is missing".to_owned(),
+        // Until it is cancelled, leave it to a gateway of the version that wrote it.
+        Err(error @ SystemStoreError::Unreadable { .. }) if journal.cancelled.is_cancelled() => {
+            error.to_string()
+        }
+        // The heartbeats end, and the run is taken over again.
+        Err(error) => {
+            return tracing::warn!(
+                run = id,
+                "could not read the rebalance; retrying until it is cancelled: {error}"
+            );
+        }
+    };
+    tracing::error!(run = id, "abandoning this rebalance: {because}");
+    if journal.abandon().await.is_ok()
+        && let Err(error) = owner.runs.delete_run(id).await
+    {
+        tracing::warn!(run = id, "could not delete the abandoned rebalance: {error}");
+    }
+}
+
+async fn claim(
+    owner: &Owner,
+    orphan: Versioned<ActiveRun>,
+) -> Result<Versioned<ActiveRun>, SystemStoreError> {
+    let ActiveRun { id, beat, cancel_requested, .. } = orphan.value;
+    // The previous owner may have died before it saw the cancel marker.
+    let cancel_requested = cancel_requested || owner.runs.is_cancel_requested(id).await?;
+    let value = ActiveRun { id, owner: owner.name.clone(), beat: beat + 1, cancel_requested };
+    let version = owner.runs.change_active(&value, orphan.version).await?;
+    Ok(Versioned { value, version })
 }
 
 #[cfg(test)]
@@ -50,10 +143,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_is_replaced_after_700_ms_or_soon_after_a_time_in_which_nobody_could_write() {
-        let every_100_ms: Vec<(u64, u64)> = (0..10).map(|look| (look * 100, 1)).collect();
-        let beats: Vec<(u64, u64)> = (0..20).map(|look| (look * 100, look / 3)).collect();
-        // When each look is answered, in milliseconds, and which version it finds.
+    fn owner_expires_after_700_ms_of_writable_time() {
+        let every_100_ms: Vec<(u64, u64)> = (0..10).map(|poll| (poll * 100, 1)).collect();
+        let beats: Vec<(u64, u64)> = (0..20).map(|poll| (poll * 100, poll / 3)).collect();
+        // When each poll returns, in milliseconds, and which version it finds.
         let table = [
             ("dead", every_100_ms, Some(700)),
             ("alive", beats, None),
@@ -74,27 +167,27 @@ mod tests {
             ),
         ];
         let began = Instant::now();
-        for (name, looks, replaced_at) in table {
-            let mut silence = None;
-            let too_long = looks.into_iter().find(|(ms, version)| {
+        for (name, polls, replaced_at) in table {
+            let mut staleness = None;
+            let expired = polls.into_iter().find(|(ms, version)| {
                 let now = began + Duration::from_millis(*ms);
-                let after = Silence::after(silence, 1, *version, now);
-                silence = Some(after);
-                after.is_too_long()
+                let after = Staleness::after(staleness, 1, *version, now);
+                staleness = Some(after);
+                after.is_expired()
             });
-            assert_eq!(too_long.map(|(ms, _)| ms), replaced_at, "{name}");
+            assert_eq!(expired.map(|(ms, _)| ms), replaced_at, "{name}");
         }
     }
 
     #[test]
-    fn an_owner_is_not_replaced_because_of_short_runs_before_its_own() {
+    fn earlier_runs_do_not_expire_an_owner() {
         let mut now = Instant::now();
-        let mut silence = None;
+        let mut staleness = None;
         for run in 0..20 {
-            let after = Silence::after(silence, run, 1, now);
-            assert!(!after.is_too_long(), "run {run}");
-            silence = Some(after);
-            now += LOOK_CLOSELY_INTERVAL;
+            let after = Staleness::after(staleness, run, 1, now);
+            assert!(!after.is_expired(), "run {run}");
+            staleness = Some(after);
+            now += FAST_POLL_INTERVAL;
         }
     }
 }

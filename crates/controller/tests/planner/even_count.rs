@@ -73,7 +73,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn no_assignment_is_more_even_nor_as_even_with_fewer_moves(cluster in clusters(1..6, 0..7)) {
+    fn even_count_is_optimal(cluster in clusters(1..6, 0..7)) {
         prop_assert_eq!(planned(&cluster), best(&cluster));
     }
 }

@@ -75,7 +75,7 @@ impl Life {
 }
 
 #[test]
-fn partitions_do_not_go_back_and_forth() {
+fn plans_do_not_oscillate() {
     let (mut hours, mut moves, mut plans) = (0, 0, 0);
     for seed in 0..CLUSTERS {
         let policy = [Policy::Primary, Policy::EvenCount, Policy::Records][seed as usize % 3];

@@ -37,7 +37,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
     #[test]
-    fn moves_go_only_to_those_who_can_lead_and_loads_add_up(
+    fn targets_are_eligible_and_loads_add_up(
         cluster in clusters(1..7, 0..20),
         request in requests(),
     ) {
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn nobody_is_moved_above_the_cap_except_to_drain(
+    fn only_a_drain_exceeds_the_cap(
         cluster in clusters(1..7, 0..20),
         policy in policies(),
         cap in 1_u32..5,
@@ -99,7 +99,7 @@ proptest! {
     }
 
     #[test]
-    fn loads_are_evened_out_alike_whomever_leaders_lately_asked_in_vain(
+    fn penalties_do_not_affect_even_loads(
         mut cluster in clusters(1..7, 0..20),
         policy in prop_oneof![Just(Policy::EvenCount), Just(Policy::Records)],
         slow in (0_u64..7).prop_map(NodeId),
@@ -108,13 +108,13 @@ proptest! {
         let request = PlanRequest { policy, ..PlanRequest::default() };
         let expected = plan(&cluster, &request);
         for replica in cluster.partitions.iter_mut().flat_map(|partition| &mut partition.replicas) {
-            replica.setbacks = u32::from(replica.node == slow);
+            replica.penalty = u32::from(replica.node == slow);
         }
         prop_assert_eq!(plan(&cluster, &request), expected);
     }
 
     #[test]
-    fn exactly_the_misplaced_partitions_go_home(cluster in clusters(1..7, 0..20)) {
+    fn exactly_the_misplaced_partitions_move(cluster in clusters(1..7, 0..20)) {
         let request = PlanRequest::default();
         let plan = plan(&cluster, &request);
         prop_assert_eq!(plan.decisions.len(), cluster.partitions.len());
@@ -145,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_in_which_things_are_listed_does_not_matter(
+    fn input_order_does_not_matter(
         cluster in clusters(1..7, 0..20),
         request in requests(),
     ) {
@@ -175,7 +175,7 @@ proptest! {
 type Change = fn(&mut ClusterView);
 
 #[test]
-fn whatever_matters_changes_the_fingerprint() {
+fn relevant_inputs_change_the_fingerprint() {
     let cluster = round_robin(3, 6, 3, 10);
     let fingerprint = |cluster: &ClusterView, request: &PlanRequest| plan(cluster, request).fingerprint;
     let request = PlanRequest::default();
@@ -233,7 +233,7 @@ fn neighbouring_transfers_share_no_broker_on_the_same_side() {
 }
 
 #[test]
-fn a_broker_that_nobody_described_is_given_nothing() {
+fn an_unknown_broker_receives_nothing() {
     let view = ClusterView {
         brokers: vec![broker(0)],
         partitions: vec![partition(1, 0, 5, vec![replica(0, 1), replica(9, 2)])],
@@ -254,7 +254,7 @@ fn an_empty_cluster_has_an_empty_plan() {
 }
 
 #[test]
-fn paused_nothing_moves_under_any_policy() {
+fn nothing_moves_during_a_pause() {
     let mut cluster = round_robin(3, 12, 3, 10);
     set_drained(&mut cluster, NodeId(0), true);
     cluster.paused = true;

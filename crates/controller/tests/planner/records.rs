@@ -91,7 +91,7 @@ fn fail(cluster: &mut ClusterView, node: NodeId) {
 }
 
 #[test]
-fn whoever_fails_after_a_rebalance_leaves_about_as_many_records_to_each_of_the_others() {
+fn a_failure_after_a_rebalance_spreads_records_evenly() {
     let records: Vec<u64> = (0..24).map(|i| 1_000 + 7 * i % 20).collect();
     for lost in (0..3).map(NodeId) {
         let mut cluster = by_default(&records);
@@ -116,7 +116,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
     #[test]
-    fn the_most_loaded_owns_the_optimal_and_at_most_a_partition_more(
+    fn the_largest_load_is_within_a_partition_of_optimal(
         brokers in 2_u64..7,
         partitions in proptest::collection::vec((0_u64..7, 0_u64..500), 1..40),
     ) {

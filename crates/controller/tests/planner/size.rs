@@ -52,7 +52,7 @@ fn ten_thousand_partitions_on_fifty_brokers_plan_under_every_policy() {
 }
 
 #[test]
-fn a_large_plan_keeps_its_promises() {
+fn a_large_plan_keeps_the_guarantees() {
     let cluster = scattered(20, 600);
     for policy in [Policy::Primary, Policy::EvenCount, Policy::Records] {
         let request = PlanRequest { policy, leaders_per_broker_max: Some(40), ..PlanRequest::default() };

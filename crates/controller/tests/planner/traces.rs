@@ -4,7 +4,7 @@
 //! round-robin brokers=3 partitions=6 records=10    three replicas each, led by their primaries
 //! brokers 0 1 2                                    these, and no partitions
 //! partition 1 leader=2 records=5 0:3 1:2 2:1       replicas with priorities; also leader=none, election=off
-//! replica 1 0 lag=12/3400                          entries and bytes; also lag=unknown, away, set-back, fine
+//! replica 1 0 lag=12/3400                          entries and bytes; also lag=unknown, unreachable, penalized, fine
 //! broker 0 dies | returns | catches-up | drained | undrained
 //! paused | resumed
 //! plan primary|even-count|records [cap=N] [lag=BYTES] [partitions=1,2] [target=1:2]
@@ -85,8 +85,8 @@ impl Script {
                 let (entries, bytes) = lag.split_once('/').unwrap();
                 (replica.lag_entries, replica.lag_bytes) = (entries.parse().ok(), bytes.parse().ok());
             }
-            None if fact == "away" => replica.reachable = false,
-            None if fact == "set-back" => replica.setbacks = 1,
+            None if fact == "unreachable" => replica.reachable = false,
+            None if fact == "penalized" => replica.penalty = 1,
             None if fact == "fine" => *replica = crate::world::replica(node, replica.priority.0),
             _ => panic!("unknown fact {fact}"),
         }
@@ -168,7 +168,7 @@ fn print(plan: &Plan, decisions: bool) -> String {
 }
 
 #[test]
-fn plans_are_what_the_scripts_say() {
+fn plans_match_the_scripts() {
     evenkeel_test_support::golden::run("planner", || {
         let mut script = Script::default();
         move |line: &str| script.command(line)

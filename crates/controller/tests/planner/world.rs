@@ -20,10 +20,10 @@ pub fn replica(node: u64, priority: u32) -> ReplicaState {
         node: NodeId(node),
         priority: Priority(priority),
         reachable: true,
-        silent: false,
+        unresponsive: false,
         lag_entries: Some(0),
         lag_bytes: Some(0),
-        setbacks: 0,
+        penalty: 0,
     }
 }
 

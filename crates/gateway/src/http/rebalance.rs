@@ -12,7 +12,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use evenkeel_controller::cluster::Unavailable;
 use evenkeel_controller::runs::{
-    Accepted, BadRequest, NoEvents, NotStarted, RebalanceRequest, RefusedBecause, RunEvent, RunHead,
+    Accepted, BadRequest, NoEvents, NotStarted, RebalanceRequest, RefusedBecause, RunEvent,
 };
 use evenkeel_controller::system_store::SystemStoreError;
 use futures::StreamExt;
@@ -219,25 +219,9 @@ fn unknown(uri: &Uri, id: &str) -> Response {
 
 async fn history(State(state): State<HttpState>, uri: Uri) -> Response {
     match state.rebalancer.history().await {
-        Ok(heads) => {
-            let shown: Vec<serde_json::Value> = heads.iter().map(summary).collect();
-            Json(json!({"rebalances": shown})).into_response()
-        }
+        Ok(rebalances) => Json(json!({"rebalances": rebalances})).into_response(),
         Err(error) => store_failed(&uri, &error),
     }
-}
-
-fn summary(head: &RunHead) -> serde_json::Value {
-    json!({
-        "rebalanceId": head.id,
-        "startedAt": head.started_at,
-        "finishedAt": head.finished_at,
-        "result": head.result,
-        "cancelRequested": head.cancel_requested,
-        "policy": head.settings.policy_shown(),
-        "plan": head.fingerprint,
-        "results": head.results,
-    })
 }
 
 async fn cancel(State(state): State<HttpState>, uri: Uri) -> Response {

@@ -22,7 +22,7 @@ fn partition(run: &Value, id: u32) -> &Value {
 }
 
 #[tokio::test]
-async fn a_partition_whose_primary_came_back_to_it_before_its_turn_stays_there() {
+async fn a_partition_that_balances_itself_is_not_moved() {
     let harness = Harness::start(6).await;
     harness.cluster.kill(0);
     harness.until_topology(|view| !view.brokers[0].reachable).await;
@@ -41,9 +41,9 @@ async fn a_partition_whose_primary_came_back_to_it_before_its_turn_stays_there()
     hold.cancel();
 
     let run = finished_run(&harness, &run).await;
-    let told = |id| (partition(&run, id)["result"].clone(), partition(&run, id)["currentLeader"].clone());
-    assert_eq!(told(first), (json!("TRANSFERRED"), json!("1")), "{run}");
-    assert_eq!(told(second), (json!("ALREADY_LEADER"), json!("0")), "{run}");
+    let reported = |id| (partition(&run, id)["result"].clone(), partition(&run, id)["currentLeader"].clone());
+    assert_eq!(reported(first), (json!("TRANSFERRED"), json!("1")), "{run}");
+    assert_eq!(reported(second), (json!("ALREADY_LEADER"), json!("0")), "{run}");
     assert_eq!(harness.cluster.step_downs(), [(2, first)]);
     harness.stop().await;
 }
@@ -62,7 +62,25 @@ async fn held_run(harness: &Harness, body: &'static str) -> (String, Cancellatio
 }
 
 #[tokio::test]
-async fn a_cancelled_run_ends_the_transfer_under_way_begins_no_other_and_tells_who_leads() {
+async fn max_concurrent_is_honoured_in_a_small_cluster() {
+    let harness = Harness::start(6).await;
+    for partition in [2, 5, 3] {
+        harness.cluster.set_leader(partition, Some(0));
+        harness.until_leader(partition, Some(0)).await;
+    }
+    let hold = harness.cluster.hold_step_downs();
+    let run = start(&harness, r#"{"maxConcurrent": 2}"#).await;
+    until("two transfers to be in flight", async || harness.cluster.step_downs().len() >= 2).await;
+    let now = harness.cluster.position(0);
+    until("two heartbeats", async || harness.cluster.written_since(now, ACTIVE).len() >= 2).await;
+    assert_eq!(harness.cluster.step_downs().len(), 2, "the third waits for a permit");
+    hold.cancel();
+    assert_eq!(finished_run(&harness, &run).await["result"], "COMPLETED");
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn cancelling_finishes_only_the_transfer_in_flight() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     // One comes to its primary by itself, the other to another broker.
@@ -74,22 +92,22 @@ async fn a_cancelled_run_ends_the_transfer_under_way_begins_no_other_and_tells_w
     hold.cancel();
 
     let run = finished_run(&harness, &run).await;
-    let told = [2, 5, 3].map(|id| {
-        let told = partition(&run, id);
-        [&told["result"], &told["currentLeader"]].map(|value| value.as_str().unwrap())
+    let reported = [2, 5, 3].map(|id| {
+        let reported = partition(&run, id);
+        [&reported["result"], &reported["currentLeader"]].map(|value| value.as_str().unwrap())
     });
-    assert_eq!(told, [["TRANSFERRED", "1"], ["ALREADY_LEADER", "1"], ["CANCELLED", "1"]], "{run}");
+    assert_eq!(reported, [["TRANSFERRED", "1"], ["ALREADY_LEADER", "1"], ["CANCELLED", "1"]], "{run}");
     assert_eq!(harness.cluster.step_downs(), [(0, 2)]);
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_cancel_waits_for_the_gateway_that_has_taken_the_run_over_a_moment_ago() {
+async fn a_cancel_waits_for_the_new_owner() {
     let harness = Harness::start(6).await;
     let (_, _held) = held_run(&harness, "").await;
     let now = harness.cluster.position(0);
-    // Until its next sign of life, this gateway believes that it owns the run.
-    until("a sign of life", async || !harness.cluster.written_since(now, ACTIVE).is_empty()).await;
+    // Until its next heartbeat, this gateway believes that it owns the run.
+    until("a heartbeat", async || !harness.cluster.written_since(now, ACTIVE).is_empty()).await;
     let taken_over = |is_cancelled: bool| {
         let active = json!({"id": 1, "owner": "b", "beat": 99, "cancel_requested": is_cancelled});
         harness.cluster.put(0, ACTIVE, active.to_string());
@@ -97,11 +115,11 @@ async fn a_cancel_waits_for_the_gateway_that_has_taken_the_run_over_a_moment_ago
     taken_over(false);
     let api = harness.addresses.api;
     let cancelled = tokio::spawn(async move { http("DELETE", api, RUNS).await });
-    let wish = b"rebalance/cancel/00000000000000000001";
-    until("the wish to be stored", async || harness.cluster.version(0, wish).is_some()).await;
-    let looks = harness.cluster.looked_up(ACTIVE);
-    until("an answer, or looks whether the other gateway knows", async || {
-        cancelled.is_finished() || harness.cluster.looked_up(ACTIVE) > looks + 5
+    let marker = b"rebalance/cancel/00000000000000000001";
+    until("the cancel marker to be stored", async || harness.cluster.version(0, marker).is_some()).await;
+    let polls = harness.cluster.looked_up(ACTIVE);
+    until("a response, or polls for the acknowledgement", async || {
+        cancelled.is_finished() || harness.cluster.looked_up(ACTIVE) > polls + 5
     })
     .await;
     assert!(!cancelled.is_finished());
@@ -111,7 +129,7 @@ async fn a_cancel_waits_for_the_gateway_that_has_taken_the_run_over_a_moment_ago
 }
 
 #[tokio::test]
-async fn a_partition_that_is_planned_anew_when_its_run_is_cancelled_is_not_asked_for_afterwards() {
+async fn a_cancel_during_replanning_sends_nothing() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     // The next best, for which there is no plan yet.
@@ -132,7 +150,7 @@ async fn a_partition_that_is_planned_anew_when_its_run_is_cancelled_is_not_asked
 }
 
 #[tokio::test]
-async fn a_pause_ends_a_run_after_the_transfer_under_way() {
+async fn a_pause_cancels_the_run() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     assert_eq!(http("PUT", harness.addresses.api, "/ESCManager/internal/ownership/pause").await.status, 200);
@@ -146,23 +164,23 @@ async fn a_pause_ends_a_run_after_the_transfer_under_way() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_drained_before_a_partitions_turn_is_not_given_it() {
+async fn a_target_drained_during_the_run_is_skipped() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     harness.wish_drained(2).await;
     hold.cancel();
 
     let run = finished_run(&harness, &run).await;
-    let told = [2, 5, 3].map(|id| {
-        let told = partition(&run, id);
-        [&told["result"], &told["currentLeader"]].map(|value| value.as_str().unwrap())
+    let reported = [2, 5, 3].map(|id| {
+        let reported = partition(&run, id);
+        [&reported["result"], &reported["currentLeader"]].map(|value| value.as_str().unwrap())
     });
-    assert_eq!(told, [["TRANSFERRED", "1"], ["TRANSFERRED", "1"], ["ALREADY_LEADER", "0"]], "{run}");
+    assert_eq!(reported, [["TRANSFERRED", "1"], ["TRANSFERRED", "1"], ["ALREADY_LEADER", "0"]], "{run}");
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_partition_that_loses_its_leader_before_its_turn_holds_up_no_other() {
+async fn a_leaderless_partition_is_deferred() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     harness.cluster.set_leader(5, None);
@@ -178,7 +196,7 @@ async fn a_partition_that_loses_its_leader_before_its_turn_holds_up_no_other() {
 }
 
 #[tokio::test]
-async fn a_partition_that_loses_its_leader_while_it_is_moved_holds_up_no_other() {
+async fn a_leader_lost_during_a_transfer_blocks_no_other() {
     // Two thirds of them move, which is more than are in line at a time.
     const PARTITIONS: u32 = 60;
     for is_refused_first in [false, true] {
@@ -197,7 +215,7 @@ async fn a_partition_that_loses_its_leader_while_it_is_moved_holds_up_no_other()
             std::mem::replace(&mut hold, harness.cluster.hold_step_downs()).cancel();
             until("the next one to be asked", async || harness.cluster.step_downs().len() == 2).await;
             let asked = harness.cluster.position(0);
-            // The run's signs of life are further apart than a partition's attempts.
+            // The run's heartbeats are further apart than a partition's attempts.
             until("the first to be in line again", async || {
                 harness.cluster.written_since(asked, ACTIVE).len() > 2
             })
@@ -228,13 +246,13 @@ async fn until_next(harness: &Harness, partitions: &[u32]) {
 }
 
 /// Has the first run taken over. Returns the position from which its new owner writes.
-async fn let_go(harness: &Harness, is_cancelled: bool) -> u64 {
+async fn release(harness: &Harness, is_cancelled: bool) -> u64 {
     let active = json!({"id": 1, "owner": "", "beat": 99, "cancel_requested": is_cancelled});
     harness.cluster.put(0, ACTIVE, active.to_string());
-    let let_go = harness.cluster.position(0);
-    until("the run to be taken over", async || !harness.cluster.written_since(let_go, ACTIVE).is_empty())
+    let release = harness.cluster.position(0);
+    until("the run to be taken over", async || !harness.cluster.written_since(release, ACTIVE).is_empty())
         .await;
-    let_go
+    release
 }
 
 /// Has [`held_run`] taken over once partition 5, whose turn is near, has got this leader.
@@ -244,11 +262,11 @@ async fn take_over(harness: &Harness, leader: Option<u64>, is_cancelled: bool) {
         harness.cluster.set_leader(5, leader);
         harness.until_leader(5, leader).await;
     }
-    let_go(harness, is_cancelled).await;
+    release(harness, is_cancelled).await;
 }
 
 #[tokio::test]
-async fn a_partition_that_loses_its_leader_before_its_run_is_taken_over_holds_up_no_other() {
+async fn a_leader_lost_before_a_takeover_blocks_no_other() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     take_over(&harness, None, false).await;
@@ -262,36 +280,36 @@ async fn a_partition_that_loses_its_leader_before_its_run_is_taken_over_holds_up
 }
 
 #[tokio::test]
-async fn a_partition_whose_next_best_was_elected_before_its_run_is_taken_over_goes_to_its_primary() {
+async fn a_takeover_continues_to_the_preferred_leader() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     take_over(&harness, Some(2), false).await;
     hold.cancel();
 
     let run = finished_run(&harness, &run).await;
-    let told = partition(&run, 5);
-    let told = [&run["result"], &told["result"], &told["currentLeader"]];
-    assert_eq!(told, ["COMPLETED", "TRANSFERRED", "1"], "{run}");
+    let reported = partition(&run, 5);
+    let reported = [&run["result"], &reported["result"], &reported["currentLeader"]];
+    assert_eq!(reported, ["COMPLETED", "TRANSFERRED", "1"], "{run}");
     assert!(harness.cluster.step_downs().contains(&(2, 5)));
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_cancelled_run_that_is_taken_over_claims_no_election_as_its_own_transfer() {
+async fn a_cancelled_takeover_claims_no_election() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     take_over(&harness, Some(2), true).await;
     hold.cancel();
 
     let run = finished_run(&harness, &run).await;
-    let told = partition(&run, 5);
-    let told = [&run["result"], &told["result"], &told["currentLeader"]];
-    assert_eq!(told, ["CANCELLED", "CANCELLED", "2"], "{run}");
+    let reported = partition(&run, 5);
+    let reported = [&run["result"], &reported["result"], &reported["currentLeader"]];
+    assert_eq!(reported, ["CANCELLED", "CANCELLED", "2"], "{run}");
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_run_that_is_taken_over_claims_no_election_after_a_broker_has_gone_as_its_own_transfer() {
+async fn a_takeover_claims_no_failover() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     harness.cluster.begin_to_stop(0);
@@ -299,34 +317,34 @@ async fn a_run_that_is_taken_over_claims_no_election_after_a_broker_has_gone_as_
     hold.cancel();
 
     let run = finished_run(&harness, &run).await;
-    let told = partition(&run, 5);
-    let told = [&run["result"], &told["result"], &told["currentLeader"]];
-    assert_eq!(told, ["COMPLETED", "ALREADY_LEADER", "1"], "{run}");
+    let reported = partition(&run, 5);
+    let reported = [&run["result"], &reported["result"], &reported["currentLeader"]];
+    assert_eq!(reported, ["COMPLETED", "ALREADY_LEADER", "1"], "{run}");
     harness.stop().await;
 }
 
 /// Its leader had been asked by a gateway that has hung since, and the journal says only that its turn was
 /// near.
 #[tokio::test]
-async fn a_cancelled_run_that_is_taken_over_sees_the_end_of_a_transfer_that_may_have_been_begun() {
+async fn a_cancelled_takeover_waits_for_a_transfer_in_flight() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
     harness.cluster.refuse_step_downs(5, Some(StepDown::TransferInProgress));
     take_over(&harness, Some(0), true).await;
     hold.cancel();
     let asked = || harness.cluster.step_downs().into_iter().filter(|asked| *asked == (0, 5)).count();
-    until("it to be asked whether it still hands over", async || asked() > 1).await;
+    until("it to be asked whether it is still transferring", async || asked() > 1).await;
     harness.cluster.set_leader(5, Some(1));
 
     let run = finished_run(&harness, &run).await;
-    let told = partition(&run, 5);
-    let told = [&run["result"], &told["result"], &told["currentLeader"]];
-    assert_eq!(told, ["CANCELLED", "TRANSFERRED", "1"], "{run}");
+    let reported = partition(&run, 5);
+    let reported = [&run["result"], &reported["result"], &reported["currentLeader"]];
+    assert_eq!(reported, ["CANCELLED", "TRANSFERRED", "1"], "{run}");
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_cancelled_run_that_is_taken_over_waits_for_all_leaders_together() {
+async fn a_cancelled_takeover_waits_for_all_leaders_together() {
     // Two thirds of them move, which is many more than are in line at a time.
     const PARTITIONS: u32 = 90;
     let harness = Harness::start(PARTITIONS).await;
@@ -342,14 +360,14 @@ async fn a_cancelled_run_that_is_taken_over_waits_for_all_leaders_together() {
     harness.until_topology(|view| leaderless(view) == lost.len()).await;
     hold.cancel();
     until_next(&harness, &lost).await;
-    let since = let_go(&harness, true).await;
+    let since = release(&harness, true).await;
 
     let run = finished_run(&harness, &run).await;
     assert_eq!(run["result"], "CANCELLED", "{run}");
     // There are five a second. Waiting for all leaders together takes 3 s; waiting for as many as are in line
     // at a time would take 12.
-    let signs_of_life = harness.cluster.written_since(since, ACTIVE).len();
-    assert!(signs_of_life < 40, "{signs_of_life}");
+    let heartbeats = harness.cluster.written_since(since, ACTIVE).len();
+    assert!(heartbeats < 40, "{heartbeats}");
     harness.stop().await;
 }
 
@@ -362,9 +380,9 @@ async fn a_run_whose_budget_is_spent_waits_for_no_leader() {
     hold.cancel();
     let run = finished_run(&harness, &run).await;
     for id in [5, 3, 1] {
-        let told = partition(&run, id);
+        let reported = partition(&run, id);
         assert_eq!(
-            (&told["result"], &told["reason"]),
+            (&reported["result"], &reported["reason"]),
             (&json!("CANCELLED"), &json!("BUDGET_SPENT")),
             "{run}"
         );
@@ -373,15 +391,15 @@ async fn a_run_whose_budget_is_spent_waits_for_no_leader() {
 }
 
 #[tokio::test]
-async fn a_leader_is_asked_again_unless_its_writes_have_waited_for_long() {
+async fn retries_end_at_the_freeze_limit() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
     let mut asked = 0;
-    for (in_vain, times, gap_ms) in
+    for (failure, times, gap_ms) in
         [(StepDown::PauseFailed, 2, 90.0), (StepDown::TimeoutNowExhausted, 3, 270.0)]
     {
-        harness.cluster.refuse_step_downs(2, Some(in_vain));
+        harness.cluster.refuse_step_downs(2, Some(failure));
         let run = start(&harness, "{}").await;
         let run = finished_run(&harness, &run).await;
         assert_eq!(partition(&run, 2)["gapMs"], json!(gap_ms), "{run}");
@@ -392,20 +410,20 @@ async fn a_leader_is_asked_again_unless_its_writes_have_waited_for_long() {
 }
 
 #[tokio::test]
-async fn a_partition_that_has_to_be_tried_again_lets_the_others_go_first() {
+async fn a_retry_queues_behind_the_others() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "{}").await;
     harness.cluster.refuse_step_downs(2, Some(StepDown::ReplicationTimedOut));
     hold.cancel();
     let run = finished_run(&harness, &run).await;
-    let told = [2, 5, 3].map(|id| partition(&run, id)["result"].clone());
-    assert_eq!(told, ["REPLICATION_TIMED_OUT", "TRANSFERRED", "TRANSFERRED"], "{run}");
+    let reported = [2, 5, 3].map(|id| partition(&run, id)["result"].clone());
+    assert_eq!(reported, ["REPLICATION_TIMED_OUT", "TRANSFERRED", "TRANSFERRED"], "{run}");
     assert_eq!(harness.cluster.step_downs().last(), Some(&(0, 2)));
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_leader_that_hangs_is_not_waited_for_once_another_leads_in_its_place() {
+async fn a_hanging_leader_is_abandoned_once_replaced() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -415,13 +433,17 @@ async fn a_leader_that_hangs_is_not_waited_for_once_another_leads_in_its_place()
     harness.cluster.set_leader(2, Some(1));
 
     let run = finished_run(&harness, &run).await;
-    let told = partition(&run, 2);
-    assert_eq!((&told["result"], &told["currentLeader"]), (&json!("TRANSFERRED"), &json!("1")), "{run}");
+    let reported = partition(&run, 2);
+    assert_eq!(
+        (&reported["result"], &reported["currentLeader"]),
+        (&json!("TRANSFERRED"), &json!("1")),
+        "{run}"
+    );
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_cancelled_run_tries_no_transfer_again() {
+async fn a_cancelled_run_does_not_retry() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -431,10 +453,10 @@ async fn a_cancelled_run_tries_no_transfer_again() {
     assert_eq!(http("DELETE", harness.addresses.api, RUNS).await.status, 200);
 
     let run = finished_run(&harness, &run).await;
-    let (told, asked) = (partition(&run, 2), harness.cluster.step_downs().len());
-    assert_eq!((&run["result"], &told["result"]), (&json!("CANCELLED"), &json!("CANCELLED")), "{run}");
+    let (reported, asked) = (partition(&run, 2), harness.cluster.step_downs().len());
+    assert_eq!((&run["result"], &reported["result"]), (&json!("CANCELLED"), &json!("CANCELLED")), "{run}");
     assert!(
-        told["detail"].as_str().unwrap().ends_with("not tried again, for the run was cancelled"),
+        reported["detail"].as_str().unwrap().ends_with("not retried because the run was cancelled"),
         "{run}"
     );
     assert!(asked < 100, "asked {asked} times");
@@ -442,7 +464,7 @@ async fn a_cancelled_run_tries_no_transfer_again() {
 }
 
 #[tokio::test]
-async fn a_cancelled_run_sees_the_end_of_a_transfer_that_somebody_else_has_begun() {
+async fn a_cancelled_run_waits_for_a_foreign_transfer() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -452,18 +474,22 @@ async fn a_cancelled_run_sees_the_end_of_a_transfer_that_somebody_else_has_begun
     until("the leader to be asked", async || asked() > 0).await;
     assert_eq!(http("DELETE", harness.addresses.api, RUNS).await.status, 200);
     let before = asked();
-    until("it to be asked whether it still hands over", async || asked() > before + 1).await;
+    until("it to be asked whether it is still transferring", async || asked() > before + 1).await;
     harness.cluster.set_leader(2, Some(1));
 
     let run = finished_run(&harness, &run).await;
-    let told = partition(&run, 2);
-    assert_eq!((&told["result"], &told["currentLeader"]), (&json!("TRANSFERRED"), &json!("1")), "{run}");
+    let reported = partition(&run, 2);
+    assert_eq!(
+        (&reported["result"], &reported["currentLeader"]),
+        (&json!("TRANSFERRED"), &json!("1")),
+        "{run}"
+    );
     harness.stop().await;
 }
 
 /// Say for a gateway that hangs, and whose run this one has taken over.
 #[tokio::test]
-async fn a_partition_that_is_handed_over_for_somebody_else_is_waited_for_and_moved_unless_it_was() {
+async fn waiting_for_a_foreign_transfer_is_no_attempt() {
     for is_moved in [true, false] {
         let harness = Harness::start(3).await;
         harness.cluster.set_leader(2, Some(0));
@@ -477,15 +503,15 @@ async fn a_partition_that_is_handed_over_for_somebody_else_is_waited_for_and_mov
         }
 
         let run = finished_run(&harness, &run).await;
-        let told = partition(&run, 2);
-        let told = [&run["result"], &told["result"], &told["currentLeader"]];
-        assert_eq!(told, ["COMPLETED", "TRANSFERRED", "1"], "{run}");
+        let reported = partition(&run, 2);
+        let reported = [&run["result"], &reported["result"], &reported["currentLeader"]];
+        assert_eq!(reported, ["COMPLETED", "TRANSFERRED", "1"], "{run}");
         harness.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_partition_that_was_well_led_and_changes_its_leader_meanwhile_is_not_told_to_be() {
+async fn an_unchanged_partition_is_corrected_at_the_end() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -499,9 +525,9 @@ async fn a_partition_that_was_well_led_and_changes_its_leader_meanwhile_is_not_t
     let run = finished_run(&harness, &run).await;
     assert_eq!(run["result"], "FAILED", "{run}");
     assert_eq!(partition(&run, 2)["result"], "TRANSFERRED", "{run}");
-    let overtaken = partition(&run, 3);
+    let corrected = partition(&run, 3);
     assert_eq!(
-        (&overtaken["result"], &overtaken["currentLeader"], &overtaken["desiredLeader"]),
+        (&corrected["result"], &corrected["currentLeader"], &corrected["desiredLeader"]),
         (&json!("LEADER_CHANGED"), &json!("1"), &json!("2")),
         "{run}"
     );
@@ -509,7 +535,7 @@ async fn a_partition_that_was_well_led_and_changes_its_leader_meanwhile_is_not_t
 }
 
 #[tokio::test]
-async fn a_run_ends_though_a_partition_changes_its_leader_again_and_again() {
+async fn a_run_ends_despite_constant_leader_changes() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(0);
     harness.until_topology(|view| !view.brokers[0].reachable).await;

@@ -23,7 +23,7 @@ async fn until_leads(harness: &Harness, node: usize, drained: bool, leaders: u64
 }
 
 #[tokio::test]
-async fn a_drained_broker_leads_nothing_until_it_is_undrained_and_asked_for() {
+async fn a_drained_broker_leads_nothing_until_undrained_and_rebalanced() {
     let harness = Harness::start(6).await;
     let answer = drain(&harness, "PUT", "1").await;
     let body = answer.json();
@@ -53,7 +53,7 @@ async fn a_drained_broker_leads_nothing_until_it_is_undrained_and_asked_for() {
 }
 
 #[tokio::test]
-async fn a_broker_is_drained_also_where_no_partition_has_a_primary() {
+async fn a_drain_works_without_preferred_leaders() {
     let harness = Harness::start(3).await;
     harness.cluster.share_priority();
     harness.until_topology(|view| view.partitions.iter().all(|partition| partition.primary.is_none())).await;
@@ -64,7 +64,7 @@ async fn a_broker_is_drained_also_where_no_partition_has_a_primary() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_undrained_before_everything_has_left_it_keeps_the_rest() {
+async fn an_undrain_during_the_run_keeps_the_rest() {
     let harness = Harness::start(12).await;
     // Including what it leads in place of others.
     harness.cluster.set_leader(12, Some(1));
@@ -85,7 +85,7 @@ async fn a_broker_that_is_undrained_before_everything_has_left_it_keeps_the_rest
 }
 
 #[tokio::test]
-async fn what_a_cancelled_run_leaves_on_a_stopping_broker_is_not_well_led_though_the_request_names_it() {
+async fn a_stopping_broker_is_no_valid_named_target() {
     let harness = Harness::start(6).await;
     harness.cluster.begin_to_stop(1);
     until("the gateway to know", async || broker(&harness, 1).await["stopping"] == true).await;
@@ -104,7 +104,7 @@ async fn what_a_cancelled_run_leaves_on_a_stopping_broker_is_not_well_led_though
 }
 
 #[tokio::test]
-async fn a_broker_that_forgot_that_it_is_drained_is_told_again() {
+async fn a_lost_drained_flag_is_set_again() {
     let harness = Harness::start(3).await;
     drain(&harness, "PUT", "2").await;
     harness.cluster.forget_drained(2);
@@ -113,7 +113,7 @@ async fn a_broker_that_forgot_that_it_is_drained_is_told_again() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_away_can_be_drained_and_then_leadership_belongs_to_others() {
+async fn a_down_broker_can_be_drained() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(1);
     harness.cluster.set_leader(2, Some(2));
@@ -141,11 +141,11 @@ async fn return_untold(harness: &Harness) {
 /// What became of partition 2, whose primary is broker 1, in the run that has just been requested.
 async fn outcome(harness: &Harness, asked: &HttpAnswer) -> [Value; 2] {
     let run = finished_run(harness, asked.header("location").unwrap()).await;
-    ["result", "currentLeader"].map(|told| run["partitions"][1][told].clone())
+    ["result", "currentLeader"].map(|reported| run["partitions"][1][reported].clone())
 }
 
 #[tokio::test]
-async fn a_broker_that_was_undrained_while_it_was_away_gets_its_partitions_back_before_it_is_told() {
+async fn plans_ignore_an_outdated_drained_flag() {
     for is_back_before_the_run in [true, false] {
         let harness = Harness::start(3).await;
         let drained = drain(&harness, "PUT", "1").await.json();
@@ -173,7 +173,7 @@ async fn a_broker_that_was_undrained_while_it_was_away_gets_its_partitions_back_
 }
 
 #[tokio::test]
-async fn a_broker_that_was_drained_while_it_was_away_is_given_nothing_before_it_is_told() {
+async fn plans_ignore_a_missing_drained_flag() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(1);
     harness.cluster.set_leader(2, Some(2));
@@ -188,7 +188,7 @@ async fn a_broker_that_was_drained_while_it_was_away_is_given_nothing_before_it_
 
 /// A run is created only if this record is still as it was when it was read.
 #[tokio::test]
-async fn a_drain_is_noticed_by_a_run_that_is_created_at_the_same_time_also_where_there_never_was_a_pause() {
+async fn a_drain_conflicts_with_a_concurrent_run() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -200,7 +200,7 @@ async fn a_drain_is_noticed_by_a_run_that_is_created_at_the_same_time_also_where
 }
 
 #[tokio::test]
-async fn a_drain_is_refused_while_ownership_is_rebalanced_and_not_once_that_has_ended() {
+async fn a_drain_is_refused_during_an_ownership_rebalance() {
     let harness = Harness::start(12).await;
     for partition in 1..=12 {
         harness.cluster.tell_records(partition, 50);
@@ -229,11 +229,11 @@ async fn a_drain_is_refused_while_ownership_is_rebalanced_and_not_once_that_has_
 }
 
 #[tokio::test]
-async fn a_drain_that_is_overtaken_by_a_pause_holds_and_the_broker_leads_nothing_once_that_has_ended() {
+async fn a_drain_survives_a_pause() {
     let harness = Harness::start(3).await;
     harness.cluster.take_no_write_after("drained-brokers");
     let paused = async {
-        until("the wish to be stored", async || harness.cluster.leader(0).is_none()).await;
+        until("the cancel marker to be stored", async || harness.cluster.leader(0).is_none()).await;
         harness.cluster.put(0, "ownership", r#"{"paused": true}"#);
         harness.cluster.set_leader(0, Some(0));
     };
@@ -249,7 +249,7 @@ async fn a_drain_that_is_overtaken_by_a_pause_holds_and_the_broker_leads_nothing
 }
 
 #[tokio::test]
-async fn of_two_drains_at_once_that_would_leave_nobody_to_lead_one_is_refused() {
+async fn concurrent_drains_leave_a_leader() {
     let harness = Harness::start(3).await;
     assert_eq!(drain(&harness, "PUT", "0").await.status, 200);
     until_leads(&harness, 0, true, 0).await;
@@ -266,7 +266,7 @@ async fn of_two_drains_at_once_that_would_leave_nobody_to_lead_one_is_refused() 
 }
 
 #[tokio::test]
-async fn what_cannot_be_drained_is_refused_with_the_reason_and_nothing_changes() {
+async fn a_refused_drain_changes_nothing() {
     let harness = Harness::start(3).await;
     for (node, status, reason) in [("9", 404, "UNKNOWN_BROKER"), ("x", 404, "UNKNOWN_BROKER")] {
         for method in ["PUT", "DELETE"] {

@@ -83,7 +83,7 @@ fn assert_refused(answer: &HttpAnswer, code: u16, says: &str) {
 }
 
 #[tokio::test]
-async fn escs_example_is_answered_in_escs_words_and_a_second_call_finds_nothing() {
+async fn escs_example_balances_in_one_call() {
     let harness = the_example().await;
     let answer = rebalance(&harness).await;
     let expected = json!({
@@ -100,7 +100,7 @@ async fn escs_example_is_answered_in_escs_words_and_a_second_call_finds_nothing(
 }
 
 #[tokio::test]
-async fn what_an_owner_keeps_is_not_accepted_and_the_next_call_asks_for_it_again() {
+async fn the_next_call_retries_a_failed_move() {
     let harness = the_example().await;
     for partition in [2, 4, 6, 8, 10, 12] {
         harness.cluster.refuse_step_downs(partition, Some(StepDown::LagTooHigh));
@@ -124,7 +124,7 @@ async fn what_an_owner_keeps_is_not_accepted_and_the_next_call_asks_for_it_again
 }
 
 #[tokio::test]
-async fn what_nobody_can_take_yet_is_requested_and_not_accepted_and_is_no_run() {
+async fn a_blocked_move_is_requested_without_a_run() {
     let harness = the_example().await;
     harness.cluster.set_lag(2, 9 << 20);
     let expected = json!({
@@ -139,7 +139,7 @@ async fn what_nobody_can_take_yet_is_requested_and_not_accepted_and_is_no_run() 
 }
 
 #[tokio::test]
-async fn what_can_be_taken_a_moment_later_is_waited_for() {
+async fn a_brief_blocker_is_waited_for() {
     let harness = the_example().await;
     harness.cluster.set_lag(2, 9 << 20);
     let (api, before) = (harness.addresses.api, harness.cluster.looked_up("ownership"));
@@ -156,7 +156,7 @@ async fn what_can_be_taken_a_moment_later_is_waited_for() {
 }
 
 #[tokio::test]
-async fn paused_ownership_refuses_until_resumed_and_both_may_be_repeated() {
+async fn pause_and_resume_are_idempotent() {
     let harness = the_example().await;
     for _ in 0..2 {
         let answer = put(&harness, "pause").await;
@@ -185,7 +185,7 @@ async fn paused_ownership_refuses_until_resumed_and_both_may_be_repeated() {
 }
 
 #[tokio::test]
-async fn ownership_that_was_written_meanwhile_is_paused_only_if_it_says_so() {
+async fn a_rewritten_ownership_record_is_no_pause() {
     for (paused, status) in [(false, 200), (true, 409)] {
         let harness = the_example().await;
         harness.cluster.overtake("ownership", format!(r#"{{"paused": {paused}}}"#));
@@ -196,7 +196,7 @@ async fn ownership_that_was_written_meanwhile_is_paused_only_if_it_says_so() {
 }
 
 #[tokio::test]
-async fn owners_that_hang_are_not_waited_for_once_others_lead_in_their_place() {
+async fn hanging_owners_are_abandoned_once_replaced() {
     let harness = the_example().await;
     let (asked, _held_until_the_end) = begun(&harness).await;
     (1..=12).for_each(|partition| harness.cluster.set_leader(partition, Some(2)));
@@ -211,7 +211,7 @@ async fn owners_that_hang_are_not_waited_for_once_others_lead_in_their_place() {
 }
 
 #[tokio::test]
-async fn a_failover_under_way_refuses() {
+async fn a_failover_refuses() {
     let harness = the_example().await;
     harness.cluster.set_leader(0, None);
     let refused = async {
@@ -232,7 +232,7 @@ async fn a_failover_under_way_refuses() {
 }
 
 #[tokio::test]
-async fn a_new_owner_that_does_not_know_yet_what_it_owns_refuses() {
+async fn a_leader_that_is_catching_up_refuses() {
     let harness = the_example().await;
     harness.cluster.set_catching_up(5, true);
     assert_refused(&rebalance(&harness).await, 409, "failover is under way (partition 5");
@@ -266,10 +266,10 @@ async fn a_stand_alone_cluster_refuses_whatever_else_is_wrong() {
 }
 
 #[tokio::test]
-async fn a_rebalance_under_way_refuses_another_and_goes_on_when_its_client_leaves() {
+async fn a_rebalance_outlives_its_client_and_refuses_another() {
     let harness = the_example().await;
     let (first, hold) = begun(&harness).await;
-    assert_refused(&rebalance(&harness).await, 409, "a rebalance is under way");
+    assert_refused(&rebalance(&harness).await, 409, "a rebalance is running");
     first.abort();
     hold.cancel();
     until_owned(&harness, [200, 200, 200]).await;
@@ -278,13 +278,13 @@ async fn a_rebalance_under_way_refuses_another_and_goes_on_when_its_client_leave
 }
 
 #[tokio::test]
-async fn of_two_rebalances_at_once_one_is_refused_before_it_has_planned_anything() {
+async fn a_concurrent_rebalance_is_refused_before_planning() {
     let harness = the_example().await;
     let (one, other) = tokio::join!(rebalance(&harness), rebalance(&harness));
     let mut codes = [one.status, other.status];
     codes.sort_unstable();
     assert_eq!(codes, [200, 409]);
-    // A request that has a plan takes an id for its run, and then finds another run under way.
+    // A request that has a plan takes an id for its run, and then finds another run active.
     assert_eq!(harness.cluster.version(0, b"rebalance/last-id"), Some(1));
     harness.stop().await;
 }
@@ -303,7 +303,7 @@ async fn a_broker_that_is_drained_meanwhile_is_given_nothing_more() {
 }
 
 #[tokio::test]
-async fn a_pause_ends_a_rebalance_after_what_is_being_moved() {
+async fn a_pause_cancels_the_rebalance() {
     let harness = the_example().await;
     let (asked, hold) = begun(&harness).await;
     assert_eq!(put(&harness, "pause").await.status, 200);
@@ -314,11 +314,11 @@ async fn a_pause_ends_a_rebalance_after_what_is_being_moved() {
 }
 
 #[tokio::test]
-async fn a_gateway_that_stops_ends_its_rebalance_after_what_is_being_moved_and_tells_of_it() {
+async fn a_stopping_gateway_cancels_the_rebalance_and_responds() {
     let harness = the_example().await;
     let (asked, hold) = begun(&harness).await;
     let (cluster, monitoring) = (harness.cluster.clone(), harness.addresses.monitoring);
-    let told = async {
+    let reported = async {
         until("the gateway to stop", async || {
             http("GET", monitoring, "/actuator/health/readiness").await.status == 503
         })
@@ -326,7 +326,7 @@ async fn a_gateway_that_stops_ends_its_rebalance_after_what_is_being_moved_and_t
         hold.cancel();
         asked.await.unwrap()
     };
-    let (answer, ()) = tokio::join!(told, harness.stop());
+    let (answer, ()) = tokio::join!(reported, harness.stop());
     assert_one_moved(&answer);
     assert_eq!(cluster.step_downs().len(), 1);
 }
@@ -344,13 +344,13 @@ async fn a_rebalance_through_another_gateway_refuses() {
 }
 
 #[tokio::test]
-async fn a_rebalance_is_a_run_that_names_what_was_earmarked_and_no_more() {
+async fn the_run_has_only_the_earmarked_partitions() {
     let harness = the_example().await;
     let answer = rebalance(&harness).await;
     let run = http("GET", harness.addresses.api, answer.header("location").unwrap()).await.json();
     let moved = run["partitions"].as_array().unwrap().iter().map(|partition| {
-        let told = [&partition["result"], &partition["currentLeader"], &partition["desiredLeader"]];
-        told.map(|value| value.as_str().unwrap().to_owned())
+        let reported = [&partition["result"], &partition["currentLeader"], &partition["desiredLeader"]];
+        reported.map(|value| value.as_str().unwrap().to_owned())
     });
     assert_eq!((&run["result"], &run["policy"]), (&json!("COMPLETED"), &json!("records")), "{run}");
     assert_eq!(moved.collect::<Vec<_>>(), [["TRANSFERRED", "2", "2"]; 4], "{run}");
@@ -381,13 +381,13 @@ async fn until_runs_ended(harness: &Harness, count: usize) {
     .await;
 }
 
-/// How often leaders of these partitions were asked to hand over.
+/// How often leaders of these partitions were asked to transfer.
 fn asked(harness: &Harness, partitions: &[u32]) -> usize {
     harness.cluster.step_downs().iter().filter(|(_, partition)| partitions.contains(partition)).count()
 }
 
 #[tokio::test]
-async fn what_cannot_be_moved_is_not_tried_in_every_automatic_round() {
+async fn a_failed_move_cools_down() {
     let harness = automatic(3).await;
     harness.cluster.refuse_step_downs(2, Some(StepDown::ReplicationTimedOut));
     harness.cluster.set_leader(2, Some(0));
@@ -402,7 +402,7 @@ async fn what_cannot_be_moved_is_not_tried_in_every_automatic_round() {
 }
 
 #[tokio::test]
-async fn what_a_cancelled_run_left_is_not_moved_by_the_next_automatic_round() {
+async fn a_cancelled_move_cools_down() {
     let harness = automatic(3).await;
     // Both should be in the first run.
     put(&harness, "pause").await;
@@ -425,7 +425,7 @@ async fn what_a_cancelled_run_left_is_not_moved_by_the_next_automatic_round() {
 }
 
 #[tokio::test]
-async fn what_was_moved_off_its_primary_is_not_taken_back_at_once_by_an_automatic_round() {
+async fn a_move_off_the_preferred_leader_cools_down() {
     let harness = automatic(6).await;
     // Broker 0 is the primary of both.
     for partition in [1, 4] {

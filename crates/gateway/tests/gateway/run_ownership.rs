@@ -24,7 +24,7 @@ async fn unbalanced() -> Harness {
 }
 
 #[tokio::test]
-async fn a_gateway_that_slept_until_its_run_was_over_leaves_the_next_one_alone() {
+async fn a_stale_owner_cannot_touch_the_next_run() {
     let harness = unbalanced().await;
     http("POST", harness.addresses.api, RUNS).await;
     finished_run(&harness, &format!("{RUNS}/1")).await;
@@ -48,7 +48,7 @@ async fn a_gateway_that_slept_until_its_run_was_over_leaves_the_next_one_alone()
 }
 
 #[tokio::test]
-async fn a_gateway_that_slept_before_it_took_a_run_over_leaves_the_next_one_alone() {
+async fn a_stale_takeover_cannot_touch_the_next_run() {
     let harness = unbalanced().await;
     harness.cluster.overtake_anew(&[
         ("rebalance/ended/00000000000000000007", "true"),
@@ -66,7 +66,7 @@ async fn a_gateway_that_slept_before_it_took_a_run_over_leaves_the_next_one_alon
 }
 
 #[tokio::test]
-async fn a_gateway_that_takes_a_run_over_shows_life_while_it_reads_it() {
+async fn a_new_owner_sends_heartbeats_while_loading() {
     const PLAN: &str = "rebalance/plan/00000000000000000001/";
     let harness = unbalanced().await;
     let hold = harness.cluster.hold_step_downs();
@@ -76,7 +76,7 @@ async fn a_gateway_that_takes_a_run_over_shows_life_while_it_reads_it() {
     harness.cluster.put(0, ACTIVE, r#"{"id": 1, "owner": "", "beat": 99, "cancel_requested": false}"#);
     until("the run to be read", async || harness.cluster.looked_up(PLAN) > before).await;
     let now = harness.cluster.position(0);
-    until("signs of life", async || harness.cluster.written_since(now, ACTIVE).len() > 3).await;
+    until("heartbeats", async || harness.cluster.written_since(now, ACTIVE).len() > 3).await;
     assert_eq!(harness.cluster.looked_up(PLAN), before + 1, "nobody has taken it over again");
     held.cancel();
     hold.cancel();
@@ -85,7 +85,7 @@ async fn a_gateway_that_takes_a_run_over_shows_life_while_it_reads_it() {
 }
 
 #[tokio::test]
-async fn a_run_that_this_version_cannot_read_is_over_once_it_is_cancelled() {
+async fn an_unreadable_run_can_be_cancelled() {
     let harness = unbalanced().await;
     harness.cluster.put(0, "rebalance/head/00000000000000000007", r#"{"written": "by a newer version"}"#);
     harness.cluster.put(0, ACTIVE, r#"{"id": 7, "owner": "b", "beat": 1, "cancel_requested": false}"#);
@@ -99,7 +99,7 @@ async fn a_run_that_this_version_cannot_read_is_over_once_it_is_cancelled() {
 }
 
 #[tokio::test]
-async fn a_run_that_this_version_cannot_read_hides_no_other_and_is_forgotten_in_its_turn() {
+async fn an_unreadable_run_is_skipped_and_pruned() {
     let harness = Harness::start(3).await;
     let api = harness.addresses.api;
     let head_key = |run: u64| format!("rebalance/head/{run:020}");
@@ -132,7 +132,7 @@ async fn a_run_that_this_version_cannot_read_hides_no_other_and_is_forgotten_in_
 }
 
 #[tokio::test]
-async fn who_starts_a_run_is_told_its_id_though_the_system_group_cannot_be_read_since() {
+async fn the_run_id_is_returned_even_if_reads_fail() {
     let harness = unbalanced().await;
     harness.cluster.take_no_write_after(ACTIVE);
     let answer = http("POST", harness.addresses.api, RUNS).await;
@@ -145,7 +145,7 @@ async fn who_starts_a_run_is_told_its_id_though_the_system_group_cannot_be_read_
 }
 
 #[tokio::test]
-async fn no_idempotency_key_outlives_the_run_that_it_gives() {
+async fn no_idempotency_key_outlives_its_run() {
     let harness = Harness::start(3).await;
     http("POST", harness.addresses.api, RUNS).await;
     let head_key = |run: u64| format!("rebalance/head/{run:020}");
@@ -173,7 +173,7 @@ async fn no_idempotency_key_outlives_the_run_that_it_gives() {
 }
 
 #[tokio::test]
-async fn a_run_that_had_nothing_to_do_tells_of_leaders_that_changed_until_it_was_stored() {
+async fn a_noop_run_is_corrected_after_storing() {
     let harness = Harness::start(3).await;
     harness.cluster.take_no_write_after("rebalance/last-id");
     let changed = async {
@@ -186,13 +186,13 @@ async fn a_run_that_had_nothing_to_do_tells_of_leaders_that_changed_until_it_was
     assert_eq!(answer.header("rebalance-status"), Some("started"), "there is something to see");
     let run = http("GET", harness.addresses.api, &format!("{RUNS}/1")).await.json();
     let partition = &run["partitions"][0];
-    let told = (&run["result"], &partition["result"], &partition["currentLeader"]);
-    assert_eq!(told, (&"FAILED".into(), &"LEADER_CHANGED".into(), &"1".into()), "{run}");
+    let reported = (&run["result"], &partition["result"], &partition["currentLeader"]);
+    assert_eq!(reported, (&"FAILED".into(), &"LEADER_CHANGED".into(), &"1".into()), "{run}");
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn who_repeats_a_request_is_shown_its_run_and_that_another_one_is_under_way() {
+async fn a_repeated_request_gets_its_own_run() {
     let harness = unbalanced().await;
     let api = harness.addresses.api;
     post_with_key(api, RUNS, "tuesday").await;
@@ -214,7 +214,7 @@ async fn who_repeats_a_request_is_shown_its_run_and_that_another_one_is_under_wa
 }
 
 #[tokio::test]
-async fn a_gateway_with_a_wrong_clock_forgets_no_idempotency_key_that_another_may_be_given_again() {
+async fn a_wrong_clock_prunes_no_recent_key() {
     let harness = Harness::start(3).await;
     let at_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2 * 86_400;
     // Together with the next one, run 3 is the oldest of the hundred that stay in any case.
@@ -234,7 +234,7 @@ async fn a_gateway_with_a_wrong_clock_forgets_no_idempotency_key_that_another_ma
 }
 
 #[tokio::test]
-async fn a_gateways_metrics_follow_each_run_to_its_end_whoever_carries_it_out() {
+async fn metrics_follow_runs_of_any_owner() {
     // Other tests of this process have runs of their own.
     let recorder = PrometheusBuilder::new().build_recorder();
     let _told = metrics::set_default_local_recorder(&recorder);
@@ -256,7 +256,7 @@ async fn a_gateways_metrics_follow_each_run_to_its_end_whoever_carries_it_out() 
     held.cancel();
     until("its own run to be over", async || shows(none)).await;
 
-    // This gateway soon takes the other one for dead, finds no plan, and ends the run.
+    // This gateway soon takes over from the other one, finds no plan, and ends the run.
     cluster.put(0, ACTIVE, r#"{"id": 7, "owner": "b", "beat": 1, "cancel_requested": false}"#);
     until("another gateway's run to be shown", async || shows(active)).await;
     until("another gateway's run to be over", async || shows(none)).await;

@@ -1,12 +1,11 @@
-//! When to rebalance without a request. Pure: rates, plans and the clock come in as arguments;
-//! `automatic_runner` obtains them.
+//! Decides whether an automatic round starts a run. Pure.
 //!
-//! A round starts a run only if the cluster is idle and every desired leader is caught up. It moves no
-//! partition that was moved, or could not be, a moment ago. Whatever keeps a round from starting a run has a
-//! name, for the log and the metric.
+//! A round starts a run only if the cluster is idle and every desired leader has caught up. It skips
+//! partitions that were recently moved, or failed to move. Every reason to skip a round has a name, for the
+//! log and the metric.
 //!
 //! ```text
-//! busy ─── below the limit ───► settling ─── for a whole window ───► idle
+//! busy ─── below the limit ───► quieting ─── for a whole window ───► idle
 //!   ▲                              │ at the limit                       │
 //!   └──────────────────────────────┘◄──── at twice the limit ───────────┘
 //! ```
@@ -22,36 +21,35 @@ use crate::planner::{Decision, PartitionDecision, Plan, Reason};
 
 /// Rates are measured over at least this much time: brokers report their totals once a second.
 const RATE_OVER_MIN: Duration = Duration::from_secs(2);
-/// An idle cluster counts as busy again only at this many times the limit, so that it does not keep changing
-/// its mind.
+/// An idle cluster counts as busy again only at this multiple of the limit, so that the state does not flap.
 const BUSY_FACTOR: f64 = 2.0;
 /// A desired leader that lags by more entries than this is not caught up.
 const CAUGHT_UP_ENTRIES_MAX: u64 = 64;
 
-/// What the brokers' totals say about the rate.
+/// The result of a sample.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Rate {
-    /// Nothing new: the last measurement was a moment ago.
+pub(crate) enum Rate {
+    /// The last sample is too recent.
     TooSoon,
-    /// Nothing, not even about the time before: a broker is heard that was not heard then.
+    /// A broker is reachable that was not in the last sample, so the time since then is unknown.
     Unknown,
-    /// The same, because no broker is heard.
-    Unheard,
+    /// No broker is reachable.
+    NoBrokers,
     BytesPerS(f64),
 }
 
 /// Bytes replicated per second by all leaders, from the totals that brokers report.
 #[derive(Debug, Default)]
-pub struct AppendRate {
+pub(crate) struct AppendRate {
     last: Option<(Instant, BTreeMap<NodeId, u64>)>,
 }
 
 impl AppendRate {
-    /// Takes in the totals of all brokers that are heard.
-    pub fn observe(&mut self, totals: BTreeMap<NodeId, u64>, now: Instant) -> Rate {
+    /// Samples the totals of all reachable brokers.
+    pub(crate) fn observe(&mut self, totals: BTreeMap<NodeId, u64>, now: Instant) -> Rate {
         if totals.is_empty() {
             self.last = None;
-            return Rate::Unheard;
+            return Rate::NoBrokers;
         }
         let compares = |(_, before): &&(Instant, BTreeMap<NodeId, u64>)| {
             totals.keys().all(|node| before.contains_key(node))
@@ -75,24 +73,24 @@ impl AppendRate {
     }
 }
 
-/// How much the cluster has to do.
+/// How busy the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Activity {
+pub(crate) enum Activity {
     /// Not known yet.
     Unknown,
     Busy {
         bytes_per_s: f64,
     },
-    /// Little, but not for long enough yet.
-    Settling {
-        lacks: Duration,
+    /// Below the limit, but not for a whole window yet.
+    Quieting {
+        remaining: Duration,
     },
     Idle,
 }
 
 /// Distinguishes idle from busy, with hysteresis.
 #[derive(Debug)]
-pub struct IdleGate {
+pub(crate) struct IdleGate {
     limit_bytes_per_s: f64,
     window: Duration,
     below_since: Option<Instant>,
@@ -100,23 +98,23 @@ pub struct IdleGate {
 }
 
 impl IdleGate {
-    pub fn new(limit_bytes_per_s: f64, window: Duration) -> Self {
+    pub(crate) fn new(limit_bytes_per_s: f64, window: Duration) -> Self {
         Self { limit_bytes_per_s, window, below_since: None, activity: Activity::Unknown }
     }
 
     /// According to the last rate.
-    pub fn activity(&self) -> Activity {
+    pub(crate) fn activity(&self) -> Activity {
         self.activity
     }
 
-    /// Forgets the past: it is not known how busy the cluster has been.
-    pub fn forget(&mut self) {
+    /// Starts again, because the recent rate is unknown.
+    pub(crate) fn reset(&mut self) {
         (self.below_since, self.activity) = (None, Activity::Unknown);
     }
 
-    /// Takes in a rate. Becoming idle takes at least two, so that a single one never counts for the time
-    /// after it.
-    pub fn observe(&mut self, bytes_per_s: f64, now: Instant) {
+    /// Records a rate. Becoming idle takes at least two, so that a single one never counts for the time after
+    /// it.
+    pub(crate) fn observe(&mut self, bytes_per_s: f64, now: Instant) {
         let idle = self.activity == Activity::Idle;
         let factor = if idle { BUSY_FACTOR } else { 1.0 };
         self.activity = if bytes_per_s >= self.limit_bytes_per_s * factor {
@@ -128,7 +126,7 @@ impl IdleGate {
             let since = *self.below_since.get_or_insert(now);
             match self.window.saturating_sub(now.saturating_duration_since(since)) {
                 Duration::ZERO => Activity::Idle,
-                lacks => Activity::Settling { lacks },
+                remaining => Activity::Quieting { remaining },
             }
         };
     }
@@ -136,7 +134,7 @@ impl IdleGate {
 
 /// The outcome of a round.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Round {
+pub(crate) enum Round {
     /// Move these partitions.
     Start(BTreeSet<PartitionId>),
     /// Not now.
@@ -146,17 +144,18 @@ pub enum Round {
 /// Why a round starts nothing.
 #[derive(Clone, Debug, PartialEq, thiserror::Error, IntoStaticStr, VariantNames)]
 #[strum(serialize_all = "snake_case")]
-pub enum Skipped {
+pub(crate) enum Skipped {
     #[error("its time, {at}, was missed by a minute or more: the machine slept, or its clock was set")]
     Missed { at: DateTime<Utc> },
-    #[error("every partition is led as wanted")]
+    #[error("every partition is balanced")]
     Balanced,
     #[error("how much is written is not known yet")]
     ActivityUnknown,
     #[error("the cluster is busy: its leaders replicate {} KiB/s", (bytes_per_s / 1024.0).ceil())]
     Busy { bytes_per_s: f64 },
-    #[error("the cluster has not been idle for long enough; {} s more are needed", lacks.as_secs_f64().ceil())]
-    Settling { lacks: Duration },
+    #[error("the cluster has not been idle for long enough; {} s more are needed", remaining.as_secs_f64().ceil())]
+    #[strum(serialize = "settling")]
+    Quieting { remaining: Duration },
     #[error("partition {partition}: its desired leader is not caught up")]
     Lagging { partition: PartitionId },
     #[error("partition {partition} has no leader")]
@@ -173,30 +172,31 @@ pub enum Skipped {
     #[error("{0}")]
     Refused(String),
     #[error("{0}")]
-    SystemGroupAway(String),
+    #[strum(serialize = "system_group_away")]
+    SystemGroupUnavailable(String),
 }
 
 impl Skipped {
     /// The name that metrics use as a label.
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         self.into()
     }
 }
 
 /// Decides about a round. `cooling` are partitions to be left alone for a while.
-pub fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<PartitionId>) -> Round {
+pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<PartitionId>) -> Round {
     let skip = |skipped| Round::Skip(skipped);
-    // If the primary is away, another broker would lead until it is back, and the partition would move twice.
+    // If the preferred leader is down, moving to the next best would move the partition twice.
     let is_to_move = |decided: &&PartitionDecision| {
         matches!(decided.decision, Decision::Move { .. }) && decided.reason != Reason::PrimaryUnreachable
     };
     let moves = || plan.decisions.iter().filter(is_to_move);
-    let behind = |decided: &&PartitionDecision| match decided.reason {
+    let is_lagging = |decided: &&PartitionDecision| match decided.reason {
         // Even if another broker would lead until this one has caught up.
         Reason::PrimaryLagging | Reason::TargetLagging | Reason::NotReplicating => true,
         _ => is_to_move(decided) && decided.lag_entries.is_none_or(|lag| lag > CAUGHT_UP_ENTRIES_MAX),
     };
-    if let Some(decided) = plan.decisions.iter().find(behind) {
+    if let Some(decided) = plan.decisions.iter().find(is_lagging) {
         return skip(Skipped::Lagging { partition: decided.partition });
     }
     if let Some(decided) = plan.decisions.iter().find(|decided| decided.reason == Reason::NoLeader) {
@@ -209,7 +209,7 @@ pub fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<PartitionId>) 
         Activity::Idle => {}
         Activity::Unknown => return skip(Skipped::ActivityUnknown),
         Activity::Busy { bytes_per_s } => return skip(Skipped::Busy { bytes_per_s }),
-        Activity::Settling { lacks } => return skip(Skipped::Settling { lacks }),
+        Activity::Quieting { remaining } => return skip(Skipped::Quieting { remaining }),
     }
     let (waiting, ready): (BTreeSet<PartitionId>, BTreeSet<PartitionId>) =
         moves().map(|decided| decided.partition).partition(|partition| cooling.contains(partition));

@@ -9,8 +9,8 @@ fn totals(of: &[(u64, u64)]) -> BTreeMap<NodeId, u64> {
 }
 
 #[test]
-fn the_rate_is_what_totals_grew_by_and_unknown_when_a_broker_is_heard_anew() {
-    use Rate::{BytesPerS, TooSoon, Unheard, Unknown};
+fn the_rate_is_unknown_when_a_broker_appears() {
+    use Rate::{BytesPerS, NoBrokers, TooSoon, Unknown};
     let start = Instant::now();
     let mut rate = AppendRate::default();
     let table = [
@@ -20,43 +20,43 @@ fn the_rate_is_what_totals_grew_by_and_unknown_when_a_broker_is_heard_anew() {
         (3.0, vec![(0, 99_000), (1, 2_500)], TooSoon, "too soon for another"),
         (4.0, vec![(0, 400), (1, 2_500)], BytesPerS(200.0), "broker 0 was restarted"),
         (5.0, vec![(0, 400), (1, 2_500), (2, 77_000)], Unknown, "broker 2 was not heard before"),
-        (7.0, vec![(0, 400), (2, 79_000)], BytesPerS(1_000.0), "broker 1 is away"),
-        (9.0, vec![], Unheard, "the gateway's network is away"),
-        (11.0, vec![], Unheard, "that is not an idle cluster"),
+        (7.0, vec![(0, 400), (2, 79_000)], BytesPerS(1_000.0), "broker 1 is down"),
+        (9.0, vec![], NoBrokers, "the gateway's network is down"),
+        (11.0, vec![], NoBrokers, "that is not an idle cluster"),
         (13.0, vec![(0, 900_400), (2, 79_000)], Unknown, "it is back"),
         (15.0, vec![(0, 900_400), (2, 79_000)], BytesPerS(0.0), "now they can be compared"),
     ];
-    for (s, told, expected, name) in table {
-        assert_eq!(rate.observe(totals(&told), after(start, s)), expected, "{name}");
+    for (s, reported, expected, name) in table {
+        assert_eq!(rate.observe(totals(&reported), after(start, s)), expected, "{name}");
     }
 }
 
 #[test]
-fn a_cluster_is_idle_after_a_whole_window_and_busy_again_only_at_twice_the_limit() {
-    use Activity::{Busy, Idle, Settling};
+fn idleness_has_a_window_and_hysteresis() {
+    use Activity::{Busy, Idle, Quieting};
     let start = Instant::now();
     let mut gate = IdleGate::new(100.0, Duration::from_secs(10));
     assert_eq!(gate.activity(), Activity::Unknown);
-    let settling = |s| Settling { lacks: Duration::from_secs(s) };
+    let quieting = |s| Quieting { remaining: Duration::from_secs(s) };
     let table = [
         (1.0, 100.0, Busy { bytes_per_s: 100.0 }),
-        (2.0, 99.0, settling(10)),
-        (8.0, 0.0, settling(4)),
+        (2.0, 99.0, quieting(10)),
+        (8.0, 0.0, quieting(4)),
         (9.0, 150.0, Busy { bytes_per_s: 150.0 }),
-        (10.0, 1.0, settling(10)),
+        (10.0, 1.0, quieting(10)),
         (20.0, 99.0, Idle),
         (21.0, 199.0, Idle),
         (22.0, 200.0, Busy { bytes_per_s: 200.0 }),
-        (23.0, 99.0, settling(10)),
+        (23.0, 99.0, quieting(10)),
     ];
     for (s, rate, expected) in table {
         gate.observe(rate, after(start, s));
         assert_eq!(gate.activity(), expected, "at {s} s with {rate}");
     }
-    gate.forget();
+    gate.reset();
     assert_eq!(gate.activity(), Activity::Unknown);
     gate.observe(99.0, after(start, 90.0));
-    assert_eq!(gate.activity(), settling(10), "it settles anew");
+    assert_eq!(gate.activity(), quieting(10), "the window starts again");
 }
 
 fn decided(partition: u32, decision: Decision, reason: Reason, lag: Option<u64>) -> PartitionDecision {
@@ -68,7 +68,7 @@ fn decided(partition: u32, decision: Decision, reason: Reason, lag: Option<u64>)
         lag_bytes: lag,
         decision,
         reason,
-        hindrance: None,
+        blocker: None,
         detail: String::new(),
     }
 }
@@ -89,13 +89,13 @@ fn plan(decisions: Vec<PartitionDecision>) -> Plan {
 }
 
 #[test]
-fn a_round_starts_only_what_is_idle_caught_up_and_cooled_down() {
+fn a_round_needs_idleness_no_lag_and_cool_down() {
     let stays = || decided(1, Decision::Stay, Reason::AlreadyLeader, Some(0));
     let lagging = || decided(2, Decision::Skip, Reason::PrimaryLagging, Some(9_000));
     let leaderless = || decided(2, Decision::Skip, Reason::NoLeader, None);
     let to_second_best = |reason| PartitionDecision { reason, ..moved(2, Some(0)) };
-    let (lags, is_away) = (Reason::PrimaryLagging, Reason::PrimaryUnreachable);
-    let lacks = Duration::from_secs(3);
+    let (lags, is_down) = (Reason::PrimaryLagging, Reason::PrimaryUnreachable);
+    let remaining = Duration::from_secs(3);
     let ids = |ids: &[u32]| ids.iter().map(|id| PartitionId(*id)).collect::<BTreeSet<_>>();
     let skip = Round::Skip;
     let two = PartitionId(2);
@@ -109,13 +109,18 @@ fn a_round_starts_only_what_is_idle_caught_up_and_cooled_down() {
             vec![],
             skip(Skipped::Busy { bytes_per_s: 1e9 }),
         ),
-        (vec![moved(2, Some(0))], Activity::Settling { lacks }, vec![], skip(Skipped::Settling { lacks })),
+        (
+            vec![moved(2, Some(0))],
+            Activity::Quieting { remaining },
+            vec![],
+            skip(Skipped::Quieting { remaining }),
+        ),
         (vec![moved(2, Some(0))], Activity::Unknown, vec![], skip(Skipped::ActivityUnknown)),
         (vec![moved(2, Some(65))], Activity::Idle, vec![], skip(Skipped::Lagging { partition: two })),
         (vec![moved(2, None)], Activity::Idle, vec![], skip(Skipped::Lagging { partition: two })),
         (vec![to_second_best(lags)], Activity::Idle, vec![], skip(Skipped::Lagging { partition: two })),
-        (vec![to_second_best(is_away)], Activity::Idle, vec![], skip(Skipped::Balanced)),
-        (vec![to_second_best(is_away), moved(3, Some(0))], Activity::Idle, vec![], Round::Start(ids(&[3]))),
+        (vec![to_second_best(is_down)], Activity::Idle, vec![], skip(Skipped::Balanced)),
+        (vec![to_second_best(is_down), moved(3, Some(0))], Activity::Idle, vec![], Round::Start(ids(&[3]))),
         (
             vec![moved(1, Some(0)), lagging()],
             Activity::Idle,

@@ -1,8 +1,8 @@
-//! Rebalances without a request, if the options say so: measures how busy the cluster is, and holds the
-//! rounds that [`decisions`] decides about.
+//! Automatic rebalancing: measures how busy the cluster is, and starts a run when a round finds it idle and
+//! unbalanced.
 //!
-//! Every gateway with that option does this. Runs exclude each other, and what was moved cools down for all
-//! gateways, since that is read from the system group.
+//! Every gateway with the option does this. Runs exclude each other, and the cool-down is read from the
+//! system group, so it applies to all gateways.
 
 pub(crate) mod decisions;
 
@@ -12,19 +12,18 @@ use std::time::{Duration, Instant, SystemTime};
 use chrono::{DateTime, Utc};
 use croner::Cron;
 use evenkeel_cluster::topology::SharedTopology;
-use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use self::decisions::{Activity, AppendRate, IdleGate, Rate, Round, Skipped, decide};
 use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::clock::ticker;
 use crate::metric_definitions;
 use crate::planner::Policy;
-use crate::runs::request::{RebalanceRequest, RunSettings};
-use crate::runs::{Accepted, NotStarted, Rebalancer};
+use crate::runs::{Accepted, NotStarted, RebalanceRequest, Rebalancer, RunSettings};
 use crate::system_store::SystemStoreError;
 
-/// How often to look at the brokers' totals.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to sample the brokers' totals.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A scheduled round that would be later than this counts as missed: the machine slept, or its clock was set.
 const LATE_MAX: Duration = Duration::from_secs(60);
 
@@ -52,15 +51,15 @@ pub enum Schedule {
     Cron(Box<Cron>),
 }
 
-/// Holds rounds.
-pub struct AutomaticRebalancer {
-    options: Config,
+/// Runs the rounds.
+pub(crate) struct AutomaticRebalancer {
+    config: Config,
     rebalancer: Rebalancer,
     audit: Audit,
     topology: tokio::sync::watch::Receiver<SharedTopology>,
     stopping: CancellationToken,
     /// The last round's outcome.
-    told: Option<&'static str>,
+    last_outcome: Option<&'static str>,
 }
 
 /// When the next round is due.
@@ -90,7 +89,7 @@ impl Rounds {
                 is_due.then_some(Ok(()))
             }
             Self::At(cron, next) => {
-                // Determined again at each look: the clock may have been set back.
+                // Recomputed at each poll, since the clock may have been set back.
                 let at = std::mem::replace(next, next_after(cron, time))?;
                 // Negative before its time.
                 let late = (time - at).to_std().ok()?;
@@ -105,28 +104,27 @@ fn next_after(cron: &Cron, time: DateTime<Utc>) -> Option<DateTime<Utc>> {
 }
 
 impl AutomaticRebalancer {
-    pub fn new(
-        options: Config,
+    pub(crate) fn new(
+        config: Config,
         rebalancer: Rebalancer,
         audit: Audit,
         topology: tokio::sync::watch::Receiver<SharedTopology>,
         stopping: CancellationToken,
     ) -> Self {
-        Self { options, rebalancer, audit, topology, stopping, told: None }
+        Self { config, rebalancer, audit, topology, stopping, last_outcome: None }
     }
 
     /// Runs until the gateway stops.
-    pub async fn run(mut self) {
-        let mut rounds = Rounds::of(&self.options.schedule);
+    pub(crate) async fn run(mut self) {
+        let mut rounds = Rounds::of(&self.config.schedule);
         tracing::info!("automatic rebalancing is on");
         let mut rate = AppendRate::default();
-        let mut gate = IdleGate::new(self.options.idle_bytes_per_s, self.options.idle_window);
-        let mut look = interval(LOOK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut gate = IdleGate::new(self.config.idle_bytes_per_s, self.config.idle_window);
+        let mut poll = ticker(POLL_INTERVAL);
         loop {
             tokio::select! {
                 () = self.stopping.cancelled() => return,
-                _ = look.tick() => {}
+                _ = poll.tick() => {}
             }
             let now = tokio::time::Instant::now().into_std();
             let topology = self.topology.borrow().clone();
@@ -135,10 +133,10 @@ impl AutomaticRebalancer {
                 reachable.map(|broker| (broker.node, broker.replicated_bytes_total)).collect();
             match rate.observe(totals, now) {
                 Rate::TooSoon => {}
-                Rate::Unknown => gate.forget(),
-                Rate::Unheard => {
-                    gate.forget();
-                    // Otherwise the last measurement would be shown for as long as no broker is heard.
+                Rate::Unknown => gate.reset(),
+                Rate::NoBrokers => {
+                    gate.reset();
+                    // Otherwise the gauge would keep its last value for as long as no broker is reachable.
                     metric_definitions::append_rate().set(0.0);
                 }
                 Rate::BytesPerS(bytes_per_s) => {
@@ -151,22 +149,21 @@ impl AutomaticRebalancer {
                     Ok(()) => self.round(gate.activity()).await,
                     Err(missed) => Err(missed),
                 };
-                self.tell(outcome);
+                self.report(outcome);
             }
         }
     }
 
     async fn round(&self, activity: Activity) -> Result<u64, Skipped> {
-        let settings = RunSettings { policy: self.options.policy, ..RunSettings::default() };
+        let settings = RunSettings { policy: self.config.policy, ..RunSettings::default() };
         let plan = self.rebalancer.plan_now(&settings).await.map_err(skipped)?;
-        let cooling = self.rebalancer.moved_within(self.options.cool_down).await;
+        let cooling = self.rebalancer.cooling_down(self.config.cool_down).await;
         let cooling = cooling.map_err(|error| skipped(error.into()))?;
         let ready = match decide(&plan, activity, &cooling) {
             Round::Start(ready) => ready,
             Round::Skip(because) => return Err(because),
         };
-        let settings = RunSettings { partitions: Some(ready), ..settings };
-        let request = RebalanceRequest { settings, ..RebalanceRequest::default() };
+        let request = RebalanceRequest::from(RunSettings { partitions: Some(ready), ..settings });
         match self.rebalancer.start(&request).await.map_err(skipped)? {
             Accepted::Started { id } | Accepted::StartedBefore { id } => {
                 self.audit
@@ -178,25 +175,27 @@ impl AutomaticRebalancer {
         }
     }
 
-    fn tell(&mut self, outcome: Result<u64, Skipped>) {
+    fn report(&mut self, outcome: Result<u64, Skipped>) {
         let name = match &outcome {
             Ok(_) => "started",
             Err(because) => because.name(),
         };
         metric_definitions::automatic_rounds(name).increment(1);
-        let is_news =
-            is_news(matches!(self.options.schedule, Schedule::Cron(_)), self.told.replace(name), name);
+        let is_worth_logging = is_worth_logging(
+            matches!(self.config.schedule, Schedule::Cron(_)),
+            self.last_outcome.replace(name),
+            name,
+        );
         match outcome {
-            Ok(run) => tracing::info!(run, "rebalancing without being asked"),
-            Err(because) if is_news => tracing::info!("not rebalancing now: {because}"),
+            Ok(run) => tracing::info!(run, "automatic rebalance started"),
+            Err(because) if is_worth_logging => tracing::info!("not rebalancing now: {because}"),
             Err(because) => tracing::debug!("not rebalancing now: {because}"),
         }
     }
 }
 
-/// Whether to log a round's outcome. Frequent rounds are logged when the outcome changes, scheduled ones
-/// every time, for whoever looks in the morning.
-fn is_news(is_scheduled: bool, before: Option<&str>, outcome: &str) -> bool {
+/// Frequent rounds are logged when their outcome changes, scheduled ones every time.
+fn is_worth_logging(is_scheduled: bool, before: Option<&str>, outcome: &str) -> bool {
     is_scheduled || before != Some(outcome)
 }
 
@@ -204,7 +203,9 @@ fn skipped(because: NotStarted) -> Skipped {
     match because {
         NotStarted::Active { .. } => Skipped::Active(because.to_string()),
         NotStarted::Paused => Skipped::Paused,
-        NotStarted::Store(SystemStoreError::Unavailable(_)) => Skipped::SystemGroupAway(because.to_string()),
+        NotStarted::Store(SystemStoreError::Unavailable(_)) => {
+            Skipped::SystemGroupUnavailable(because.to_string())
+        }
         other => Skipped::Refused(other.to_string()),
     }
 }
@@ -215,7 +216,7 @@ mod tests {
     use crate::cluster::Unavailable;
 
     #[test]
-    fn a_round_that_could_not_start_a_run_has_the_name_of_what_is_to_be_done_about_it() {
+    fn a_failed_start_names_its_cause() {
         let conflict = SystemStoreError::Conflict { key: "ownership".into(), current_version: 2 };
         let table = [
             (NotStarted::Active { id: 3 }, "active"),
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_is_due_once_at_each_of_its_times_and_makes_up_for_none() {
+    fn a_schedule_fires_once_per_time_and_skips_missed_ones() {
         let time = |text: &str| -> DateTime<Utc> { humantime::parse_rfc3339(text).unwrap().into() };
         let cron = "0 3 * * *".parse::<Cron>().unwrap();
         let next = next_after(&cron, time("2026-01-01T12:00:00Z"));
@@ -257,12 +258,12 @@ mod tests {
     }
 
     #[test]
-    fn the_log_tells_each_scheduled_round_and_of_frequent_ones_what_changes() {
-        for (automatic, told) in [(true, [true; 3]), (false, [true, false, true])] {
+    fn frequent_rounds_are_logged_only_on_change() {
+        for (automatic, logged) in [(true, [true; 3]), (false, [true, false, true])] {
             let rounds = [(None, "lagging"), (Some("lagging"), "lagging"), (Some("lagging"), "balanced")];
             assert_eq!(
-                rounds.map(|(before, outcome)| is_news(automatic, before, outcome)),
-                told,
+                rounds.map(|(before, outcome)| is_worth_logging(automatic, before, outcome)),
+                logged,
                 "{automatic:?}"
             );
         }

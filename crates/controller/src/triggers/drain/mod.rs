@@ -1,10 +1,10 @@
-//! Drains brokers on request, and keeps drained ones free of leaderships for as long as they are drained.
+//! Drains brokers, and keeps them from leading for as long as they are drained.
 //!
-//! Every gateway does this: runs exclude each other, and telling a broker twice does no harm. The topology
-//! learns from the system group which brokers are drained. A broker that was away when that changed reports
-//! the old state until it is told.
+//! The desired state is the list of drained brokers in the system group, and the topology shows that list.
+//! Each broker also has a drained flag, which is outdated if the broker was down during a change. Every
+//! gateway reconciles the two: runs exclude each other, and setting a flag twice is harmless.
 
-pub(crate) mod decisions;
+mod decisions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,32 +13,30 @@ use std::time::{Duration, SystemTime};
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::decisions::{Attempts, may_drain, upkeep};
+use self::decisions::{Backoff, drift, may_drain};
 pub use self::decisions::{DrainedBrokers, DrainedSince, Undrainable};
 use crate::audit::{Audit, Entry, STORED_WAIT};
-use crate::clock::timestamp;
+use crate::clock::{ticker, timestamp};
 use crate::cluster::Cluster;
 use crate::planner::Policy;
-use crate::runs::plan::refused;
-use crate::runs::request::{RebalanceRequest, RunSettings};
-use crate::runs::{Accepted, NotStarted, Rebalancer};
+use crate::runs::{Accepted, NotStarted, RebalanceRequest, Rebalancer, RunSettings, check_policy};
 use crate::system_store::{CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
 
 const DRAINED_KEY: &str = "drained-brokers";
-/// How often a gateway checks that everything is as wished.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// A broker that has not answered within this time is told again later.
-const TELL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the topology may take to show the wish.
-const SHOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a gateway reconciles.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After this timeout, reconciliation sets the flag later.
+const SET_DRAINED_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the topology may take to show a change to the list.
+const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(3);
 const SYSTEM_STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest pause before leaderships that stayed are tried again. It is this long because each attempt is a
-/// run, and only the last hundred are remembered.
+/// The longest backoff before leaders that stayed are tried again. It is long because each attempt is a run,
+/// and only the last hundred runs are kept.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// The same if no run could be started.
+/// The longest backoff if no run could be started.
 const REFUSED_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Why a broker was not drained.
@@ -46,7 +44,7 @@ const REFUSED_RETRY_MAX: Duration = Duration::from_secs(60);
 pub enum NotDrained {
     #[error(transparent)]
     Undrainable(#[from] Undrainable),
-    /// The wish is stored, but what the broker leads is not being moved away.
+    /// A run or a pause is in the way, or the drain is stored but its run did not start.
     #[error(transparent)]
     NotStarted(#[from] NotStarted),
     #[error(transparent)]
@@ -64,7 +62,7 @@ pub struct Drains {
 }
 
 impl Drains {
-    pub fn new(
+    pub(crate) fn new(
         cluster: Arc<dyn Cluster>,
         rebalancer: Rebalancer,
         audit: Audit,
@@ -78,46 +76,46 @@ impl Drains {
         self.cluster.topology().borrow().clone()
     }
 
-    /// The brokers that should lead nothing.
+    /// The stored list of drained brokers.
     pub async fn drained_brokers(&self) -> Result<DrainedBrokers, SystemStoreError> {
         Ok(self.store.get(DRAINED_KEY).await?.map(|stored| stored.value).unwrap_or_default())
     }
 
-    /// Has the broker lead nothing from now on. Returns the run that moves away what it leads, if it leads
-    /// anything and that need not wait.
+    /// Drains the broker. Returns the run that moves its leaders, unless it leads nothing or the run has to
+    /// wait.
     pub async fn drain(&self, node: NodeId) -> Result<Option<u64>, NotDrained> {
-        self.wish_drained(node).await?;
-        tracing::info!(%node, "broker drained: it is to lead nothing");
-        self.tell(node, true).await;
-        self.until_shown(node, true).await;
+        self.store_drained(node).await?;
+        tracing::info!(%node, "broker drained: it will lead nothing");
+        self.set_flag(node, true).await;
+        self.wait_for_topology(node, true).await;
         let topology = self.topology();
         let led = topology.partitions.iter().filter(|partition| partition.leader == Some(node));
         let led = led.map(|partition| partition.id).collect();
-        self.hand_system_group_over().await;
+        self.transfer_system_group().await;
         match self.move_away(led).await {
-            // The wish is stored, so the keeper of any gateway may have been faster.
+            // The drain is stored, so any gateway's reconciliation may have been faster.
             Err(NotStarted::Active { id }) => Ok(Some(id)),
-            // The same keeper takes care of what the broker leads once ownership is no longer paused.
+            // Reconciliation moves the leaders once ownership is resumed.
             Err(NotStarted::Paused) => Ok(None),
             moved => Ok(moved?),
         }
     }
 
-    /// Stores the wish, unless nobody would be left to lead, or something prevents a run. Both are checked
-    /// again if another gateway was faster: it may have drained the last other broker, or paused ownership.
-    async fn wish_drained(&self, node: NodeId) -> Result<(), NotDrained> {
+    /// Stores the drain, unless no broker would be left to lead or no run may start. After a conflict both
+    /// are checked again: another gateway may have drained the last other broker, or paused ownership.
+    async fn store_drained(&self, node: NodeId) -> Result<(), NotDrained> {
         let mut attempt = 1;
         loop {
             let stored: Option<Versioned<DrainedBrokers>> = self.store.get(DRAINED_KEY).await?;
-            let expect = stored.as_ref().map_or(Expect::Absent, |stored| Expect::Version(stored.version));
+            let expect = Expect::unchanged(&stored);
             let mut drained = stored.map(|stored| stored.value).unwrap_or_default();
             may_drain(&self.topology(), &drained, node)?;
-            let free = self.rebalancer.check_free().await;
-            // A pause does not take a drain back, so a repeated request is not refused.
-            if drained.contains(node) && matches!(free, Ok(_) | Err(NotStarted::Paused)) {
+            let may_start = self.rebalancer.check_may_start().await;
+            // A pause does not undo a drain, so a repeated request succeeds.
+            if drained.contains(node) && matches!(may_start, Ok(_) | Err(NotStarted::Paused)) {
                 return Ok(());
             }
-            let mut batch = free?;
+            let mut batch = may_start?;
             drained.0.insert(node, DrainedSince { since: timestamp(SystemTime::now()) });
             batch.put(DRAINED_KEY, &drained, expect)?;
             match self.store.commit(batch).await {
@@ -139,58 +137,52 @@ impl Drains {
             drained.0.remove(&node).map(|_| drained)
         };
         self.store.change(DRAINED_KEY, without).await?;
-        self.tell(node, false).await;
-        self.until_shown(node, false).await;
+        self.set_flag(node, false).await;
+        self.wait_for_topology(node, false).await;
         tracing::info!(%node, was_drained, "broker undrained: it may lead again");
         Ok(was_drained)
     }
 
-    /// A broker that cannot be told now is told by whichever gateway sees it back.
-    async fn tell(&self, node: NodeId, drained: bool) {
+    /// If the broker is unreachable, any gateway sets its flag once it is back.
+    async fn set_flag(&self, node: NodeId, drained: bool) {
         let reachable = self.topology().broker(node).is_some_and(|broker| broker.reachable);
         if !reachable {
             return;
         }
-        match timeout(TELL_TIMEOUT, self.cluster.set_drained(node, drained)).await {
+        match timeout(SET_DRAINED_TIMEOUT, self.cluster.set_drained(node, drained)).await {
             Ok(Ok(_)) => {}
             Ok(Err(status)) => {
-                tracing::warn!(%node, drained, "telling whether to lead: {}", status.message())
+                tracing::warn!(%node, drained, "could not set the broker's drained flag: {}", status.message())
             }
-            Err(_) => tracing::warn!(%node, drained, "telling whether to lead: no answer"),
+            Err(_) => tracing::warn!(%node, drained, "could not set the broker's drained flag: no response"),
         }
     }
 
-    async fn until_shown(&self, node: NodeId, drained: bool) {
+    async fn wait_for_topology(&self, node: NodeId, drained: bool) {
         let mut topology = self.cluster.topology().clone();
         let shown =
             topology.wait_for(|view| view.broker(node).is_none_or(|broker| broker.drained == drained));
-        if timeout(SHOWN_TIMEOUT, shown).await.is_err() {
-            tracing::warn!(%node, drained, "it does not show yet");
+        if timeout(TOPOLOGY_TIMEOUT, shown).await.is_err() {
+            tracing::warn!(%node, drained, "the topology does not show the change yet");
         }
     }
 
-    /// Has the planner give each of these to the best of the other brokers, or spread them if priorities do
-    /// not decide.
+    /// Moves each partition to its best remaining replica, or spreads them evenly if priorities do not apply.
     fn move_away_request(&self, led: BTreeSet<PartitionId>) -> RebalanceRequest {
-        let by_priority = refused(&self.topology(), Policy::Primary).is_none();
+        let by_priority = check_policy(&self.topology(), Policy::Primary).is_ok();
         let policy = if by_priority { Policy::Primary } else { Policy::EvenCount };
-        let settings =
-            RunSettings { policy, partitions: Some(led), is_drain: true, ..RunSettings::default() };
-        RebalanceRequest { settings, ..RebalanceRequest::default() }
+        RunSettings { policy, partitions: Some(led), is_drain: true, ..RunSettings::default() }.into()
     }
 
     async fn move_away(&self, led: BTreeSet<PartitionId>) -> Result<Option<u64>, NotStarted> {
         if led.is_empty() {
             return Ok(None);
         }
-        match self.rebalancer.start(&self.move_away_request(led)).await? {
-            Accepted::Started { id } | Accepted::StartedBefore { id } => Ok(Some(id)),
-            Accepted::Noop { run } => Ok(run),
-        }
+        Ok(self.rebalancer.start(&self.move_away_request(led)).await?.run())
     }
 
-    /// No run moves the system group, which stores the runs.
-    async fn hand_system_group_over(&self) {
+    /// Moves the system group off a drained broker. No run does that, since runs are stored there.
+    async fn transfer_system_group(&self) {
         let topology = self.topology();
         let Some(group) = &topology.system else { return };
         let Some((leader, epoch)) = group.leader.zip(group.epoch) else { return };
@@ -198,10 +190,10 @@ impl Drains {
             return;
         }
         let others = group.replicas.iter().filter_map(|node| topology.broker(*node));
-        let mut willing: Vec<_> = others.filter(|broker| broker.reachable && !broker.drained).collect();
-        // Damaged brokers are asked only if nobody else can lead; the others in order of their priorities.
-        willing.sort_by_key(|broker| broker.is_deprioritized());
-        let candidates: Vec<u64> = willing.iter().map(|broker| broker.node.0).collect();
+        let mut eligible: Vec<_> = others.filter(|broker| broker.reachable && !broker.drained).collect();
+        // Deprioritized brokers come last. The sort is stable, so priorities order the rest.
+        eligible.sort_by_key(|broker| broker.is_deprioritized());
+        let candidates: Vec<u64> = eligible.iter().map(|broker| broker.node.0).collect();
         if candidates.is_empty() {
             return;
         }
@@ -212,98 +204,103 @@ impl Drains {
             ..StepDownRequest::default()
         };
         match timeout(SYSTEM_STEP_DOWN_TIMEOUT, self.cluster.step_down(leader, request)).await {
-            Ok(Ok(answer)) => {
-                tracing::info!(from = %leader, to = ?answer.to, "system group: {}", answer.detail);
+            Ok(Ok(response)) => {
+                tracing::info!(from = %leader, to = ?response.to, "system group: {}", response.detail);
             }
             Ok(Err(status)) => tracing::warn!(from = %leader, "system group: {}", status.message()),
-            Err(_) => tracing::warn!(from = %leader, "system group: its leader did not answer"),
+            Err(_) => tracing::warn!(from = %leader, "system group: its leader did not respond"),
         }
     }
 
-    /// Keeps the topology up to date on which brokers are drained, until the gateway
-    /// stops. If a broker returns, or reports something new, another gateway may have drained or undrained
-    /// it, and the next run that is requested here has to take that into account.
-    pub async fn show(self) {
-        let mut look = interval(LOOK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    /// Publishes the stored list in the topology until the gateway stops. It is also read whenever a broker
+    /// returns or reports another flag: another gateway may have changed it, and the next plan must take that
+    /// into account.
+    pub(crate) async fn publish_drained(self) {
+        let mut poll = ticker(POLL_INTERVAL);
         let mut topology = self.cluster.topology().clone();
-        let mut heard = None;
+        let mut last_flags = None;
         loop {
             tokio::select! {
                 () = self.stopping.cancelled() => return,
-                _ = look.tick() => {}
-                changed = topology.wait_for(|view| said(view) != heard) => if changed.is_err() { return },
+                _ = poll.tick() => {}
+                changed = topology.wait_for(|view| reported_flags(view) != last_flags) => if changed.is_err() { return },
             }
-            // First what brokers say, then the wish: whatever they say in between is looked at again.
-            heard = said(&self.topology());
-            if heard.is_none() {
+            // Read the flags before the list, so that a flag that changes in between causes another read.
+            last_flags = reported_flags(&self.topology());
+            if last_flags.is_none() {
                 continue;
             }
             match self.drained_brokers().await {
-                Ok(wished) => self.cluster.publish_drained(wished.0.into_keys().collect()).await,
-                Err(error) => tracing::debug!("who is drained is shown as it was: {error}"),
+                Ok(desired) => self.cluster.publish_drained(desired.0.into_keys().collect()).await,
+                Err(error) => tracing::debug!("the list of drained brokers may be stale: {error}"),
             }
         }
     }
 
-    /// Takes care of drained brokers until the gateway stops.
-    pub async fn keep(self) {
-        let mut look = interval(LOOK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut attempts = Attempts::default();
+    /// Corrects outdated flags and moves leaders off drained brokers, until the gateway stops.
+    pub(crate) async fn reconcile(self) {
+        let mut poll = ticker(POLL_INTERVAL);
+        let mut backoff = Backoff::default();
         loop {
             tokio::select! {
                 () = self.stopping.cancelled() => return,
-                _ = look.tick() => {}
+                _ = poll.tick() => {}
             }
             let topology = self.topology();
-            if topology.system.as_ref().is_none_or(|group| group.leader.is_none()) {
+            if !topology.has_system_leader() {
                 continue;
             }
-            let wished = match self.drained_brokers().await {
-                Ok(wished) => wished,
+            let desired = match self.drained_brokers().await {
+                Ok(desired) => desired,
                 Err(error) => {
-                    tracing::warn!("drained brokers are not looked after: {error}");
+                    tracing::warn!("could not reconcile drained brokers: {error}");
                     continue;
                 }
             };
-            let todo = upkeep(&topology, &wished);
-            for (node, drained) in todo.tell {
-                self.tell(node, drained).await;
+            let found = drift(&topology, &desired);
+            for (node, drained) in found.flags {
+                self.set_flag(node, drained).await;
             }
-            if todo.leads_system.is_some() {
-                self.hand_system_group_over().await;
+            if found.system_leader.is_some() {
+                self.transfer_system_group().await;
             }
-            if !attempts.is_due(&todo.led, Instant::now()) {
-                continue;
+            if backoff.is_due(&found.led, Instant::now())
+                && let Some(backoff_max) = self.retry_move(found.led.clone()).await
+            {
+                backoff.tried(found.led, backoff_max, Instant::now());
             }
-            let request = self.move_away_request(todo.led.clone());
-            // A run that can move nothing would only fill the history.
-            if !self.rebalancer.would_move(&request.settings) {
-                continue;
-            }
-            let pause_max = match self.rebalancer.start(&request).await {
-                Ok(accepted) => {
-                    tracing::info!("drained brokers had come to lead: moving that away");
-                    if let Accepted::Started { id } = accepted {
-                        let entry = Entry::automatic("upkeep of drains", "rebalance", id);
-                        self.audit.record(entry, STORED_WAIT).await;
-                    }
-                    RETRY_MAX
+        }
+    }
+
+    /// Starts a run for partitions that drained brokers lead, and returns the cap of the backoff before the next
+    /// attempt. `None` if no run could move anything: it would only fill the history.
+    async fn retry_move(&self, led: BTreeSet<PartitionId>) -> Option<Duration> {
+        let request = self.move_away_request(led);
+        if !self.rebalancer.would_move(&request.settings) {
+            return None;
+        }
+        match self.rebalancer.start(&request).await {
+            Ok(accepted) => {
+                tracing::info!("drained brokers have become leaders: moving those partitions");
+                if let Accepted::Started { id } = accepted {
+                    self.audit
+                        .record(Entry::automatic("upkeep of drains", "rebalance", id), STORED_WAIT)
+                        .await;
                 }
-                Err(because) => {
-                    tracing::debug!("moving leaderships off drained brokers: {because}");
-                    REFUSED_RETRY_MAX
-                }
-            };
-            attempts.tried(todo.led, pause_max, Instant::now());
+                Some(RETRY_MAX)
+            }
+            Err(because) => {
+                tracing::debug!("could not move leaders off drained brokers: {because}");
+                Some(REFUSED_RETRY_MAX)
+            }
         }
     }
 }
 
-/// What each reachable broker says about being drained; `None` while the wish cannot be looked up.
-fn said(topology: &Topology) -> Option<Vec<Option<bool>>> {
+/// Each reachable broker's drained flag; `None` while the system group has no leader.
+fn reported_flags(topology: &Topology) -> Option<Vec<Option<bool>>> {
     topology.system.as_ref()?.leader?;
-    let said = topology.brokers.iter().map(|broker| broker.reachable.then_some(broker.reports_drained));
-    Some(said.collect())
+    let reported_flags =
+        topology.brokers.iter().map(|broker| broker.reachable.then_some(broker.reports_drained));
+    Some(reported_flags.collect())
 }

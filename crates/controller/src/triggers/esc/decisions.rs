@@ -1,5 +1,5 @@
-//! The decisions of Cisco ESC's ownership rebalance: when it is refused, which partitions are earmarked, and
-//! the account given afterwards. Pure; `esc_runner` does the asking.
+//! The decisions of Cisco ESC's ownership rebalance: when to refuse, which partitions to earmark, and which
+//! counts to report. Pure.
 //!
 //! What ESC calls a configuration is a record here, and records move with their partition. The answer uses
 //! ESC's own words: *previous* and *current* are the records that a broker owns before and after, *requested*
@@ -9,14 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use evenkeel_api::ownership::{Owner, OwnerCounts, Ownership};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
-use serde::Serialize;
 
-use crate::leader_reports::{LeadersNow, cluster_view};
+use crate::leader_reports::{LeaderReports, cluster_view};
 use crate::planner::{ClusterView, PlanRequest, Policy, Transfer, plan};
 
-/// With fewer brokers than this there is nobody to share with.
+/// ESC's own limit: with fewer healthy brokers there is nobody to share with. This is not a quorum.
 const HEALTHY_MIN: usize = 2;
 
 /// Why an ownership rebalance is refused.
@@ -24,7 +24,7 @@ const HEALTHY_MIN: usize = 2;
 pub enum Refused {
     #[error("ESC is standalone: the cluster has one broker, there is nobody to share ownership with")]
     Standalone,
-    #[error("less than two healthy ESC nodes ({healthy} of {brokers}); start the brokers that are away")]
+    #[error("less than two healthy ESC nodes ({healthy} of {brokers}); start the brokers that are down")]
     TooFewHealthy { healthy: usize, brokers: usize },
     #[error("ownership is paused; resume it with PUT /ESCManager/internal/ownership/resume")]
     Paused,
@@ -32,12 +32,12 @@ pub enum Refused {
         "transfer of ownership due to a failover is under way ({leaderless} not taken over yet); \
          retry shortly"
     )]
-    FailoverUnderWay { leaderless: Leaderless },
-    #[error("a rebalance is under way ({0}); retry when it has finished")]
-    RebalanceUnderWay(String),
+    FailoverInProgress { leaderless: Leaderless },
+    #[error("a rebalance is running ({0}); retry when it has finished")]
+    RebalanceRunning(String),
     #[error("{0}; retry when most brokers run")]
-    SystemGroupAway(String),
-    /// It may have been carried out.
+    SystemGroupUnavailable(String),
+    /// It may have taken effect.
     #[error("{0}")]
     OutcomeUnknown(String),
     /// The message is ESC's own; the log says what happened.
@@ -66,22 +66,22 @@ impl Refused {
     pub fn code(&self) -> u16 {
         match self {
             Self::Standalone => 501,
-            Self::TooFewHealthy { .. } | Self::SystemGroupAway(_) => 503,
-            Self::Paused | Self::FailoverUnderWay { .. } | Self::RebalanceUnderWay(_) => 409,
+            Self::TooFewHealthy { .. } | Self::SystemGroupUnavailable(_) => 503,
+            Self::Paused | Self::FailoverInProgress { .. } | Self::RebalanceRunning(_) => 409,
             Self::OutcomeUnknown(_) => 504,
             Self::Internal(_) => 500,
         }
     }
 
     /// The name that metrics use as a label.
-    pub fn name(&self) -> &'static str {
+    pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Standalone => "refused_standalone",
             Self::TooFewHealthy { .. } => "refused_too_few_healthy",
             Self::Paused => "refused_paused",
-            Self::FailoverUnderWay { .. } => "refused_failover",
-            Self::RebalanceUnderWay(_) => "refused_rebalance",
-            Self::SystemGroupAway(_) | Self::OutcomeUnknown(_) => "refused_system_group",
+            Self::FailoverInProgress { .. } => "refused_failover",
+            Self::RebalanceRunning(_) => "refused_rebalance",
+            Self::SystemGroupUnavailable(_) | Self::OutcomeUnknown(_) => "refused_system_group",
             Self::Internal(_) => "failed",
         }
     }
@@ -89,7 +89,7 @@ impl Refused {
 
 /// Refusals that depend on the brokers' states alone. They come before those that need the system group,
 /// which cannot answer when these apply.
-pub fn refused_by_brokers(topology: &Topology) -> Option<Refused> {
+pub(super) fn refused_by_brokers(topology: &Topology) -> Option<Refused> {
     let brokers = match topology.cluster_size as usize {
         // No broker has been heard yet.
         0 => topology.brokers.len(),
@@ -98,37 +98,32 @@ pub fn refused_by_brokers(topology: &Topology) -> Option<Refused> {
     if brokers == 1 {
         return Some(Refused::Standalone);
     }
-    let healthy = topology.brokers.iter().filter(|broker| is_healthy(broker)).count();
+    let healthy = topology.brokers.iter().filter(|broker| broker.is_healthy()).count();
     (healthy < HEALTHY_MIN).then_some(Refused::TooFewHealthy { healthy, brokers })
-}
-
-/// It answers, and is not about to stop.
-fn is_healthy(broker: &BrokerView) -> bool {
-    broker.reachable && !broker.stopping
 }
 
 /// Whether ownership is being transferred because a broker failed. Then something has no leader.
 fn refused_by_failover(topology: &Topology) -> Option<Refused> {
     let leaderless = topology.partitions.iter().find(|partition| partition.leader.is_none());
     let refused = leaderless
-        .map(|partition| Refused::FailoverUnderWay { leaderless: Leaderless::Partition(partition.id) });
+        .map(|partition| Refused::FailoverInProgress { leaderless: Leaderless::Partition(partition.id) });
     refused.or_else(|| refused_by_system_group(topology))
 }
 
 /// The same, going by the system group alone.
-pub fn refused_by_system_group(topology: &Topology) -> Option<Refused> {
+pub(super) fn refused_by_system_group(topology: &Topology) -> Option<Refused> {
     let leaderless = topology.system.as_ref().filter(|group| group.leader.is_none());
-    leaderless.map(|_| Refused::FailoverUnderWay { leaderless: Leaderless::SystemGroup })
+    leaderless.map(|_| Refused::FailoverInProgress { leaderless: Leaderless::SystemGroup })
 }
 
-/// All refusals for which nobody has to look into the system group.
-pub fn refused_by_topology(topology: &Topology) -> Option<Refused> {
+/// All refusals that need no read from the system group.
+pub(super) fn refused_by_topology(topology: &Topology) -> Option<Refused> {
     refused_by_brokers(topology).or_else(|| refused_by_failover(topology))
 }
 
-/// A partition to hand over.
+/// A partition to move.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Handover {
+pub(super) struct Move {
     pub partition: PartitionId,
     pub from: NodeId,
     pub epoch: Epoch,
@@ -138,10 +133,10 @@ pub struct Handover {
 
 /// What to move, and how things were before.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Earmarked {
-    pub handovers: Vec<Handover>,
-    /// Whether nobody can take over any of it yet.
-    pub is_held_up: bool,
+pub(super) struct Earmarked {
+    pub moves: Vec<Move>,
+    /// Whether lagging or unresponsive targets block all of the moves.
+    pub is_blocked: bool,
     brokers: BTreeMap<NodeId, Before>,
     /// Who led what.
     owners: BTreeMap<PartitionId, NodeId>,
@@ -157,10 +152,10 @@ struct Before {
 /// allow.
 ///
 /// # Errors
-/// If a new owner does not know yet what it owns, or healthy brokers cannot be told apart by their UUIDs.
-pub fn earmark(topology: &Topology, now: &LeadersNow) -> Result<Earmarked, Refused> {
+/// If a new leader has not caught up, or reachable brokers lack distinct UUIDs.
+pub(super) fn earmark(topology: &Topology, now: &LeaderReports) -> Result<Earmarked, Refused> {
     if let Some(partition) = topology.partitions.iter().find(|partition| !partition.leader_caught_up) {
-        return Err(Refused::FailoverUnderWay { leaderless: Leaderless::Partition(partition.id) });
+        return Err(Refused::FailoverInProgress { leaderless: Leaderless::Partition(partition.id) });
     }
     let mut brokers = BTreeMap::new();
     let mut uuids = BTreeSet::new();
@@ -168,7 +163,7 @@ pub fn earmark(topology: &Topology, now: &LeadersNow) -> Result<Earmarked, Refus
         if broker.uuid.is_empty() || !uuids.insert(&broker.uuid) {
             let node = broker.node;
             return Err(Refused::Internal(format!(
-                "broker {node}: UUID {:?} is empty or another broker's; give each its own data folder",
+                "broker {node}: UUID {:?} is empty or another broker's; give each its own data directory",
                 broker.uuid
             )));
         }
@@ -176,27 +171,27 @@ pub fn earmark(topology: &Topology, now: &LeadersNow) -> Result<Earmarked, Refus
             .insert(broker.node, Before { uuid: broker.uuid.clone(), owned: owned(topology, broker.node).0 });
     }
     let mut view = cluster_view(topology, now);
-    let partitions = Some(of_the_overloaded(&mut view));
+    let partitions = Some(restrict_to_overloaded(&mut view));
     let request = PlanRequest { policy: Policy::Records, partitions, ..PlanRequest::default() };
     let planned = plan(&view, &request);
-    // What stays where it is only because of lag or silence is earmarked, and not accepted: a caller that is
-    // told that nothing was found believes ownership to be even.
-    let is_held_up = planned.is_empty();
-    let planned = if is_held_up { plan(&once_settled(view), &request) } else { planned };
-    let handover = |transfer: &Transfer| {
+    // A partition that stays only because its target lags or is unresponsive is requested but not accepted.
+    // Otherwise the caller would get "nothing found", and conclude that ownership is even.
+    let is_blocked = planned.is_empty();
+    let planned = if is_blocked { plan(&without_lag(view), &request) } else { planned };
+    let moving = |transfer: &Transfer| {
         let Transfer { partition, from, to } = *transfer;
         let now = topology.partition(partition)?;
-        Some(Handover { partition, from, to, epoch: now.epoch?, records: now.records })
+        Some(Move { partition, from, to, epoch: now.epoch?, records: now.records })
     };
-    let handovers = planned.transfers.iter().filter_map(handover).collect();
+    let moves = planned.transfers.iter().filter_map(moving).collect();
     let led = topology.partitions.iter().filter_map(|partition| Some((partition.id, partition.leader?)));
-    Ok(Earmarked { handovers, is_held_up, brokers, owners: led.collect() })
+    Ok(Earmarked { moves, is_blocked, brokers, owners: led.collect() })
 }
 
 /// The partitions of brokers that own more than the optimal count. No other broker is asked to unload, though
 /// an exchange might even out more. Nor is any of these brokers given anything: their other replicas are
 /// removed from the view.
-fn of_the_overloaded(view: &mut ClusterView) -> BTreeSet<PartitionId> {
+fn restrict_to_overloaded(view: &mut ClusterView) -> BTreeSet<PartitionId> {
     let as_it_is = plan(view, &PlanRequest { partitions: Some(BTreeSet::new()), ..PlanRequest::default() });
     let overloaded = as_it_is.brokers.iter().filter(|b| b.records_before > as_it_is.records_optimal);
     let overloaded: BTreeSet<NodeId> = overloaded.map(|broker| broker.node).collect();
@@ -211,10 +206,10 @@ fn of_the_overloaded(view: &mut ClusterView) -> BTreeSet<PartitionId> {
     owned
 }
 
-/// The cluster as it will be once all brokers that are up have heard each other and caught up.
-fn once_settled(mut view: ClusterView) -> ClusterView {
+/// The cluster as it will be once all running brokers are connected and have caught up.
+fn without_lag(mut view: ClusterView) -> ClusterView {
     for replica in view.partitions.iter_mut().flat_map(|partition| &mut partition.replicas) {
-        (replica.reachable, replica.silent) = (true, false);
+        (replica.reachable, replica.unresponsive) = (true, false);
         (replica.lag_entries, replica.lag_bytes) = (Some(0), Some(0));
     }
     view
@@ -227,57 +222,45 @@ fn owned(topology: &Topology, node: NodeId) -> (u64, u64) {
 }
 
 /// Whether the topology shows who leads the partition after `before`.
-pub fn is_settled(topology: &Topology, partition: PartitionId, before: Epoch) -> bool {
+pub(super) fn has_new_leader(topology: &Topology, partition: PartitionId, before: Epoch) -> bool {
     topology.partition(partition).is_some_and(|now| now.leader_after(before).is_some())
 }
 
-/// One broker's account, under ESC's names.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Account {
-    pub previous_configs_count: u64,
-    pub requested_unload_count: u64,
-    pub accepted_unload_count: u64,
-    pub current_configs_count: u64,
+/// Whether everything earmarked has left the broker.
+pub(super) fn is_complete(counts: &OwnerCounts) -> bool {
+    counts.accepted_unload_count == counts.requested_unload_count
 }
 
-impl Account {
-    /// Whether everything earmarked has left.
-    pub fn is_complete(&self) -> bool {
-        self.accepted_unload_count == self.requested_unload_count
-    }
-}
-
-/// The account of a finished rebalance, by broker UUID. `after` is the topology that followed. `transferred`
-/// names the new leaders that the old ones reported, or that took over without them. A partition counts for
-/// the leader that `after` shows. If `after` does not show the change yet, or shows no leader, it counts for
-/// the last one known.
-pub fn account(
+/// The counts after a rebalance, by broker UUID. `transferred` has the new leaders that the run reported. A
+/// partition counts for its leader in `after`. If `after` does not show the change yet, or shows no leader,
+/// it counts for the last known one.
+pub(super) fn account(
     earmarked: &Earmarked,
     after: &Topology,
     transferred: &BTreeMap<PartitionId, NodeId>,
-) -> BTreeMap<String, Account> {
+) -> BTreeMap<String, OwnerCounts> {
     let stale: BTreeMap<PartitionId, NodeId> = earmarked
-        .handovers
+        .moves
         .iter()
-        .filter(|handover| {
-            after.partition(handover.partition).is_some_and(|p| p.epoch <= Some(handover.epoch))
-        })
-        .filter_map(|handover| Some((handover.partition, *transferred.get(&handover.partition)?)))
+        .filter(|moving| after.partition(moving.partition).is_some_and(|p| p.epoch <= Some(moving.epoch)))
+        .filter_map(|moving| Some((moving.partition, *transferred.get(&moving.partition)?)))
         .collect();
     let owner = |partition: &PartitionView| {
         let known = |owners: &BTreeMap<PartitionId, NodeId>| owners.get(&partition.id).copied();
         known(&stale).or(partition.leader).or(known(transferred)).or(known(&earmarked.owners))
     };
     let brokers = earmarked.brokers.iter();
-    let mut accounts: BTreeMap<NodeId, Account> = brokers
-        .map(|(node, broker)| (*node, Account { previous_configs_count: broker.owned, ..Account::default() }))
+    let mut accounts: BTreeMap<NodeId, OwnerCounts> = brokers
+        .map(|(node, broker)| {
+            (*node, OwnerCounts { previous_configs_count: broker.owned, ..OwnerCounts::default() })
+        })
         .collect();
-    for handover in &earmarked.handovers {
-        let account = accounts.entry(handover.from).or_default();
-        account.requested_unload_count += handover.records;
-        let now = after.partition(handover.partition).and_then(owner);
-        if now.is_some_and(|now| now != handover.from) {
-            account.accepted_unload_count += handover.records;
+    for moving in &earmarked.moves {
+        let account = accounts.entry(moving.from).or_default();
+        account.requested_unload_count += moving.records;
+        let now = after.partition(moving.partition).and_then(owner);
+        if now.is_some_and(|now| now != moving.from) {
+            account.accepted_unload_count += moving.records;
         }
     }
     for partition in &after.partitions {
@@ -293,32 +276,14 @@ pub fn account(
     accounts.into_iter().filter_map(|(node, account)| Some((uuid(node)?, account))).collect()
 }
 
-/// Who owns what: `GET /ESCManager/internal/ownership`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct OwnershipJson {
-    /// `null` while the system group, which knows, cannot be asked.
-    paused: Option<bool>,
-    brokers: Vec<OwnerJson>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct OwnerJson {
-    /// `null` until the broker has been heard.
-    uuid: Option<String>,
-    node_id: u64,
-    records: u64,
-    partitions_led: u64,
-    healthy: bool,
-}
-
 /// Who owns what, in order of node id.
-pub fn ownership(topology: &Topology, paused: Option<bool>) -> OwnershipJson {
+pub(super) fn ownership(topology: &Topology, paused: Option<bool>) -> Ownership {
     let owner = |broker: &BrokerView| {
         let (records, partitions_led) = owned(topology, broker.node);
         let uuid = Some(broker.uuid.clone()).filter(|uuid| !uuid.is_empty());
-        OwnerJson { uuid, node_id: broker.node.0, records, partitions_led, healthy: is_healthy(broker) }
+        Owner { uuid, node_id: broker.node.0, records, partitions_led, healthy: broker.is_healthy() }
     };
-    OwnershipJson { paused, brokers: topology.brokers.iter().map(owner).collect() }
+    Ownership { paused, brokers: topology.brokers.iter().map(owner).collect() }
 }
 
 #[cfg(test)]

@@ -61,9 +61,9 @@ fn lead(topology: &mut Topology, partition: PartitionId, to: NodeId) {
 }
 
 /// Previous, requested, accepted, current, in order of UUID.
-fn numbers(accounts: &BTreeMap<String, Account>) -> Vec<(u64, u64, u64, u64)> {
-    let numbers = |account: &Account| {
-        let Account {
+fn numbers(accounts: &BTreeMap<String, OwnerCounts>) -> Vec<(u64, u64, u64, u64)> {
+    let numbers = |account: &OwnerCounts| {
+        let OwnerCounts {
             previous_configs_count,
             requested_unload_count,
             accepted_unload_count,
@@ -78,9 +78,9 @@ fn numbers(accounts: &BTreeMap<String, Account>) -> Vec<(u64, u64, u64, u64)> {
 }
 
 #[test]
-fn what_leaders_say_that_they_own_counts_before_what_was_pushed() {
+fn fresh_record_counts_override_the_topology() {
     let stale = topology(3, &[(Some(0), 0), (Some(0), 7), (Some(1), 0)]);
-    let mut now = LeadersNow::default();
+    let mut now = LeaderReports::default();
     let led = |partition_id: u32, term: u64, records: u64| ReplicaStatus {
         partition_id,
         role: Role::Leader.into(),
@@ -89,21 +89,17 @@ fn what_leaders_say_that_they_own_counts_before_what_was_pushed() {
         ..ReplicaStatus::default()
     };
     // The last one reports a leadership that the topology does not show.
-    now.take(&BrokerStatus {
-        node_id: 0,
-        replicas: vec![led(1, 4, 50), led(3, 5, 90)],
-        ..Default::default()
-    });
-    let counted = now.counted(&stale);
+    now.add(&BrokerStatus { node_id: 0, replicas: vec![led(1, 4, 50), led(3, 5, 90)], ..Default::default() });
+    let counted = now.applied_to(&stale);
     assert_eq!(counted.partitions.iter().map(|p| p.records).collect::<Vec<_>>(), [50, 7, 0]);
-    assert_eq!(earmark(&stale, &LeadersNow::default()).unwrap().handovers.len(), 0);
-    assert_ne!(earmark(&counted, &now).unwrap().handovers.len(), 0);
+    assert_eq!(earmark(&stale, &LeaderReports::default()).unwrap().moves.len(), 0);
+    assert_ne!(earmark(&counted, &now).unwrap().moves.len(), 0);
 }
 
 #[test]
-fn while_a_new_owner_has_yet_to_apply_what_was_acknowledged_nothing_is_earmarked() {
+fn a_leader_that_is_catching_up_refuses() {
     let after_a_failover = example();
-    let told = |catching_up: bool| {
+    let reported = |catching_up: bool| {
         let led = ReplicaStatus {
             partition_id: 2,
             role: Role::Leader.into(),
@@ -112,56 +108,56 @@ fn while_a_new_owner_has_yet_to_apply_what_was_acknowledged_nothing_is_earmarked
             catching_up,
             ..ReplicaStatus::default()
         };
-        let mut now = LeadersNow::default();
-        now.take(&BrokerStatus { node_id: 1, replicas: vec![led], ..BrokerStatus::default() });
-        earmark(&now.counted(&after_a_failover), &now)
+        let mut now = LeaderReports::default();
+        now.add(&BrokerStatus { node_id: 1, replicas: vec![led], ..BrokerStatus::default() });
+        earmark(&now.applied_to(&after_a_failover), &now)
     };
-    let refused = told(true).unwrap_err();
-    assert_eq!(refused, Refused::FailoverUnderWay { leaderless: Leaderless::Partition(PartitionId(2)) });
-    assert_eq!(told(false).unwrap().handovers.len(), 4);
+    let refused = reported(true).unwrap_err();
+    assert_eq!(refused, Refused::FailoverInProgress { leaderless: Leaderless::Partition(PartitionId(2)) });
+    assert_eq!(reported(false).unwrap().moves.len(), 4);
 }
 
 #[test]
 fn escs_example_300_300_0_ends_at_200_each() {
     let before = example();
-    let earmarked = earmark(&before, &LeadersNow::default()).unwrap();
+    let earmarked = earmark(&before, &LeaderReports::default()).unwrap();
     let mut after = before;
     let mut transferred = BTreeMap::new();
-    for handover in &earmarked.handovers {
-        assert_eq!(handover.to, NodeId(2));
-        assert_eq!(handover.epoch, epoch(4, handover.from.0));
-        lead(&mut after, handover.partition, handover.to);
-        transferred.insert(handover.partition, handover.to);
+    for moving in &earmarked.moves {
+        assert_eq!(moving.to, NodeId(2));
+        assert_eq!(moving.epoch, epoch(4, moving.from.0));
+        lead(&mut after, moving.partition, moving.to);
+        transferred.insert(moving.partition, moving.to);
     }
     let accounts = account(&earmarked, &after, &transferred);
     assert_eq!(numbers(&accounts), [(300, 100, 100, 200), (300, 100, 100, 200), (0, 0, 0, 200)]);
     assert_eq!(accounts.keys().collect::<Vec<_>>(), ["esc1-uuid", "esc2-uuid", "esc3-uuid"]);
-    assert!(accounts.values().all(Account::is_complete));
+    assert!(accounts.values().all(is_complete));
     assert!(
-        earmark(&after, &LeadersNow::default()).unwrap().handovers.is_empty(),
+        earmark(&after, &LeaderReports::default()).unwrap().moves.is_empty(),
         "a second call finds nothing"
     );
 }
 
 #[test]
-fn whoever_unloads_is_given_nothing_so_that_its_account_adds_up() {
+fn an_overloaded_broker_receives_nothing() {
     // Sizes as keys are distributed, with an optimal count of 195.
     let sizes = [(0, 94), (2, 94), (0, 99), (2, 104), (0, 98), (2, 96)];
     let before = topology(3, &sizes.map(|(leader, records)| (Some(leader), records)));
-    let earmarked = earmark(&before, &LeadersNow::default()).unwrap();
+    let earmarked = earmark(&before, &LeaderReports::default()).unwrap();
     let mut after = before;
-    for handover in &earmarked.handovers {
-        lead(&mut after, handover.partition, handover.to);
+    for moving in &earmarked.moves {
+        lead(&mut after, moving.partition, moving.to);
     }
     let accounts = account(&earmarked, &after, &BTreeMap::new());
     assert_eq!(numbers(&accounts), [(291, 94, 94, 197), (0, 0, 0, 190), (294, 96, 96, 198)]);
 }
 
 #[test]
-fn who_owns_too_little_is_not_asked_for_a_small_partition_in_exchange_for_a_larger_one() {
+fn an_underloaded_broker_is_not_asked_to_swap() {
     let uneven = topology(2, &[(Some(0), 70), (Some(0), 60), (Some(1), 40), (Some(1), 30)]);
-    assert!(earmark(&uneven, &LeadersNow::default()).unwrap().handovers.is_empty());
-    let view = cluster_view(&uneven, &LeadersNow::default());
+    assert!(earmark(&uneven, &LeaderReports::default()).unwrap().moves.is_empty());
+    let view = cluster_view(&uneven, &LeaderReports::default());
     let by_policy = plan(&view, &PlanRequest { policy: Policy::Records, ..PlanRequest::default() });
     assert_eq!(by_policy.transfers.len(), 2, "a run may");
 }
@@ -193,17 +189,17 @@ fn loads(topology: &Topology) -> Vec<u64> {
 
 proptest! {
     #[test]
-    fn repeated_it_asks_only_the_overloaded_and_lowers_the_loads_until_it_finds_nothing(
+    fn repeated_calls_unload_only_the_overloaded_and_converge(
         mut topology in any_ownership(),
     ) {
         let before = loads(&topology);
         let optimal = before.iter().sum::<u64>().div_ceil(before.len() as u64);
         loop {
-            let (before, earmarked) = (topology.clone(), earmark(&topology, &LeadersNow::default()).unwrap());
-            if earmarked.handovers.is_empty() {
+            let (before, earmarked) = (topology.clone(), earmark(&topology, &LeaderReports::default()).unwrap());
+            if earmarked.moves.is_empty() {
                 break;
             }
-            for Handover { partition, from, to, .. } in &earmarked.handovers {
+            for Move { partition, from, to, .. } in &earmarked.moves {
                 prop_assert_eq!(before.partition(*partition).unwrap().leader, Some(*from));
                 prop_assert!(owned(&before, *from).0 > optimal, "{} of {:?}", from, loads(&before));
                 prop_assert!(owned(&before, *to).0 <= optimal, "to {} of {:?}", to, loads(&before));
@@ -216,21 +212,21 @@ proptest! {
 }
 
 #[test]
-fn what_an_owner_did_not_hand_over_is_requested_and_not_accepted() {
+fn a_failed_move_is_requested_but_not_accepted() {
     let before = example();
-    let earmarked = earmark(&before, &LeadersNow::default()).unwrap();
-    let refused = earmarked.handovers.iter().find(|handover| handover.from == NodeId(1)).unwrap().partition;
+    let earmarked = earmark(&before, &LeaderReports::default()).unwrap();
+    let refused = earmarked.moves.iter().find(|moving| moving.from == NodeId(1)).unwrap().partition;
     let mut after = before;
-    for handover in earmarked.handovers.iter().filter(|handover| handover.partition != refused) {
-        lead(&mut after, handover.partition, NodeId(2));
+    for moving in earmarked.moves.iter().filter(|moving| moving.partition != refused) {
+        lead(&mut after, moving.partition, NodeId(2));
     }
     let accounts = account(&earmarked, &after, &BTreeMap::new());
     assert_eq!(numbers(&accounts), [(300, 100, 100, 200), (300, 100, 50, 250), (0, 0, 0, 150)]);
-    assert!(!accounts["esc2-uuid"].is_complete());
+    assert!(!is_complete(&accounts["esc2-uuid"]));
     // The next call moves the rest, and only that.
-    let rest: Vec<_> = earmark(&after, &LeadersNow::default())
+    let rest: Vec<_> = earmark(&after, &LeaderReports::default())
         .unwrap()
-        .handovers
+        .moves
         .iter()
         .map(|h| (h.from, h.records))
         .collect();
@@ -238,25 +234,26 @@ fn what_an_owner_did_not_hand_over_is_requested_and_not_accepted() {
 }
 
 #[test]
-fn what_nobody_can_take_yet_for_its_lag_is_earmarked_and_not_called_even() {
+fn a_move_blocked_by_lag_is_earmarked() {
     let mut before = example();
     for replica in &mut before.brokers[2].replicas {
         (replica.lag_entries, replica.lag_bytes) = (None, None);
     }
-    let earmarked = earmark(&before, &LeadersNow::default()).unwrap();
-    assert!(earmarked.is_held_up && earmarked.handovers.iter().all(|handover| handover.to == NodeId(2)));
+    let earmarked = earmark(&before, &LeaderReports::default()).unwrap();
+    assert!(earmarked.is_blocked && earmarked.moves.iter().all(|moving| moving.to == NodeId(2)));
     let accounts = account(&earmarked, &before, &BTreeMap::new());
     assert_eq!(numbers(&accounts), [(300, 100, 0, 300), (300, 100, 0, 300), (0, 0, 0, 0)]);
-    // A broker that is away is another matter: it owns nothing until it is back.
+    // A broker that is down is another matter: it owns nothing until it is back.
     before.brokers[2].reachable = false;
-    assert!(earmark(&before, &LeadersNow::default()).unwrap().handovers.is_empty());
+    assert!(earmark(&before, &LeaderReports::default()).unwrap().moves.is_empty());
 }
 
 #[test]
-fn who_was_not_heard_just_now_does_not_make_ownership_even() {
+fn a_move_to_an_unresponsive_follower_is_earmarked() {
     let before = example();
-    let told = |unreachable: bool, silent: bool| {
-        let lag = FollowerLag { node_id: 2, entries: Some(0), bytes: Some(0), unreachable, silent };
+    let reported = |unreachable: bool, unresponsive: bool| {
+        let lag =
+            FollowerLag { node_id: 2, entries: Some(0), bytes: Some(0), unreachable, silent: unresponsive };
         let replica = |partition: &PartitionView| ReplicaStatus {
             partition_id: partition.id.0,
             role: Role::Leader.into(),
@@ -265,58 +262,58 @@ fn who_was_not_heard_just_now_does_not_make_ownership_even() {
             followers: vec![lag],
             ..ReplicaStatus::default()
         };
-        let mut now = LeadersNow::default();
+        let mut now = LeaderReports::default();
         for node_id in [0, 1] {
             let led = before.partitions.iter().filter(|partition| partition.leader == Some(NodeId(node_id)));
             let replicas = led.map(replica).collect();
-            now.take(&BrokerStatus { node_id, replicas, ..BrokerStatus::default() });
+            now.add(&BrokerStatus { node_id, replicas, ..BrokerStatus::default() });
         }
         now
     };
-    for now in [told(true, false), told(false, true)] {
-        let handovers = earmark(&before, &now).unwrap().handovers;
-        let to: Vec<NodeId> = handovers.iter().map(|handover| handover.to).collect();
+    for now in [reported(true, false), reported(false, true)] {
+        let moves = earmark(&before, &now).unwrap().moves;
+        let to: Vec<NodeId> = moves.iter().map(|moving| moving.to).collect();
         assert_eq!(to, [NodeId(2); 4], "{now:?}");
     }
 }
 
-/// Asked, these brokers have not answered.
-fn silent(nodes: &[u64]) -> LeadersNow {
-    let mut now = LeadersNow::default();
+/// Reports in which these brokers are unresponsive.
+fn unresponsive(nodes: &[u64]) -> LeaderReports {
+    let mut now = LeaderReports::default();
     for node in nodes {
-        now.asked(NodeId(*node));
+        now.polled(NodeId(*node));
     }
     now
 }
 
 #[test]
-fn whoever_does_not_answer_is_not_healthy_and_what_it_led_is_being_transferred() {
+fn an_unresponsive_broker_is_unhealthy_and_leads_nothing() {
     let mut shown = example();
     shown.system = Some(PartitionView { id: SYSTEM_GROUP, ..shown.partitions[0].clone() });
     let table = [
         (&[2][..], None),
-        (&[1], Some(Refused::FailoverUnderWay { leaderless: Leaderless::Partition(PartitionId(2)) })),
+        (&[1], Some(Refused::FailoverInProgress { leaderless: Leaderless::Partition(PartitionId(2)) })),
         (&[1, 2], Some(Refused::TooFewHealthy { healthy: 1, brokers: 3 })),
     ];
     for (nodes, refused) in table {
-        assert_eq!(refused_by_topology(&silent(nodes).counted(&shown)), refused, "{nodes:?}");
+        assert_eq!(refused_by_topology(&unresponsive(nodes).applied_to(&shown)), refused, "{nodes:?}");
     }
-    let by_system_group = |nodes| refused_by_system_group(&silent(nodes).counted(&shown));
+    let by_system_group = |nodes| refused_by_system_group(&unresponsive(nodes).applied_to(&shown));
     assert_eq!(by_system_group(&[1, 2]), None);
     assert_eq!(
         by_system_group(&[0]),
-        Some(Refused::FailoverUnderWay { leaderless: Leaderless::SystemGroup })
+        Some(Refused::FailoverInProgress { leaderless: Leaderless::SystemGroup })
     );
 }
 
 #[test]
-fn brokers_share_among_themselves_while_another_does_not_answer() {
+fn an_unresponsive_broker_is_left_out() {
     let partitions: Vec<_> = (0..12).map(|i| (Some(u64::from(i >= 8)), 50)).collect();
-    let now = silent(&[2]);
-    let before = now.counted(&topology(3, &partitions));
+    let now = unresponsive(&[2]);
+    let before = now.applied_to(&topology(3, &partitions));
     let earmarked = earmark(&before, &now).unwrap();
-    let to: Vec<NodeId> = earmarked.handovers.iter().map(|handover| handover.to).collect();
-    assert_eq!((to, earmarked.is_held_up), (vec![NodeId(1); 2], false));
+    let to: Vec<NodeId> = earmarked.moves.iter().map(|moving| moving.to).collect();
+    assert_eq!((to, earmarked.is_blocked), (vec![NodeId(1); 2], false));
     let accounts = account(&earmarked, &before, &BTreeMap::new());
     assert_eq!(numbers(&accounts), [(400, 100, 0, 400), (200, 0, 0, 200)]);
 }
@@ -324,8 +321,8 @@ fn brokers_share_among_themselves_while_another_does_not_answer() {
 #[test]
 fn a_partition_counts_for_its_last_known_owner() {
     let before = topology(2, &[(Some(0), 10), (Some(0), 10), (Some(0), 10), (Some(0), 10)]);
-    let earmarked = earmark(&before, &LeadersNow::default()).unwrap();
-    let moved: Vec<PartitionId> = earmarked.handovers.iter().map(|handover| handover.partition).collect();
+    let earmarked = earmark(&before, &LeaderReports::default()).unwrap();
+    let moved: Vec<PartitionId> = earmarked.moves.iter().map(|moving| moving.partition).collect();
     assert_eq!(moved.len(), 2);
     let reported: BTreeMap<_, _> = moved.iter().map(|partition| (*partition, NodeId(1))).collect();
     let at = |partition: PartitionId| partition.0 as usize - 1;
@@ -345,29 +342,29 @@ fn a_partition_counts_for_its_last_known_owner() {
 }
 
 #[test]
-fn a_broker_that_stops_or_is_away_is_given_nothing() {
-    for (draining, reachable) in [(true, true), (false, false)] {
+fn a_stopping_or_down_broker_receives_nothing() {
+    for (stopping, reachable) in [(true, true), (false, false)] {
         let mut topology = example();
-        (topology.brokers[2].stopping, topology.brokers[2].reachable) = (draining, reachable);
-        assert!(earmark(&topology, &LeadersNow::default()).unwrap().handovers.is_empty());
+        (topology.brokers[2].stopping, topology.brokers[2].reachable) = (stopping, reachable);
+        assert!(earmark(&topology, &LeaderReports::default()).unwrap().moves.is_empty());
     }
 }
 
 #[test]
-fn brokers_without_a_uuid_of_their_own_are_an_internal_error() {
+fn duplicate_uuids_are_an_internal_error() {
     for uuid in ["", "esc1-uuid"] {
         let mut topology = example();
         topology.brokers[1].uuid = uuid.into();
-        let error = earmark(&topology, &LeadersNow::default()).unwrap_err();
+        let error = earmark(&topology, &LeaderReports::default()).unwrap_err();
         assert_eq!((error.code(), error.to_string().as_str()), (500, "Internal Error"));
     }
 }
 
 #[test]
-fn refusals_come_in_the_order_of_what_must_be_mended_first() {
+fn refusals_have_an_order_of_precedence() {
     let led = &[(Some(0), 1)][..];
     let leaderless = &[(Some(0), 1), (None, 1)][..];
-    let away = |mut topology: Topology, nodes: &[usize]| {
+    let down = |mut topology: Topology, nodes: &[usize]| {
         for node in nodes {
             topology.brokers[*node].reachable = false;
         }
@@ -378,15 +375,15 @@ fn refusals_come_in_the_order_of_what_must_be_mended_first() {
         topology.system = Some(PartitionView { leader: None, ..topology.partitions[0].clone() });
         topology
     };
-    let unheard = Topology { cluster_size: 0, ..away(topology(3, &[]), &[0, 1, 2]) };
+    let no_status = Topology { cluster_size: 0, ..down(topology(3, &[]), &[0, 1, 2]) };
     let code = |refused: Option<Refused>| refused.map(|refused| (refused.code(), refused.name()));
     let table = [
-        ("all is well", topology(3, led), None, None),
+        ("healthy", topology(3, led), None, None),
         ("one broker", topology(1, led), Some((501, "refused_standalone")), None),
-        ("one broker, away", away(topology(1, led), &[0]), Some((501, "refused_standalone")), None),
-        ("one of three left", away(topology(3, led), &[1, 2]), Some((503, "refused_too_few_healthy")), None),
-        ("two of three left", away(topology(3, led), &[2]), None, None),
-        ("nobody heard yet", unheard, Some((503, "refused_too_few_healthy")), None),
+        ("one broker, down", down(topology(1, led), &[0]), Some((501, "refused_standalone")), None),
+        ("one of three left", down(topology(3, led), &[1, 2]), Some((503, "refused_too_few_healthy")), None),
+        ("two of three left", down(topology(3, led), &[2]), None, None),
+        ("nobody heard yet", no_status, Some((503, "refused_too_few_healthy")), None),
         ("no leader", topology(3, leaderless), None, Some((409, "refused_failover"))),
         ("no leader of the system group", no_system, None, Some((409, "refused_failover"))),
     ];
@@ -397,18 +394,18 @@ fn refusals_come_in_the_order_of_what_must_be_mended_first() {
 }
 
 #[test]
-fn a_new_owner_is_settled_when_it_leads_in_a_newer_epoch() {
+fn a_new_leader_needs_a_newer_epoch() {
     let mut topology = topology(2, &[(Some(0), 1)]);
     let (partition, before) = (PartitionId(1), epoch(4, 0));
-    assert!(!is_settled(&topology, partition, before));
+    assert!(!has_new_leader(&topology, partition, before));
     lead(&mut topology, partition, NodeId(1));
-    assert!(is_settled(&topology, partition, before));
+    assert!(has_new_leader(&topology, partition, before));
     topology.partitions[0].leader = None;
-    assert!(!is_settled(&topology, partition, before));
+    assert!(!has_new_leader(&topology, partition, before));
 }
 
 #[test]
-fn who_owns_what_names_every_broker() {
+fn ownership_lists_every_broker() {
     let mut topology = topology(2, &[(Some(0), 7), (Some(0), 5), (Some(1), 3)]);
     topology.brokers[1].reachable = false;
     topology.brokers[1].uuid = String::new();

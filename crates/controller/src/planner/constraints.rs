@@ -1,4 +1,4 @@
-//! What may be done with each partition: who can take it over, and whether it may be touched at all.
+//! Each partition's constraints: which replicas are eligible to lead it, and whether it may move at all.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ impl Brokers {
     }
 }
 
-/// Why a replica cannot take over now.
+/// Why a replica is ineligible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Unreachable,
@@ -58,7 +58,7 @@ pub(super) enum Obstacle {
 }
 
 impl Obstacle {
-    /// The reason to give if a target cannot take over, whether or not it is the primary.
+    /// The reason to report for an ineligible target.
     pub(super) fn of_target(self) -> Reason {
         match self {
             Self::Unreachable => Reason::TargetUnreachable,
@@ -78,32 +78,32 @@ pub(super) fn obstacle(replica: &ReplicaState, brokers: &Brokers, lag_bytes_max:
     }
     match judge_lag(replica.lag_entries, replica.lag_bytes, lag_bytes_max) {
         // Checked last, as leaders do: they do not probe a replica that lags.
-        LagVerdict::WithinLimit => replica.silent.then_some(Obstacle::Unreachable),
+        LagVerdict::WithinLimit => replica.unresponsive.then_some(Obstacle::Unreachable),
         LagVerdict::TooHigh => Some(Obstacle::Lag),
         LagVerdict::NotReplicating => Some(Obstacle::NotReplicating),
     }
 }
 
-/// What may be done with a partition.
+/// Whether a partition may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Freedom {
-    /// Nothing, for this reason.
+pub(super) enum Mobility {
+    /// It may not, for this reason.
     Fixed(Reason),
     /// It goes to this broker.
-    Named(usize),
+    Pinned(usize),
     /// The policy decides.
     Free,
 }
 
 /// A partition as the policies see it.
-pub(super) struct Standing<'a> {
+pub(super) struct Constraints<'a> {
     pub(super) partition: &'a PartitionState,
-    pub(super) freedom: Freedom,
+    pub(super) mobility: Mobility,
     /// The leader's broker, if it is known.
     pub(super) leader: Option<usize>,
     /// Whether the leader's broker is drained.
     pub(super) must_leave: bool,
-    /// The brokers that can take over, highest priority first.
+    /// The eligible followers, highest priority first.
     pub(super) successors: Vec<usize>,
     /// How many of them have a higher priority than the leader.
     pub(super) leader_rank: usize,
@@ -111,100 +111,99 @@ pub(super) struct Standing<'a> {
     pub(super) named: Option<NodeId>,
 }
 
-impl<'a> Standing<'a> {
+impl<'a> Constraints<'a> {
     pub(super) fn new(partition: &'a PartitionState, brokers: &Brokers, request: &PlanRequest) -> Self {
-        let mut able: Vec<&ReplicaState> = partition
+        let mut eligible: Vec<&ReplicaState> = partition
             .replicas
             .iter()
             .filter(|replica| Some(replica.node) != partition.leader)
             .filter(|replica| obstacle(replica, brokers, request.replication_lag_bytes_max).is_none())
             .collect();
-        able.sort_by_key(|replica| rank(replica));
+        eligible.sort_by_key(|replica| rank(replica));
         let leader = partition.replicas.iter().find(|replica| Some(replica.node) == partition.leader);
         let leader_rank =
-            leader.map_or(able.len(), |leader| able.partition_point(|r| rank(r) < rank(leader)));
-        let mut standing = Self {
+            leader.map_or(eligible.len(), |leader| eligible.partition_point(|r| rank(r) < rank(leader)));
+        let mut constraints = Self {
             partition,
-            freedom: Freedom::Free,
+            mobility: Mobility::Free,
             leader: partition.leader.and_then(|node| brokers.find(node)),
             must_leave: partition.leader.is_some_and(|node| brokers.drained(node)),
-            successors: able.iter().filter_map(|replica| brokers.find(replica.node)).collect(),
+            successors: eligible.iter().filter_map(|replica| brokers.find(replica.node)).collect(),
             leader_rank,
             named: request.targets.get(&partition.id).copied(),
         };
-        standing.freedom = standing.freedom(brokers, request);
-        standing
+        constraints.mobility = constraints.mobility(brokers, request);
+        constraints
     }
 
-    fn freedom(&self, brokers: &Brokers, request: &PlanRequest) -> Freedom {
+    fn mobility(&self, brokers: &Brokers, request: &PlanRequest) -> Mobility {
         let partition = self.partition;
         if request.partitions.as_ref().is_some_and(|wanted| !wanted.contains(&partition.id)) {
-            return Freedom::Fixed(Reason::Filtered);
+            return Mobility::Fixed(Reason::Filtered);
         }
-        // A leader that does not answer cannot be asked to hand over.
+        // An unresponsive leader cannot transfer.
         let hangs =
-            |leader| partition.replicas.iter().any(|replica| replica.node == leader && replica.silent);
+            |leader| partition.replicas.iter().any(|replica| replica.node == leader && replica.unresponsive);
         if !partition.leader.is_some_and(|leader| brokers.healthy(leader) && !hangs(leader)) {
-            return Freedom::Fixed(Reason::NoLeader);
+            return Mobility::Fixed(Reason::NoLeader);
         }
         if let Some(named) = self.named {
             match self.named(named, brokers, request) {
-                // It has to go in any case: better to another broker than not at all.
-                Freedom::Fixed(_) if self.must_leave && !self.successors.is_empty() => {}
+                // It has to leave a drained broker, so any eligible target is better than none.
+                Mobility::Fixed(_) if self.must_leave && !self.successors.is_empty() => {}
                 decided => return decided,
             }
         }
         if self.must_leave {
             return if self.successors.is_empty() {
-                Freedom::Fixed(Reason::NoCandidate)
+                Mobility::Fixed(Reason::NoCandidate)
             } else {
-                Freedom::Free
+                Mobility::Free
             };
         }
         match request.policy {
             Policy::Primary if !partition.priority_election => {
-                Freedom::Fixed(Reason::PriorityElectionDisabled)
+                Mobility::Fixed(Reason::PriorityElectionDisabled)
             }
-            Policy::Primary if at_the_top(partition).len() != 1 => Freedom::Fixed(Reason::NoPrimary),
-            _ => Freedom::Free,
+            Policy::Primary if highest_priority(partition).len() != 1 => Mobility::Fixed(Reason::NoPrimary),
+            _ => Mobility::Free,
         }
     }
 
-    /// What a request that names this broker leads to.
-    pub(super) fn named(&self, node: NodeId, brokers: &Brokers, request: &PlanRequest) -> Freedom {
+    /// The mobility that follows if the request names this broker.
+    pub(super) fn named(&self, node: NodeId, brokers: &Brokers, request: &PlanRequest) -> Mobility {
         let replica = self.partition.replicas.iter().find(|replica| replica.node == node);
         let (Some(replica), Some(broker)) = (replica, brokers.find(node)) else {
-            return Freedom::Fixed(Reason::NotMember);
+            return Mobility::Fixed(Reason::NotMember);
         };
         let obstacle = if self.leader == Some(broker) {
             brokers.drained(node).then_some(Obstacle::Drained)
         } else {
             obstacle(replica, brokers, request.replication_lag_bytes_max)
         };
-        obstacle.map_or(Freedom::Named(broker), |obstacle| Freedom::Fixed(obstacle.of_target()))
+        obstacle.map_or(Mobility::Pinned(broker), |obstacle| Mobility::Fixed(obstacle.of_target()))
     }
 
-    /// The replica that priorities want, whatever stands in its way. Replicas on drained brokers do not
-    /// count.
-    pub(super) fn wanted(&self, brokers: &Brokers) -> Option<&'a ReplicaState> {
+    /// The preferred leader, eligible or not. Replicas on drained brokers do not count.
+    pub(super) fn preferred(&self, brokers: &Brokers) -> Option<&'a ReplicaState> {
         let candidates = self.partition.replicas.iter().filter(|replica| !brokers.drained(replica.node));
         candidates.min_by_key(|replica| rank(replica))
     }
 
-    /// How far behind the others its leader ranks a broker that it recently asked to lead in vain.
-    pub(super) fn setbacks(&self, node: NodeId) -> u32 {
+    /// The broker's penalty for recent failed transfers.
+    pub(super) fn penalty(&self, node: NodeId) -> u32 {
         let replica = self.partition.replicas.iter().find(|replica| replica.node == node);
-        replica.map_or(0, |replica| replica.setbacks)
+        replica.map_or(0, |replica| replica.penalty)
     }
 
     /// The brokers that may lead if the policy decides: the successors, and the leader unless it must leave,
     /// highest priority first. A leader without a replica comes last. Never empty for a free partition.
-    pub(super) fn seats(&self) -> Vec<usize> {
-        let mut seats = self.successors.clone();
+    pub(super) fn candidates(&self) -> Vec<usize> {
+        let mut candidates = self.successors.clone();
         if let Some(leader) = self.leader.filter(|_| !self.must_leave) {
-            seats.insert(self.leader_rank, leader);
+            candidates.insert(self.leader_rank, leader);
         }
-        seats
+        candidates
     }
 }
 
@@ -214,7 +213,7 @@ fn rank(replica: &ReplicaState) -> (Reverse<Priority>, NodeId) {
 }
 
 /// The replicas that share the highest priority.
-pub(super) fn at_the_top(partition: &PartitionState) -> Vec<NodeId> {
+pub(super) fn highest_priority(partition: &PartitionState) -> Vec<NodeId> {
     let highest = partition.replicas.iter().map(|replica| replica.priority).max();
     let top = partition.replicas.iter().filter(|replica| Some(replica.priority) == highest);
     top.map(|replica| replica.node).collect()

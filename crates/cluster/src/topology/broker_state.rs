@@ -1,0 +1,166 @@
+//! What a gateway knows about one broker.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use evenkeel_protocol::internal::v1::ReplicaStatus;
+use evenkeel_protocol::{ClusterVersion, NodeId};
+
+use super::identity::ForeignBroker;
+use super::reported_status::ReportedStatus;
+use super::view::{BrokerView, HostFacts, Integrity};
+
+/// A broker without a status for longer than this counts as unreachable. Brokers report at least once a
+/// second.
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How to reach one broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contact {
+    /// The broker.
+    pub node: NodeId,
+    /// Host name or address.
+    pub host: String,
+    /// gRPC port.
+    pub port: u16,
+}
+
+/// Why a pushed status was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StatusRefused {
+    /// The broker is not one of the contact points.
+    #[error("broker {0} is not in cluster.brokers; add it there")]
+    UnknownBroker(NodeId),
+    /// The broker belongs to another cluster than the others do.
+    #[error(
+        "broker {node} belongs to cluster {theirs}, the others to {ours}; correct its address in cluster.brokers"
+    )]
+    OtherCluster {
+        /// The broker.
+        node: NodeId,
+        /// Its cluster.
+        theirs: String,
+        /// The cluster that the others form.
+        ours: String,
+    },
+    /// The same, although the two clusters have one name.
+    #[error(transparent)]
+    ForeignBroker(#[from] ForeignBroker),
+    /// The broker would route keys elsewhere.
+    #[error("broker {node} has {theirs} partitions, the others {ours}; give every broker the same count")]
+    PartitionsCount {
+        /// The broker.
+        node: NodeId,
+        /// Its count.
+        theirs: u32,
+        /// The count that the others have.
+        ours: u32,
+    },
+    /// The broker has another list of brokers, so it may not be a member.
+    #[error(
+        "broker {node} was given {theirs} brokers, the others {ours}; give every broker the list that the cluster was bootstrapped with"
+    )]
+    ClusterSize {
+        /// The broker.
+        node: NodeId,
+        /// How many it was given.
+        theirs: u32,
+        /// How many the others were given.
+        ours: u32,
+    },
+}
+
+#[derive(Debug)]
+pub(super) struct BrokerState {
+    contact: Contact,
+    /// The cluster that was last reported from its address, even if that status was refused.
+    pub(super) cluster_id: Option<String>,
+    pub(super) status: Option<ReportedStatus>,
+    /// Why its last status was rejected, if it was.
+    pub(super) refused: Option<StatusRefused>,
+    /// When its last status arrived; `None` while its stream is down.
+    pub(super) last_status_at: Option<Instant>,
+    /// Whether it should lead nothing; `None` until that is known.
+    pub(super) desired_drained: Option<bool>,
+}
+
+impl BrokerState {
+    pub(super) fn new(contact: Contact) -> Self {
+        Self {
+            contact,
+            cluster_id: None,
+            status: None,
+            refused: None,
+            last_status_at: None,
+            desired_drained: None,
+        }
+    }
+
+    /// Its own drained flag.
+    fn reports_drained(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.head.drained)
+    }
+
+    fn is_drained(&self) -> bool {
+        self.desired_drained.unwrap_or_else(|| self.reports_drained())
+    }
+
+    /// The same as [`BrokerView::is_deprioritized`].
+    pub(super) fn is_deprioritized(&self) -> bool {
+        self.is_drained() || self.status.as_ref().is_some_and(|status| status.head.state_damaged)
+    }
+
+    pub(super) fn is_reachable(&self, now: Instant) -> bool {
+        self.last_status_at.is_some_and(|at| now.saturating_duration_since(at) <= STATUS_TIMEOUT)
+    }
+
+    /// Its replica of a group, as it last reported it.
+    pub(super) fn replica(&self, id: u32) -> Option<&ReplicaStatus> {
+        let replicas = &self.status.as_ref()?.replicas;
+        let at = replicas.binary_search_by_key(&id, |replica| replica.partition_id).ok()?;
+        replicas.get(at).map(Arc::as_ref)
+    }
+
+    /// Everything but its replicas.
+    pub(super) fn view(&self, now: Instant) -> BrokerView {
+        let head = self.status.as_ref().map(|status| &status.head);
+        let advertised = head.filter(|head| !head.host.is_empty());
+        let reachable = self.is_reachable(now);
+        let partitions = |wanted: fn(&ReplicaStatus) -> bool| {
+            let replicas = self.status.iter().flat_map(|status| &status.replicas);
+            replicas.filter(|replica| wanted(replica)).map(|replica| replica.partition_id).collect()
+        };
+        BrokerView {
+            integrity: Integrity {
+                version_max: head.map(|head| ClusterVersion::from_wire(head.cluster_version_max)),
+                refused: self.refused.as_ref().map(ToString::to_string),
+                quarantined: partitions(|replica| replica.quarantined),
+                disputed: if reachable {
+                    partitions(|replica| !replica.differs_from.is_empty())
+                } else {
+                    Vec::new()
+                },
+            },
+            node: self.contact.node,
+            host: advertised.map_or_else(|| self.contact.host.clone(), |head| head.host.clone()),
+            port: advertised.map_or(u32::from(self.contact.port), |head| head.port),
+            version: head.map_or_else(String::new, |head| head.version.clone()),
+            uuid: head.map_or_else(String::new, |head| head.broker_uuid.clone()),
+            reachable,
+            // A broker that has stopped is simply down.
+            stopping: reachable && head.is_some_and(|head| head.draining),
+            drained: self.is_drained(),
+            reports_drained: self.reports_drained(),
+            replicated_bytes_total: head.map_or(0, |head| head.replicated_bytes_total),
+            facts: head.map_or_else(HostFacts::default, |head| HostFacts {
+                disk_free_bytes: head.disk_free_bytes,
+                disk_size_bytes: head.disk_size_bytes,
+                disk_full: head.disk_full,
+                disk_hangs: head.disk_hangs,
+                state_damaged: head.state_damaged,
+                certificate_expires_at: head.certificate_expires_at,
+            }),
+            replicas: Vec::new(),
+        }
+    }
+}

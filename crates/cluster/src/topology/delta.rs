@@ -1,0 +1,185 @@
+//! Incremental updates of a [`Topology`]. With thousands of partitions, rebuilding it for each status costs too much.
+
+use evenkeel_protocol::v1::{Disagreement, Health, Role};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP};
+
+use super::view::{BrokerView, PartitionView, ReplicaView, Topology};
+use crate::Quorum;
+
+/// The changes to a topology, for [`Topology::apply`].
+#[derive(Debug)]
+pub struct TopologyDelta {
+    pub(super) cluster: Cluster,
+    /// The groups that have changed.
+    pub groups: Vec<Group>,
+}
+
+/// Everything in a view but its groups.
+#[derive(Debug)]
+pub(super) struct Cluster {
+    pub(super) uuid: Option<ClusterUuid>,
+    pub(super) version: ClusterVersion,
+    pub(super) disagreements: Vec<Disagreement>,
+    pub(super) size: u32,
+    pub(super) partitions_count: u32,
+    pub(super) replication_factor: u32,
+    pub(super) priority_election: bool,
+    /// Without replicas.
+    pub(super) brokers: Vec<BrokerView>,
+}
+
+/// A partition, or the system group, with its replicas and the brokers that hold them.
+#[derive(Debug, PartialEq)]
+pub struct Group {
+    /// The group as a whole.
+    pub view: PartitionView,
+    /// In order of node id.
+    pub replicas: Vec<(NodeId, ReplicaView)>,
+}
+
+impl TopologyDelta {
+    /// The cluster's UUID, once a broker has reported one.
+    pub fn cluster_uuid(&self) -> Option<ClusterUuid> {
+        self.cluster.uuid
+    }
+
+    /// All brokers, without their replicas.
+    pub fn brokers(&self) -> &[BrokerView] {
+        &self.cluster.brokers
+    }
+
+    /// Whether any reachable broker elects by priority.
+    pub fn priority_election(&self) -> bool {
+        self.cluster.priority_election
+    }
+}
+
+impl Group {
+    /// How many more replicas it can lose and still have a majority; below 0 it has none now.
+    pub fn quorum_margin(&self) -> i64 {
+        // Replicas of unreachable brokers are shown as inactive.
+        let is_up =
+            |node| self.replicas.iter().any(|(n, replica)| *n == node && replica.role != Role::Inactive);
+        Quorum::of(self.view.replicas.iter().copied()).margin(is_up)
+    }
+
+    /// Whether there may be a leader that this gateway does not reach: a replica follows one, or there may be
+    /// a majority among the replicas that are out of reach.
+    pub fn may_have_unseen_leader(&self) -> bool {
+        let follows =
+            |replica: &ReplicaView| replica.role == Role::Follower && replica.health == Health::Healthy;
+        self.view.leader.is_none()
+            && (self.quorum_margin() < 0 || self.replicas.iter().any(|(_, replica)| follows(replica)))
+    }
+}
+
+impl BrokerView {
+    fn replica(&self, partition: PartitionId) -> Option<&ReplicaView> {
+        let at = self.replicas.binary_search_by_key(&partition, |replica| replica.partition).ok()?;
+        self.replicas.get(at)
+    }
+
+    /// Everything but the replicas, for comparison.
+    fn head(&self) -> impl PartialEq {
+        let Self { node, host, port, version, uuid, reachable, stopping, drained, reports_drained, .. } =
+            self;
+        let names = (*node, host, *port, version, uuid);
+        let state = (*reachable, *stopping, *drained, *reports_drained);
+        (names, state, self.replicated_bytes_total, self.facts, &self.integrity)
+    }
+}
+
+impl Cluster {
+    /// Whether this can change groups about which nothing was reported.
+    pub(super) fn affects_groups(&self, view: &Topology) -> bool {
+        let state = |broker: &BrokerView| (broker.node, broker.reachable, broker.is_deprioritized());
+        self.partitions_count != view.partitions_count
+            || !self.brokers.iter().map(state).eq(view.brokers.iter().map(state))
+    }
+
+    pub(super) fn matches(&self, view: &Topology) -> bool {
+        let rules = (self.size, self.partitions_count, self.replication_factor, self.priority_election);
+        let shown =
+            (view.cluster_size, view.partitions_count, view.replication_factor, view.priority_election);
+        rules == shown
+            && (self.uuid, self.version) == (view.cluster_uuid, view.cluster_version)
+            && self.disagreements == view.disagreements
+            && self.brokers.len() == view.brokers.len()
+            && self.brokers.iter().zip(&view.brokers).all(|(now, shown)| now.head() == shown.head())
+    }
+}
+
+impl Topology {
+    /// Applies the changes.
+    pub fn apply(&mut self, delta: TopologyDelta) {
+        let Cluster {
+            uuid,
+            version,
+            disagreements,
+            size,
+            partitions_count,
+            replication_factor,
+            priority_election,
+            brokers,
+        } = delta.cluster;
+        (self.cluster_uuid, self.cluster_version, self.disagreements) = (uuid, version, disagreements);
+        let mut before = std::mem::take(&mut self.brokers);
+        self.brokers = brokers;
+        if self.partitions_count == partitions_count {
+            for (now, before) in self.brokers.iter_mut().zip(&mut before) {
+                now.replicas = std::mem::take(&mut before.replicas);
+            }
+        } else {
+            self.partitions.clear();
+        }
+        self.cluster_size = size;
+        self.partitions_count = partitions_count;
+        self.replication_factor = replication_factor;
+        self.priority_election = priority_election;
+        for group in delta.groups {
+            self.put(group);
+        }
+    }
+
+    fn put(&mut self, Group { view, replicas }: Group) {
+        debug_assert!(
+            view.leader.is_none() || view.leader == view.epoch.map(|epoch| epoch.node),
+            "only the leader of the highest epoch is shown"
+        );
+        if view.id == SYSTEM_GROUP {
+            self.system = Some(view).filter(|view| !view.replicas.is_empty());
+            return;
+        }
+        for broker in &mut self.brokers {
+            let now =
+                replicas.iter().find(|(node, _)| *node == broker.node).map(|(_, replica)| replica.clone());
+            match (broker.replicas.binary_search_by_key(&view.id, |replica| replica.partition), now) {
+                (Ok(at), Some(now)) => broker.replicas[at] = now,
+                (Ok(at), None) => drop(broker.replicas.remove(at)),
+                (Err(at), Some(now)) => broker.replicas.insert(at, now),
+                (Err(_), None) => {}
+            }
+        }
+        match self.partitions.binary_search_by_key(&view.id, |partition| partition.id) {
+            Ok(at) => self.partitions[at] = view,
+            Err(at) => self.partitions.insert(at, view),
+        }
+    }
+
+    /// A group as it is shown.
+    pub fn group(&self, id: PartitionId) -> Option<Group> {
+        let view = self.partition(id)?.clone();
+        let replica = |broker: &BrokerView| Some((broker.node, broker.replica(id)?.clone()));
+        Some(Group { view, replicas: self.brokers.iter().filter_map(replica).collect() })
+    }
+
+    pub(super) fn shows(&self, group: &Group) -> bool {
+        if group.view.id == SYSTEM_GROUP {
+            return self.system.as_ref() == Some(&group.view).filter(|view| !view.replicas.is_empty());
+        }
+        let shown =
+            self.brokers.iter().filter_map(|broker| Some((broker.node, broker.replica(group.view.id)?)));
+        self.partition(group.view.id) == Some(&group.view)
+            && shown.eq(group.replicas.iter().map(|(node, replica)| (*node, replica)))
+    }
+}

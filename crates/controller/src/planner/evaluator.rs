@@ -1,0 +1,313 @@
+//! Turns each partition's placement into a decision, with its reason and alternative targets.
+
+use evenkeel_protocol::NodeId;
+
+use super::constraints::{Brokers, Constraints, Mobility, Obstacle, obstacle};
+use super::decisions::{Blocker, Decision, PartitionDecision, Reason};
+use super::explanation::Explanation;
+use super::placement::Placement;
+use super::plan_request::{PlanRequest, Policy};
+use super::records;
+
+/// What each broker leads and owns.
+#[derive(Clone)]
+pub(super) struct Loads {
+    pub(super) leaders: Vec<u32>,
+    pub(super) records: Vec<u64>,
+}
+
+impl Loads {
+    /// The loads with every partition at its goal.
+    pub(super) fn of(all_constraints: &[Constraints<'_>], goal: &[Option<usize>], brokers: usize) -> Self {
+        let mut loads = Self { leaders: vec![0; brokers], records: vec![0; brokers] };
+        for (constraints, broker) in all_constraints.iter().zip(goal) {
+            if let Some(broker) = *broker {
+                loads.leaders[broker] += 1;
+                loads.records[broker] = loads.records[broker].saturating_add(constraints.partition.records);
+            }
+        }
+        loads
+    }
+}
+
+/// Everything that decisions are based on.
+pub(super) struct Evaluator<'a> {
+    pub(super) brokers: &'a Brokers,
+    pub(super) request: &'a PlanRequest,
+    pub(super) placement: &'a Placement,
+    pub(super) before: &'a Loads,
+    pub(super) after: &'a Loads,
+    pub(super) records_optimal: u64,
+    pub(super) paused: bool,
+}
+
+impl Evaluator<'_> {
+    /// Decides about the `i`th partition. `headroom` is how many more partitions each broker may take as an
+    /// alternative target. `projected` has the loads as they would be if the blocked moves succeeded too.
+    pub(super) fn decide(
+        &self,
+        i: usize,
+        constraints: &Constraints<'_>,
+        headroom: &mut [u32],
+        projected: &mut Loads,
+    ) -> PartitionDecision {
+        let (decision, desired, reason) = self.choose(i, constraints, headroom, projected);
+        let (decision, reason) = match decision {
+            Decision::Move { .. } if self.paused => (Decision::Skip, Reason::Paused),
+            decided => (decided, reason),
+        };
+        let partition = constraints.partition;
+        let replica = partition.replicas.iter().find(|replica| Some(replica.node) == desired);
+        let (lag_entries, lag_bytes) = match desired {
+            Some(node) if Some(node) == partition.leader => (Some(0), Some(0)),
+            _ => replica.map_or((None, None), |replica| (replica.lag_entries, replica.lag_bytes)),
+        };
+        let explanation = Explanation { evaluator: self, constraints, desired };
+        let detail = explanation.sentence(&decision, reason);
+        PartitionDecision {
+            partition: partition.id,
+            current: partition.leader,
+            desired,
+            lag_entries,
+            lag_bytes,
+            decision,
+            reason,
+            blocker: self.blocker(constraints, reason),
+            detail,
+        }
+    }
+
+    fn blocker(&self, constraints: &Constraints<'_>, reason: Reason) -> Option<Blocker> {
+        let partition = constraints.partition;
+        let others = partition.replicas.iter().filter(|replica| Some(replica.node) != partition.leader);
+        let obstacles = others
+            .filter(|_| reason == Reason::NoCandidate)
+            .filter_map(|replica| obstacle(replica, self.brokers, self.request.replication_lag_bytes_max));
+        let blockers = obstacles.map(|obstacle| match obstacle {
+            Obstacle::Unreachable | Obstacle::Drained => Blocker::Unavailable,
+            Obstacle::NotReplicating => Blocker::NotReplicating,
+            Obstacle::Lag => Blocker::Lagging,
+        });
+        blockers.max()
+    }
+
+    /// How many leaderships each broker can be given beyond the plan.
+    pub(super) fn headroom(&self) -> Vec<u32> {
+        let cap = self.request.leaders_per_broker_max.unwrap_or(u32::MAX);
+        self.after.leaders.iter().map(|leaders| cap.saturating_sub(*leaders)).collect()
+    }
+
+    fn choose(
+        &self,
+        i: usize,
+        constraints: &Constraints<'_>,
+        headroom: &mut [u32],
+        projected: &mut Loads,
+    ) -> (Decision, Option<NodeId>, Reason) {
+        let node = |broker: usize| self.brokers.at(broker).node;
+        if let Mobility::Fixed(reason) = constraints.mobility {
+            return (Decision::Skip, self.blocked_target(constraints, reason), reason);
+        }
+        if let Some(target) = self.placement.capped[i] {
+            return (Decision::Skip, Some(node(target)), Reason::Capped);
+        }
+        let (Some(from), Some(to)) = (constraints.leader, self.placement.goal[i]) else {
+            return (Decision::Skip, None, Reason::NoLeader);
+        };
+        if from == to {
+            return self.stay(constraints, from, projected);
+        }
+        let reason = self.reason_to_move(constraints, from, to);
+        let mut targets = vec![node(to)];
+        targets.extend(self.alternatives(constraints, to, headroom).into_iter().map(node));
+        // A stable sort gives the order in which the leader will try them.
+        targets.sort_by_key(|target| constraints.penalty(*target));
+        debug_assert!(
+            targets.iter().all(|target| constraints.successors.iter().any(|broker| node(*broker) == *target)),
+            "only eligible replicas are targets"
+        );
+        let first = targets.remove(0);
+        // A broker that the request names stays desired. Otherwise any target will do for leaving a drained
+        // broker, and in all other cases the best one is desired, even if its penalty puts it later.
+        let desired = constraints.named.unwrap_or(if constraints.must_leave { first } else { node(to) });
+        (Decision::Move { from: node(from), to: first, alternatives: targets }, Some(desired), reason)
+    }
+
+    /// The desired leader of a partition that cannot move.
+    fn blocked_target(&self, constraints: &Constraints<'_>, reason: Reason) -> Option<NodeId> {
+        match reason {
+            Reason::Filtered | Reason::NoPrimary | Reason::PriorityElectionDisabled => None,
+            _ if constraints.named.is_some() => constraints.named,
+            _ if self.request.policy == Policy::Primary => {
+                constraints.preferred(self.brokers).map(|r| r.node)
+            }
+            _ => None,
+        }
+    }
+
+    fn stay(
+        &self,
+        constraints: &Constraints<'_>,
+        leader: usize,
+        projected: &mut Loads,
+    ) -> (Decision, Option<NodeId>, Reason) {
+        let node = self.brokers.at(leader).node;
+        let stay = |reason| (Decision::Stay, Some(node), reason);
+        if matches!(constraints.mobility, Mobility::Pinned(_)) {
+            return stay(Reason::AlreadyLeader);
+        }
+        if self.request.leaders_per_broker_max.is_some_and(|cap| self.after.leaders[leader] > cap) {
+            // No broker has headroom for the excess.
+            return (Decision::Skip, Some(node), Reason::Capped);
+        }
+        match self.request.policy {
+            Policy::Primary => match self.preferred_obstacle(constraints) {
+                Some((wanted, reason)) if wanted != node => (Decision::Skip, Some(wanted), reason),
+                _ if constraints.preferred(self.brokers).is_some_and(|r| r.node != node) => {
+                    stay(Reason::Capped)
+                }
+                _ if self.drained_preferred(constraints).is_some() => stay(Reason::Drained),
+                _ => stay(Reason::AlreadyLeader),
+            },
+            Policy::EvenCount if self.after.leaders[leader] <= self.least_led().saturating_add(1) => {
+                stay(Reason::EvenAlready)
+            }
+            Policy::Records if self.after.records[leader] <= self.records_most() => stay(Reason::EvenAlready),
+            Policy::EvenCount | Policy::Records => {
+                match self.pending_target(constraints, leader, projected) {
+                    Some((pending_target, reason)) => (Decision::Skip, Some(pending_target), reason),
+                    None => stay(Reason::NoCandidate),
+                }
+            }
+        }
+    }
+
+    /// The broker that would even out the loads by taking this partition but is not eligible yet, and why
+    /// not. The partition is then projected onto that broker, so that other partitions do not wait for the
+    /// same improvement.
+    fn pending_target(
+        &self,
+        constraints: &Constraints<'_>,
+        leader: usize,
+        projected: &mut Loads,
+    ) -> Option<(NodeId, Reason)> {
+        let (brokers, partition) = (self.brokers, constraints.partition);
+        let by_records = self.request.policy == Policy::Records;
+        let load = |broker: usize| {
+            if by_records { projected.records[broker] } else { u64::from(projected.leaders[broker]) }
+        };
+        let (weight, most) = if by_records { (partition.records, self.records_most()) } else { (1, 0) };
+        if weight == 0 || load(leader) <= most {
+            return None;
+        }
+        let worth = if by_records { records::tolerance(self.records_optimal) } else { 0 };
+        let cap = self.request.leaders_per_broker_max.unwrap_or(u32::MAX);
+        let improves = |to: usize| {
+            projected.leaders[to] < cap
+                && load(to).saturating_add(weight).saturating_add(worth) < load(leader)
+        };
+        let there = partition.replicas.iter().filter(|replica| brokers.healthy(replica.node));
+        let blocked = there.filter_map(|replica| {
+            let obstacle = obstacle(replica, brokers, self.request.replication_lag_bytes_max)?;
+            brokers.find(replica.node).zip(Some(obstacle))
+        });
+        let transient = blocked.filter(|(to, obstacle)| *obstacle != Obstacle::Drained && improves(*to));
+        let (to, obstacle) = transient.min_by_key(|(to, _)| (load(*to), *to))?;
+        projected.leaders[leader] -= 1;
+        projected.leaders[to] += 1;
+        projected.records[leader] = projected.records[leader].saturating_sub(partition.records);
+        projected.records[to] = projected.records[to].saturating_add(partition.records);
+        Some((brokers.at(to).node, obstacle.of_target()))
+    }
+
+    /// How many records a broker may own without having to give any away.
+    fn records_most(&self) -> u64 {
+        self.records_optimal.saturating_add(records::tolerance(self.records_optimal))
+    }
+
+    /// The fewest leaders that a broker which may lead has after the plan.
+    pub(super) fn least_led(&self) -> u32 {
+        let brokers = self.brokers.iter().zip(&self.after.leaders);
+        let may_lead = brokers.filter(|(broker, _)| broker.healthy && !broker.drained);
+        may_lead.map(|(_, leaders)| *leaders).min().unwrap_or(0)
+    }
+
+    /// The replica with the highest priority, if its broker is drained.
+    pub(super) fn drained_preferred(&self, constraints: &Constraints<'_>) -> Option<NodeId> {
+        let preferred = constraints.partition.replicas.iter().max_by_key(|replica| replica.priority)?;
+        self.brokers.drained(preferred.node).then_some(preferred.node)
+    }
+
+    /// The preferred leader and its obstacle, if it is ineligible and does not lead.
+    fn preferred_obstacle(&self, constraints: &Constraints<'_>) -> Option<(NodeId, Reason)> {
+        let wanted = constraints.preferred(self.brokers)?;
+        if Some(wanted.node) == constraints.partition.leader {
+            return None;
+        }
+        let obstacle = obstacle(wanted, self.brokers, self.request.replication_lag_bytes_max)?;
+        let reason = match obstacle {
+            Obstacle::Unreachable => Reason::PrimaryUnreachable,
+            Obstacle::Drained => Reason::Drained,
+            Obstacle::NotReplicating => Reason::NotReplicating,
+            Obstacle::Lag => Reason::PrimaryLagging,
+        };
+        Some((wanted.node, reason))
+    }
+
+    fn reason_to_move(&self, constraints: &Constraints<'_>, from: usize, to: usize) -> Reason {
+        if matches!(constraints.mobility, Mobility::Pinned(_)) {
+            return Reason::Override;
+        }
+        if constraints.must_leave {
+            return Reason::Drained;
+        }
+        match self.request.policy {
+            Policy::Primary => match self.preferred_obstacle(constraints) {
+                Some((_, reason)) => reason,
+                None if constraints
+                    .preferred(self.brokers)
+                    .is_some_and(|r| r.node == self.brokers.at(to).node) =>
+                {
+                    Reason::Misplaced
+                }
+                None => Reason::Capped,
+            },
+            Policy::EvenCount => Reason::Uneven,
+            Policy::Records if self.over_cap(from) => Reason::Capped,
+            Policy::Records => Reason::Overloaded,
+        }
+    }
+
+    fn over_cap(&self, broker: usize) -> bool {
+        self.request.leaders_per_broker_max.is_some_and(|cap| self.before.leaders[broker] > cap)
+    }
+
+    /// The other brokers that would be an improvement, best first. Each uses up headroom, since every
+    /// partition may need its alternatives.
+    fn alternatives(&self, constraints: &Constraints<'_>, to: usize, headroom: &mut [u32]) -> Vec<usize> {
+        if matches!(constraints.mobility, Mobility::Pinned(_)) {
+            return Vec::new();
+        }
+        let has_headroom = |broker: usize| headroom[broker] > 0;
+        let better = match self.request.policy {
+            _ if constraints.must_leave => &constraints.successors[..],
+            Policy::Primary => &constraints.successors[..constraints.leader_rank],
+            // Only all moves together make loads even: a broker that took another's share would have too
+            // much.
+            Policy::EvenCount | Policy::Records => return Vec::new(),
+        };
+        let load = |broker: usize| match self.request.policy {
+            Policy::Primary => 0,
+            Policy::EvenCount => u64::from(self.after.leaders[broker]),
+            Policy::Records => self.after.records[broker],
+        };
+        let may_take = |broker: usize| broker != to && (constraints.must_leave || has_headroom(broker));
+        let mut others: Vec<usize> = better.iter().copied().filter(|broker| may_take(*broker)).collect();
+        // Stable: equals stay in order of priority.
+        others.sort_by_key(|broker| (!has_headroom(*broker), load(*broker)));
+        for broker in &others {
+            headroom[*broker] = headroom[*broker].saturating_sub(1);
+        }
+        others
+    }
+}

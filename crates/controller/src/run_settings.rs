@@ -1,0 +1,62 @@
+//! The settings of a run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use evenkeel_protocol::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+
+use crate::planner::{PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX};
+
+/// How to execute a run. Stored with it, so that a gateway that takes over does the same. The field names are fixed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunSettings {
+    pub(crate) policy: Policy,
+    pub(crate) replication_lag_bytes_max: u64,
+    pub(crate) replication_timeout: Duration,
+    pub(crate) leader_wait_timeout: Duration,
+    pub(crate) transfer_attempts_max: u32,
+    /// Most steps in flight. Set when the run starts, since its default depends on the number of partitions.
+    pub(crate) concurrent_max: u32,
+    /// Only these partitions; `None` for all.
+    pub(crate) partitions: Option<BTreeSet<PartitionId>>,
+    /// Most leaderships that a broker may be given.
+    pub(crate) leaders_per_broker_max: Option<u32>,
+    /// Leaders that override the policy.
+    pub(crate) targets: BTreeMap<PartitionId, NodeId>,
+    /// How long all steps together may freeze writes.
+    pub(crate) pause_budget: Option<Duration>,
+    /// Whether the run only moves leaders off drained brokers. Earlier versions do not store it.
+    #[serde(default)]
+    pub(crate) is_drain: bool,
+}
+
+impl Default for RunSettings {
+    fn default() -> Self {
+        Self {
+            policy: Policy::default(),
+            replication_lag_bytes_max: REPLICATION_LAG_BYTES_MAX,
+            replication_timeout: Duration::from_secs(10),
+            leader_wait_timeout: Duration::from_secs(60),
+            transfer_attempts_max: 3,
+            concurrent_max: 1,
+            partitions: None,
+            leaders_per_broker_max: None,
+            targets: BTreeMap::new(),
+            pause_budget: None,
+            is_drain: false,
+        }
+    }
+}
+
+impl RunSettings {
+    pub(crate) fn plan_request(&self) -> PlanRequest {
+        PlanRequest {
+            policy: self.policy,
+            replication_lag_bytes_max: self.replication_lag_bytes_max,
+            leaders_per_broker_max: self.leaders_per_broker_max,
+            partitions: self.partitions.clone(),
+            targets: self.targets.clone(),
+        }
+    }
+}

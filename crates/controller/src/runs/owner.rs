@@ -1,0 +1,104 @@
+//! This gateway as the owner of a run.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use evenkeel_cluster::topology::SharedTopology;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::executor::Executor;
+use super::journal::{Journal, OwnershipLost};
+use super::model::Run;
+use super::store::RunStore;
+use crate::cluster::Cluster;
+use crate::metric_definitions;
+use crate::system_store::SystemStore;
+
+/// Executes the runs that this gateway starts or takes over.
+pub(super) struct Owner {
+    /// Chosen at random when the gateway starts.
+    pub(super) name: String,
+    pub(super) cluster: Arc<dyn Cluster>,
+    pub(super) runs: RunStore,
+    pub(super) tasks: TaskTracker,
+    pub(super) stopping: CancellationToken,
+    /// The id and journal of the run that is executing here.
+    current: Mutex<Option<(u64, Journal)>>,
+}
+
+/// Keeps a run registered as executing. A panic drops it too, which ends the heartbeats so that the run is taken over.
+pub(super) struct Registration(Arc<Owner>, u64);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        // The next run may have begun already.
+        self.0.current.lock().take_if(|(id, _)| *id == self.1);
+    }
+}
+
+impl Owner {
+    pub(super) fn new(cluster: Arc<dyn Cluster>, tasks: TaskTracker, stopping: CancellationToken) -> Self {
+        let runs = RunStore { store: SystemStore::new(Arc::clone(&cluster)) };
+        let name = format!("{:032x}", rand::random::<u128>());
+        Self { name, cluster, runs, tasks, stopping, current: Mutex::default() }
+    }
+
+    pub(super) fn topology(&self) -> SharedTopology {
+        self.cluster.topology().borrow().clone()
+    }
+
+    pub(super) fn is_executing(&self) -> bool {
+        self.current.lock().is_some()
+    }
+
+    /// The run's journal, if it is executing here. Heartbeats continue for as long as the caller keeps it.
+    pub(super) fn journal_of(&self, id: u64) -> Option<Journal> {
+        self.current.lock().clone().filter(|(current, _)| *current == id).map(|(_, journal)| journal)
+    }
+
+    pub(super) fn register(self: &Arc<Self>, id: u64, journal: Journal) -> Registration {
+        *self.current.lock() = Some((id, journal));
+        Registration(Arc::clone(self), id)
+    }
+
+    /// Executes a run in a new task.
+    pub(super) fn execute(self: &Arc<Self>, run: Run, journal: Journal) {
+        let id = run.head.id;
+        let registration = self.register(id, journal.clone());
+        let this = Arc::clone(self);
+        self.tasks.spawn(async move {
+            let began = Instant::now();
+            let executor = Executor::new(&run, &journal, Arc::clone(&this.cluster), &this.stopping);
+            let executed = tokio::select! {
+                biased;
+                executed = executor.execute() => executed,
+                () = journal.closed.cancelled() => Err(OwnershipLost),
+            };
+            match executed {
+                Ok(Some(result)) => {
+                    metric_definitions::rebalance_runs(result.name()).increment(1);
+                    metric_definitions::rebalance_run_seconds().record(began.elapsed());
+                    tracing::info!(
+                        run = id,
+                        result = result.name(),
+                        partitions = run.plan.len(),
+                        "rebalance finished"
+                    );
+                }
+                Ok(None) => tracing::info!(run = id, "stopping: released the rebalance to another gateway"),
+                Err(OwnershipLost) => tracing::warn!(run = id, "another gateway takes over this rebalance"),
+            }
+            drop(registration);
+            this.prune().await;
+        });
+    }
+
+    pub(super) async fn prune(&self) {
+        if let Err(error) = self.runs.prune(SystemTime::now()).await {
+            tracing::warn!("could not delete old rebalances; the next run will retry: {error}");
+        }
+    }
+}
