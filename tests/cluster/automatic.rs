@@ -52,7 +52,7 @@ async fn automatic_rebalancing_waits_until_idle() {
     assert_eq!(leads_per_broker(&topology), [2, 2, 2]);
     until_round(&cluster, "started").await;
     let log = cluster.gateways[0].log();
-    for because in ["the cluster is busy", "every partition is led as wanted"] {
+    for because in ["the cluster is busy", "every partition is balanced"] {
         assert!(log.contains(&format!("not rebalancing now: {because}")), "{log}");
     }
 }

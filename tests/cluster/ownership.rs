@@ -301,5 +301,5 @@ async fn indistinguishable_brokers_are_an_internal_error() {
     cluster.wait_until_caught_up(1).await;
     refused_for(&cluster, 500, "Internal Error").await;
     let log = cluster.gateways[0].log();
-    assert!(log.contains("UUID") && log.contains("give each its own data folder"), "{log}");
+    assert!(log.contains("UUID") && log.contains("give each its own data directory"), "{log}");
 }

@@ -374,7 +374,7 @@ async fn a_leader_that_hangs_gives_no_response() {
     .await;
     assert_eq!(reported(&run), ["NO_RESPONSE", "FAILED"], "{run}");
     let partition = partition_of(&run, 1);
-    assert!(partition["detail"].as_str().unwrap().contains("does not answer"), "{run}");
+    assert!(partition["detail"].as_str().unwrap().contains("does not respond"), "{run}");
 
     wait_until("the primary to lead", async || {
         let response = api.post(&json!({})).await;

@@ -56,7 +56,7 @@ fn arrivals(cluster: &Cluster) -> BTreeMap<u32, usize> {
 pub async fn wait_for_takeover(cluster: &Cluster, gateway: usize) {
     wait_until("another gateway to carry the run on", async || {
         let log = cluster.gateways[gateway].log();
-        if log.contains("carrying it on") { Ok(()) } else { Err("its log does not say so".to_owned()) }
+        if log.contains("is gone: taking over") { Ok(()) } else { Err("its log does not say so".to_owned()) }
     })
     .await;
 }
@@ -65,7 +65,7 @@ pub async fn wait_for_takeover(cluster: &Cluster, gateway: usize) {
 async fn until_replaced(cluster: &Cluster, gateway: usize) {
     wait_until("the gateway to see that it was replaced", async || {
         let log = cluster.gateways[gateway].log();
-        let knows = log.contains("another gateway carries this rebalance on");
+        let knows = log.contains("another gateway takes over this rebalance");
         if knows { Ok(()) } else { Err("its log does not say so".to_owned()) }
     })
     .await;
@@ -103,7 +103,7 @@ async fn a_cancelled_orphaned_run_starts_no_transfer() {
     wait_for_takeover(&cluster, 1).await;
     let run = api.finished(held.id).await;
     // To see a transfer through means to make one more attempt, which may fail.
-    let words = "not tried again, for the run was cancelled";
+    let words = "not retried because the run was cancelled";
     let tried = |p: &Value| p["detail"].as_str().is_some_and(|detail| detail.contains(words));
     let seen_through = partitions_where(&run, |p| p["result"] == "TRANSFERRED" || tried(p));
     let left = partitions_where(&run, |p| p["result"] == "CANCELLED" && !tried(p));
@@ -139,7 +139,7 @@ async fn a_stopping_gateway_hands_over_its_run() {
     HeldRun::release(&mut cluster);
     assert!(cluster.gateways[0].ended().await.success());
     let log = cluster.gateways[0].log();
-    assert!(log.contains("another one carries the rebalance on"), "{log}");
+    assert!(log.contains("released the rebalance to another gateway"), "{log}");
     assert!(log.contains(&format!("partition {} moved from", held.first)), "{log}");
 
     let run = cluster.rebalance_api(1).finished(held.id).await;

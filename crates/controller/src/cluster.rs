@@ -83,7 +83,7 @@ pub enum Unavailable {
     #[error("{0}")]
     TimedOut(String),
     /// A write may or may not have been applied.
-    #[error("it did not answer in time, but may have done it: see `evenkeel status`, or ask again")]
+    #[error("it did not respond in time, but may have done it: see `evenkeel status`, or ask again")]
     OutcomeUnknown,
     /// A broker's response was invalid.
     #[error("{0}")]

@@ -13,11 +13,12 @@ use crate::leader_reports::LeaderReports;
 
 /// Allows for a round trip of 300 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Brokers report at least once a second. One that has not for this long most likely hangs, so a poll of all brokers
-/// gives it only [`OVERDUE_RESPONSE_TIMEOUT`].
+/// Brokers report at least once a second. One that has not for this long most likely hangs, so a poll of all
+/// brokers gives it only [`OVERDUE_RESPONSE_TIMEOUT`].
 const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 const OVERDUE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(20);
-/// The longest that a broker may probe its followers. It waits no longer than before a transfer, usually far less.
+/// The longest that a broker may probe its followers. It waits no longer than before a transfer, usually far
+/// less.
 const PROBE_MS_MAX: u32 = 5_000;
 /// A broker sends a new watcher the status that it published last, and then the current one.
 const STATUSES_PER_POLL: usize = 2;
@@ -33,8 +34,8 @@ pub(crate) enum Poll {
     LeadersWithProbes,
 }
 
-/// Asks brokers how far their followers lag, and which they reach. A broker whose response does not begin in time is
-/// reported as unresponsive.
+/// Asks brokers how far their followers lag, and which they reach. A broker whose response does not begin in
+/// time is reported as unresponsive.
 pub(crate) async fn poll_leaders(cluster: &dyn Cluster, poll: Poll) -> LeaderReports {
     let topology = cluster.topology().borrow().clone();
     let leads = |node| topology.partitions.iter().any(|partition| partition.leader == Some(node));

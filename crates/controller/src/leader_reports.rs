@@ -136,7 +136,7 @@ fn partition_state(
         Some(ReplicaState {
             node: *node,
             priority: Priority(replica.priority),
-            // Reachable both for this gateway and for the leader that would hand over to it.
+            // Reachable both for this gateway and for the leader that would transfer to it.
             reachable: broker.reachable && reported.reachable,
             // Followers are probed by their leader, and the leader by the poll.
             unresponsive: reported.unresponsive

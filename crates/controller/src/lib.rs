@@ -1,7 +1,7 @@
 //! The control plane of an Evenkeel cluster: it decides which broker leads each partition, and moves leaders.
 //!
-//! Every gateway runs a [`Controller`]. Controllers keep no state of their own and coordinate through the system
-//! group. The modules are layers, from the top:
+//! Every gateway runs a [`Controller`]. Controllers keep no state of their own and coordinate through the
+//! system group. The modules are layers, from the top:
 //!
 //! - [`triggers`] start runs: automatic rebalancing, drains, and Cisco ESC's ownership API.
 //! - [`runs`] stores, executes, cancels and takes over runs. At most one is active in the cluster.

@@ -46,7 +46,7 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
     describe_counter!(
         REBALANCE_RUNS,
         "Rebalance requests that were refused or had nothing to do, and finished runs, by result; those that \
-         found a run under way are not counted"
+         found a run active are not counted"
     );
     describe_counter!(
         REBALANCE_PARTITIONS,
@@ -54,11 +54,11 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
     );
     describe_histogram!(
         REBALANCE_RUN_SECONDS,
-        "Duration of rebalance runs, as far as this gateway carried them out"
+        "Duration of rebalance runs, as far as this gateway executed them"
     );
     describe_histogram!(
         REBALANCE_GAP_SECONDS,
-        "How long old leaders held a partition's writes back while it was rebalanced"
+        "How long old leaders froze a partition's writes while it was rebalanced"
     );
     describe_counter!(
         AUTOMATIC_ROUNDS,
@@ -69,7 +69,10 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
         "What all leaders together replicate, as automatic rebalancing sees it; absent when it is off"
     );
     describe_gauge!(OWNERSHIP_PAUSED, "1 when rebalancing is paused in the whole cluster");
-    describe_gauge!(REBALANCE_ACTIVE, "1 while a rebalance run is under way in the cluster, whoever runs it");
+    describe_gauge!(
+        REBALANCE_ACTIVE,
+        "1 while a rebalance run is active in the cluster, whichever gateway owns it"
+    );
     describe_counter!(
         AUDIT_ENTRIES,
         "Audit entries by outcome: stored in the system group, or lost, and then only in the log"

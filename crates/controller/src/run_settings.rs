@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
-use crate::planner::{PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX};
+use crate::planner::{PlanRequest, Policy};
 
-/// How to execute a run. Stored with it, so that a gateway that takes over does the same. The field names are fixed.
+/// How to execute a run. Stored with it, so that a gateway that takes over does the same. The field names are
+/// fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunSettings {
     pub(crate) policy: Policy,

@@ -125,7 +125,8 @@ impl Batch {
         self.push(key, batch_operation::Operation::Delete(delete));
     }
 
-    /// Makes the batch fail if the record exists. The conditional delete that does this never deletes anything.
+    /// Makes the batch fail if the record exists. The conditional delete that does this never deletes
+    /// anything.
     pub fn require_absent(&mut self, key: &str) {
         self.delete(key, Expect::Absent);
     }

@@ -74,7 +74,7 @@ fn the_leader_is_the_reachable_claimant_of_the_highest_epoch() {
         ("nobody claims", vec![status(0, Follower, 5)], None),
         ("one claims", vec![status(0, Leader, 5), status(1, Follower, 5)], Some(0)),
         ("the higher term wins", vec![status(0, Leader, 5), status(1, Leader, 6)], Some(1)),
-        ("in whatever order it is heard", vec![status(1, Leader, 6), status(0, Leader, 5)], Some(1)),
+        ("in whatever order it is reported", vec![status(1, Leader, 6), status(0, Leader, 5)], Some(1)),
         ("in one term the higher node id wins", vec![status(1, Leader, 5), status(0, Leader, 5)], Some(1)),
         (
             "never back to an older term, even when the newer leader is gone",
@@ -110,11 +110,11 @@ fn an_earlier_epoch_needs_every_replica() {
     let and_then = |more: &[Event]| [&anew[..], more].concat();
     let table: [(&str, Vec<Event>, Option<u64>); 12] = [
         ("all disks were put back", anew.to_vec(), Some(2)),
-        ("in whatever order they tell", anew.iter().rev().cloned().collect(), Some(2)),
+        ("in whatever order they report", anew.iter().rev().cloned().collect(), Some(2)),
         ("and then a follower goes", and_then(&[lost(1)]), Some(2)),
         ("or deposes it", and_then(&[follows(1, 1, 42), follows(2, 2, 41), follows(0, 2, 41)]), Some(1)),
-        ("one has yet to tell", vec![follows(0, 2, 41), follows(2, 2, 41)], None),
-        ("one is away", vec![follows(1, 2, 41), lost(1), follows(0, 2, 41), follows(2, 2, 41)], None),
+        ("one has yet to report", vec![follows(0, 2, 41), follows(2, 2, 41)], None),
+        ("one is down", vec![follows(1, 2, 41), lost(1), follows(0, 2, 41), follows(2, 2, 41)], None),
         ("one has forgotten and follows nobody", vec![empty(0), follows(1, 2, 49), follows(2, 2, 49)], None),
         (
             "one elected the last leader, whose disk is lost",
@@ -341,11 +341,11 @@ fn most_addresses_decide_the_cluster_in_any_order() {
     let with_wrong_address = [(0, old), (1, old), (2, wrong)];
     let well = [(0, old), (1, old), (2, old)];
     let table = [
-        ("the first is believed", vec![(2, wrong)], wrong),
-        ("until more tell otherwise", vec![(2, wrong), (0, old), (1, old)], old),
+        ("the first is accepted", vec![(2, wrong)], wrong),
+        ("until more report otherwise", vec![(2, wrong), (0, old), (1, old)], old),
         ("one address is wrong", with_wrong_address.to_vec(), old),
-        ("and is heard first again", [&with_wrong_address[..], &all_lost, &[(2, wrong)]].concat(), old),
-        ("also where a broker was never heard", vec![(0, old), (2, wrong), (0, lost), (2, wrong)], old),
+        ("and reports first again", [&with_wrong_address[..], &all_lost, &[(2, wrong)]].concat(), old),
+        ("also where a broker never reported", vec![(0, old), (2, wrong), (0, lost), (2, wrong)], old),
         ("one of a new cluster may be wrong", [&well[..], &all_lost, &[(1, new)]].concat(), old),
         ("two of three are not", [&well[..], &all_lost, &[(1, new), (2, new)]].concat(), new),
     ];
@@ -441,7 +441,7 @@ enum Report {
     Lost(u64),
     /// Not reported by a broker.
     Drained(Vec<u64>),
-    Silence,
+    Timeout,
 }
 
 fn report() -> impl Strategy<Value = Report> {
@@ -462,7 +462,7 @@ fn report() -> impl Strategy<Value = Report> {
         },
     );
     let drained = proptest::sample::subsequence(vec![0, 1, 2], 0..=3).prop_map(Report::Drained);
-    prop_oneof![8 => status, 1 => (0..3u64).prop_map(Report::Lost), 1 => drained, 1 => Just(Report::Silence)]
+    prop_oneof![8 => status, 1 => (0..3u64).prop_map(Report::Lost), 1 => drained, 1 => Just(Report::Timeout)]
 }
 
 proptest! {
@@ -491,12 +491,12 @@ proptest! {
                 Report::Drained(nodes) => {
                     state.apply(Event::Drained(nodes.into_iter().map(NodeId).collect()), now).unwrap();
                 }
-                Report::Silence => now += STATUS_TIMEOUT,
+                Report::Timeout => now += STATUS_TIMEOUT,
             }
             if let Some(delta) = state.delta(&view, now) {
                 let before = view.clone();
                 view.apply(delta);
-                prop_assert_ne!(&before, &view, "no news that changes nothing");
+                prop_assert_ne!(&before, &view, "no delta is empty");
             }
             prop_assert_eq!(&view, &state.view(now));
             now += Duration::from_millis(1);

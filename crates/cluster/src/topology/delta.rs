@@ -1,4 +1,5 @@
-//! Incremental updates of a [`Topology`]. With thousands of partitions, rebuilding it for each status costs too much.
+//! Incremental updates of a [`Topology`]. With thousands of partitions, rebuilding it for each status costs
+//! too much.
 
 use evenkeel_protocol::v1::{Disagreement, Health, Role};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP};

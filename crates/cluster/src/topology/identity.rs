@@ -56,7 +56,7 @@ impl Claim {
     }
 }
 
-/// A broker of another cluster answers at a broker's address.
+/// A broker of another cluster responds at a broker's address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "broker {node} belongs to {theirs}, the others to {ours}; correct its address in cluster.brokers, or give it its own \
@@ -137,9 +137,9 @@ impl Identity {
 mod tests {
     use super::*;
 
-    /// Each step is a node id and letters: `x`, `y` its cluster, at version 0.2 unless `h`; `o` release 0.1.0;
-    /// `n` another data directory; `l` much later. Returns `.` for accepted, `!` for refused, `*` for a change of
-    /// cluster.
+    /// Each step is a node id and letters: `x`, `y` its cluster, at version 0.2 unless `h`; `o` release
+    /// 0.1.0; `n` another data directory; `l` much later. Returns `.` for accepted, `!` for refused, `*` for
+    /// a change of cluster.
     fn outcomes(steps: &str) -> String {
         let (mut identity, mut now) = (Identity::default(), Instant::now());
         let step = |step: &str| {

@@ -7,9 +7,9 @@
 //!
 //! # Adding a policy
 //!
-//! Add a variant to [`Policy`], and its costs to `placement`. The compiler then points at the other matches: the
-//! reasons in `evaluator`, the number in `fingerprint`, and the conversions from and to the HTTP API's enums. Add a
-//! script to `testdata/planner`, and the policy to the property tests in `tests/planner`.
+//! Add a variant to [`Policy`], and its costs to `placement`. The compiler then points at the other matches:
+//! the reasons in `evaluator`, the number in `fingerprint`, and the conversions from and to the HTTP API's
+//! enums. Add a script to `testdata/planner`, and the policy to the property tests in `tests/planner`.
 //!
 //! # Guarantees
 //!
@@ -41,8 +41,9 @@ pub use cluster_view::{BrokerState, ClusterView, PartitionState, ReplicaState};
 use constraints::{Brokers, Constraints};
 pub use decisions::{Blocker, BrokerLoad, Decision, PartitionDecision, Plan, Reason, Transfer};
 use evaluator::{Evaluator, Loads};
+pub use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::NodeId;
-pub use plan_request::{PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX};
+pub use plan_request::{PlanRequest, Policy}; // ALIAS
 
 /// Decides what to do with every partition. The same arguments give the same plan, in whatever order brokers,
 /// partitions and replicas are listed.

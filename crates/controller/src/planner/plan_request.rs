@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
-
-/// Most bytes by which a new leader may lag, unless the request says otherwise.
-pub const REPLICATION_LAG_BYTES_MAX: u64 = 8 << 20;
 
 /// Which brokers should lead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

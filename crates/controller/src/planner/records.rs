@@ -169,8 +169,8 @@ impl Search {
         })
     }
 
-    /// A partition that weighs about as much as the best match for `target_weight`, and whose best replica is where
-    /// it would go. `None` if the best match is moving already.
+    /// A partition that weighs about as much as the best match for `target_weight`, and whose best replica is
+    /// where it would go. `None` if the best match is moving already.
     fn toward_preferred(
         &self,
         from: usize,
@@ -209,8 +209,8 @@ impl Search {
         Some((chosen.0, chosen.2))
     }
 
-    /// Searches the brokers breadth first from the source. Each passes on a partition of about the weight that
-    /// it got.
+    /// Searches the brokers breadth first from the source. Each passes on a partition of about the weight
+    /// that it got.
     fn chain(&self, source: usize) -> Option<Vec<Move>> {
         // How each broker was reached: from which broker, with which partition, of what weight.
         let mut reached: Vec<Option<(usize, usize, u64)>> = vec![None; self.brokers];

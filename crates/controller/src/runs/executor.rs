@@ -1,8 +1,9 @@
 //! Executes a run: journals each partition's step, runs it, and stores the result.
 //!
-//! Some partitions are deferred until the others are done: those that the plan had to leave open, and those whose
-//! step is stale by its turn. The usual cause is a broker that has just died or returned. The executor plans them
-//! again until the obstacle is gone or has proved lasting, and waits for an election as long as the run allows.
+//! Some partitions are deferred until the others are done: those that the plan had to leave open, and those
+//! whose step is stale by its turn. The usual cause is a broker that has just died or returned. The executor
+//! plans them again until the obstacle is gone or has proved lasting, and waits for an election as long as
+//! the run allows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use crate::steps::outcome::Outcome;
 use crate::steps::planned::PlannedPartition;
 use crate::steps::{Context, Sent, Step, TOPOLOGY_TIMEOUT};
 
-/// How many partitions are journalled before their turn. They share one write, and their steps need not wait for it.
+/// How many partitions are journalled before their turn. They share one write, and their steps need not wait
+/// for it.
 const JOURNALLED_AHEAD: usize = 16;
 /// How often deferred partitions are planned again.
 const REPLAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -94,7 +96,8 @@ impl<'a> Executor<'a> {
     }
 
     async fn finish(&self, mut run: Run) -> Result<RunResult, OwnershipLost> {
-        // If the system group is slow, wait for it before checking the outcomes: they must be true when stored.
+        // If the system group is slow, wait for it before checking the outcomes: they must be true when
+        // stored.
         self.journal.flush().await?;
         for (partition, outcome) in final_corrections(&*self.steps.cx.cluster, &run).await {
             tracing::warn!(run = run.head.id, %partition, result = outcome.result.name(), "{}", outcome.detail);
@@ -107,7 +110,8 @@ impl<'a> Executor<'a> {
         Ok(result)
     }
 
-    /// All deferred partitions share one deadline for their elections. It starts again when more are deferred.
+    /// All deferred partitions share one deadline for their elections. It starts again when more are
+    /// deferred.
     async fn run_deferred(&self, mut deferred: Vec<PlannedPartition>) {
         let cx = &self.steps.cx;
         let mut election_deadline = self.began + cx.settings.leader_wait_timeout;
@@ -182,7 +186,8 @@ impl<'a> Executor<'a> {
         let (cx, partition) = (&self.steps.cx, planned.partition);
         let (step, sent) = (Step::new(planned), self.run.sent(partition));
         if sent != Sent::No {
-            // The previous owner's command may have left it leaderless for a moment. All of them share this deadline.
+            // The previous owner's command may have left it leaderless for a moment. All of them share this
+            // deadline.
             cx.wait_for_leader(partition, None, self.began + TOPOLOGY_TIMEOUT).await;
         }
         // A step that a previous owner began is finished in any case.
@@ -211,8 +216,8 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// [`Run::corrections`], after waiting briefly for leaders that the topology may not show yet, for instance because
-/// their broker has just reconnected.
+/// [`Run::corrections`], after waiting briefly for leaders that the topology may not show yet, for instance
+/// because their broker has just reconnected.
 pub(super) async fn final_corrections(cluster: &dyn Cluster, run: &Run) -> Vec<(PartitionId, Outcome)> {
     let mut topology = cluster.topology().clone();
     let all_led =

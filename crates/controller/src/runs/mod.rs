@@ -1,5 +1,5 @@
-//! Rebalance runs. A run is stored in the system group, so any gateway can show it, cancel it, or take it over. At most
-//! one is active in the cluster.
+//! Rebalance runs. A run is stored in the system group, so any gateway can show it, cancel it, or take it
+//! over. At most one is active in the cluster.
 //!
 //! In the order of a run's life:
 //!

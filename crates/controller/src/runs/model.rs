@@ -1,7 +1,8 @@
 //! A run as it is stored. Pure. The names of serialized fields and variants are fixed.
 //!
-//! A run consists of a head, an immutable plan, and an append-only journal of what happened to its partitions. So
-//! even with 10,000 partitions, progress never rewrites more than a few records. [`Run`] assembles the three.
+//! A run consists of a head, an immutable plan, and an append-only journal of what happened to its
+//! partitions. So even with 10,000 partitions, progress never rewrites more than a few records. [`Run`]
+//! assembles the three.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
@@ -203,8 +204,8 @@ impl Run {
         result
     }
 
-    /// New outcomes for the partitions whose leader has changed since their step ended, or since they were planned as
-    /// unchanged. With them, the run's result does not contradict the topology.
+    /// New outcomes for the partitions whose leader has changed since their step ended, or since they were
+    /// planned as unchanged. With them, the run's result does not contradict the topology.
     pub(crate) fn corrections(&self, topology: &Topology) -> Vec<(PartitionId, Outcome)> {
         let planned = self.plan.iter().filter_map(|planned| {
             let outcome = self.outcome(planned.partition)?.clone();

@@ -29,7 +29,8 @@ pub(super) struct Owner {
     current: Mutex<Option<(u64, Journal)>>,
 }
 
-/// Keeps a run registered as executing. A panic drops it too, which ends the heartbeats so that the run is taken over.
+/// Keeps a run registered as executing. A panic drops it too, which ends the heartbeats so that the run is
+/// taken over.
 pub(super) struct Registration(Arc<Owner>, u64);
 
 impl Drop for Registration {

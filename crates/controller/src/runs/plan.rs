@@ -41,8 +41,8 @@ pub(crate) fn check_policy(topology: &Topology, policy: Policy) -> Result<(), Re
     }
 }
 
-/// Like [`check_policy`], but accepts a plan that does not depend on the policy: one with named targets, or with moves
-/// off a drained broker, even if a pause holds them back.
+/// Like [`check_policy`], but accepts a plan that does not depend on the policy: one with named targets, or
+/// with moves off a drained broker, even if a pause holds them back.
 pub(super) fn check_plan(
     plan: &Plan,
     topology: &Topology,

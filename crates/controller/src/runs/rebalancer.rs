@@ -70,8 +70,8 @@ impl Rebalancer {
         Ok(cooling)
     }
 
-    /// How balanced the cluster is, with the active run and the last one. The `requested` run, if given, is shown in
-    /// place of the active one, even if it has ended.
+    /// How balanced the cluster is, with the active run and the last one. The `requested` run, if given, is
+    /// shown in place of the active one, even if it has ended.
     pub async fn balance(&self, requested: Option<u64>) -> Result<api::Balance, SystemStoreError> {
         let runs = self.runs();
         let active = runs.active().await?.map(|active| active.value);
@@ -95,8 +95,8 @@ impl Rebalancer {
         Ok(balance)
     }
 
-    /// [`balance`](Self::balance) for a caller that has just started a run with these settings. The run exists even if
-    /// the system group cannot be read now, so in that case the response has at least its id.
+    /// [`balance`](Self::balance) for a caller that has just started a run with these settings. The run
+    /// exists even if the system group cannot be read now, so in that case the response has at least its id.
     pub async fn balance_with(&self, requested: Option<u64>, settings: &RunSettings) -> api::Balance {
         self.balance(requested).await.unwrap_or_else(|error| {
             tracing::warn!(run = requested, "responding with only the run's id: {error}");
@@ -128,8 +128,8 @@ impl Rebalancer {
         Ok(self.runs().heads().await?.into_iter().take(RUNS_KEPT_MAX).map(summary).collect())
     }
 
-    /// Cancels the active run (only if it is `id`, if that is given), and returns whether there was one. Steps in
-    /// flight finish, and no other begins once this has returned.
+    /// Cancels the active run (only if it is `id`, if that is given), and returns whether there was one.
+    /// Steps in flight finish, and no other begins once this has returned.
     pub async fn cancel(&self, id: Option<u64>) -> Result<bool, SystemStoreError> {
         let active = self.runs().active().await?.map(|active| active.value.id);
         let Some(run) = active.filter(|run| id.is_none_or(|id| id == *run)) else { return Ok(false) };

@@ -10,8 +10,8 @@ use crate::planner::Policy;
 use crate::run_settings::RunSettings;
 
 const CONCURRENT_MAX: u32 = 64;
-/// By default a run has one step in flight for every hundred partitions, up to [`CONCURRENT_DEFAULT_MAX`]. So only a
-/// small share of the partitions is frozen at once.
+/// By default a run has one step in flight for every hundred partitions, up to [`CONCURRENT_DEFAULT_MAX`]. So
+/// only a small share of the partitions is frozen at once.
 const PARTITIONS_PER_STEP: u32 = 100;
 const CONCURRENT_DEFAULT_MAX: u32 = 4;
 const TRANSFER_ATTEMPTS_MAX: u32 = 100;

@@ -89,8 +89,8 @@ impl Rebalancer {
         started
     }
 
-    /// One key gives one run, even if two gateways get it at once. The second may find the first one's run active, or
-    /// finished with nothing left to do.
+    /// One key gives one run, even if two gateways get it at once. The second may find the first one's run
+    /// active, or finished with nothing left to do.
     async fn start_idempotently(&self, request: &RebalanceRequest) -> Result<Accepted, NotStarted> {
         let mut attempt = 1;
         let started = loop {
@@ -135,7 +135,8 @@ impl Rebalancer {
         }
     }
 
-    /// Plans from fresh reports, and checks the plan against the request. Also returns the topology that it used.
+    /// Plans from fresh reports, and checks the plan against the request. Also returns the topology that it
+    /// used.
     async fn checked_plan(
         &self,
         request: &RebalanceRequest,
@@ -172,8 +173,8 @@ impl Rebalancer {
         Ok(Accepted::Started { id })
     }
 
-    /// Stores a run that has nothing to do. Leaders may change while that waits for the system group, so the run is
-    /// checked against the topology afterwards, and corrected.
+    /// Stores a run that has nothing to do. Leaders may change while that waits for the system group, so the
+    /// run is checked against the topology afterwards, and corrected.
     async fn create_ended(&self, mut run: Run, key: Option<UnusedKey>) -> Result<Accepted, NotStarted> {
         if let Err(error) = self.runs().create_ended(&mut run, key).await {
             return Err(self.explain_conflict(error).await);
@@ -208,8 +209,8 @@ impl Rebalancer {
         }
     }
 
-    /// Checks that no run is active and that ownership is not paused. Returns the precondition that makes a write fail
-    /// if there has been a pause since.
+    /// Checks that no run is active and that ownership is not paused. Returns the precondition that makes a
+    /// write fail if there has been a pause since.
     pub(crate) async fn check_may_start(&self) -> Result<Batch, NotStarted> {
         if let Some(active) = self.runs().active().await? {
             return Err(NotStarted::Active { id: active.value.id });

@@ -59,7 +59,8 @@ impl StepRunner {
         }
     }
 
-    /// Runs a step to its outcome. `sent` is about previous owners of the run. `permit` is for the first attempt.
+    /// Runs a step to its outcome. `sent` is about previous owners of the run. `permit` is for the first
+    /// attempt.
     pub(super) async fn run<'a>(&'a self, step: Step, sent: Sent, mut permit: Permit<'a>) -> Outcome {
         let partition = step.planned().partition;
         let mut running = Running { step, sent, attempt: 1, has_waited: false };
@@ -104,7 +105,8 @@ impl StepRunner {
             Err(failure) => *failure,
             Ok(()) => {
                 self.journal.confirm_ownership().await;
-                // The waits above may have been long. But a step that a previous owner began is finished in any case.
+                // The waits above may have been long. But a step that a previous owner began is finished in
+                // any case.
                 let is_resumed = *sent == Sent::Yes && *attempt == 1;
                 if let Some(halt) = self.halt().filter(|_| !is_resumed) {
                     return ControlFlow::Break(self.skip(step, halt, *sent).await);
@@ -120,7 +122,8 @@ impl StepRunner {
         let attempts_max = cx.settings.transfer_attempts_max.saturating_add((*has_waited).into());
         if failure.result.is_retryable() && *attempt < attempts_max {
             let Some(veto) = step.retry_veto() else {
-                // Keep the permit until there is a leader, so that only a few partitions are leaderless at once.
+                // Keep the permit until there is a leader, so that only a few partitions are leaderless at
+                // once.
                 cx.wait_for_leader(partition, None, Instant::now() + TOPOLOGY_TIMEOUT).await;
                 return ControlFlow::Continue((failure, epoch));
             };
@@ -132,8 +135,8 @@ impl StepRunner {
         ControlFlow::Break(step.give_up(cx, failure, Sent::Yes))
     }
 
-    /// The outcome of a step that is not sent because of `halt`. If it may have been sent before, this waits for that
-    /// command first, so that the outcome stays true.
+    /// The outcome of a step that is not sent because of `halt`. If it may have been sent before, this waits
+    /// for that command first, so that the outcome stays true.
     pub(super) async fn skip(&self, step: &Step, halt: Halt, sent: Sent) -> Outcome {
         let partition = step.planned().partition;
         if sent != Sent::No
@@ -146,7 +149,8 @@ impl StepRunner {
         step.give_up(&self.cx, Outcome { reason, ..step.outcome(PartitionResult::Cancelled, detail) }, sent)
     }
 
-    /// The reason and the words for a halt. Operators need to know about a pause, since it also refuses the next run.
+    /// The reason and the words for a halt. Operators need to know about a pause, since it also refuses the
+    /// next run.
     async fn explain(&self, halt: Halt, step: &Step) -> (Option<Reason>, &'static str) {
         if halt == Halt::BudgetSpent {
             return (Some(Reason::BudgetSpent), "the run's pauseBudget was spent");
@@ -162,7 +166,8 @@ impl StepRunner {
         }
     }
 
-    /// Waits for a leader as long as the run allows. After a cancellation it waits only for a transfer in flight.
+    /// Waits for a leader as long as the run allows. After a cancellation it waits only for a transfer in
+    /// flight.
     async fn wait_for_leader(&self, partition: PartitionId) -> Option<Epoch> {
         let deadline = Instant::now() + self.cx.settings.leader_wait_timeout;
         let cancelled = async {
@@ -175,8 +180,8 @@ impl StepRunner {
         }
     }
 
-    /// Queues behind the other steps, since a step that was slow may be slow again. Waits for a leader without holding
-    /// a permit, and returns `None` if there is none in time.
+    /// Queues behind the other steps, since a step that was slow may be slow again. Waits for a leader
+    /// without holding a permit, and returns `None` if there is none in time.
     async fn permit_for_retry(&self, partition: PartitionId) -> Option<Permit<'_>> {
         loop {
             if self.halt().is_none() {

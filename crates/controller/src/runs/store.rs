@@ -180,8 +180,8 @@ impl RunStore {
         }
     }
 
-    /// Assigns the run an id and stores it as active, in one write. Fails with [`SystemStoreError::Conflict`] if
-    /// another run is active, if `preconditions` no longer hold, or if the key has been used meanwhile.
+    /// Assigns the run an id and stores it as active, in one write. Fails with [`SystemStoreError::Conflict`]
+    /// if another run is active, if `preconditions` no longer hold, or if the key has been used meanwhile.
     pub(crate) async fn create(
         &self,
         run: &mut Run,

@@ -1,7 +1,8 @@
 //! Takes over a run whose owner has died or has released it.
 //!
-//! A live owner changes the active run's record every 200 ms. It cannot while the system group has no leader, but does
-//! as soon as there is one again. Every gateway polls the record, and claims it by compare-and-set once it is stale.
+//! A live owner changes the active run's record every 200 ms. It cannot while the system group has no leader,
+//! but does as soon as there is one again. Every gateway polls the record, and claims it by compare-and-set
+//! once it is stale.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +19,11 @@ use crate::system_store::{SystemStoreError, Versioned};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The same while another gateway owns a run, or while that is unknown.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// An owner is replaced after missing three heartbeats. With the poll before that, a takeover takes under a second.
+/// An owner is replaced after missing three heartbeats. With the poll before that, a takeover takes under a
+/// second.
 pub(super) const OWNER_TIMEOUT: Duration = Duration::from_millis(700);
-/// The most of [`OWNER_TIMEOUT`] that may pass in slow polls. The system group may have been leaderless, or may be far
-/// away.
+/// The most of [`OWNER_TIMEOUT`] that may pass in slow polls. The system group may have been leaderless, or
+/// may be far away.
 const UNOBSERVED_MAX: Duration = Duration::from_millis(400);
 
 /// How long the active run's record has been unchanged. Pure.

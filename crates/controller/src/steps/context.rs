@@ -55,8 +55,8 @@ impl Context {
         self.cluster.topology().borrow().broker(node).is_some_and(test)
     }
 
-    /// Waits until the partition has a leader, in an epoch later than `after` if that is given. Returns its epoch, or
-    /// `None` at the deadline.
+    /// Waits until the partition has a leader, in an epoch later than `after` if that is given. Returns its
+    /// epoch, or `None` at the deadline.
     pub(crate) async fn wait_for_leader(
         &self,
         partition: PartitionId,
@@ -70,7 +70,8 @@ impl Context {
         found(&view)
     }
 
-    /// Waits until the topology shows the leader that follows `epoch`, so that no outcome contradicts the topology.
+    /// Waits until the topology shows the leader that follows `epoch`, so that no outcome contradicts the
+    /// topology.
     pub(crate) async fn wait_for_successor(&self, partition: PartitionId, epoch: Epoch) -> Option<NodeId> {
         let next = self.wait_for_leader(partition, Some(epoch), Instant::now() + TOPOLOGY_TIMEOUT).await;
         next.map(|epoch| epoch.node)

@@ -1,11 +1,13 @@
 //! What a run does to one partition.
 //!
-//! A [`Step`] is one command to a partition's leader. It knows when it is [finished](Step::finished), whether it
-//! [may go on](Step::check), and how to [send](Step::send) itself. The executor knows none of that. It provides what
-//! all steps need: the journal, the concurrency limit, waiting for a leader, retries and cancellation.
+//! A [`Step`] is one command to a partition's leader. It knows when it is [finished](Step::finished), whether
+//! it [may go on](Step::check), and how to [send](Step::send) itself. The executor knows none of that. It
+//! provides what all steps need: the journal, the concurrency limit, waiting for a leader, retries and
+//! cancellation.
 //!
-//! Every step must be safe to send twice, because a gateway that takes a run over cannot always tell what the previous
-//! owner sent. So a command names the leader's term, and a step judges its progress from the topology alone.
+//! Every step must be safe to send twice, because a gateway that takes a run over cannot always tell what the
+//! previous owner sent. So a command names the leader's term, and a step judges its progress from the
+//! topology alone.
 
 mod context;
 pub(crate) mod outcome;
@@ -56,7 +58,8 @@ impl Step {
         }
     }
 
-    /// Whether the cluster has changed so much that the partition should be planned again before the step begins.
+    /// Whether the cluster has changed so much that the partition should be planned again before the step
+    /// begins.
     pub(crate) fn is_stale(&self, cx: &Context) -> bool {
         match self {
             Self::TransferLeader(step) => step.is_stale(cx),
@@ -108,7 +111,8 @@ impl Step {
         }
     }
 
-    /// The final outcome of a step that the executor gives up: `failure`, unless the goal was reached after all.
+    /// The final outcome of a step that the executor gives up: `failure`, unless the goal was reached after
+    /// all.
     pub(crate) fn give_up(&self, cx: &Context, failure: Outcome, sent: Sent) -> Outcome {
         match self {
             Self::TransferLeader(step) => step.give_up(cx, failure, sent),

@@ -1,4 +1,5 @@
-//! What became of a partition in a run. These types are stored in the journal, so their field names are fixed.
+//! What became of a partition in a run. These types are stored in the journal, so their field names are
+//! fixed.
 
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::TransferPhases;

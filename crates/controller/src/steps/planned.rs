@@ -19,7 +19,8 @@ pub(crate) struct PlannedPartition {
     pub(crate) term: u64,
     /// The broker that should lead.
     pub(crate) desired: Option<NodeId>,
-    /// The transfer targets, in the order in which to try them. Empty if there is nothing to do, or no target.
+    /// The transfer targets, in the order in which to try them. Empty if there is nothing to do, or no
+    /// target.
     pub(crate) candidates: Vec<NodeId>,
     pub(crate) lag_entries: Option<u64>,
     pub(crate) lag_bytes: Option<u64>,

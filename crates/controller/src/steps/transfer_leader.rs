@@ -1,8 +1,8 @@
 //! The step that asks a partition's leader to transfer its leadership.
 //!
 //! The step trusts the topology over any response. That is also how it finds what a previous owner of the run
-//! achieved, and does not request it twice. If the partition has a leader that the plan did not foresee, the step
-//! plans it again: the new leader may be better than any of the plan's candidates.
+//! achieved, and does not request it twice. If the partition has a leader that the plan did not foresee, the
+//! step plans it again: the new leader may be better than any of the plan's candidates.
 
 use std::time::Duration;
 
@@ -58,8 +58,8 @@ impl TransferLeader {
             && !candidates.iter().any(|node| cx.broker_is(*node, BrokerView::is_deprioritized))
     }
 
-    /// The step is finished when the desired candidate leads. Another candidate may have been elected before the
-    /// desired one was asked, so it counts only if the partition had to leave a drained broker.
+    /// The step is finished when the desired candidate leads. Another candidate may have been elected before
+    /// the desired one was asked, so it counts only if the partition had to leave a drained broker.
     pub(super) fn finished(&self, cx: &Context, leader: NodeId, sent: Sent) -> Option<Outcome> {
         let planned = &self.planned;
         let any_will_do = sent == Sent::Yes && planned.reason == Reason::Drained;
@@ -68,9 +68,9 @@ impl TransferLeader {
         is_finished.then(|| self.success(cx, leader, sent))
     }
 
-    /// The outcome when an acceptable broker leads. An election may have caused that, so the run claims a transfer only
-    /// if it requested one. If that is unknown, it does so while the previous leader's broker is healthy: nothing else
-    /// takes a partition from a healthy leader.
+    /// The outcome when an acceptable broker leads. An election may have caused that, so the run claims a
+    /// transfer only if it requested one. If that is unknown, it does so while the previous leader's broker
+    /// is healthy: nothing else takes a partition from a healthy leader.
     fn success(&self, cx: &Context, leader: NodeId, sent: Sent) -> Outcome {
         let PlannedPartition { partition, leader: previous, .. } = self.planned;
         let was_requested = match sent {
@@ -97,8 +97,8 @@ impl TransferLeader {
             let kept = self.outcome(PartitionResult::AlreadyLeader, detail);
             return Err(Outcome { reason: Some(Reason::AlreadyLeader), desired: Some(leader), ..kept }.into());
         }
-        // If a candidate leads, plan again too. It may be better than those listed before it, having been listed late
-        // only because of a penalty.
+        // If a candidate leads, plan again too. It may be better than those listed before it, having been
+        // listed late only because of a penalty.
         if is_planned_leader && self.has_valid_candidates(cx) {
             return Ok(());
         }
@@ -223,8 +223,8 @@ impl TransferLeader {
         self.freeze_left().is_none().then_some("writes had waited long enough")
     }
 
-    /// Returns once the leader is no longer transferring and the topology shows who leads then, or after the longest
-    /// time that a transfer may take.
+    /// Returns once the leader is no longer transferring and the topology shows who leads then, or after the
+    /// longest time that a transfer may take.
     pub(super) async fn wait_for_in_flight(&self, cx: &Context, epoch: Epoch) {
         let deadline = Instant::now() + cx.settings.replication_timeout + cx.settings.leader_wait_timeout;
         // A transfer to the leader itself changes nothing, and is refused while another is in flight.
@@ -265,7 +265,8 @@ impl TransferLeader {
         let planned = &self.planned;
         let leader = cx.leader(planned.partition);
         let success = leader.and_then(|leader| {
-            // A partition that had no leader to ask has no candidates, but its desired leader may have been elected.
+            // A partition that had no leader to ask has no candidates, but its desired leader may have been
+            // elected.
             let was_elected =
                 sent == Sent::No && planned.candidates.is_empty() && planned.desired == Some(leader);
             if was_elected { Some(self.success(cx, leader, sent)) } else { self.finished(cx, leader, sent) }

@@ -8,7 +8,8 @@ use super::outcome::{Outcome, PartitionResult};
 use super::planned::PlannedPartition;
 use crate::planner::Reason;
 
-/// The result for a leader's response, and the obstacle if the response names one. `planned` is the reason for the move.
+/// The result for a leader's response, and the obstacle if the response names one. `planned` is the reason
+/// for the move.
 pub(crate) fn result_of(response: StepDown, planned: Reason) -> (PartitionResult, Option<Reason>) {
     let of_target = |of_named, of_preferred| match planned {
         Reason::Override => Some(of_named),
@@ -39,8 +40,9 @@ pub(crate) fn result_of(response: StepDown, planned: Reason) -> (PartitionResult
     }
 }
 
-/// Reviews a completed transfer. The desired leader becomes the one that the planner would have chosen, had it known
-/// which candidates the old leader passed over. If another broker got the partition, the result is `LeaderChanged`.
+/// Reviews a completed transfer. The desired leader becomes the one that the planner would have chosen, had
+/// it known which candidates the old leader passed over. If another broker got the partition, the result is
+/// `LeaderChanged`.
 pub(crate) fn review_transfer(
     mut outcome: Outcome,
     planned: &PlannedPartition,

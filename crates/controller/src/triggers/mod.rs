@@ -1,5 +1,6 @@
-//! What starts a run, apart from an operator's request: a schedule or an idle cluster ([`automatic`]), a drained
-//! broker ([`drain`]), and Cisco ESC's ownership API ([`esc`]). Each has its pure decisions in `decisions.rs`.
+//! What starts a run, apart from an operator's request: a schedule or an idle cluster ([`automatic`]), a
+//! drained broker ([`drain`]), and Cisco ESC's ownership API ([`esc`]). Each has its pure decisions in
+//! `decisions.rs`.
 
 pub mod automatic;
 pub mod drain;

@@ -1,8 +1,7 @@
 //! Even counts with the fewest moves, compared with every possible assignment.
 
-use evenkeel_gateway_controller::planner::{
-    ClusterView, PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX, Transfer, plan,
-};
+use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
+use evenkeel_gateway_controller::planner::{ClusterView, PlanRequest, Policy, Transfer, plan};
 use evenkeel_protocol::NodeId;
 use proptest::prelude::*;
 

@@ -2,9 +2,8 @@
 //! undrained, and a rebalance comes at random, at most once per cool-down. Between two events at most one
 //! plan moves anything, and every partition that it moves was not where the policy wants it.
 
-use evenkeel_gateway_controller::planner::{
-    ClusterView, Decision, PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX, plan,
-};
+use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
+use evenkeel_gateway_controller::planner::{ClusterView, Decision, PlanRequest, Policy, plan};
 use evenkeel_protocol::NodeId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_gateway_controller::planner::{
-    ClusterView, Decision, PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX, Reason, plan,
-};
+use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
+use evenkeel_gateway_controller::planner::{ClusterView, Decision, PlanRequest, Policy, Reason, plan};
 use evenkeel_protocol::{NodeId, PartitionId};
 use proptest::prelude::*;
 

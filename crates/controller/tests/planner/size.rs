@@ -2,9 +2,8 @@
 
 use std::time::Instant;
 
-use evenkeel_gateway_controller::planner::{
-    ClusterView, PlanRequest, Policy, REPLICATION_LAG_BYTES_MAX, plan,
-};
+use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
+use evenkeel_gateway_controller::planner::{ClusterView, PlanRequest, Policy, plan};
 use evenkeel_protocol::NodeId;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom, SliceRandom};

@@ -4,12 +4,11 @@
 //! round-robin brokers=3 partitions=6 records=10    three replicas each, led by their primaries
 //! brokers 0 1 2                                    these, and no partitions
 //! partition 1 leader=2 records=5 0:3 1:2 2:1       replicas with priorities; also leader=none, election=off
-//! replica 1 0 lag=12/3400                          entries and bytes; also lag=unknown, unreachable, penalized, fine
-//! broker 0 dies | returns | catches-up | drained | undrained
-//! paused | resumed
-//! plan primary|even-count|records [cap=N] [lag=BYTES] [partitions=1,2] [target=1:2]
-//! summary …                                        as plan, without the decisions
-//! apply                                            carries out what was planned last
+//! replica 1 0 lag=12/3400                          entries and bytes; also lag=unknown, unreachable,
+//! penalized, fine broker 0 dies | returns | catches-up | drained | undrained paused | resumed plan
+//! primary|even-count|records [cap=N] [lag=BYTES] [partitions=1,2] [target=1:2] summary …
+//! as plan, without the decisions apply                                            carries out what was
+//! planned last
 //! ```
 
 use std::fmt::Write as _;

@@ -272,8 +272,8 @@ impl Drains {
         }
     }
 
-    /// Starts a run for partitions that drained brokers lead, and returns the cap of the backoff before the next
-    /// attempt. `None` if no run could move anything: it would only fill the history.
+    /// Starts a run for partitions that drained brokers lead, and returns the cap of the backoff before the
+    /// next attempt. `None` if no run could move anything: it would only fill the history.
     async fn retry_move(&self, led: BTreeSet<PartitionId>) -> Option<Duration> {
         let request = self.move_away_request(led);
         if !self.rebalancer.would_move(&request.settings) {

@@ -1,7 +1,7 @@
 //! The decisions of Cisco ESC's ownership rebalance: when to refuse, which partitions to earmark, and which
 //! counts to report. Pure.
 //!
-//! What ESC calls a configuration is a record here, and records move with their partition. The answer uses
+//! What ESC calls a configuration is a record here, and records move with their partition. The response uses
 //! ESC's own words: *previous* and *current* are the records that a broker owns before and after, *requested*
 //! those of the partitions earmarked to leave it, and *accepted* those of the partitions that really left.
 //! Records are counted once, before the rebalance, so accepted never exceeds requested, whatever is written
@@ -74,7 +74,7 @@ impl Refused {
     }
 
     /// The name that metrics use as a label.
-    pub(super) fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Standalone => "refused_standalone",
             Self::TooFewHealthy { .. } => "refused_too_few_healthy",
@@ -88,10 +88,10 @@ impl Refused {
 }
 
 /// Refusals that depend on the brokers' states alone. They come before those that need the system group,
-/// which cannot answer when these apply.
+/// which cannot respond when these apply.
 pub(super) fn refused_by_brokers(topology: &Topology) -> Option<Refused> {
     let brokers = match topology.cluster_size as usize {
-        // No broker has been heard yet.
+        // No broker has reported yet.
         0 => topology.brokers.len(),
         size => size,
     };

@@ -75,20 +75,20 @@ impl EscOwnership {
     pub async fn rebalance(&self) -> Result<Rebalanced, Refused> {
         let this = self.clone();
         let ended = self.tasks.spawn(async move { this.run().await }).await;
-        let answered = ended.unwrap_or_else(|failed| Err(Refused::Internal(failed.to_string())));
-        let outcome = match &answered {
+        let result = ended.unwrap_or_else(|failed| Err(Refused::Internal(failed.to_string())));
+        let outcome = match &result {
             Ok(Rebalanced::Nothing) => "nothing",
             Ok(Rebalanced::Done { accounts, .. }) if accounts.values().all(is_complete) => "completed",
             Ok(Rebalanced::Done { .. }) => "partial",
             Err(refused) => refused.name(),
         };
         metric_definitions::ownership_rebalances(outcome).increment(1);
-        match &answered {
+        match &result {
             Err(Refused::Internal(problem)) => tracing::error!("ownership rebalance failed: {problem}"),
             Err(because) => tracing::warn!("ownership rebalance refused: {because}"),
             Ok(_) => tracing::info!(outcome, "ownership rebalance finished"),
         }
-        answered
+        result
     }
 
     async fn run(&self) -> Result<Rebalanced, Refused> {
@@ -126,7 +126,8 @@ impl EscOwnership {
         Ok(Rebalanced::Done { accounts: account(&earmarked, &after, &transferred), run })
     }
 
-    /// Earmarks partitions from fresh record counts, waiting briefly for brokers that are slow or catching up.
+    /// Earmarks partitions from fresh record counts, waiting briefly for brokers that are slow or catching
+    /// up.
     async fn plan(&self) -> Result<(Topology, Earmarked), Refused> {
         let began = Instant::now();
         loop {
@@ -152,7 +153,7 @@ impl EscOwnership {
             policy: Policy::Records,
             partitions: Some(targets.keys().copied().collect()),
             targets,
-            // Somebody is waiting for the answer, and can ask again.
+            // Somebody is waiting for the response, and can ask again.
             transfer_attempts_max: 1,
             leader_wait_timeout: TOPOLOGY_TIMEOUT,
             ..RunSettings::default()
