@@ -15,7 +15,7 @@
 //! between two starts. So the log is purged here once, as after any other snapshot.
 //!
 //! On a leader, a purge waits for followers that still need the entries; those that need them for long are
-//! given up (`network/pipeline.rs`). openraft forgets to go on if the leadership ends meanwhile, and looks
+//! given up (`replication/progress.rs`). openraft forgets to go on if the leadership ends meanwhile, and looks
 //! again only when it is asked for more. And no other snapshot may come in between, since openraft would then
 //! schedule less.
 

@@ -432,7 +432,7 @@ impl StatusHub {
     fn is_leader_silent(&self, replica: &Replica, metrics: &RaftMetrics) -> bool {
         let leader = metrics.current_leader.map(NodeId).filter(|leader| *leader != replica.node());
         let peer = leader.and_then(|leader| self.0.peers.get(leader));
-        peer.is_some_and(|peer| !peer.answered(clock::now(), replica.cut_off_after()))
+        peer.is_some_and(|peer| !peer.responded_within(clock::now(), replica.cut_off_after()))
     }
 
     fn replica_status(&self, replica: &Replica) -> pb::ReplicaStatus {

@@ -32,14 +32,12 @@ mod store_options;
 pub mod testing;
 pub mod type_config;
 pub mod wal;
-mod watch_channel;
 
 pub use data_dir::{DataDirectory, DataDirectoryError, ExportingPhase, RecoveringReplicas};
 pub use disk::DiskSpace;
 pub use lsm::{Damage, DamagedFile};
 pub use metric_definitions::describe_metrics;
 pub use offload::Offload;
-pub use raft_runtime::next_timeout_lasts;
 pub use rebuild::{Rebuild, RebuildError, Wiped};
 pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,

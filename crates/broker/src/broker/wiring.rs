@@ -8,7 +8,6 @@ use evenkeel_raft_storage::data_directory::Presence;
 use evenkeel_raft_storage::{
     Affected, Damage, DataDirectory, DataDirectoryError, Offload, SharedLog, StateStore,
 };
-use evenkeel_server::process_metrics::ThreadTimes;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
 use tokio::sync::{mpsc, watch};
@@ -38,7 +37,6 @@ use crate::registry::Registry;
 use crate::replica::Replica;
 use crate::replica::proposal_permits::ProposalPermits;
 use crate::replica::start::Host;
-use crate::replication::catch_up_pace::CatchUpPace;
 use crate::replication::peer::{Peer, Peers};
 use crate::service::admission::InFlightLimits;
 use crate::service::broker::BrokerService;
@@ -118,11 +116,10 @@ impl Broker {
         let presence = (offload == Offload::Threads).then(|| Presence::of(data)).transpose();
         let presence =
             presence.map_err(|source| DataDirectoryError::Io { path: data.path().into(), source })?;
-        let mut peers = connect_peers(&validated, &seal, identity.prefix(), dialer)?;
-        if offload == Offload::Threads {
-            peers.catch_up_pace =
-                CatchUpPace::new(options.raft.catch_up_bytes_per_s_min, || ThreadTimes::now().ok());
-        }
+        let peers = connect_peers(&validated, &seal, identity.prefix(), dialer)?.with_catch_up_limit(
+            options.raft.catch_up_bytes_per_s_max,
+            options.raft.catch_up_bytes_per_s_min,
+        );
         let registry = start_checked(&options, &validated, &storage, &peers, &marks).await?;
         started(Observer::new(registry.clone()));
 

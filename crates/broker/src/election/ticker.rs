@@ -120,7 +120,8 @@ impl Ticker {
         let (now, metrics) = (clock::now(), replica.raft().metrics());
         let metrics = metrics.borrow_watched();
         let peers = || replica.others().map(|node| self.peers.get(node));
-        let all_respond = peers().all(|peer| peer.is_some_and(|peer| peer.answered(now, self.options.lease)));
+        let all_respond =
+            peers().all(|peer| peer.is_some_and(|peer| peer.responded_within(now, self.options.lease)));
         let last_log_index = metrics.last_log_index.unwrap_or(0);
         let matched = |node: NodeId| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(&node.0));
@@ -141,7 +142,7 @@ impl Ticker {
         let now = clock::now();
         let connections = self.peers.iter().map(|peer| peer.connections()).sum();
         if connections != self.connections
-            || !self.peers.iter().all(|peer| peer.answered(now, self.options.lease))
+            || !self.peers.iter().all(|peer| peer.responded_within(now, self.options.lease))
         {
             (self.connections, self.full_slots) = (connections, SLOTS);
         }
@@ -156,7 +157,8 @@ impl Ticker {
     /// firewall it could be elected and replicate, but gateways would not reach it.
     fn check_eligibility(&mut self) {
         let now = clock::now();
-        let responds = |node| self.peers.get(node).is_some_and(|peer| peer.answered(now, self.options.lease));
+        let responds =
+            |node| self.peers.get(node).is_some_and(|peer| peer.responded_within(now, self.options.lease));
         // If most peers do not respond, their silence says nothing about this broker.
         if !self.peer_quorum.is_met(responds) || self.elector.hears_a_broker() {
             self.reachable_at = now;
@@ -191,7 +193,12 @@ impl Ticker {
             let rests: Vec<_> =
                 shared.filter_map(|(replica, number)| quiesce_request(replica, *number)).collect();
             if is_due || !rests.is_empty() {
-                peer.pulse(pb::Pulse { node_id: self.node.0, rests, stuck, process: self.process });
+                peer.send_node_heartbeat(pb::Pulse {
+                    node_id: self.node.0,
+                    rests,
+                    stuck,
+                    process: self.process,
+                });
             }
         }
     }
@@ -201,7 +208,7 @@ impl Ticker {
         let lease = self.options.lease;
         // If every broker's disk hangs, leader changes only make it worse.
         let is_another_eligible =
-            || self.peers.iter().any(|peer| *peer.connected().borrow() && !peer.is_unfit());
+            || self.peers.iter().any(|peer| peer.is_connected() && !peer.is_ineligible());
         let wants_elections =
             self.ineligible.is_some() && is_another_eligible() || self.registry.quarantined_within(lease * 2);
         // Active leaders stop their heartbeats while the WAL's queue is full. This does the same for quiesced ones.

@@ -21,11 +21,11 @@ const CUT_OFF_LEASES: u32 = 4;
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn is_connected(peer: &Peer) -> bool {
-    *peer.connected().borrow()
+    peer.is_connected()
 }
 
 fn is_eligible(peer: &Peer) -> bool {
-    is_connected(peer) && !peer.is_unfit()
+    is_connected(peer) && !peer.is_ineligible()
 }
 
 impl Replica {
@@ -57,7 +57,7 @@ impl Replica {
     pub(super) fn waits_for_disks(&self) -> bool {
         let hangs = self.disk_hangs();
         (hangs || self.peers.iter().any(|peer| peer.disk_hangs()))
-            && !self.has_quorum(!hangs, Peer::takes_entries)
+            && !self.has_quorum(!hangs, Peer::is_writable)
     }
 
     /// Whether hung or full disks prevent any commit.
@@ -81,10 +81,11 @@ impl Replica {
     /// Whether the replicas that accept this leader's entries are no quorum, while those that would accept a
     /// follower's are. If the others are down, the leader stays: it still serves reads, and nobody could do more.
     fn follower_could_commit_instead(&self) -> bool {
-        let could_commit =
-            |peer: &Peer| self.replica_set.quorum().is_met(|node| node == peer.node || peer.has_taker(node));
-        !self.has_quorum(true, Peer::takes_entries)
-            && self.peers.iter().any(|peer| peer.takes_entries() && could_commit(peer))
+        let could_commit = |peer: &Peer| {
+            self.replica_set.quorum().is_met(|node| node == peer.node || peer.can_write_to(node))
+        };
+        !self.has_quorum(true, Peer::is_writable)
+            && self.peers.iter().any(|peer| peer.is_writable() && could_commit(peer))
             && (self.is_stalled() || self.has_lost_quorum())
     }
 

@@ -16,7 +16,7 @@ use super::Replica;
 use super::batcher::Throttle;
 use super::penalties::Penalties;
 use super::proposals::Writes;
-use crate::replication::network::Counted;
+use crate::replication::in_flight::InFlightGuard;
 
 #[derive(Default)]
 pub(super) struct Gate {
@@ -50,7 +50,7 @@ pub type ClosedGate = OwnedRwLockWriteGuard<()>;
 /// The one transfer of a replica's leadership. While it exists, batches are small and followers that lag are
 /// sent entries without a rate limit.
 pub struct TransferGuard<'a> {
-    _unlimited: Counted,
+    _unlimited: InFlightGuard,
     throttle: Throttle<'a, Writes>,
     _exclusive: tokio::sync::MutexGuard<'a, ()>,
 }
@@ -67,7 +67,7 @@ impl Replica {
     pub fn try_begin_transfer(&self) -> Option<TransferGuard<'_>> {
         let _exclusive = self.gate.transfer.try_lock().ok()?;
         let throttle = self.batcher.throttle();
-        Some(TransferGuard { _unlimited: self.traffic.transfers.one(), throttle, _exclusive })
+        Some(TransferGuard { _unlimited: self.replication.transfers.one(), throttle, _exclusive })
     }
 
     /// Closes the gate once all earlier proposals have completed. On a timeout it stays open.

@@ -54,8 +54,9 @@ use self::quiescence::Quiescence;
 pub use self::reads::ReadRefusal;
 pub use self::writes::WriteResponse;
 use crate::metric_definitions::ReplicaMetrics;
-use crate::replication::network::{Tally, Traffic};
+use crate::replication::in_flight::InFlightCounter;
 use crate::replication::peer::Peer;
+use crate::replication::state::ReplicationState;
 
 pub type Raft = openraft::Raft<TypeConfig, PartitionStateMachine>;
 pub type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
@@ -73,7 +74,7 @@ pub struct Replica {
     log: GroupLog,
     reader: PartitionReader,
     /// Shared with the network that `raft` uses.
-    traffic: Traffic,
+    replication: ReplicationState,
     metrics: ReplicaMetrics,
     commits: CommitCounter,
 
@@ -84,7 +85,7 @@ pub struct Replica {
     is_new: bool,
     /// A leader may rely on a response from before the restart until then. openraft stores votes, not leases.
     promised_until: Mutex<Option<Instant>>,
-    votes_awaiting_fsync: Tally,
+    votes_awaiting_fsync: InFlightCounter,
 
     lease: Duration,
     /// `raft.lease_reads`. A clock that stops while others elect a new leader makes a lease last too long.
@@ -258,7 +259,7 @@ impl Replica {
     /// The lag of a follower that has responded to this leader, as (entries, bytes). The bytes are `None` if
     /// the follower needs a snapshot.
     pub fn lag_of(&self, metrics: &RaftMetrics, node: NodeId) -> Option<(u64, Option<u64>)> {
-        let matched = self.traffic.matched(metrics, node, &self.log)?;
+        let matched = self.replication.matched(metrics, node, &self.log)?;
         let last = metrics.last_log_index.unwrap_or(0);
         let held = metrics.purged.is_none_or(|purged| purged.index() <= matched);
         Some((last.saturating_sub(matched), held.then(|| self.log.bytes_after(Some(matched)))))
@@ -266,14 +267,14 @@ impl Replica {
 
     /// Whether a request to a follower is unsent or in flight.
     pub fn awaits_followers(&self) -> bool {
-        self.traffic.unanswered.any()
+        self.replication.in_flight.any()
     }
 
     /// Purges the log up to `index`, even if a slow follower then needs a snapshot. openraft alone keeps entries
     /// for as long as it is sending them.
     pub async fn force_purge(&self, index: u64) -> Result<(), Fatal<TypeConfig>> {
         self.raft.trigger().purge_log(index).await?;
-        self.traffic.without_room.store(index, Ordering::Release);
+        self.replication.purge_index.store(index, Ordering::Release);
         Ok(())
     }
 

@@ -23,9 +23,10 @@ use crate::clock;
 use crate::config::Options;
 use crate::error::BrokerError;
 use crate::metric_definitions::ReplicaMetrics;
-use crate::replication::network::{Network, Traffic};
+use crate::replication::network::Network;
 use crate::replication::peer::Peers;
-use crate::replication::snapshot_transfer::Turns;
+use crate::replication::snapshot_sender::SnapshotPermits;
+use crate::replication::state::ReplicationState;
 
 /// Entries in one append request; the WAL's reads bound their bytes.
 const APPEND_ENTRIES_MAX: u64 = 1_024;
@@ -41,7 +42,7 @@ pub struct Host {
     log: SharedLog,
     store: StateStore,
     peers: Peers,
-    snapshot_permits: Turns,
+    snapshot_permits: SnapshotPermits,
 }
 
 /// The storage of a replica that does not run yet.
@@ -73,7 +74,7 @@ impl Host {
             log,
             store,
             peers,
-            snapshot_permits: Turns::default(),
+            snapshot_permits: SnapshotPermits::default(),
         }
     }
 
@@ -96,14 +97,14 @@ impl Host {
         bootstrapped.map_err(|source| BrokerError::Bootstrap { partition: partition.0, source })?;
         let purged = purge_replaced(&mut log, &mut state_machine).await;
         purged.map_err(|error| BrokerError::LogFailed(error.to_string()))?;
-        let traffic = Traffic::default();
+        let replication = ReplicationState::default();
         let network = Network {
             group: partition.0,
             me: self.node,
             peers: self.peers.clone(),
-            traffic: traffic.clone(),
+            state: replication.clone(),
             log: log.clone(),
-            snapshot_turns: self.snapshot_permits.clone(),
+            snapshot_permits: self.snapshot_permits.clone(),
         };
         let raft = Raft::new(self.node.0, self.config.clone(), network, log.clone(), state_machine).await;
         let raft = raft.map_err(|source| BrokerError::Raft { partition: partition.0, source })?;
@@ -116,7 +117,7 @@ impl Host {
             raft,
             log,
             reader,
-            traffic,
+            replication,
             metrics: ReplicaMetrics::new(partition.0),
             commits: Mutex::default(),
             participation: Participation::new(stage),

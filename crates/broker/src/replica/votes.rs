@@ -10,7 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::{RaftMetrics, Replica};
 use crate::clock;
-use crate::replication::network::Counted;
+use crate::replication::in_flight::InFlightGuard;
 
 impl Replica {
     /// Campaigns with pre-vote, so that a replica that cannot win disturbs nobody.
@@ -23,7 +23,7 @@ impl Replica {
 
     /// While campaigns are not allowed, a pre-vote that succeeds does not make the replica a candidate.
     pub fn allow_campaigns(&self, allow: bool) {
-        self.traffic.campaign_barred.store(!allow, Ordering::Release);
+        self.replication.campaign_barred.store(!allow, Ordering::Release);
     }
 
     /// Makes requests to a candidate wait for its election. Gateways send them early, on the word of a replica
@@ -57,7 +57,7 @@ impl Replica {
     }
 
     /// Marks a vote as awaiting fsync until the guard is dropped.
-    pub fn begin_voting(&self) -> Counted {
+    pub fn begin_voting(&self) -> InFlightGuard {
         self.votes_awaiting_fsync.one()
     }
 
@@ -75,6 +75,6 @@ impl Replica {
     pub fn hears_leader(&self) -> bool {
         let leader = self.raft.metrics().borrow_watched().current_leader;
         let now = clock::now();
-        self.peers.iter().any(|peer| Some(peer.node.0) == leader && peer.answered(now, self.lease))
+        self.peers.iter().any(|peer| Some(peer.node.0) == leader && peer.responded_within(now, self.lease))
     }
 }

@@ -61,7 +61,7 @@ impl Replica {
     async fn renew_lease(&self) {
         self.await_election().await;
         self.quiescence.unquiesce();
-        let _awaited = self.traffic.awaited.one();
+        let _awaited = self.replication.heartbeat_waiters.one();
         // Unlike a read, a proposal need not wait until earlier entries are applied.
         let confirmed = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
         let _ = tokio::time::timeout(self.lease, confirmed).await;

@@ -1,12 +1,19 @@
-//! What brokers say to each other: entries, heartbeats, votes and snapshots of all partitions, over one
-//! [`peer`] for each pair. [`network`] is openraft's view of it and sends; `service` receives.
+//! The sending side of Raft: entries, heartbeats, votes and snapshots of all partitions, over one connection
+//! to each [`peer`]. It knows nothing of replicas; `service` is the receiving side.
+//!
+//! [`network`] implements openraft's network traits. [`progress`] is the flow control of one follower's
+//! stream, [`peer_stream`] multiplexes all streams to one broker, and [`catch_up`] limits the rate for
+//! followers that lag. See `docs/internals/replication.md`.
 
-pub(crate) mod catch_up_pace;
-mod exchange;
-pub(crate) mod gather;
-pub(crate) mod namesakes;
+pub(crate) mod catch_up;
+pub(crate) mod coalesce;
+pub(crate) mod duplicate_id;
+pub(crate) mod in_flight;
 pub(crate) mod network;
 pub(crate) mod peer;
-pub(crate) mod snapshot_transfer;
+mod peer_stream;
+mod progress;
+pub(crate) mod snapshot_sender;
+pub(crate) mod state;
 mod voter_logs;
 pub(crate) mod wire;

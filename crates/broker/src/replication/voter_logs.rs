@@ -1,55 +1,57 @@
-//! What the followers of a new leader had when they voted for it, so that the leader need not search for
-//! that.
+//! Where each voter's log ended when it voted for a new leader, so that the leader need not search for that.
 //!
-//! openraft's new leader knows nothing about its followers' logs, and finds out where they agree by binary
-//! search from the beginning of the log: a dozen round trips before it commits its first entry, or 25 ms of
-//! every change of leader in a busy cluster. But each voter has said in its answer where its log ends. If the
-//! leader's log has that very entry, both logs are the same up to it, by Raft's log matching. So the search
-//! is answered here, without asking, and the first request to the follower begins with what it lacks
-//! ([`crate::replication::network`]).
+//! openraft's new leader finds each follower's last matching entry by binary search from the start of the
+//! log. That takes a dozen round trips before its first commit: 25 ms of every leader change in a busy
+//! cluster. But a vote response names the voter's last entry. If the leader has that entry too, both logs
+//! match up to it, by the Log Matching property. So `answered_by_vote` in `network/vote.rs` resolves the
+//! search locally, and the first request to the follower starts with the entries that it needs.
 //!
-//! # Why that is safe
-//! - *It is on the voter's disk*: a voter reports it only if it is ([`crate::service::raft`]).
-//! - *It stays there*: a replica that has voted in a term takes no more entries from leaders of earlier
-//!   terms, and if there is a later leader, the voter's next answer deposes this one.
-//! - *It commits nothing*: the entries that a voter held are of earlier terms; a commit takes a majority that
-//!   holds one of the leader's own, for which followers are asked.
-//! - *It proves nothing about time*: an answer says only that the entry before the probe matches, or that the
-//!   search is over, and openraft derives no lease from either.
-//! - A follower that has lost its log after all contradicts the next request, and is searched from then on
+//! **Delete this module and `answered_by_vote` with any upgrade of openraft.** From 0.10.2 on, they would
+//! extend the lease for a follower that received nothing, and allow stale reads.
+//!
+//! # Safety with 0.10.0-alpha.37
+//! - *The entry is durable*: a voter reports it only then.
+//! - *It stays*: a replica that has voted in a term accepts no entries from earlier terms. If there is a
+//!   later leader, the voter's next response deposes this one.
+//! - *It commits nothing*: the voter's entries are of earlier terms, and a commit needs a quorum that has
+//!   acknowledged an entry of the leader's own term.
+//! - *It extends no lease*: the result says only that the entry before the probe matches, or that the search
+//!   is over, and openraft derives a lease from neither.
+//! - A follower that has lost its log after all rejects the next request, and is searched from then on
 //!   ([`VoterLogs::forget`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use evenkeel_protocol::NodeId;
-use evenkeel_raft_storage::types::raft::{LogId, Vote};
+use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
 use parking_lot::Mutex;
 
-/// For one partition's newest candidacy on this broker, by voter. Clones share it.
+/// The voters' last entries in one partition's latest campaign on this broker. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct VoterLogs(Arc<Mutex<HashMap<NodeId, VoterLog>>>);
 
 #[derive(Debug)]
 struct VoterLog {
-    /// What it voted for.
+    /// The vote that it granted.
     vote: Vote,
     last: LogId,
 }
 
 impl VoterLogs {
-    /// `voter` granted `vote`, and its log, all of it durable, ended with `last`.
-    pub fn note(&self, voter: NodeId, vote: Vote, last: LogId) {
+    /// Records that `voter` granted `vote` with a durable log that ended at `last`.
+    pub fn record(&self, voter: NodeId, vote: Vote, last: LogId) {
         self.0.lock().insert(voter, VoterLog { vote, last });
     }
 
+    /// Drops what `voter` reported.
     pub fn forget(&self, voter: NodeId) {
         self.0.lock().remove(&voter);
     }
 
-    /// The last entry that `follower` had when it voted for the leadership of `vote`, if the leader has it
-    /// too; `leader_log` returns the leader's entry at an index.
-    pub fn last_held(
+    /// The last entry that `follower` had when it granted `vote`, if the leader has it too.
+    /// `leader_log` returns the leader's entry at an index.
+    pub fn last_shared(
         &self,
         follower: NodeId,
         vote: &Vote,
@@ -64,7 +66,7 @@ impl VoterLogs {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_raft_storage::types::raft::CommittedLeaderId;
+    use evenkeel_raft_storage::type_config::raft::CommittedLeaderId;
 
     use super::*;
 
@@ -78,35 +80,27 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_holds_everything_up_to_an_entry_that_both_have() {
+    fn a_voter_matches_up_to_a_shared_entry() {
         let (voter, vote) = (NodeId(2), Vote::new(6, 1));
         let logs = VoterLogs::default();
-        let held = |vote: &Vote| logs.last_held(voter, vote, leader_log);
-        assert_eq!(held(&vote), None, "nothing is known of who has not voted");
-        logs.note(voter, vote, entry(5, 25));
-        assert_eq!(held(&vote), Some(entry(5, 25)));
-        assert_eq!(
-            held(&Vote::new_committed(6, 1)),
-            Some(entry(5, 25)),
-            "the leadership that the vote was for"
-        );
-        assert_eq!(held(&Vote::new_committed(7, 1)), None, "another leadership");
-        assert_eq!(logs.last_held(NodeId(3), &vote, leader_log), None, "another follower");
+        let shared = |vote: &Vote| logs.last_shared(voter, vote, leader_log);
+        assert_eq!(shared(&vote), None, "it has not voted");
+        logs.record(voter, vote, entry(5, 25));
+        assert_eq!(shared(&vote), Some(entry(5, 25)));
+        assert_eq!(shared(&Vote::new_committed(6, 1)), Some(entry(5, 25)), "the same term, once elected");
+        assert_eq!(shared(&Vote::new_committed(7, 1)), None, "another term");
+        assert_eq!(logs.last_shared(NodeId(3), &vote, leader_log), None, "another follower");
     }
 
     #[test]
-    fn nothing_is_concluded_from_an_entry_that_the_leader_lacks() {
+    fn an_entry_missing_on_the_leader_proves_nothing() {
         let (voter, vote) = (NodeId(2), Vote::new(6, 1));
         let logs = VoterLogs::default();
-        logs.note(voter, vote, entry(4, 25));
-        assert_eq!(
-            logs.last_held(voter, &vote, leader_log),
-            None,
-            "of another term: their logs parted before"
-        );
-        logs.note(voter, vote, entry(5, 25));
-        assert_eq!(logs.last_held(voter, &vote, |_| None), None, "purged");
+        logs.record(voter, vote, entry(4, 25));
+        assert_eq!(logs.last_shared(voter, &vote, leader_log), None, "the logs diverge earlier");
+        logs.record(voter, vote, entry(5, 25));
+        assert_eq!(logs.last_shared(voter, &vote, |_| None), None, "purged");
         logs.forget(voter);
-        assert_eq!(logs.last_held(voter, &vote, leader_log), None);
+        assert_eq!(logs.last_shared(voter, &vote, leader_log), None);
     }
 }

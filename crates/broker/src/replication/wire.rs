@@ -1,10 +1,12 @@
-//! Conversions between openraft's types and what travels between brokers.
+//! Conversions between openraft's types and the messages between brokers.
 //!
 //! A command's bytes pass through untouched: what the log holds is what the peer receives.
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::types::raft::Vote;
-pub use evenkeel_raft_storage::types::{decode_log_id as log_id_from_wire, encode_log_id as log_id_to_wire};
+use evenkeel_raft_storage::type_config::raft::Vote;
+pub use evenkeel_raft_storage::type_config::{
+    decode_log_id as log_id_from_wire, encode_log_id as log_id_to_wire,
+};
 use evenkeel_raft_storage::{Command, TypeConfig};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -14,22 +16,22 @@ use openraft::raft::{
 };
 use openraft::vote::RaftLeaderId;
 
-/// There must be room for another entry after the last one.
+/// Leaves an index for the entry after the last.
 const INDEX_MAX: u64 = u64::MAX - 2;
 
 type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
-type Entry = evenkeel_raft_storage::types::raft::Entry;
+type Entry = evenkeel_raft_storage::type_config::raft::Entry;
 
-/// Why a broker cannot have meant a message.
+/// A malformed or stale message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct WireError(String);
 
 fn missing(group: u32, field: &str) -> WireError {
-    WireError(format!("message of group {group} lacks its {field}: is the peer of another version?"))
+    WireError(format!("message of group {group} has no {field}: does the peer run another version?"))
 }
 
-fn no_membership(group: u32, error: &serde_json::Error) -> WireError {
+fn bad_membership(group: u32, error: &serde_json::Error) -> WireError {
     WireError(format!("membership entry of group {group} does not parse: {error}"))
 }
 
@@ -47,7 +49,7 @@ fn entry_to_wire(group: u32, entry: Entry) -> Result<pb::Entry, WireError> {
         EntryPayload::Blank => None,
         EntryPayload::Normal(command) => Some(pb::entry::Payload::Command(command.0)),
         EntryPayload::Membership(membership) => {
-            let json = serde_json::to_vec(&membership).map_err(|error| no_membership(group, &error))?;
+            let json = serde_json::to_vec(&membership).map_err(|error| bad_membership(group, &error))?;
             Some(pb::entry::Payload::Membership(json.into()))
         }
     };
@@ -60,7 +62,7 @@ fn entry_from_wire(group: u32, entry: pb::Entry) -> Result<Entry, WireError> {
         None => EntryPayload::Blank,
         Some(pb::entry::Payload::Command(bytes)) => EntryPayload::Normal(Command(bytes)),
         Some(pb::entry::Payload::Membership(json)) => EntryPayload::Membership(
-            serde_json::from_slice(&json).map_err(|error| no_membership(group, &error))?,
+            serde_json::from_slice(&json).map_err(|error| bad_membership(group, &error))?,
         ),
     };
     Ok(Entry::new(log_id_from_wire(log_id), payload))
@@ -107,8 +109,7 @@ pub fn append_from_wire(request: pb::AppendRequest) -> Result<AppendEntriesReque
     })
 }
 
-/// openraft relies on entries that follow the one before them and each other, and on there being an index
-/// after the last.
+/// openraft assumes that entries are contiguous from `prev_log_id` on, and that indexes do not overflow.
 fn check_positions(request: &pb::AppendRequest) -> Result<(), WireError> {
     let group = request.group;
     let in_range = |id: &pb::LogId| match id.index {
@@ -119,14 +120,13 @@ fn check_positions(request: &pb::AppendRequest) -> Result<(), WireError> {
     };
     if let Some(commit) = &request.leader_commit {
         in_range(commit)?;
-        // openraft reads the commit index after it has made sure that a stream's leadership lasts, so the
-        // index may be a newer leader's. A replica that follows the old leader would take whatever it has at
-        // that index for committed.
+        // openraft reads the commit index after checking that it still leads, so the index may be a newer
+        // leader's. A follower of the old leader would commit whatever it has at that index.
         if let Some(vote) = &request.vote
             && (commit.term, commit.node_id) > (vote.term, vote.node_id)
         {
             return Err(WireError(format!(
-                "message of group {group}: a leader of term {} tells a commit of term {}; its stream is out of date",
+                "message of group {group}: a leader of term {} reports a commit of term {}; its stream is stale",
                 vote.term, commit.term
             )));
         }
@@ -153,7 +153,7 @@ pub fn append_result_to_wire(result: &StreamAppendResult<TypeConfig>) -> pb::app
     }
 }
 
-/// `Err` carries the peer's reason for not taking part.
+/// `Err` carries the peer's reason for refusing the request.
 pub fn append_result_from_wire(
     result: Option<pb::append_result::Result>,
 ) -> Result<StreamAppendResult<TypeConfig>, String> {
@@ -228,7 +228,7 @@ pub fn transfer_from_wire(
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_raft_storage::types::raft::LogId;
+    use evenkeel_raft_storage::type_config::raft::LogId;
 
     use super::*;
 
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_do_not_follow_each_other_are_refused() {
+    fn non_contiguous_entries_are_refused() {
         let entry =
             |index| pb::Entry { log_id: Some(pb::LogId { term: 1, node_id: 0, index }), payload: None };
         let request = |prev: Option<u64>, entries: &[u64]| pb::AppendRequest {
@@ -290,15 +290,15 @@ mod tests {
     }
 
     #[test]
-    fn no_leader_tells_what_a_later_one_has_committed() {
-        for (commit, is_taken) in [((1, 1), true), ((1, 0), true), ((1, 2), false), ((3, 0), false)] {
+    fn a_commit_of_a_later_leader_is_refused() {
+        for (commit, is_accepted) in [((1, 1), true), ((1, 0), true), ((1, 2), false), ((3, 0), false)] {
             let (term, node_id) = commit;
             let request = pb::AppendRequest {
                 vote: Some(pb::RaftVote { term: 1, node_id: 1, committed: true }),
                 leader_commit: Some(pb::LogId { term, node_id, index: 9 }),
                 ..Default::default()
             };
-            assert_eq!(append_from_wire(request).is_ok(), is_taken, "{commit:?}");
+            assert_eq!(append_from_wire(request).is_ok(), is_accepted, "{commit:?}");
         }
     }
 
@@ -306,7 +306,7 @@ mod tests {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn no_bytes_bring_the_conversions_down(
+        fn arbitrary_bytes_cause_no_panic(
             bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..400),
         ) {
             crate::fuzz::messages(&bytes);

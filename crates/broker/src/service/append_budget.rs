@@ -8,7 +8,7 @@
 //!
 //! So, however often that happens, a broker holds no more than [`APPENDING_BYTES_MAX`] and what the others
 //! have under way on their newest connections: one request for each replica, and 32 MiB from each broker
-//! (`network/pipeline.rs`).
+//! (`replication/progress.rs`).
 //!
 //! Nobody waits for ever: openraft answers whatever it was given once the disk has it, and does not depend on
 //! other partitions for that.

@@ -31,9 +31,9 @@ use crate::election::ticker;
 use crate::registry::Registry;
 use crate::replica::Replica;
 use crate::replica::spans::FollowerSpans;
-use crate::replication::gather::gather;
-use crate::replication::namesakes::Process;
-use crate::replication::network::OUTSTANDING_MAX;
+use crate::replication::coalesce::coalesce;
+use crate::replication::duplicate_id::Process;
+use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
 use crate::replication::peer::Peers;
 use crate::replication::wire;
 
@@ -242,9 +242,9 @@ impl Receiver {
                             }
                             self.heard = Some((broker, newest));
                             let process = Process { id: pulse.process, address: self.address };
-                            self.peers.get(broker).inspect(|peer| peer.came(process));
+                            self.peers.get(broker).inspect(|peer| peer.on_inbound_connection(process));
                         }
-                        let (full, takers) = (self.free_space.headroom() == Headroom::Exhausted, self.peers.takers());
+                        let (full, takers) = (self.free_space.headroom() == Headroom::Exhausted, self.peers.writable());
                         let answer = ticker::respond(&self.registry, &self.elector, pulse);
                         let _ = self.pulses.try_send(pb::PulseAnswer { full, takers, ..answer });
                     }
@@ -313,7 +313,7 @@ impl Receiver {
             return Some(unavailable(group, stream, refusal));
         }
         let OpenStream { takes, spans, .. } = self.streams.entry(key).or_insert_with(|| {
-            let (queue, requests) = mpsc::channel(OUTSTANDING_MAX + 1);
+            let (queue, requests) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX + 1);
             let (refusal, refused) = oneshot::channel();
             let (_awaits_answers, abandoned) = oneshot::channel();
             let spans = FollowerSpans::default();
@@ -458,7 +458,7 @@ fn result_frames(
             first = results.recv() => frame.results.push(first?),
             Some(answer) = pulses.recv() => frame.pulse = Some(answer),
         }
-        gather(&mut results, &mut frame.results, FRAME_RESULTS_MAX).await;
+        coalesce(&mut results, &mut frame.results, FRAME_RESULTS_MAX).await;
         Some((Ok(frame), (results, pulses)))
     })
     .boxed()

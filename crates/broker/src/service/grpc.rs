@@ -22,7 +22,7 @@ use super::broker::BrokerService;
 use super::integrity::IntegrityService;
 use crate::disk::layout::LayoutSeal;
 use crate::membership::handshake::Handshake;
-use crate::replication::snapshot_transfer::AT_ONCE_MAX;
+use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
 use crate::service::raft::RaftService;
 use crate::stop::Stop;
 
@@ -37,7 +37,7 @@ const RESET_STREAMS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// The same for all streams of a connection together: more than its snapshots fill, so that replication and
 /// votes do not wait for them.
-const CONNECTION_WINDOW_BYTES: u32 = (AT_ONCE_MAX as u32 + 2) * STREAM_WINDOW_BYTES;
+const CONNECTION_WINDOW_BYTES: u32 = (CONCURRENT_SNAPSHOTS_MAX as u32 + 2) * STREAM_WINDOW_BYTES;
 /// The most that others put into one HTTP/2 frame, since reading a frame costs two system calls. This much
 /// still leaves a connection at once.
 const FRAME_BYTES_MAX: u32 = 60 << 10;
@@ -176,7 +176,7 @@ mod tests {
         let mut client = RaftClient::new(Endpoint::from_shared(endpoint).unwrap().connect().await.unwrap());
 
         let chunks_sent = Arc::new(Semaphore::new(0));
-        for _ in 0..AT_ONCE_MAX {
+        for _ in 0..CONCURRENT_SNAPSHOTS_MAX {
             let (mut client, sent) = (client.clone(), chunks_sent.clone());
             let chunks = futures::stream::repeat_with(move || {
                 sent.add_permits(1);
@@ -184,7 +184,7 @@ mod tests {
             });
             tokio::spawn(async move { client.install_snapshot(chunks).await });
         }
-        let as_many_as_fit = AT_ONCE_MAX as u32 * (STREAM_WINDOW_BYTES / CHUNK_BYTES);
+        let as_many_as_fit = CONCURRENT_SNAPSHOTS_MAX as u32 * (STREAM_WINDOW_BYTES / CHUNK_BYTES);
         let _all = chunks_sent.acquire_many(as_many_as_fit).await.unwrap();
         for _ in 0..10 {
             let vote = client.vote(pb::VoteRequest { group: 1, ..Default::default() });

@@ -17,7 +17,7 @@ use crate::registry::Registry;
 use crate::replica::proposal_permits::ProposalPermits;
 use crate::replica::proposals::{self, Writes};
 use crate::replica::{WriteResponse, refused};
-use crate::replication::gather::gather;
+use crate::replication::coalesce::coalesce;
 
 /// Results that wait for one gateway's connection.
 const RESULTS_MAX: usize = 16_384;
@@ -42,7 +42,7 @@ impl Writer {
         tokio::spawn(self.run(inbound, results));
         let frames = futures::stream::unfold(completed, |mut completed| async move {
             let mut frame = vec![completed.recv().await?];
-            gather(&mut completed, &mut frame, FRAME_RESULTS_MAX).await;
+            coalesce(&mut completed, &mut frame, FRAME_RESULTS_MAX).await;
             Some((Ok(pb::WriteResultFrame { results: frame }), completed))
         });
         frames.boxed()

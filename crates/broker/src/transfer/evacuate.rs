@@ -20,7 +20,7 @@ const CONCURRENCY: usize = 8;
 /// Transfers all leaderships to brokers with space whenever this disk is short of it.
 pub async fn while_disk_is_full(free_space: &FreeSpace, registry: &Registry, transfers: &Transfers) {
     let peer_states =
-        || transfers.peers().map(|peer| (peer.yields(), peer.takes_entries())).collect::<Vec<_>>();
+        || transfers.peers().map(|peer| (peer.is_deprioritized(), peer.is_writable())).collect::<Vec<_>>();
     let mut headroom = free_space.subscribe();
     let mut interval = RETRY_INTERVAL;
     while headroom.wait_for(|headroom| *headroom != Headroom::Enough).await.is_ok() {
@@ -63,7 +63,7 @@ async fn transfer_all(registry: &Registry, transfers: &Transfers) -> bool {
 pub async fn after_damage(registry: &Registry, transfers: &Transfers) {
     let has_willing_peer = |replica: &Replica| {
         let mut peers = transfers.peers().filter(|peer| replica.replica_set().contains(peer.node));
-        peers.any(|peer| *peer.connected().borrow() && !peer.yields())
+        peers.any(|peer| peer.is_connected() && !peer.is_deprioritized())
     };
     let mut interval = RETRY_INTERVAL;
     loop {

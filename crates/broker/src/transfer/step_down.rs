@@ -279,7 +279,7 @@ impl Transfers {
                 node: member.node,
                 priority: member.priority,
                 reachable: self.peers.is_connected(member.node),
-                deprioritized: self.peers.get(member.node).is_some_and(|peer| peer.yields()),
+                deprioritized: self.peers.get(member.node).is_some_and(|peer| peer.is_deprioritized()),
                 lag_entries: lag.map(|(entries, _)| entries),
                 lag_bytes: lag.and_then(|(_, bytes)| bytes),
             }

@@ -38,6 +38,8 @@ async fn a_deposed_leader_does_not_stand_against_whom_it_is_voting_for() {
 #[tokio::test(start_paused = true)]
 async fn a_busy_partition_waits_for_a_target_that_takes_what_is_written_in_a_moment() {
     let cluster = Cluster::start(3).await;
+    // Unquiesces the partition, so that the next write is in the log before the probe returns.
+    cluster.write(0).await;
     let busy = async || {
         while matches!(cluster.write(0).await, write_result::Result::Outcome(_)) {}
         std::future::pending().await

@@ -1,13 +1,12 @@
-//! Snapshots for replicas that were away for longer than the log reaches back.
+//! Sends snapshots to followers that need entries which the log no longer holds.
 //!
-//! Both ends stream them in bounded chunks, each with its checksum. The last one says that it is the last,
-//! since a stream that just ends may have been cut.
+//! A snapshot is streamed in bounded chunks, each with a checksum. The last chunk is marked, since a stream
+//! that merely ends may have been cut.
 //!
-//! Only a few are sent to the same broker at once. The leader keeps the log that follows a snapshot for as
-//! long as the snapshot is on its way and there is room for that log. A thousand together would each take
-//! longer than that, and each be followed by another. A snapshot that waits for its turn holds nothing back,
-//! since the state is sent as it is when the turn comes. One that has its turn goes at a pace that leaves
-//! clients their processors ([`super::catch_up_pace`]).
+//! Only a few are sent to one broker at once. The leader keeps the log after a snapshot while the snapshot is
+//! in flight, but only within the log's budget. A thousand concurrent snapshots would each outlast that, and
+//! each be followed by another. Waiting for a permit blocks no purge, since the snapshot is taken afterwards.
+//! Chunks are subject to the rate limit of [`super::catch_up`].
 
 use std::collections::HashMap;
 use std::io;
@@ -17,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::types::raft::Vote;
+use evenkeel_raft_storage::type_config::raft::Vote;
 use evenkeel_raft_storage::{GroupId, Snapshot, TypeConfig};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -27,36 +26,36 @@ use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::catch_up_pace::CatchingUp;
+use super::catch_up::Throttle;
 use super::peer::Peer;
 use super::wire;
 
-/// Snapshots that one broker sends another at once: four arrive together in a cluster of three brokers.
-pub const AT_ONCE_MAX: usize = 2;
-/// How long to wait after a peer without room has refused one. openraft asks again at once, and each attempt
-/// begins with a look at the whole partition.
-const FULL_PAUSE_MS: u64 = 5_000;
+/// Concurrent snapshots from one broker to another. In a cluster of three, a broker receives twice as many.
+pub const CONCURRENT_SNAPSHOTS_MAX: usize = 2;
+/// The pause after a peer with a full disk has refused a snapshot. openraft retries at once, and each attempt
+/// scans the whole partition.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(5);
 
-/// Turns to send a snapshot, shared by all partitions of this broker. Cheap handle.
+/// Permits to send a snapshot, for all partitions of this broker. Clones share them.
 #[derive(Clone, Default)]
-pub struct Turns(Arc<Mutex<HashMap<NodeId, Arc<Semaphore>>>>);
+pub struct SnapshotPermits(Arc<Mutex<HashMap<NodeId, Arc<Semaphore>>>>);
 
-impl Turns {
-    /// A permit for each snapshot that may be on its way to this broker.
-    pub fn towards(&self, broker: NodeId) -> Arc<Semaphore> {
-        let none_taken = || Arc::new(Semaphore::new(AT_ONCE_MAX));
-        self.0.lock().entry(broker).or_insert_with(none_taken).clone()
+impl SnapshotPermits {
+    /// One permit for each snapshot that may be in flight to `broker`.
+    pub fn for_peer(&self, broker: NodeId) -> Arc<Semaphore> {
+        let all_free = || Arc::new(Semaphore::new(CONCURRENT_SNAPSHOTS_MAX));
+        self.0.lock().entry(broker).or_insert_with(all_free).clone()
     }
 }
 
-/// Sends a snapshot in its turn and waits until the peer has installed it.
+/// Sends a snapshot and waits until the peer has installed it.
 pub async fn send(
     peer: &Peer,
     group: GroupId,
     vote: Vote,
     snapshot: SnapshotOf<TypeConfig, Snapshot>,
-    turn: OwnedSemaphorePermit,
-    catching_up: CatchingUp,
+    permit: OwnedSemaphorePermit,
+    throttle: Throttle,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     let header = pb::SnapshotHeader {
         group,
@@ -67,25 +66,25 @@ pub async fn send(
             .into(),
     };
     // Held until the peer has installed it.
-    let on_its_way = snapshot.snapshot.on_its_way();
+    let in_flight = snapshot.snapshot.in_flight();
     let local_error: Arc<Mutex<Option<io::Error>>> = Arc::default();
-    let chunks = chunk_messages(header, paced(snapshot, catching_up), local_error.clone());
+    let chunks = chunk_messages(header, throttled(snapshot, throttle), local_error.clone());
     let sent = peer.client().install_snapshot(chunks).await;
     if let Some(error) = local_error.lock().take() {
         tracing::error!(partition = group, %error, "cannot read the snapshot to send");
         return Err(NetworkError::new(&error).into());
     }
-    drop((on_its_way, turn));
+    drop((in_flight, permit));
     match sent {
         Ok(response) => {
             let vote = response
                 .into_inner()
                 .vote
-                .ok_or_else(|| NetworkError::from_string("snapshot answer without vote"))?;
+                .ok_or_else(|| NetworkError::from_string("the snapshot response has no vote"))?;
             Ok(SnapshotResponse::new(wire::vote_from_wire(&vote)))
         }
         Err(status) if status.code() == tonic::Code::ResourceExhausted => {
-            tokio::time::sleep(Duration::from_millis(FULL_PAUSE_MS)).await;
+            tokio::time::sleep(DISK_FULL_PAUSE).await;
             Err(Unreachable::from_string(status.message()).into())
         }
         Err(status) if status.code() == tonic::Code::Unavailable => {
@@ -95,21 +94,21 @@ pub async fn send(
     }
 }
 
-/// The chunks of a snapshot, each after the pause that it calls for.
-fn paced(
+/// The chunks of a snapshot, at the rate that `throttle` allows.
+fn throttled(
     snapshot: SnapshotOf<TypeConfig, Snapshot>,
-    catching_up: CatchingUp,
+    throttle: Throttle,
 ) -> BoxStream<'static, io::Result<Bytes>> {
     let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-    let begun = (snapshot.snapshot.stream(), catching_up);
-    let paced = futures::stream::unfold(begun, move |(mut chunks, mut catching_up)| async move {
+    let state = (snapshot.snapshot.stream(), throttle);
+    let throttled = futures::stream::unfold(state, move |(mut chunks, mut throttle)| async move {
         let chunk = chunks.next().await?;
         if let Ok(data) = &chunk {
-            catching_up.pause_after(data.len() as u64, index).await;
+            throttle.admit_snapshot_chunk(data.len() as u64, index).await;
         }
-        Some((chunk, (chunks, catching_up)))
+        Some((chunk, (chunks, throttle)))
     });
-    paced.boxed()
+    throttled.boxed()
 }
 
 fn chunk_messages(
