@@ -137,7 +137,7 @@ impl DevCluster {
         self.prepare("kill -9 $(cat broker-1.pid)").await?;
         wait_until("others to lead what broker 1 led", async || {
             let (_, printed) = self.run("evenkeel status").await;
-            let are_led = printed.contains("not reachable: broker 1") && !printed.contains("have no leader");
+            let are_led = printed.contains("unreachable: broker 1") && !printed.contains("have no leader");
             if are_led { Ok(()) } else { Err(printed) }
         })
         .await;
