@@ -1,4 +1,4 @@
-//! Decodes the input as frames of the log.
+//! Decodes the input as WAL frames.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Runs the log's recovery on the input: as a segment, and as the fields of frames with correct checksums.
+//! Runs WAL recovery on the input: as a segment, and as the fields of frames with correct checksums.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::harness::{Process, Scrape, http, set, wait_until};
-use crate::network::{End, Network, ended_maker, run};
+use crate::network::{End, Network, dead_owner, run};
 
 pub const BROKERS: usize = 3;
 pub const GATEWAYS: usize = 2;
@@ -23,7 +23,7 @@ const BROKER_PORT: u16 = 26501;
 const GATEWAY_PORT: u16 = 26500;
 const API_PORT: u16 = 8080;
 const MONITORING_PORT: u16 = 9600;
-/// Prefix of the folders of clusters. The id of the process that made them follows.
+/// Prefix of the directories of clusters. The id of the process that made them follows.
 const FOLDER: &str = "evenkeel-chaos-";
 /// Small enough to be filled quickly, large enough for a round.
 const DISK_MIB: u64 = 512;
@@ -37,7 +37,7 @@ const FREE_BYTES_MIN: i64 = (DISK_MIB << 19) as i64;
 /// there before its content.
 const EXT4_OPTIONS: &str = "loop,noatime,commit=300,noauto_da_alloc";
 /// How long a single gateway may take to answer a call.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Dropping it kills the processes and removes the network and the disks. The logs of a failed test stay.
 /// Networks and disks left behind by a killed run are removed by the next one.
@@ -131,7 +131,7 @@ impl Disk {
     fn remove_left_behind() {
         let Ok(folders) = std::fs::read_dir(std::env::temp_dir()) else { return };
         for folder in folders.flatten() {
-            if ended_maker(&folder.file_name().to_string_lossy(), FOLDER).is_some() {
+            if dead_owner(&folder.file_name().to_string_lossy(), FOLDER).is_some() {
                 (0..BROKERS).for_each(|broker| Self::remove(&Self::path_in(&folder.path(), broker)));
             }
         }
@@ -190,7 +190,7 @@ impl Cluster {
     /// A client of one gateway.
     pub fn client_of(&self, gateway: usize) -> Client {
         let mut options = Options::new([self.gateway_address(gateway)]);
-        options.call_timeout = ANSWER_WAIT_MAX;
+        options.call_timeout = RESPONSE_TIMEOUT;
         Client::new(options).unwrap()
     }
 
@@ -265,17 +265,17 @@ impl Cluster {
         .await;
     }
 
-    /// Whether a broker reports that its replicas run and that its disk has room.
-    pub async fn goes_on(&self, broker: usize) -> bool {
+    /// Whether a broker reports that its replicas run and that its disk has space.
+    pub async fn is_serving(&self, broker: usize) -> bool {
         let url = format!(
             "http://{}:{MONITORING_PORT}/actuator",
             self.network.address(End::Host(broker_host(broker)))
         );
         let health = http(Method::GET, &format!("{url}/health")).await;
         let metrics = http(Method::GET, &format!("{url}/prometheus")).await;
-        health.is_ok_and(|answer| answer.status.is_success())
+        health.is_ok_and(|reply| reply.status.is_success())
             && metrics
-                .is_ok_and(|answer| Scrape::parse(&answer.text()).sum("evenkeel_data_disk_full", &[]) == 0.0)
+                .is_ok_and(|reply| Scrape::parse(&reply.text()).sum("evenkeel_data_disk_full", &[]) == 0.0)
     }
 
     pub async fn topology(&self) -> Result<TopologyResponse, String> {

@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{BROKERS, Cluster, GATEWAYS, broker_host, gateway_host};
 use crate::harness::{WAIT_TIMEOUT, evenkeel};
-use crate::nemesis::{Event, Fault, SegmentChoice, Ways};
+use crate::nemesis::{Direction, Event, Fault, SegmentChoice};
 use crate::network::End;
 
-/// Once its disk has room again, a broker has this long to recover by itself. After that its operator
+/// Once its disk has space again, a broker has this long to recover by itself. After that its operator
 /// restarts it.
 const DISK_SETTLE: Duration = Duration::from_secs(3);
 /// Bytes at the start of a segment that are left alone: they say which file it is, not what it holds.
@@ -79,13 +79,13 @@ impl Category {
 }
 
 /// Cuts a host off from others, in the given directions.
-fn cut(cluster: &Cluster, victim: usize, others: impl IntoIterator<Item = End>, ways: Ways) {
+fn cut(cluster: &Cluster, victim: usize, others: impl IntoIterator<Item = End>, direction: Direction) {
     let victim = End::Host(victim);
     for other in others.into_iter().filter(|other| *other != victim) {
-        if ways != Ways::In {
+        if direction != Direction::In {
             cluster.network.cut(victim, other);
         }
-        if ways != Ways::Out {
+        if direction != Direction::Out {
             cluster.network.cut(other, victim);
         }
     }
@@ -134,24 +134,24 @@ pub async fn carry_out(cluster: &mut Cluster, event: Event, random: &mut StdRng)
             sleep(lasts).await;
             cluster.gateways[gateway].signal(Signal::CONT);
         }
-        Fault::CutFromBrokers(broker, ways) => {
-            cut(cluster, broker_host(broker), broker_ends(), ways);
+        Fault::CutFromBrokers(broker, direction) => {
+            cut(cluster, broker_host(broker), broker_ends(), direction);
             sleep(lasts).await;
         }
-        Fault::Isolate(broker, ways) => {
-            cut(cluster, broker_host(broker), all_ends(), ways);
+        Fault::Isolate(broker, direction) => {
+            cut(cluster, broker_host(broker), all_ends(), direction);
             sleep(lasts).await;
         }
-        Fault::CutBrokers(broker, other, ways) => {
-            cut(cluster, broker_host(broker), [End::Host(broker_host(other))], ways);
+        Fault::CutBrokers(broker, other, direction) => {
+            cut(cluster, broker_host(broker), [End::Host(broker_host(other))], direction);
             sleep(lasts).await;
         }
-        Fault::CutGateway { gateway, broker, ways } => {
-            cut(cluster, gateway_host(gateway), [End::Host(broker_host(broker))], ways);
+        Fault::CutGateway { gateway, broker, direction } => {
+            cut(cluster, gateway_host(gateway), [End::Host(broker_host(broker))], direction);
             sleep(lasts).await;
         }
-        Fault::CutClients(gateway, ways) => {
-            cut(cluster, gateway_host(gateway), [End::Here], ways);
+        Fault::CutClients(gateway, direction) => {
+            cut(cluster, gateway_host(gateway), [End::Here], direction);
             sleep(lasts).await;
         }
         Fault::FillDisk(broker) => {
@@ -191,7 +191,7 @@ pub async fn carry_out(cluster: &mut Cluster, event: Event, random: &mut StdRng)
 /// The broker, or some of its replicas, may have stopped.
 async fn restart_unless_it_goes_on(cluster: &mut Cluster, broker: usize) {
     let deadline = Instant::now() + DISK_SETTLE;
-    while cluster.brokers[broker].is_running() && !cluster.goes_on(broker).await {
+    while cluster.brokers[broker].is_running() && !cluster.is_serving(broker).await {
         if Instant::now() > deadline {
             println!("          broker {broker} does not go on with room on its disk: killed");
             cluster.brokers[broker].kill();
@@ -201,7 +201,7 @@ async fn restart_unless_it_goes_on(cluster: &mut Cluster, broker: usize) {
     cluster.restart_broker(broker);
 }
 
-/// The log's segments, the active one last.
+/// The WAL's segments, the active one last.
 fn segments(data: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(data.join("log")).unwrap();
     let mut segments: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
@@ -211,8 +211,8 @@ fn segments(data: &Path) -> Vec<PathBuf> {
 }
 
 /// The command named in a refusal to start, without the program's name.
-fn advice(told: &str) -> Option<&str> {
-    let (_, rest) = told.rsplit_once("`evenkeel ")?;
+fn advice(reported: &str) -> Option<&str> {
+    let (_, rest) = reported.rsplit_once("`evenkeel ")?;
     Some(rest.split_once('`')?.0)
 }
 
@@ -237,7 +237,7 @@ async fn flip_bit(cluster: &mut Cluster, broker: usize, choice: SegmentChoice, r
     let mut damaged = intact.clone();
     damaged[at] ^= 1 << random.random_range(0..8);
     std::fs::write(segment, &damaged).unwrap();
-    let told_before = cluster.brokers[broker].log().len();
+    let reported_before = cluster.brokers[broker].log().len();
     cluster.restart_broker(broker);
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while cluster.brokers[broker].is_running() {
@@ -249,13 +249,13 @@ async fn flip_bit(cluster: &mut Cluster, broker: usize, choice: SegmentChoice, r
         sleep(Duration::from_millis(20)).await;
     }
     let log = cluster.brokers[broker].log();
-    let told = &log[told_before..];
+    let reported = &log[reported_before..];
     let name = segment.file_name().unwrap().to_string_lossy();
     assert!(
-        told.contains(&*name) && told.contains("corrupt"),
-        "byte {at} of {name} is wrong; the broker said:\n{told}"
+        reported.contains(&*name) && reported.contains("corrupt"),
+        "byte {at} of {name} is wrong; the broker said:\n{reported}"
     );
-    match advice(told) {
+    match advice(reported) {
         Some(command) if random.random_bool(0.5) => {
             let file = cluster.config_file(broker).display().to_string();
             let words =

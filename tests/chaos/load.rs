@@ -1,10 +1,10 @@
-//! Clients that never rest, and a record of everything that they asked and were told.
+//! Continuous client load, and a record of every request and response.
 //!
-//! *Wanderers* read, write, write conditionally, write two keys at once and delete, on keys that several of
+//! *Workers* read, write, write conditionally, write two keys at once and delete, on keys that several of
 //! them share. *Probes* write to one partition each, one write after another, so that there is always a write
 //! waiting for every partition: how long it waits shows how long a failover took. *Watchers* follow all
 //! changes. All values are unique. A key is used for a number of operations and then replaced by a new one:
-//! the fewer of a key's operations have no answer, the easier its history is to judge.
+//! the fewer of a key's operations have no response, the easier its history is to check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, Consistency};
 use evenkeel_test_support::history::{
-    self as history, Answer, Change, Delivery, History, OperationId, Request, WatchLog,
+    self as history, Change, Delivery, History, OperationId, Reply, Request, WatchLog,
 };
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -29,7 +29,7 @@ use crate::harness::wait_until;
 const LARGE_EVERY: u64 = 16;
 const LARGE_BYTES: usize = 3_000;
 
-const WANDERERS: u64 = 8;
+const WORKERS: u64 = 8;
 const WATCHERS: u64 = 2;
 const PAUSE: Duration = Duration::from_millis(4);
 /// Keys in use at a time.
@@ -80,13 +80,13 @@ impl Load {
             prefix,
         });
         let (mut clients, mut watchers) = (JoinSet::new(), JoinSet::new());
-        for number in 0..WANDERERS {
-            clients.spawn(wander(Asker { shared: shared.clone(), client: cluster.client(), number }));
+        for number in 0..WORKERS {
+            clients.spawn(run_worker(Caller { shared: shared.clone(), client: cluster.client(), number }));
         }
         for partition in 1..=PARTITIONS {
-            let number = WANDERERS + u64::from(partition);
+            let number = WORKERS + u64::from(partition);
             clients
-                .spawn(probe(Asker { shared: shared.clone(), client: cluster.client(), number }, partition));
+                .spawn(probe(Caller { shared: shared.clone(), client: cluster.client(), number }, partition));
         }
         for number in 0..WATCHERS {
             watchers.spawn(watch(shared.clone(), cluster.client(), number));
@@ -98,13 +98,13 @@ impl Load {
         self.shared.acknowledged.load(Relaxed)
     }
 
-    /// For each partition, the longest that a write to it waited, of those under way between the two moments.
+    /// For each partition, the longest that a write to it waited, of those in flight between the two moments.
     pub fn waits(&self, from: Instant, until: Instant) -> BTreeMap<u32, Duration> {
         let recorded = self.shared.recorded.lock();
         let longest = |writes: &Vec<(Instant, Instant)>| {
             let within = writes.iter().rev().take_while(|(_, acknowledged)| *acknowledged >= from);
             let waits = within.filter(|(called, _)| *called <= until);
-            // Of a write that was already under way, only the time since the fault began counts.
+            // Of a write that was already in flight, only the time since the fault began counts.
             waits.map(|(called, acknowledged)| *acknowledged - from.max(*called)).max()
         };
         recorded
@@ -129,16 +129,16 @@ impl Load {
         while let Some(ended) = self.clients.join_next().await {
             ended.unwrap();
         }
-        let asker = Asker { shared: self.shared.clone(), client: cluster.client(), number: 0 };
+        let caller = Caller { shared: self.shared.clone(), client: cluster.client(), number: 0 };
         let keys: std::collections::BTreeSet<Vec<u8>> = {
             let recorded = self.shared.recorded.lock();
             recorded.history.operations().iter().map(|operation| operation.key.clone()).collect()
         };
         for key in keys {
             let key = String::from_utf8(key).unwrap();
-            wait_until(&format!("{key} to be read"), async || match asker.get(key.clone()).await {
-                Answer::Read(_) => Ok(()),
-                answer => Err(format!("{answer:?}")),
+            wait_until(&format!("{key} to be read"), async || match caller.get(key.clone()).await {
+                Reply::Read(_) => Ok(()),
+                reply => Err(format!("{reply:?}")),
             })
             .await;
         }
@@ -147,8 +147,8 @@ impl Load {
         // The last change to every partition: a watcher that has seen it has seen everything before it.
         let mut last_words = BTreeMap::new();
         for partition in 1..=PARTITIONS {
-            let key = asker.key_of(partition, "last");
-            let put = asker.client.put(key, "last", None).await.unwrap();
+            let key = caller.key_of(partition, "last");
+            let put = caller.client.put(key, "last", None).await.unwrap();
             last_words.insert(partition, put.position);
         }
         wait_until("the watchers to see the last changes", async || {
@@ -171,14 +171,14 @@ impl Load {
     }
 }
 
-/// A client with one operation under way at a time.
-struct Asker {
+/// A client with one operation in flight at a time.
+struct Caller {
     shared: Arc<Shared>,
     client: Client,
     number: u64,
 }
 
-impl Asker {
+impl Caller {
     fn now(&self) -> u64 {
         u64::try_from(self.shared.began.elapsed().as_nanos()).unwrap()
     }
@@ -188,13 +188,13 @@ impl Asker {
         recorded.history.call(self.now(), self.number, key, request)
     }
 
-    fn answered(&self, id: OperationId, answer: Result<Answer, ClientError>) -> Answer {
+    fn record_reply(&self, id: OperationId, reply: Result<Reply, ClientError>) -> Reply {
         let mut recorded = self.shared.recorded.lock();
-        let answer = answer.unwrap_or_else(|error| {
+        let reply = reply.unwrap_or_else(|error| {
             if let Some(refusal) = error.refusal().filter(|_| error.is_precondition_failed()) {
                 let version =
                     refusal.metadata.get("current_version").and_then(|version| version.parse().ok());
-                return Answer::ConditionFailed { current_version: version };
+                return Reply::ConditionFailed { current_version: version };
             }
             let kind = match &error {
                 ClientError::Refused { refusal, .. } => format!("{:?} {}", refusal.code, refusal.reason),
@@ -205,26 +205,26 @@ impl Asker {
                 recorded.refusal.get_or_insert_with(|| format!("{kind}: {error}"));
             }
             *recorded.failures.entry(kind).or_default() += 1;
-            Answer::Unknown
+            Reply::Unknown
         });
-        recorded.history.answer(self.now(), id, answer.clone());
-        if !matches!(answer, Answer::Unknown) {
+        recorded.history.reply(self.now(), id, reply.clone());
+        if !matches!(reply, Reply::Unknown) {
             self.shared.acknowledged.fetch_add(1, Relaxed);
         }
-        answer
+        reply
     }
 
-    async fn get(&self, key: String) -> Answer {
+    async fn get(&self, key: String) -> Reply {
         let id = self.call(&key, Request::Get);
-        let answer = self.client.get(key, Consistency::Linearizable).await;
-        let answer = answer.map(|record| {
-            Answer::Read(record.map(|record| history::Stored {
+        let reply = self.client.get(key, Consistency::Linearizable).await;
+        let reply = reply.map(|record| {
+            Reply::Read(record.map(|record| history::Stored {
                 value: record.value.to_vec(),
                 version: record.version,
                 position: record.position,
             }))
         });
-        self.answered(id, answer)
+        self.record_reply(id, reply)
     }
 
     /// A value that nobody else writes.
@@ -237,7 +237,7 @@ impl Asker {
         value
     }
 
-    /// Records a change that watchers must be told of; a delete has no value.
+    /// Records a change that watchers must receive; a delete has no value.
     fn changed(&self, partition: u32, position: u64, key: String, value: Option<String>) {
         let change = Change { position, key: key.into(), value: value.map(Into::into) };
         self.shared.recorded.lock().watches.acknowledged(partition, change);
@@ -256,8 +256,8 @@ impl Asker {
         if let Ok(put) = &put {
             self.changed(put.partition_id, put.position, key, Some(value));
         }
-        let put = put.map(|put| Answer::Put { version: put.version, position: put.position });
-        matches!(self.answered(id, put), Answer::Put { .. })
+        let put = put.map(|put| Reply::Put { version: put.version, position: put.position });
+        matches!(self.record_reply(id, put), Reply::Put { .. })
     }
 
     /// Two puts that take effect together. The keys must be in one partition.
@@ -276,9 +276,9 @@ impl Asker {
         for (number, (id, key, value)) in puts.into_iter().enumerate() {
             let put = written.clone().map(|written| {
                 self.changed(written.partition_id, written.position, key, Some(value));
-                Answer::Put { version: written.results[number].version, position: written.position }
+                Reply::Put { version: written.results[number].version, position: written.position }
             });
-            self.answered(id, put);
+            self.record_reply(id, put);
         }
     }
 
@@ -291,8 +291,8 @@ impl Asker {
             self.changed(deleted.partition_id, deleted.position, key, None);
         }
         let deleted =
-            deleted.map(|deleted| Answer::Deleted { existed: deleted.existed, position: deleted.position });
-        self.answered(id, deleted);
+            deleted.map(|deleted| Reply::Deleted { existed: deleted.existed, position: deleted.position });
+        self.record_reply(id, deleted);
     }
 
     /// A key in this partition.
@@ -302,16 +302,16 @@ impl Asker {
     }
 }
 
-async fn wander(asker: Asker) {
+async fn run_worker(caller: Caller) {
     let mut known_versions: BTreeMap<String, u64> = BTreeMap::new();
-    while !asker.shared.stop.load(Relaxed) {
-        let operation = asker.shared.next.fetch_add(1, Relaxed);
+    while !caller.shared.stop.load(Relaxed) {
+        let operation = caller.shared.next.fetch_add(1, Relaxed);
         let generation = operation / (KEYS * OPERATIONS_PER_KEY);
-        let key_at = |number: u64| format!("{}-{generation}-{number}", asker.shared.prefix);
+        let key_at = |number: u64| format!("{}-{generation}-{number}", caller.shared.prefix);
         let key = key_at(rand::random_range(0..KEYS));
         match rand::random_range(0..10) {
             0..4 => {
-                if let Answer::Read(Some(stored)) = asker.get(key.clone()).await {
+                if let Reply::Read(Some(stored)) = caller.get(key.clone()).await {
                     known_versions.insert(key, stored.version);
                 }
             }
@@ -319,18 +319,18 @@ async fn wander(asker: Asker) {
                 let partition = |key: &String| partition_of(key.as_bytes(), PARTITIONS);
                 let mut others = (0..KEYS).map(key_at).filter(|other| *other != key);
                 if let Some(other) = others.find(|other| partition(other) == partition(&key)) {
-                    asker.put_both([key, other]).await;
+                    caller.put_both([key, other]).await;
                 }
             }
-            5..7 => drop(asker.put(key, None).await),
+            5..7 => drop(caller.put(key, None).await),
             7..9 => {
                 let condition = match known_versions.get(&key) {
                     Some(version) => Condition::VersionEquals(*version),
                     None => Condition::MustNotExist,
                 };
-                asker.put(key, Some(condition)).await;
+                caller.put(key, Some(condition)).await;
             }
-            _ => asker.delete(key).await,
+            _ => caller.delete(key).await,
         }
         if known_versions.len() > 2 * KEYS as usize {
             known_versions.clear();
@@ -339,25 +339,25 @@ async fn wander(asker: Asker) {
     }
 }
 
-async fn probe(asker: Asker, partition: u32) {
-    let mut key = asker.key_of(partition, &format!("probe-{partition}-0"));
+async fn probe(caller: Caller, partition: u32) {
+    let mut key = caller.key_of(partition, &format!("probe-{partition}-0"));
     for number in 1u64.. {
-        if asker.shared.stop.load(Relaxed) {
+        if caller.shared.stop.load(Relaxed) {
             return;
         }
         if number % OPERATIONS_PER_KEY == 0 {
-            key = asker.key_of(partition, &format!("probe-{partition}-{number}"));
+            key = caller.key_of(partition, &format!("probe-{partition}-{number}"));
         }
         let called = Instant::now();
         // A write that is not answered in time is followed by the next at once: together they count as one
         // wait.
         loop {
-            if asker.put(key.clone(), None).await || asker.shared.stop.load(Relaxed) {
+            if caller.put(key.clone(), None).await || caller.shared.stop.load(Relaxed) {
                 break;
             }
         }
         let acknowledged = Instant::now();
-        asker.shared.recorded.lock().probes.entry(partition).or_default().push((called, acknowledged));
+        caller.shared.recorded.lock().probes.entry(partition).or_default().push((called, acknowledged));
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -1,9 +1,9 @@
-//! Real processes on real, if virtual, networks and disks, and a nemesis that never rests.
+//! Fault injection on real processes, with virtual networks and disks.
 //!
 //! Three brokers and two gateways run on their own hosts ([`network`]). Clients read and write all the time
 //! ([`load`]) and record everything. The nemesis kills, pauses, cuts links, fills disks and flips bits
 //! ([`nemesis`], [`faults`]), while an operator rebalances and drains ([`round`]). At the end the recorded
-//! history is judged by `evenkeel-history`. Other rounds cut the power of all brokers ([`power`]).
+//! history is checked for linearizability. Other rounds cut the power of all brokers ([`power`]).
 //!
 //! ```sh
 //! cargo test --test chaos -- --include-ignored --nocapture                    # a short round of each kind
@@ -17,7 +17,7 @@
 mod cluster;
 mod faults;
 #[path = "../cluster/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the stories in tests/cluster use all of it")]
+#[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]
 mod harness;
 mod load;
 mod nemesis;
@@ -37,7 +37,7 @@ const SHORT: Duration = Duration::from_secs(25);
 /// Length of one round, if there is time for several.
 const ROUND: Duration = Duration::from_secs(90);
 /// Held by whichever test has a cluster: this machine is too small for two.
-static TURN: Mutex<()> = Mutex::const_new(());
+static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 fn setting<T: std::str::FromStr>(name: &str) -> Option<T> {
     let text = std::env::var(name).ok()?;
@@ -68,7 +68,7 @@ async fn rounds(
     length: Duration,
     run: impl AsyncFn(Cluster, u64, Duration) -> Findings,
 ) {
-    let _turn = TURN.lock().await;
+    let _turn = CLUSTER_LOCK.lock().await;
     let first_seed = setting("CHAOS_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let began = Instant::now();
     let mut all = Findings::default();

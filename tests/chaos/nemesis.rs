@@ -1,7 +1,7 @@
 //! What is done to the cluster, and when. Both depend only on the seed.
 //!
-//! Faults are dealt like cards: every kind comes once, in random order, before any comes again, so that a
-//! round sees as many kinds as it has time for. The victim, the variant and the duration are drawn as well.
+//! Every kind of fault comes once, in random order, before any comes again, so that a round sees as many
+//! kinds as it has time for. The victim, the variant and the duration are drawn as well.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 
 /// Which directions between two ends are cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Ways {
+pub enum Direction {
     /// What the victim sends.
     Out,
     /// What is sent to the victim.
@@ -35,22 +35,22 @@ pub enum Fault {
     PauseBroker(usize),
     PauseGateway(usize),
     /// Cuts a broker off from all other brokers, but from nobody else.
-    CutFromBrokers(usize, Ways),
+    CutFromBrokers(usize, Direction),
     /// Cuts a broker off from everything.
-    Isolate(usize, Ways),
+    Isolate(usize, Direction),
     /// Cuts one broker off from one other.
-    CutBrokers(usize, usize, Ways),
+    CutBrokers(usize, usize, Direction),
     /// Cuts one gateway off from one broker.
     CutGateway {
         gateway: usize,
         broker: usize,
-        ways: Ways,
+        direction: Direction,
     },
     /// Cuts a gateway off from its clients.
-    CutClients(usize, Ways),
+    CutClients(usize, Direction),
     /// Fills a broker's disk completely.
     FillDisk(usize),
-    /// Flips a bit in the log of a stopped broker.
+    /// Flips a bit in the WAL of a stopped broker.
     FlipBit(usize, SegmentChoice),
     /// kill -9 of all brokers and gateways at once.
     RestartAll,
@@ -89,8 +89,8 @@ impl Schedule {
         Self { random: StdRng::seed_from_u64(seed), brokers, gateways, deck: Vec::new() }
     }
 
-    fn ways(&mut self) -> Ways {
-        [Ways::Out, Ways::In, Ways::Both][self.random.random_range(0..3)]
+    fn direction(&mut self) -> Direction {
+        [Direction::Out, Direction::In, Direction::Both][self.random.random_range(0..3)]
     }
 
     fn deal(&mut self) -> u32 {
@@ -106,17 +106,17 @@ impl Schedule {
         let broker = self.random.random_range(0..self.brokers);
         let gateway = self.random.random_range(0..self.gateways);
         let other = (broker + self.random.random_range(1..self.brokers)) % self.brokers;
-        let ways = self.ways();
+        let direction = self.direction();
         match kind {
             0 => Fault::KillBroker(broker),
             1 => Fault::KillGateway(gateway),
             2 => Fault::PauseBroker(broker),
             3 => Fault::PauseGateway(gateway),
-            4 => Fault::CutFromBrokers(broker, ways),
-            5 => Fault::Isolate(broker, ways),
-            6 => Fault::CutBrokers(broker, other, ways),
-            7 => Fault::CutGateway { gateway, broker, ways },
-            8 => Fault::CutClients(gateway, ways),
+            4 => Fault::CutFromBrokers(broker, direction),
+            5 => Fault::Isolate(broker, direction),
+            6 => Fault::CutBrokers(broker, other, direction),
+            7 => Fault::CutGateway { gateway, broker, direction },
+            8 => Fault::CutClients(gateway, direction),
             9 => Fault::FillDisk(broker),
             10 => Fault::FlipBit(broker, SegmentChoice::Sealed),
             11 => Fault::FlipBit(broker, SegmentChoice::Active),

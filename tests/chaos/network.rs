@@ -180,7 +180,7 @@ impl Drop for Network {
 fn remove_left_behind() {
     let Ok(output) = Command::new("ip").args(["netns", "list"]).output() else { return };
     for name in String::from_utf8_lossy(&output.stdout).split_whitespace() {
-        if let Some(id) = ended_maker(name, NAME) {
+        if let Some(id) = dead_owner(name, NAME) {
             let _ = run(&["ip", "netns", "delete", name]);
             let _ = run(&["ip", "link", "delete", &format!("ek{id}")]);
         }
@@ -188,7 +188,7 @@ fn remove_left_behind() {
 }
 
 /// The process id that follows the prefix in a name, if that process no longer exists.
-pub fn ended_maker<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
+pub fn dead_owner<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
     let (id, _) = name.strip_prefix(prefix)?.split_once('-')?;
     (id.parse::<u32>().is_ok() && !Path::new("/proc").join(id).exists()).then_some(id)
 }

@@ -27,8 +27,8 @@ const PAUSE_MS: Range<u64> = 100..2_000;
 const STARTED_MS: Range<u64> = 0..1_000;
 /// How long to wait for a new table: a broker with nothing to do writes none.
 const TABLE_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Delays syncs of files and folders, so that a fault often hits a broker between a change and its sync.
-/// Batches of the log are synced with another function, fdatasync.
+/// Delays syncs of files and directories, so that a fault often hits a broker between a change and its sync.
+/// WAL batches are synced with another function, fdatasync.
 const LATE_SYNCS: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -60,7 +60,7 @@ pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings 
         let killed = random.random_bool(0.5).then(|| random.random_range(0..BROKERS));
         if let Some(broker) = killed {
             wait_for_table(&cluster.data_directory(broker)).await;
-            // Otherwise a broker that has ended by itself since the last power loss would be restarted
+            // Otherwise a broker that has exited on its own since the last power loss would be restarted
             // unnoticed.
             cluster.check_that_all_run();
             cluster.brokers[broker].kill();
@@ -80,7 +80,7 @@ pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings 
     findings
 }
 
-/// Waits until a broker has a new list of its tables, which it is about to sync; but not for long.
+/// Waits until a broker has a new manifest, which it is about to sync; but not for long.
 async fn wait_for_table(data: &Path) {
     let list = data.join("state/tree/current");
     let file = || std::fs::metadata(&list).unwrap().ino();

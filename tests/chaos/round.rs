@@ -1,4 +1,4 @@
-//! One round: a fresh cluster, load and faults for some time, then the verdict.
+//! One round: a fresh cluster, load and faults for some time, then the checks.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ pub struct Findings {
     pub operations: usize,
     pub acknowledged: u64,
     pub faults: u32,
-    /// Calls without a useful answer, by kind of failure.
+    /// Calls without a useful response, by kind of failure.
     pub failures: BTreeMap<String, u64>,
     pub waits: BTreeMap<Category, Vec<Duration>>,
 }
@@ -112,7 +112,7 @@ pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings 
     findings
 }
 
-/// Ends the load once the cluster has recovered, and judges what the clients saw and what the replicas hold.
+/// Ends the load once the cluster has recovered, and checks what the clients saw and what the replicas hold.
 pub async fn conclude(cluster: &mut Cluster, load: Load, findings: &mut Findings) {
     settle(cluster, &load).await;
     findings.acknowledged = load.acknowledged();
@@ -127,7 +127,7 @@ pub async fn conclude(cluster: &mut Cluster, load: Load, findings: &mut Findings
 }
 
 /// Waits until the cluster has recovered and has since acknowledged a write to every partition, so that the
-/// next fault hits a whole cluster.
+/// next fault hits a healthy cluster.
 pub async fn settle(cluster: &mut Cluster, load: &Load) {
     let began = Instant::now();
     cluster.wait_until_healthy().await;
@@ -156,7 +156,7 @@ async fn led_by(cluster: &Cluster, fault: Fault) -> Vec<u32> {
     led.map(|partition| partition.partition_id).collect()
 }
 
-/// Rebalances and drains through any of the gateways, whatever comes of it.
+/// Rebalances and drains through any of the gateways, and ignores the outcome.
 async fn operate(seed: u64, gateways: Vec<String>) {
     let mut random = StdRng::seed_from_u64(seed ^ 0x0be7_a702);
     loop {
@@ -176,10 +176,10 @@ async fn operate(seed: u64, gateways: Vec<String>) {
 async fn undrain_all(cluster: &Cluster) {
     for broker in 0..BROKERS {
         wait_until(&format!("broker {broker} to be drained no longer"), async || {
-            let answer =
+            let reply =
                 http(Method::DELETE, &format!("{}/cluster/v2/brokers/{broker}/drain", cluster.api(0)))
                     .await?;
-            if answer.status.is_success() { Ok(()) } else { Err(answer.text()) }
+            if reply.status.is_success() { Ok(()) } else { Err(reply.text()) }
         })
         .await;
     }

@@ -1,5 +1,5 @@
 //! A configuration that cannot work prevents the start, with exit code 2 and one line that says what to
-//! change. A problem that may pass by itself gives exit code 1, after which supervisors try again.
+//! change. A problem that may be transient gives exit code 1, after which supervisors try again.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ async fn refusal(command: &str, config: &Table, flags: &[&str]) -> String {
 }
 
 /// The same for a problem after which a later start may succeed without anybody's help.
-async fn hindrance(command: &str, config: &Table) -> String {
+async fn transient_failure(command: &str, config: &Table) -> String {
     ends(command, config, &[], 1).await
 }
 
@@ -42,16 +42,16 @@ async fn ends(command: &str, config: &Table, flags: &[&str], code: i32) -> Strin
     std::fs::write(&file, config.to_string()).unwrap();
     let args = command.split(' ').chain(["--config", file.to_str().unwrap()]);
     let output = evenkeel(args.chain(flags.iter().copied())).await;
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(code), "{told}");
-    let errors: Vec<&str> = told.lines().filter_map(|line| line.strip_prefix("error: ")).collect();
-    let [error] = errors[..] else { panic!("not one line: {told}") };
-    assert_eq!(told.lines().last(), Some(&*format!("error: {error}")), "{told}");
+    let reported = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{reported}");
+    let errors: Vec<&str> = reported.lines().filter_map(|line| line.strip_prefix("error: ")).collect();
+    let [error] = errors[..] else { panic!("not one line: {reported}") };
+    assert_eq!(reported.lines().last(), Some(&*format!("error: {error}")), "{reported}");
     error.to_owned()
 }
 
 /// The line must contain all of these: key, value and remedy.
-fn assert_tells(line: &str, parts: &[&str]) {
+fn assert_mentions(line: &str, parts: &[&str]) {
     for part in parts {
         assert!(line.contains(part), "{part:?} is missing in: {line}");
     }
@@ -113,14 +113,14 @@ async fn bad_broker_settings_name_key_value_and_remedy() {
         for (key, value) in settings {
             set(&mut config, key, value.clone());
         }
-        assert_tells(&refusal("broker", &config, &[]).await, expected);
+        assert_mentions(&refusal("broker", &config, &[]).await, expected);
     }
     let exporter = r#"[{ name = "hook", kind = "http", uri = "http://me:s3cret@127.0.0.1/" }]"#;
     let line = refusal("broker", &broker_config(folder.path()), &["--exporters", exporter]).await;
-    assert_tells(&line, &["exporters", "unknown field `uri`", "--help"]);
+    assert_mentions(&line, &["exporters", "unknown field `uri`", "--help"]);
     assert!(!line.contains("s3cret"), "{line}");
     let line = refusal("broker", &broker_config(folder.path()), &["--cluster-partitions", "0"]).await;
-    assert_tells(&line, &["cluster.partitions", "0", "set 1 to"]);
+    assert_mentions(&line, &["cluster.partitions", "0", "set 1 to"]);
     assert!(!folder.path().join("data").exists(), "nothing was begun");
 }
 
@@ -138,8 +138,8 @@ async fn bad_gateway_settings_name_key_value_and_remedy() {
         let mut config = gateway_config();
         set(&mut config, key, value);
         let line = refusal("gateway", &config, &[]).await;
-        assert_tells(&line, &[key]);
-        assert_tells(&line, expected);
+        assert_mentions(&line, &[key]);
+        assert_mentions(&line, expected);
     }
 }
 
@@ -152,7 +152,7 @@ async fn an_unsecured_public_listener_needs_an_opt_in() {
     for (command, mut config) in [("broker", broker_config(folder.path())), ("gateway", gateway_config())] {
         set(&mut config, "network.host", "0.0.0.0");
         let line = refusal(command, &config, &[]).await;
-        assert_tells(
+        assert_mentions(
             &line,
             &["network.host", "0.0.0.0", "without TLS", "tls.certificate_file", "network.insecure = true"],
         );
@@ -160,28 +160,28 @@ async fn an_unsecured_public_listener_needs_an_opt_in() {
         set(&mut config, "tls.certificate_file", certificate.clone());
         set(&mut config, "tls.key_file", secured.path(&key));
         let line = refusal(command, &config, &[]).await;
-        assert_tells(&line, &["tls.ca_file", "is missing", "set all three"]);
+        assert_mentions(&line, &["tls.ca_file", "is missing", "set all three"]);
         set(&mut config, "tls.ca_file", secured.path("ca.crt"));
         let line = refusal(command, &config, &[]).await;
-        assert_tells(&line, &["network.host", "0.0.0.0", "without authentication", "auth.tokens_file"]);
+        assert_mentions(&line, &["network.host", "0.0.0.0", "without authentication", "auth.tokens_file"]);
         set(&mut config, "auth.tokens_file", secured.path("nowhere"));
         let line = refusal(command, &config, &[]).await;
-        assert_tells(&line, &["auth.tokens_file", "nowhere", "No such file", "evenkeel token"]);
+        assert_mentions(&line, &["auth.tokens_file", "nowhere", "No such file", "evenkeel token"]);
         set(&mut config, "auth.tokens_file", secured.path("tokens"));
         set(&mut config, "tls.certificate_file", secured.path("operator.crt"));
         set(&mut config, "tls.key_file", secured.path("operator.key"));
-        let line = hindrance(command, &config).await;
-        assert_tells(&line, &["tls.certificate_file", "operator.crt", "tls issue --role", command]);
+        let line = transient_failure(command, &config).await;
+        assert_mentions(&line, &["tls.certificate_file", "operator.crt", "tls issue --role", command]);
         assert_eq!(refusal(&format!("config validate {command}"), &config, &[]).await, line);
         if command == "broker" {
             set(&mut config, "tls.certificate_file", secured.path("elsewhere.crt"));
             set(&mut config, "tls.key_file", secured.path("elsewhere.key"));
-            let line = hindrance(command, &config).await;
-            assert_tells(&line, &["tls.certificate_file", "elsewhere.crt", "tls issue --host 127.0.0.1"]);
+            let line = transient_failure(command, &config).await;
+            assert_mentions(&line, &["tls.certificate_file", "elsewhere.crt", "tls issue --host 127.0.0.1"]);
         }
         set(&mut config, "tls.key_file", certificate);
-        let line = hindrance(command, &config).await;
-        assert_tells(&line, &["tls.key_file", "world-readable", "chmod 600"]);
+        let line = transient_failure(command, &config).await;
+        assert_mentions(&line, &["tls.key_file", "world-readable", "chmod 600"]);
     }
     assert!(!folder.path().join("data").exists(), "nothing was begun");
     let open = Spec::new(1, 1)
@@ -206,8 +206,8 @@ async fn a_taken_port_is_named_with_its_setting() {
     ] {
         let mut config = config;
         set(&mut config, key, i64::from(taken));
-        let line = hindrance(command, &config).await;
-        assert_tells(&line, &[key, &taken.to_string(), "stop ", "port"]);
+        let line = transient_failure(command, &config).await;
+        assert_mentions(&line, &[key, &taken.to_string(), "stop ", "port"]);
     }
 }
 
@@ -220,13 +220,13 @@ async fn a_mismatched_advertised_port_is_reported() {
     let dialled = ["0=127.0.0.1:7000", "1=127.0.0.1:7001", "2=127.0.0.1:7002"].join(",");
     let args = ["broker", "--config", file.to_str().unwrap(), "--cluster-brokers", &dialled];
     let broker = Process::start("broker", args, &folder.path().join("log"));
-    let told = format!(
+    let reported = format!(
         "others dial 127.0.0.1:7000 (cluster.brokers), and network.port is {}",
         config["network"]["port"]
     );
     wait_until("the ports to be told", async || {
         let log = broker.log();
-        if log.contains(&told) { Ok(()) } else { Err(log) }
+        if log.contains(&reported) { Ok(()) } else { Err(log) }
     })
     .await;
 }
@@ -244,16 +244,19 @@ async fn a_locked_or_foreign_data_directory_is_refused() {
     };
     let (same, other_node, mut other_cluster) = (on_other_ports(0), on_other_ports(1), on_other_ports(0));
     set(&mut other_cluster, "cluster.id", "another");
-    let line = hindrance("broker", &same).await;
-    assert_tells(&line, &["data.directory", &folder, "locked by a running broker", "stop that broker"]);
+    let line = transient_failure("broker", &same).await;
+    assert_mentions(&line, &["data.directory", &folder, "locked by a running broker", "stop that broker"]);
 
     cluster.kill(0);
     let line = refusal("broker", &other_node, &[]).await;
-    assert_tells(&line, &["data.directory", &folder, "node 0", "not 1", "give this broker its own folder"]);
-    let line = refusal("broker", &other_cluster, &[]).await;
-    assert_tells(
+    assert_mentions(
         &line,
-        &["data.directory", &folder, "\"story\"", "\"another\"", "give this broker its own folder"],
+        &["data.directory", &folder, "node 0", "not 1", "give this broker its own directory"],
+    );
+    let line = refusal("broker", &other_cluster, &[]).await;
+    assert_mentions(
+        &line,
+        &["data.directory", &folder, "\"story\"", "\"another\"", "give this broker its own directory"],
     );
 
     cluster.restart(0);
@@ -322,16 +325,19 @@ async fn a_changed_layout_is_refused_but_priorities_may_change() {
             set(&mut config, key, value.clone());
         }
         let line = refusal("broker", &config, &[]).await;
-        assert_tells(&line, expected);
-        assert_tells(&line, &[&folder]);
+        assert_mentions(&line, expected);
+        assert_mentions(&line, &[&folder]);
     }
 
-    // A folder that has lost its layout file still has the logs.
+    // A directory that has lost its layout file still has the logs.
     std::fs::remove_file(cluster.data_directory(0).join("layout.json")).unwrap();
     let mut config = given.clone();
     set(&mut config, "partitioning.fixed", fixed_partitions(&[&["0=2", "2=1"], &["1=2", "2=1"]]));
     let line = refusal("broker", &config, &[]).await;
-    assert_tells(&line, &["partitioning.fixed", "partition 1 on brokers 0, 2", "founded with brokers 0, 1"]);
+    assert_mentions(
+        &line,
+        &["partitioning.fixed", "partition 1 on brokers 0, 2", "founded with brokers 0, 1"],
+    );
 
     // Priorities only say who should lead: change them on every broker, and nothing else.
     let mut turned = given;

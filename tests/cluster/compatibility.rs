@@ -31,7 +31,7 @@ use crate::harness::{
     wait_until,
 };
 
-/// The folders in `tests/fixtures`.
+/// The directories in `tests/fixtures`.
 const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v1/records?limit=1000";
@@ -190,7 +190,7 @@ async fn assert_changes(client: &Client, fixture: &Fixture) {
     assert_eq!(changes, fixture.changes);
 }
 
-/// A write that the release acknowledged gets its first answer again.
+/// A write that the release acknowledged gets its first response again.
 async fn assert_request_ids(cluster: &Cluster, fixture: &Fixture) {
     let first = fixture.record(&fixture.request.key);
     let again = cluster.records().put(fixture.repeated_put()).await.unwrap().into_inner();
@@ -224,7 +224,7 @@ async fn data_of_0_1_0_opens_and_upgrades() {
     cluster.wait_for_data_format(2).await;
     assert_answers(&cluster, &fixture).await;
 
-    // The converted folders must open, too.
+    // The converted directories must open, too.
     for node in 0..BROKERS {
         cluster.kill(node);
     }
@@ -255,7 +255,7 @@ async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
     assert_whole(&cluster, &fixture).await;
 }
 
-/// Guards the fixtures themselves: without a tail, no log would be replayed.
+/// Guards the fixtures themselves: without a tail, no WAL would be replayed.
 #[tokio::test(flavor = "multi_thread")]
 async fn fixtures_have_tables_blobs_and_a_wal_tail() {
     for release in RELEASES {

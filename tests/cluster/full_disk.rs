@@ -1,4 +1,4 @@
-//! A disk runs full: nothing is lost, reads continue, brokers with room lead, and writes are accepted again
+//! A disk runs full: nothing is lost, reads continue, brokers with space lead, and writes are accepted again
 //! by themselves.
 
 use std::time::Duration;
@@ -23,8 +23,8 @@ fn spec() -> Spec {
 
 async fn wait_until_full(cluster: &Cluster, node: usize, full: bool) {
     wait_until(&format!("broker {node} to tell whether its disk is full: {full}"), async || {
-        let told = cluster.scrape_broker(node).await?.value("evenkeel_data_disk_full", &[]);
-        if told == Some(f64::from(u8::from(full))) { Ok(()) } else { Err(format!("{told:?}")) }
+        let reported = cluster.scrape_broker(node).await?.value("evenkeel_data_disk_full", &[]);
+        if reported == Some(f64::from(u8::from(full))) { Ok(()) } else { Err(format!("{reported:?}")) }
     })
     .await;
 }
@@ -95,9 +95,10 @@ async fn full_disks_refuse_writes_but_serve_reads_and_deletes() {
     wait_until("the cluster to count as unhealthy", async || {
         let words = ["health", "--gateway", &gateway, "--api", &api, "--monitoring", &monitoring];
         let output = evenkeel(words).await;
-        let told = String::from_utf8_lossy(&output.stdout).into_owned();
-        let told_why = told.contains("without writes") && told.contains("the disk of broker 0, 1, 2 is full");
-        if output.status.code() == Some(10) && told_why { Ok(()) } else { Err(told) }
+        let reported = String::from_utf8_lossy(&output.stdout).into_owned();
+        let reason_reported =
+            reported.contains("without writes") && reported.contains("the disk of broker 0, 1, 2 is full");
+        if output.status.code() == Some(10) && reason_reported { Ok(()) } else { Err(reported) }
     })
     .await;
 
@@ -114,7 +115,7 @@ async fn full_disks_refuse_writes_but_serve_reads_and_deletes() {
         "{more} attempts to hand over to brokers with full disks, after {before}"
     );
 
-    // Elections need no room.
+    // Elections need no space.
     let mut cluster = cluster;
     cluster.lose_and_return(2).await;
     let record = client.get("before", Consistency::Linearizable).await.unwrap().unwrap();
@@ -155,8 +156,8 @@ async fn a_disk_full_of_wal_frees_itself() {
     write_to_logs_alone(&cluster, 256, 256 << 10).await;
 }
 
-/// The log may take up a quarter of a disk, which is more than there is to spare here.
-async fn the_log_gives_way(free_bytes_min: u64) {
+/// The WAL may take up a quarter of a disk, which is more than there is to spare here.
+async fn assert_wal_is_truncated(free_bytes_min: u64) {
     let spec = spec().broker("data.free_bytes_min", free_bytes_min as i64);
     let cluster = Cluster::start(spec.broker("data.segment_bytes_max", MIB as i64)).await;
     for disk in &cluster.disks {
@@ -173,29 +174,29 @@ async fn the_log_gives_way(free_bytes_min: u64) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
 async fn wal_growth_refuses_no_write() {
-    the_log_gives_way(FREE_BYTES_MIN).await;
+    assert_wal_is_truncated(FREE_BYTES_MIN).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
 async fn the_wal_stays_bounded_without_a_free_space_minimum() {
-    the_log_gives_way(0).await;
+    assert_wal_is_truncated(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
 async fn the_wal_waits_out_a_full_disk() {
-    // Nothing is refused in advance, so every log runs into the full disk.
+    // Nothing is refused in advance, so every WAL runs into the full disk.
     let cluster = Cluster::start(spec().broker("data.free_bytes_min", 0)).await;
     let client = cluster.client();
     let load = Load::with_retries(&client, 4);
     load.progress(100).await;
-    // First the state database has no room for a table, so the log keeps what was applied. Then the log has
-    // no room either.
+    // First the state database has no space for a table, so the WAL keeps what was applied. Then the WAL has
+    // no space either.
     for disk in &cluster.disks {
         disk.fill(4 * MIB);
     }
-    // Logs that hold this much have to give way, and for that the state database needs a table.
+    // WALs of this size must be truncated, and for that the state database needs a table.
     client.put("more", vec![b'x'; 256 << 10], None).await.unwrap();
     wait_until("the state database to wait", async || {
         let waits = |broker: &Process| {
@@ -214,8 +215,8 @@ async fn the_wal_waits_out_a_full_disk() {
         // A write that nobody waits for: whether it was written may stay unknown.
         let value = vec![b'x'; 256 << 10];
         let put = PutRequest { key: "large".into(), value: value.into(), ..Default::default() };
-        let answer = tokio::time::timeout(Duration::from_millis(200), cluster.records().put(put)).await;
-        Err(format!("no log has met the end of its disk; the last write: {answer:?}"))
+        let response = tokio::time::timeout(Duration::from_millis(200), cluster.records().put(put)).await;
+        Err(format!("no log has met the end of its disk; the last write: {response:?}"))
     })
     .await;
     for disk in &cluster.disks {

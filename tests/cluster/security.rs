@@ -1,5 +1,5 @@
-//! Who is let in: encrypted clusters, with mutual certificates inside, tokens and roles outside, and
-//! certificates that change or expire while everything runs.
+//! Authentication: encrypted clusters, with mutual TLS inside, tokens and roles outside, and certificates
+//! that change or expire while everything runs.
 
 use evenkeel_client::{Client, ClientError, ClientTls, Options};
 use evenkeel_protocol::v1::records_client::RecordsClient;
@@ -46,8 +46,8 @@ async fn command(cluster: &Cluster, words: &[&str], credentials: &[&str]) -> (i3
     );
     let place = ["--gateway", &gateway, "--api", &api, "--monitoring", &monitoring];
     let output = evenkeel(words.iter().chain(&place).chain(credentials).copied()).await;
-    let told = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    (output.status.code().unwrap(), told.into_owned())
+    let reported = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    (output.status.code().unwrap(), reported.into_owned())
 }
 
 /// The certificate that the server on a port presents.
@@ -85,31 +85,31 @@ async fn a_secured_cluster_serves_only_authorized_callers() {
     // HTTP, on all ports.
     let (rebalance, topology) = (cluster.monitoring("/actuator/rebalance"), cluster.api("/v2/topology"));
     for url in [&topology, &cluster.monitoring("/metrics"), &cluster.api("/nowhere")] {
-        let answer = secured.http(Method::GET, url, None).await.unwrap();
-        assert_eq!(answer.status, StatusCode::UNAUTHORIZED, "{url}");
-        assert_eq!(answer.header("www-authenticate"), Some("Bearer realm=\"evenkeel\""));
-        assert_eq!(answer.header("content-type"), Some("application/problem+json"));
-        assert_eq!(answer.json()["reason"], "NO_CREDENTIALS");
+        let response = secured.http(Method::GET, url, None).await.unwrap();
+        assert_eq!(response.status, StatusCode::UNAUTHORIZED, "{url}");
+        assert_eq!(response.header("www-authenticate"), Some("Bearer realm=\"evenkeel\""));
+        assert_eq!(response.header("content-type"), Some("application/problem+json"));
+        assert_eq!(response.json()["reason"], "NO_CREDENTIALS");
         assert!(
-            answer.json()["detail"].as_str().unwrap().contains("Authorization: Bearer"),
+            response.json()["detail"].as_str().unwrap().contains("Authorization: Bearer"),
             "{}",
-            answer.text()
+            response.text()
         );
     }
-    let answer = secured.http(Method::GET, &topology, Some("Bearer nonsense")).await.unwrap();
-    assert_eq!(answer.status, StatusCode::UNAUTHORIZED);
-    assert!(answer.header("www-authenticate").unwrap().contains("invalid_token"));
+    let response = secured.http(Method::GET, &topology, Some("Bearer nonsense")).await.unwrap();
+    assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+    assert!(response.header("www-authenticate").unwrap().contains("invalid_token"));
     for path in ["/actuator/health", "/actuator/health/liveness", "/actuator/health/readiness"] {
-        let answer = secured.http(Method::GET, &cluster.monitoring(path), None).await.unwrap();
-        assert_eq!(answer.status, StatusCode::OK, "{path}");
+        let response = secured.http(Method::GET, &cluster.monitoring(path), None).await.unwrap();
+        assert_eq!(response.status, StatusCode::OK, "{path}");
     }
     assert_eq!(secured.http_as(READER, Method::GET, &topology).await.unwrap().status, StatusCode::OK);
     for (name, status) in
         [(READER, StatusCode::FORBIDDEN), (WRITER, StatusCode::FORBIDDEN), (ADMIN, StatusCode::OK)]
     {
-        let answer = secured.http_as(name, Method::POST, &rebalance).await.unwrap();
-        assert_eq!(answer.status, status, "{name}");
-        assert_eq!(answer.header("rebalance-status").is_some(), status == StatusCode::OK, "{name}");
+        let response = secured.http_as(name, Method::POST, &rebalance).await.unwrap();
+        assert_eq!(response.status, status, "{name}");
+        assert_eq!(response.header("rebalance-status").is_some(), status == StatusCode::OK, "{name}");
     }
     assert_eq!(secured.http(Method::POST, &rebalance, None).await.unwrap().status, StatusCode::UNAUTHORIZED);
     let esc = cluster.api("/ESCManager/internal/ownership/rebalance");
@@ -132,27 +132,28 @@ async fn a_secured_cluster_serves_only_authorized_callers() {
     let as_admin = ["--ca", &ca, "--token-file", &admin];
     let as_reader = ["--ca", &ca, "--token-file", &reader];
     assert_eq!(command(&cluster, &["get", "k"], &as_admin).await, (0, "v".into()));
-    let (code, told) = command(&cluster, &["get", "k"], &["--ca", &ca]).await;
-    let says_what_counts = told.contains("--token-file") && told.contains("auth.client_certificates is off");
-    assert!(code == 4 && says_what_counts, "{code}: {told}");
-    // Whoever forgets --ca is told so. For a monitoring system that is a wrong command line, and no outage.
+    let (code, reported) = command(&cluster, &["get", "k"], &["--ca", &ca]).await;
+    let says_what_counts =
+        reported.contains("--token-file") && reported.contains("auth.client_certificates is off");
+    assert!(code == 4 && says_what_counts, "{code}: {reported}");
+    // A missing --ca is reported. For a monitoring system that is a wrong command line, and no outage.
     let plain = cluster.monitoring("/actuator/health").replace("https", "http");
     for (words, expected) in [(&["get", "k"][..], 4), (&["probe", "http", &plain], 4), (&["check"], 3)] {
-        let (code, told) = command(&cluster, words, &[]).await;
-        let says_why = told.contains("accepts only TLS") && told.contains("--ca");
-        assert!(code == expected && says_why, "{words:?} {code}: {told}");
+        let (code, reported) = command(&cluster, words, &[]).await;
+        let says_why = reported.contains("accepts only TLS") && reported.contains("--ca");
+        assert!(code == expected && says_why, "{words:?} {code}: {reported}");
     }
-    let (code, told) = command(&cluster, &["put", "k", "w"], &as_reader).await;
-    assert!(code == 4 && told.contains("needs write"), "{code}: {told}");
-    let (code, told) = command(&cluster, &["rebalance"], &as_reader).await;
-    assert!(code == 4 && told.contains("needs operate"), "{code}: {told}");
+    let (code, reported) = command(&cluster, &["put", "k", "w"], &as_reader).await;
+    assert!(code == 4 && reported.contains("needs write"), "{code}: {reported}");
+    let (code, reported) = command(&cluster, &["rebalance"], &as_reader).await;
+    assert!(code == 4 && reported.contains("needs operate"), "{code}: {reported}");
     wait_until("a rebalance while no other is under way", async || {
-        let (code, told) = command(&cluster, &["rebalance"], &as_admin).await;
-        if code == 0 { Ok(()) } else { Err(told) }
+        let (code, reported) = command(&cluster, &["rebalance"], &as_admin).await;
+        if code == 0 { Ok(()) } else { Err(reported) }
     })
     .await;
-    let (_, told) = command(&cluster, &["doctor"], &as_admin).await;
-    assert!(told.contains("certificate of broker 2"), "{told}");
+    let (_, reported) = command(&cluster, &["doctor"], &as_admin).await;
+    assert!(reported.contains("certificate of broker 2"), "{reported}");
 
     // No log contains a secret.
     for process in cluster.brokers.iter().chain(&cluster.gateways) {
@@ -188,7 +189,7 @@ async fn brokers_accept_only_peers_of_their_ca() {
     let [grpc, ..] = cluster.ports.gateways[0];
     let (broker, _) = cluster.ports.brokers[0];
 
-    // A client that trusts another authority, and one without encryption.
+    // A client that trusts another CA, and one without encryption.
     let connect = |tls: Option<ClientTls>| async move {
         let options = Options { tls, ..Options::new([format!("127.0.0.1:{grpc}")]) };
         Client::connect_with(options).await
@@ -197,15 +198,15 @@ async fn brokers_accept_only_peers_of_their_ca() {
     assert!(matches!(&error, ClientError::NotTrusted { .. }), "{error}");
     assert!(error.to_string().contains("not from a trusted CA"), "{error}");
     let ca = others.path("ca.crt");
-    let (code, told) = command(&cluster, &["get", "k"], &["--ca", &ca]).await;
-    assert!(code == 4 && told.contains("trusted CA"), "{code}: {told}");
-    let (code, told) = command(&cluster, &["pause"], &["--ca", &ca]).await;
-    assert!(code == 4 && told.contains("trusted CA"), "{code}: {told}");
+    let (code, reported) = command(&cluster, &["get", "k"], &["--ca", &ca]).await;
+    assert!(code == 4 && reported.contains("trusted CA"), "{code}: {reported}");
+    let (code, reported) = command(&cluster, &["pause"], &["--ca", &ca]).await;
+    assert!(code == 4 && reported.contains("trusted CA"), "{code}: {reported}");
     let output = evenkeel(["get", "k", "--gateway", "127.0.0.1:1", "--ca", &ca]).await;
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.code() == Some(3) && told.contains("refused"), "{told}");
+    let reported = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(3) && reported.contains("refused"), "{reported}");
 
-    // If one gateway has a certificate from another authority, nothing fails that the other gateway does.
+    // If one gateway has a certificate from another CA, nothing fails that the other gateway does.
     let gateways = [foreign_gateway(&others).await, grpc].map(|port| format!("127.0.0.1:{port}"));
     let (tls, token) = (Some(secured.tls(None)), Some(secured.token(ADMIN)));
     let options = Options { tls, token, ..Options::new(gateways) };
@@ -217,7 +218,7 @@ async fn brokers_accept_only_peers_of_their_ca() {
     let pipeline = Client::new(options).unwrap().pipeline(1);
     pipeline.put("k", "v", None).await.unwrap();
 
-    // At the broker's own port: no certificate, a caller of the right authority, and a broker of another one.
+    // At the broker's own port: no certificate, a caller of the right CA, and a broker of another one.
     secured.run(&["tls", "issue", &secured.path(""), "caller", "--role", "read,write,operate"]).await;
     let attempts = [
         ("no certificate", secured.tls(None)),
@@ -234,7 +235,7 @@ async fn brokers_accept_only_peers_of_their_ca() {
     for (who, tls) in attempts {
         let mut service = broker_service(&tls, broker);
         let refused = service.get(broker_get()).await.unwrap_err();
-        // Refused by the connection, not by an answer.
+        // Refused by the connection, not by a response.
         let codes = [Code::Unavailable, Code::Unknown, Code::Cancelled];
         assert!(codes.contains(&refused.code()), "{who}: {refused:?}");
     }
@@ -245,13 +246,13 @@ async fn brokers_accept_only_peers_of_their_ca() {
     assert_eq!(reason(&denied), (Code::PermissionDenied, "NOT_A_BROKER".into()), "{denied}");
     let peer = replicate(&secured.tls(Some("broker-0")), broker).await;
     assert!(peer.as_ref().err().is_none_or(|status| status.code() != Code::PermissionDenied), "{peer:?}");
-    let told = cluster.brokers[0].log();
-    assert!(told.contains("connection refused"), "{told}");
+    let reported = cluster.brokers[0].log();
+    assert!(reported.contains("connection refused"), "{reported}");
     let refused = cluster.scrape_broker(0).await.unwrap();
     assert!(refused.sum("evenkeel_tls_connections_refused_total", &[]) >= 3.0);
 }
 
-/// Starts a server that presents a gateway's certificate from this authority, and returns its port.
+/// Starts a server that presents a gateway's certificate from this CA, and returns its port.
 async fn foreign_gateway(others: &Secured) -> u16 {
     let tls = TlsOptions {
         certificate_file: others.path("gateway-0.crt"),
@@ -265,7 +266,7 @@ async fn foreign_gateway(others: &Secured) -> u16 {
     tokio::spawn(async move {
         loop {
             let (stream, source) = listener.accept().await.unwrap();
-            // A client that trusts another authority goes away.
+            // A client that trusts another CA goes away.
             let _ = security.grpc().accept(stream, source).await;
         }
     });
@@ -283,7 +284,7 @@ fn broker_get() -> evenkeel_protocol::internal::v1::BrokerGetRequest {
     evenkeel_protocol::internal::v1::BrokerGetRequest { partition_id: 1, key: "k".into(), stale: true }
 }
 
-/// Opens the exchange over which brokers replicate.
+/// Opens the peer stream over which brokers replicate.
 async fn replicate(tls: &ClientTls, port: u16) -> Result<(), Status> {
     let mut raft = evenkeel_protocol::internal::v1::raft_client::RaftClient::new(channel(&tls.grpc(), port));
     raft.exchange(tokio_stream::empty()).await.map(drop)
@@ -393,9 +394,9 @@ async fn certificates_and_tokens_reload_without_a_restart() {
     for words in [&["get", "k"][..], &["pause"]] {
         // TLS counts in whole seconds, and within the last one it still accepts the certificate.
         wait_until("the handshake to be refused", async || {
-            let (code, told) = command(&cluster, words, &credentials).await;
-            assert!(code == 4 && told.contains("expired"), "{words:?} {code}: {told}");
-            if told.contains("tls issue") { Ok(()) } else { Err(told) }
+            let (code, reported) = command(&cluster, words, &credentials).await;
+            assert!(code == 4 && reported.contains("expired"), "{words:?} {code}: {reported}");
+            if reported.contains("tls issue") { Ok(()) } else { Err(reported) }
         })
         .await;
     }
@@ -433,11 +434,11 @@ async fn tls_inspect_reads_files_and_servers() {
     let address = format!("localhost:{}", cluster.ports.gateways[0][1]);
     let ca = secured.path("ca.crt");
     for what in [address.as_str(), &secured.path("gateway-0.crt")] {
-        let told = secured.run(&["tls", "inspect", what, "--ca", &ca]).await;
+        let reported = secured.run(&["tls", "inspect", what, "--ca", &ca]).await;
         for part in
             ["CN=gateway-0", "localhost, 127.0.0.1", "roles        gateway", "days left", "trusted      by"]
         {
-            assert!(told.contains(part), "{part:?} is missing in: {told}");
+            assert!(reported.contains(part), "{part:?} is missing in: {reported}");
         }
         let json = secured.run(&["tls", "inspect", what, "--output", "json"]).await;
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -450,8 +451,11 @@ async fn tls_inspect_reads_files_and_servers() {
     let output = evenkeel(["tls", "inspect", &address, "--ca", &others.path("ca.crt")]).await;
     assert_eq!(output.status.code(), Some(10));
     assert!(String::from_utf8_lossy(&output.stdout).contains("trusted      no"));
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(told.contains("not accepted by those who trust --ca") && !told.contains("tls issue"), "{told}");
+    let reported = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        reported.contains("not accepted by those who trust --ca") && !reported.contains("tls issue"),
+        "{reported}"
+    );
     let output = evenkeel(["tls", "inspect", "localhost:1"]).await;
     assert_eq!(output.status.code(), Some(3));
 }
@@ -470,31 +474,35 @@ async fn operator_actions_are_audited() {
         (&["drain", "1"], 0),
         (&["undrain", "1"], 0),
     ] {
-        let (ended, told) = command(&cluster, words, &as_admin).await;
-        assert_eq!(ended, code, "{words:?}: {told}");
+        let (ended, reported) = command(&cluster, words, &as_admin).await;
+        assert_eq!(ended, code, "{words:?}: {reported}");
     }
     let unknown = cluster.api("/cluster/v2/brokers/9/drain");
     let unknown = secured.http_as(ADMIN, Method::PUT, &unknown).await.unwrap();
     assert_eq!(unknown.status, StatusCode::NOT_FOUND);
-    let answer =
+    let response =
         secured.http_as(ADMIN, Method::POST, &cluster.monitoring("/actuator/rebalance")).await.unwrap();
-    let status = answer.header("rebalance-status").unwrap().to_owned();
+    let status = response.header("rebalance-status").unwrap().to_owned();
     let refused = secured.http_as(READER, Method::POST, &cluster.monitoring("/actuator/rebalance")).await;
     assert_eq!(refused.unwrap().status, StatusCode::FORBIDDEN);
 
     let text = |entry: &serde_json::Value, name: &str| entry[name].as_str().unwrap_or_default().to_owned();
     // A gateway may move away by itself what the drained broker led, before the drain's own run does.
     let is_operators = |entry: &&serde_json::Value| text(entry, "who") != "upkeep of drains";
-    // Requests do not wait for long until they are on record.
-    let (told, entries) = wait_until("the last rebalance to be on record", async || {
-        let (code, told) = command(&cluster, &["audit", "--output", "json"], &as_admin).await;
-        assert_eq!(code, 0, "{told}");
-        let entries: Vec<serde_json::Value> = serde_json::from_str(&told).unwrap();
+    // Requests do not wait for long for their audit entry.
+    let (reported, entries) = wait_until("the last rebalance to be on record", async || {
+        let (code, reported) = command(&cluster, &["audit", "--output", "json"], &as_admin).await;
+        assert_eq!(code, 0, "{reported}");
+        let entries: Vec<serde_json::Value> = serde_json::from_str(&reported).unwrap();
         let is_last = |entry| text(entry, "outcome") == status;
-        if entries.iter().find(is_operators).is_some_and(is_last) { Ok((told, entries)) } else { Err(told) }
+        if entries.iter().find(is_operators).is_some_and(is_last) {
+            Ok((reported, entries))
+        } else {
+            Err(reported)
+        }
     })
     .await;
-    // `drain` repeats its request for as long as a run stands in its way.
+    // `drain` repeats its request for as long as another run is active.
     let found: Vec<[String; 3]> = entries
         .iter()
         .filter(is_operators)
@@ -511,14 +519,14 @@ async fn operator_actions_are_audited() {
         ["drain", "broker 9", "refused (404)"],
         ["rebalance", "", status.as_str()],
     ];
-    assert_eq!(found, expected, "{told}");
+    assert_eq!(found, expected, "{reported}");
     let mut numbers: Vec<u64> = entries.iter().map(|entry| entry["number"].as_u64().unwrap()).collect();
     numbers.reverse();
     assert_eq!(numbers, (1..=numbers.len() as u64).collect::<Vec<_>>(), "no gaps");
     for entry in entries.iter().filter(is_operators) {
         assert!(text(entry, "who") == ADMIN && text(entry, "source").starts_with("127.0.0.1:"), "{entry}");
     }
-    assert!(told.contains("ownership is paused"), "why it was refused: {told}");
+    assert!(reported.contains("ownership is paused"), "why it was refused: {reported}");
 
     // The other gateway shows the same, but only to operators.
     let [_, api, _] = cluster.ports.gateways[1];

@@ -46,7 +46,7 @@ impl Received {
 }
 
 impl Received {
-    /// The same behind TLS, with the certificate of a gateway of this authority. The address has a host name.
+    /// The same behind TLS, with the certificate of a gateway of this CA. The address has a host name.
     async fn listen_encrypted(secured: &Secured) -> (Self, String) {
         let received = Self::default();
         let routes = axum::Router::new().route("/in", post(take)).with_state(received.clone());
@@ -165,17 +165,17 @@ async fn replicas(cluster: &Cluster, node: usize) -> Result<Value, String> {
     Ok(http(Method::GET, &url).await?.json())
 }
 
-/// Makes every broker pause or resume, except those that are away. A broker that is slow to write this down
-/// is told again.
-async fn tell(cluster: &Cluster, what: &str, away: &[usize]) {
+/// Makes every broker pause or resume, except those that are down. The request is repeated if a broker is
+/// slow to persist it.
+async fn tell(cluster: &Cluster, what: &str, down: &[usize]) {
     wait_until(what, async || {
         let url = cluster.monitoring(&format!("/actuator/exporting/{what}"));
-        let answer = http(Method::POST, &url).await?;
-        let as_expected = match away {
-            [] => answer.status == 204 && answer.body.is_empty(),
-            _ => answer.status == 502 && answer.json()["brokers"] == json!(away),
+        let response = http(Method::POST, &url).await?;
+        let as_expected = match down {
+            [] => response.status == 204 && response.body.is_empty(),
+            _ => response.status == 502 && response.json()["brokers"] == json!(down),
         };
-        if as_expected { Ok(()) } else { Err(format!("{}: {}", answer.status, answer.text())) }
+        if as_expected { Ok(()) } else { Err(format!("{}: {}", response.status, response.text())) }
     })
     .await;
 }
@@ -230,7 +230,7 @@ async fn writes_are_exported_in_order_across_a_failover() {
     progress(300).await;
     tell(&cluster, "resume", &[leader]).await;
 
-    // Planned changes of leadership too: every partition moves back to its primary.
+    // Planned changes of leadership too: every partition moves back to its preferred leader.
     cluster.restart(leader);
     cluster.wait_until_caught_up(leader).await;
     cluster.rebalance_until_balanced().await;
@@ -293,9 +293,9 @@ async fn a_pause_survives_a_restart_and_loses_nothing() {
 /// The position of the entry with which a new partition's leader begins.
 const FIRST_OF_LEADER: u64 = 1;
 
-/// Waits until the partition's log has more than this position although nobody has written: the log has then
-/// been told how far the exporter is.
-async fn told_beyond(cluster: &Cluster, position: u64) {
+/// Waits until the partition's log has more than this position although nobody has written: the log then
+/// holds the exporter's position.
+async fn wait_for_position_entry(cluster: &Cluster, position: u64) {
     wait_until("the exporter's position in the partition's log", async || {
         let shown = replicas(cluster, 0).await?;
         match shown["1"]["committedPosition"].as_u64() {
@@ -311,7 +311,7 @@ async fn a_restart_does_not_export_again() {
     let (received, url) = Received::listen().await;
     let mut cluster = Cluster::start(Spec::new(1, 1).broker("exporters", hook(&url, None))).await;
     let client = cluster.client();
-    told_beyond(&cluster, FIRST_OF_LEADER).await;
+    wait_for_position_entry(&cluster, FIRST_OF_LEADER).await;
     let mut keys = Vec::new();
     for round in 0..3 {
         let key = format!("round-{round}");
@@ -323,7 +323,7 @@ async fn a_restart_does_not_export_again() {
             if came == keys { Ok(()) } else { Err(format!("{came:?}")) }
         })
         .await;
-        told_beyond(&cluster, written.position).await;
+        wait_for_position_entry(&cluster, written.position).await;
         cluster.kill(0);
         cluster.restart(0);
     }
@@ -332,11 +332,11 @@ async fn a_restart_does_not_export_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_history_is_exported_as_a_gap() {
     for restarts in [false, true] {
-        gap_is_told(restarts).await;
+        gap_is_reported(restarts).await;
     }
 }
 
-async fn gap_is_told(restarts: bool) {
+async fn gap_is_reported(restarts: bool) {
     let (received, url) = Received::listen().await;
     let folder = tempfile::tempdir().unwrap();
     let spec = Spec::new(1, 1)
@@ -345,14 +345,14 @@ async fn gap_is_told(restarts: bool) {
     let mut cluster = Cluster::start(spec).await;
     let client = cluster.client();
     // Each of the two exporters has reported where it begins.
-    told_beyond(&cluster, FIRST_OF_LEADER + 1).await;
+    wait_for_position_entry(&cluster, FIRST_OF_LEADER + 1).await;
     let first = client.put("a", "1", None).await.unwrap();
     wait_until(
         "the first write",
         async || if received.lines().is_empty() { Err(String::new()) } else { Ok(()) },
     )
     .await;
-    told_beyond(&cluster, first.position).await;
+    wait_for_position_entry(&cluster, first.position).await;
     tell(&cluster, "pause", &[]).await;
     let mut last = 0;
     for i in 0..100 {

@@ -8,18 +8,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::chance::Chance;
+use crate::checker::Checker;
 use crate::disk_image::DiskImage;
 use crate::machine::Machine;
+use crate::rng::SeededRng;
 use crate::shape::Disks;
-use crate::witness::Witness;
 
-/// How often recoveries are looked at. That reads real files.
+/// How often recoveries are polled. Polling reads real files.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Without other faults, a broker on a foreign disk must end within this time.
-const STRANGER_ENDS_WITHIN: Duration = Duration::from_secs(15);
+/// Without other faults, a broker on a foreign disk must exit within this time.
+const FOREIGN_EXITS_WITHIN: Duration = Duration::from_secs(15);
 
-/// A broker has to be down for a time.
+/// A period for which a broker must be down.
 #[derive(Debug, Clone, Copy)]
 pub struct Outage {
     pub node: usize,
@@ -57,7 +57,7 @@ struct Broker {
 }
 
 pub struct Accidents {
-    chance: Chance,
+    rng: SeededRng,
     disks: Disks,
     brokers: Vec<Broker>,
     /// The other cluster's disks, by node.
@@ -77,7 +77,7 @@ impl Accidents {
             copy: None,
         };
         Self {
-            chance: Chance::new(seed, "accidents"),
+            rng: SeededRng::new(seed, "accidents"),
             disks,
             brokers: machines.iter().map(broker).collect(),
             foreign,
@@ -88,20 +88,20 @@ impl Accidents {
         }
     }
 
-    /// Does what is due, and returns the outages that begin now. `damaged` has a flipped bit in its log.
-    pub fn act(&mut self, witness: &mut Witness, damaged: Option<usize>) -> io::Result<Vec<Outage>> {
-        let now = witness.now;
+    /// Does what is due, and returns the outages that begin now. `damaged` has a flipped bit in its WAL.
+    pub fn act(&mut self, checker: &mut Checker, damaged: Option<usize>) -> io::Result<Vec<Outage>> {
+        let now = checker.now;
         if self.disks != Disks::Kept && now >= self.poll_at {
             self.poll_at = now + POLL_INTERVAL;
             for node in 0..self.brokers.len() {
-                self.follow_up(node, witness);
+                self.follow_up(node, checker);
             }
-            self.take_copies(witness, damaged)?;
+            self.take_copies(checker, damaged)?;
             // A broker is first copied once it has joined, so all have joined if all have a copy.
             let has_formed = self.brokers.iter().all(|broker| broker.copy.is_some());
-            if now >= self.next_at && has_formed && !witness.is_any_harmed() {
-                self.next_at = now + self.chance.millis(3_000, 12_000);
-                self.plan(witness);
+            if now >= self.next_at && has_formed && !checker.is_any_harmed() {
+                self.next_at = now + self.rng.millis(3_000, 12_000);
+                self.plan(checker);
             }
         }
         Ok(self.outages.extract_if(.., |outage| outage.from <= now).collect())
@@ -117,14 +117,14 @@ impl Accidents {
 
     /// Whether a broker still waits for the operator to replace its disk.
     pub fn awaits_operator(&self) -> bool {
-        self.has_stranger() || self.brokers.iter().any(|broker| broker.planned.is_some())
+        self.has_foreign_disk() || self.brokers.iter().any(|broker| broker.planned.is_some())
     }
 
     /// A broker that has yet to recover from an accident, unless a harmful revert excuses that.
-    pub fn unrecovered(&self, witness: &Witness) -> Option<usize> {
+    pub fn unrecovered(&self, checker: &Checker) -> Option<usize> {
         let is_excused = |node| {
-            witness.replicas().any(|(_, seen)| {
-                seen.disputed && witness.groups[seen.partition.0 as usize].members.contains(&node)
+            checker.replicas().any(|(_, seen)| {
+                seen.disputed && checker.groups[seen.partition.0 as usize].members.contains(&node)
             })
         };
         (0..self.brokers.len())
@@ -138,92 +138,92 @@ impl Accidents {
     }
 
     /// Carries out the accident or the remedy that waited for the broker to be down.
-    pub fn before_start(&mut self, node: usize, witness: &mut Witness) -> io::Result<()> {
+    pub fn before_start(&mut self, node: usize, checker: &mut Checker) -> io::Result<()> {
         let planned = self.brokers[node].planned.take();
         if let Disk::Foreign { noticed_at, .. } = self.brokers[node].disk {
-            let is_noticed = witness.now >= noticed_at || self.healed_at.is_some() || self.chance.percent(50);
-            return if is_noticed { self.remove_foreign(node, witness) } else { Ok(()) };
+            let is_noticed = checker.now >= noticed_at || self.healed_at.is_some() || self.rng.percent(50);
+            return if is_noticed { self.remove_foreign(node, checker) } else { Ok(()) };
         }
         match planned {
-            Some(Accident::Empty) if self.may_empty(node, witness) => self.empty(node, witness),
+            Some(Accident::Empty) if self.may_empty(node, checker) => self.empty(node, checker),
             Some(Accident::Revert)
-                if self.may_lose(node, witness) && witness.harmed_by_revert(node).is_empty() =>
+                if self.may_lose(node, checker) && checker.harmed_by_revert(node).is_empty() =>
             {
-                self.revert(node, witness)
+                self.revert(node, checker)
             }
-            Some(Accident::HarmfulRevert) if self.are_all_intact() => self.revert(node, witness),
-            Some(Accident::Foreign) if self.may_swap(witness) => self.swap_for_foreign(node, witness),
+            Some(Accident::HarmfulRevert) if self.are_all_intact() => self.revert(node, checker),
+            Some(Accident::Foreign) if self.may_swap(checker) => self.swap_for_foreign(node, checker),
             _ => Ok(()),
         }
     }
 
-    fn plan(&mut self, witness: &Witness) {
-        let accident = match (self.disks, self.chance.between(0, 4)) {
+    fn plan(&mut self, checker: &Checker) {
+        let accident = match (self.disks, self.rng.between(0, 4)) {
             (Disks::Foreign, 0..2) => Accident::Foreign,
-            (Disks::HarmfullyReverted, 0..2) if self.are_all_intact() => return self.plan_harm(witness),
+            (Disks::HarmfullyReverted, 0..2) if self.are_all_intact() => return self.plan_harm(checker),
             (_, 0 | 2) => Accident::Revert,
             _ => Accident::Empty,
         };
         let is_possible = |node: &usize| match accident {
-            Accident::Foreign => self.may_swap(witness),
-            _ => self.may_lose(*node, witness),
+            Accident::Foreign => self.may_swap(checker),
+            _ => self.may_lose(*node, checker),
         };
         let intact = (0..self.brokers.len()).filter(|node| matches!(self.brokers[*node].disk, Disk::Intact));
         let candidates: Vec<usize> = intact.filter(is_possible).collect();
-        if let Some(&node) = candidates.get(self.chance.index(candidates.len())) {
+        if let Some(&node) = candidates.get(self.rng.index(candidates.len())) {
             self.brokers[node].planned = Some(accident);
-            let until = witness.now + self.chance.millis(30, 2_000);
-            self.outages.push(Outage { node, from: witness.now, until });
+            let until = checker.now + self.rng.millis(30, 2_000);
+            self.outages.push(Outage { node, from: checker.now, until });
         }
     }
 
     /// A revert at a random moment is rarely harmful. So a minority of one group first misses some writes. Then
     /// the others go down, and the minority returns together with the reverted replica.
-    fn plan_harm(&mut self, witness: &Witness) {
-        let mut members = witness.groups[1 + self.chance.index(witness.groups.len() - 1)].members.clone();
-        let first = self.chance.index(members.len());
+    fn plan_harm(&mut self, checker: &Checker) {
+        let mut members = checker.groups[1 + self.rng.index(checker.groups.len() - 1)].members.clone();
+        let first = self.rng.index(members.len());
         members.rotate_left(first);
         let (lagging, rest) = members[1..].split_at((members.len() - 1) / 2);
-        let switch_at = witness.now + self.chance.millis(1_500, 4_000);
-        let back_at = switch_at + self.chance.millis(30, 300);
+        let switch_at = checker.now + self.rng.millis(1_500, 4_000);
+        let back_at = switch_at + self.rng.millis(30, 300);
         self.brokers[members[0]].planned = Some(Accident::HarmfulRevert);
         self.outages.push(Outage { node: members[0], from: switch_at, until: back_at });
-        self.outages.extend(lagging.iter().map(|&node| Outage { node, from: witness.now, until: back_at }));
+        self.outages.extend(lagging.iter().map(|&node| Outage { node, from: checker.now, until: back_at }));
         for &node in rest {
-            let until = back_at + self.chance.millis(500, 8_000);
+            let until = back_at + self.rng.millis(500, 8_000);
             self.outages.push(Outage { node, from: switch_at, until });
         }
         self.next_at = self.next_at.max(back_at + POLL_INTERVAL);
     }
 
     /// Notices recoveries, and does what an operator would about foreign disks and quarantined replicas.
-    fn follow_up(&mut self, node: usize, witness: &mut Witness) {
-        let now = witness.now;
+    fn follow_up(&mut self, node: usize, checker: &mut Checker) {
+        let now = checker.now;
         let restart = Outage { node, from: now, until: now + POLL_INTERVAL };
-        if !witness.runs(node) {
+        if !checker.runs(node) {
             return;
         }
         match self.brokers[node].disk {
             Disk::Rebuilding if self.brokers[node].machine.counts() => {
-                witness.event("disks rebuilt", &format!("broker {node} is rebuilt"));
+                checker.event("disks rebuilt", &format!("broker {node} is rebuilt"));
                 self.brokers[node].disk = Disk::Intact;
             }
-            Disk::CatchingUp if witness.has_caught_up(node) => {
-                witness.note(&format!("broker {node} has caught up"));
+            Disk::CatchingUp if checker.has_caught_up(node) => {
+                checker.note(&format!("broker {node} has caught up"));
                 self.brokers[node].disk = Disk::Intact;
             }
             Disk::Foreign { noticed_at, .. } => match self.healed_at {
                 Some(healed_at) if self.is_outnumbered() => {
-                    if now > healed_at + STRANGER_ENDS_WITHIN {
-                        witness
+                    if now > healed_at + FOREIGN_EXITS_WITHIN {
+                        checker
                             .fail(format!("broker {node} runs on a foreign disk, though it is outnumbered"));
                     }
                 }
                 None if now < noticed_at => {}
                 _ => self.outages.push(restart),
             },
-            Disk::Intact if self.needs_rebuild(node, witness) => {
-                witness.event("quarantines remedied", &format!("broker {node} has a quarantined replica"));
+            Disk::Intact if self.needs_rebuild(node, checker) => {
+                checker.event("quarantines remedied", &format!("broker {node} has a quarantined replica"));
                 self.brokers[node].planned = Some(Accident::Empty);
                 self.outages.push(restart);
             }
@@ -232,23 +232,23 @@ impl Accidents {
     }
 
     /// After the last fault, brokers with a quarantined replica are emptied one by one, where that is safe.
-    fn needs_rebuild(&self, node: usize, witness: &Witness) -> bool {
-        let is_calm = self.healed_at.is_some() && !self.awaits_operator() && witness.all_run();
-        is_calm && is_quarantined(node, witness) && self.may_empty(node, witness)
+    fn needs_rebuild(&self, node: usize, checker: &Checker) -> bool {
+        let is_calm = self.healed_at.is_some() && !self.awaits_operator() && checker.all_run();
+        is_calm && is_quarantined(node, checker) && self.may_empty(node, checker)
     }
 
     /// Copies each disk once its broker has joined, and again now and then.
-    fn take_copies(&mut self, witness: &Witness, damaged: Option<usize>) -> io::Result<()> {
+    fn take_copies(&mut self, checker: &Checker, damaged: Option<usize>) -> io::Result<()> {
         for (node, broker) in self.brokers.iter_mut().enumerate() {
-            let is_due = broker.copy.is_none() || (broker.planned.is_none() && self.chance.percent(1));
+            let is_due = broker.copy.is_none() || (broker.planned.is_none() && self.rng.percent(1));
             let has_entries =
                 |seen: &evenkeel_broker::Observed| seen.flushed.is_some_and(|(_, index)| index > 0);
             if is_due
                 && matches!(broker.disk, Disk::Intact)
                 && damaged != Some(node)
-                && witness.runs(node)
-                && witness.gateway_knows_cluster
-                && witness.replicas().all(|(of, seen)| of != node || has_entries(&seen))
+                && checker.runs(node)
+                && checker.gateway_knows_cluster
+                && checker.replicas().all(|(of, seen)| of != node || has_entries(&seen))
                 && broker.machine.counts()
             {
                 broker.copy = Some(DiskImage::of(&broker.machine)?);
@@ -261,7 +261,7 @@ impl Accidents {
         self.brokers.iter().all(|broker| matches!(broker.disk, Disk::Intact))
     }
 
-    fn has_stranger(&self) -> bool {
+    fn has_foreign_disk(&self) -> bool {
         self.brokers.iter().any(|broker| matches!(broker.disk, Disk::Foreign { .. }))
     }
 
@@ -272,75 +272,75 @@ impl Accidents {
     }
 
     /// Whether each of the broker's groups survives the loss of its replica, on top of those already lost.
-    fn may_lose(&self, node: usize, witness: &Witness) -> bool {
+    fn may_lose(&self, node: usize, checker: &Checker) -> bool {
         let is_lost = |member: usize| {
             member == node
                 || matches!(self.brokers[member].disk, Disk::Rebuilding | Disk::CatchingUp)
-                || is_quarantined(member, witness)
+                || is_quarantined(member, checker)
         };
-        witness.groups.iter().filter(|group| group.members.contains(&node)).all(|group| {
+        checker.groups.iter().filter(|group| group.members.contains(&node)).all(|group| {
             let lost = group.members.iter().filter(|member| is_lost(**member)).count();
             survives(group.members.len(), lost)
         })
     }
 
     /// Of two brokers, an empty one would rightly join a foreign one.
-    fn may_empty(&self, node: usize, witness: &Witness) -> bool {
-        self.may_lose(node, witness) && (self.brokers.len() > 2 || !self.has_stranger())
+    fn may_empty(&self, node: usize, checker: &Checker) -> bool {
+        self.may_lose(node, checker) && (self.brokers.len() > 2 || !self.has_foreign_disk())
     }
 
-    fn may_swap(&self, witness: &Witness) -> bool {
+    fn may_swap(&self, checker: &Checker) -> bool {
         let are_others_safe = self.brokers.len() > 2 || self.are_all_intact();
-        witness.gateway_knows_cluster && !self.has_stranger() && are_others_safe
+        checker.gateway_knows_cluster && !self.has_foreign_disk() && are_others_safe
     }
 
-    fn empty(&mut self, node: usize, witness: &mut Witness) -> io::Result<()> {
-        witness.event("emptied disks", &format!("broker {node}'s disk is emptied"));
-        witness.lose_disk(node);
+    fn empty(&mut self, node: usize, checker: &mut Checker) -> io::Result<()> {
+        checker.event("emptied disks", &format!("broker {node}'s disk is emptied"));
+        checker.lose_disk(node);
         self.brokers[node].disk = Disk::Rebuilding;
         DiskImage::default().install(&self.brokers[node].machine)
     }
 
-    fn revert(&mut self, node: usize, witness: &mut Witness) -> io::Result<()> {
+    fn revert(&mut self, node: usize, checker: &mut Checker) -> io::Result<()> {
         let broker = &mut self.brokers[node];
         let Some(copy) = &broker.copy else { return Ok(()) };
-        let harmed = witness.harmed_by_revert(node);
+        let harmed = checker.harmed_by_revert(node);
         let kind = if harmed.is_empty() { "harmless reverts" } else { "harmful reverts" };
-        witness.event(kind, &format!("broker {node}'s disk is reverted, which harms groups {harmed:?}"));
-        harmed.into_iter().for_each(|group| witness.harm(group));
-        witness.lose_disk(node);
+        checker.event(kind, &format!("broker {node}'s disk is reverted, which harms groups {harmed:?}"));
+        harmed.into_iter().for_each(|group| checker.harm(group));
+        checker.lose_disk(node);
         broker.disk = Disk::CatchingUp;
         copy.install(&broker.machine)
     }
 
-    fn swap_for_foreign(&mut self, node: usize, witness: &mut Witness) -> io::Result<()> {
-        witness.event("foreign disks", &format!("broker {node} gets the disk of another cluster"));
-        witness.set_stranger(node, true);
+    fn swap_for_foreign(&mut self, node: usize, checker: &mut Checker) -> io::Result<()> {
+        checker.event("foreign disks", &format!("broker {node} gets the disk of another cluster"));
+        checker.set_foreign_disk(node, true);
         let broker = &mut self.brokers[node];
-        let noticed_at = witness.now + self.chance.millis(2_000, 10_000);
+        let noticed_at = checker.now + self.rng.millis(2_000, 10_000);
         broker.disk = Disk::Foreign { own: DiskImage::of(&broker.machine)?, noticed_at };
         self.foreign[node].install(&broker.machine)
     }
 
     /// The operator empties the foreign disk, or puts the broker's own disk back.
-    fn remove_foreign(&mut self, node: usize, witness: &mut Witness) -> io::Result<()> {
+    fn remove_foreign(&mut self, node: usize, checker: &mut Checker) -> io::Result<()> {
         let Disk::Foreign { own, .. } = std::mem::replace(&mut self.brokers[node].disk, Disk::Intact) else {
             return Ok(());
         };
-        witness.set_stranger(node, false);
-        if self.may_empty(node, witness) && self.chance.percent(50) {
-            return self.empty(node, witness);
+        checker.set_foreign_disk(node, false);
+        if self.may_empty(node, checker) && self.rng.percent(50) {
+            return self.empty(node, checker);
         }
-        witness.note(&format!("broker {node} gets its own disk back"));
+        checker.note(&format!("broker {node} gets its own disk back"));
         own.install(&self.brokers[node].machine)
     }
 }
 
-fn is_quarantined(node: usize, witness: &Witness) -> bool {
-    witness.is_any_harmed() && witness.replicas().any(|(of, seen)| of == node && seen.quarantined)
+fn is_quarantined(node: usize, checker: &Checker) -> bool {
+    checker.is_any_harmed() && checker.replicas().any(|(of, seen)| of == node && seen.quarantined)
 }
 
-/// Whether a group loses nothing with so many of its replicas. Each of two replicas holds all that is committed.
+/// Whether a group survives the loss of this many replicas. Each of two replicas holds all that is committed.
 fn survives(replicas: usize, lost: usize) -> bool {
     2 * lost < replicas || (replicas, lost) == (2, 1)
 }

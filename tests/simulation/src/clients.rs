@@ -11,20 +11,20 @@ use evenkeel_protocol::v1::{
     DeleteRequest, GetRequest, PartitionPosition, Precondition, PutRequest, Record, RequestId, Revision,
     WatchRequest, precondition, watch_event::Kind,
 };
-use evenkeel_test_support::history::{Answer, Change, Condition, Delivery, Request, Stored};
+use evenkeel_test_support::history::{Change, Condition, Delivery, Reply, Request, Stored};
 use futures::StreamExt;
 use tonic::Status;
 use tonic_types::StatusExt;
 
-use crate::chance::Chance;
+use crate::checker::Shared;
 use crate::ledger::WRITTEN_ONCE;
-use crate::witness::Shared;
+use crate::rng::SeededRng;
 
 /// How often a write whose outcome is unknown is sent again, with the same request id.
 const RETRIES_MAX: usize = 4;
 
-/// All clients are idle at the beginning of each such period, so that partitions rest for longer than a lease
-/// and are then woken by everybody.
+/// All clients are idle at the beginning of each such period, so that partitions quiesce for longer than a
+/// lease and are then unquiesced by all clients at once.
 const DAY: Duration = Duration::from_secs(3);
 const SLEEP: Duration = Duration::from_millis(700);
 
@@ -51,7 +51,7 @@ fn unique(id: RequestId) -> String {
 
 /// The outcome of a request.
 enum Outcome {
-    Answer(Answer),
+    Reply(Reply),
     /// It may have had an effect, or may still have one.
     Unknown,
     /// It had no effect.
@@ -61,40 +61,40 @@ enum Outcome {
 pub struct Client {
     pub gateway: Arc<InProcess>,
     pub shared: Shared,
-    pub chance: Chance,
+    pub rng: SeededRng,
     pub number: u64,
     pub partitions: u32,
     pub value_prefix: &'static str,
-    /// The last revision of each key that a judged answer has reported.
+    /// The last revision of each key that a checked response has reported.
     pub revisions: BTreeMap<String, Revision>,
 }
 
 impl Client {
-    /// Sends one request after another until there is to be quiet.
+    /// Sends one request after another until the run asks clients to stop.
     pub async fn run(mut self) {
-        let mut id = RequestId { client_id: self.chance.number(), sequence: 0 };
+        let mut id = RequestId { client_id: self.rng.number(), sequence: 0 };
         let mut version = 1;
         while !self.shared.lock().quiet {
-            tokio::time::sleep(self.chance.millis(2, 120)).await;
+            tokio::time::sleep(self.rng.millis(2, 120)).await;
             let time_of_day = turmoil::elapsed().as_millis() % DAY.as_millis();
             if time_of_day < SLEEP.as_millis() {
                 tokio::time::sleep(SLEEP).await;
             }
             id.sequence += 1;
-            let (key, request) = if self.chance.percent(5) {
+            let (key, request) = if self.rng.percent(5) {
                 let put = Request::Put { value: self.value(id), condition: None };
                 (format!("{WRITTEN_ONCE}{}", unique(id)), put)
             } else {
-                let key = key(self.chance.index(KEYS));
+                let key = key(self.rng.index(KEYS));
                 let request = self.request(&key, id, version);
                 (key, request)
             };
             let outcome = self.carry_out(&key, &request, id).await;
             match outcome {
-                Outcome::Answer(Answer::Put { version: put, .. }) => version = put,
-                Outcome::Answer(Answer::Read(Some(stored))) => version = stored.version,
+                Outcome::Reply(Reply::Put { version: put, .. }) => version = put,
+                Outcome::Reply(Reply::Read(Some(stored))) => version = stored.version,
                 // The request may still be applied, and the contract then requires another client id.
-                Outcome::Unknown => id = RequestId { client_id: self.chance.number(), sequence: 0 },
+                Outcome::Unknown => id = RequestId { client_id: self.rng.number(), sequence: 0 },
                 _ => {}
             }
         }
@@ -107,10 +107,10 @@ impl Client {
     fn request(&mut self, key: &str, id: RequestId, version: u64) -> Request {
         let value = self.value(id);
         let unchanged = match self.revisions.get(key) {
-            Some(revision) if self.chance.percent(50) => Condition::PositionEquals(revision.position),
+            Some(revision) if self.rng.percent(50) => Condition::PositionEquals(revision.position),
             _ => Condition::VersionEquals(version),
         };
-        match self.chance.between(0, 100) {
+        match self.rng.between(0, 100) {
             0..35 => Request::Get,
             35..70 => Request::Put { value, condition: None },
             70..75 => Request::Put { value, condition: Some(Condition::MustNotExist) },
@@ -131,13 +131,13 @@ impl Client {
         for _ in 0..=RETRIES_MAX {
             let outcome = self.ask(key, request, id).await;
             match outcome {
-                Outcome::Answer(answer) => {
-                    self.shared.lock().answer(partition, operation, &who, answer.clone());
-                    self.ask_again(key, request, id, &answer).await;
-                    return Outcome::Answer(answer);
+                Outcome::Reply(reply) => {
+                    self.shared.lock().reply(partition, operation, &who, reply.clone());
+                    self.ask_again(key, request, id, &reply).await;
+                    return Outcome::Reply(reply);
                 }
                 Outcome::NotDone if !in_doubt => {
-                    self.shared.lock().answer(partition, operation, &who, Answer::NotDone);
+                    self.shared.lock().reply(partition, operation, &who, Reply::NotDone);
                     return Outcome::NotDone;
                 }
                 Outcome::NotDone | Outcome::Unknown => in_doubt = true,
@@ -147,18 +147,17 @@ impl Client {
         Outcome::Unknown
     }
 
-    /// Sometimes repeats a request that was answered: it must get the same answer again, and have no second
+    /// Sometimes repeats a request that was answered: it must get the same response again, and have no second
     /// effect.
-    async fn ask_again(&mut self, key: &str, request: &Request, id: RequestId, answer: &Answer) {
-        if *request == Request::Get || !self.chance.percent(5) {
+    async fn ask_again(&mut self, key: &str, request: &Request, id: RequestId, reply: &Reply) {
+        if *request == Request::Get || !self.rng.percent(5) {
             return;
         }
-        if let Outcome::Answer(again) = self.ask(key, request, id).await {
+        if let Outcome::Reply(again) = self.ask(key, request, id).await {
             let mut shared = self.shared.lock();
             shared.count("answered requests repeated");
-            if again != *answer {
-                let what =
-                    format!("client {}: {key}: first answered {answer:?}, then {again:?}", self.number);
+            if again != *reply {
+                let what = format!("client {}: {key}: first answered {reply:?}, then {again:?}", self.number);
                 shared.fail_unless_harmed(self.partition(key), &what);
             }
         }
@@ -168,39 +167,39 @@ impl Client {
         let records = self.gateway.records();
         let key = bytes::Bytes::copy_from_slice(name.as_bytes());
         let request_id = Some(id);
-        let answered = match request.clone() {
+        let record_reply = match request.clone() {
             Request::Get => {
                 let asked = records.get(tonic::Request::new(GetRequest { key, consistency: 0 })).await;
-                asked.map(|answer| {
-                    let record = answer.into_inner().record;
+                asked.map(|reply| {
+                    let record = reply.into_inner().record;
                     let is_judged = self.shared.lock().judge_reads;
                     let revision = record.as_ref().and_then(|record| record.revision).filter(|_| is_judged);
-                    (Answer::Read(record.as_ref().map(stored)), revision)
+                    (Reply::Read(record.as_ref().map(stored)), revision)
                 })
             }
             Request::Put { value, condition } => {
                 let precondition = condition.map(|condition| self.precondition(name, condition));
                 let put = PutRequest { key, value: value.into(), precondition, request_id };
                 let asked = records.put(tonic::Request::new(put)).await.map(tonic::Response::into_inner);
-                asked.map(|put| (Answer::Put { version: put.version, position: put.position }, put.revision))
+                asked.map(|put| (Reply::Put { version: put.version, position: put.position }, put.revision))
             }
             Request::Delete { condition } => {
                 let precondition = condition.map(|condition| self.precondition(name, condition));
                 let delete = DeleteRequest { key, precondition, request_id };
                 let asked =
                     records.delete(tonic::Request::new(delete)).await.map(tonic::Response::into_inner);
-                asked.map(|gone| (Answer::Deleted { existed: gone.existed, position: gone.position }, None))
+                asked.map(|gone| (Reply::Deleted { existed: gone.existed, position: gone.position }, None))
             }
         };
-        let (answer, revision) = match answered {
-            Ok(answered) => answered,
+        let (reply, revision) = match record_reply {
+            Ok(record_reply) => record_reply,
             Err(status) => return self.refused(name, request, &status),
         };
         if let Some(revision) = revision {
             self.shared.lock().gateway_knows_cluster = true;
             self.revisions.insert(name.to_owned(), revision);
         }
-        Outcome::Answer(answer)
+        Outcome::Reply(reply)
     }
 
     fn precondition(&self, key: &str, condition: Condition) -> Precondition {
@@ -221,7 +220,7 @@ impl Client {
             "PRECONDITION_FAILED" => {
                 let version = info.as_ref().and_then(|info| info.metadata.get("current_version"));
                 let current_version = version.and_then(|version| version.parse().ok());
-                Outcome::Answer(Answer::ConditionFailed { current_version })
+                Outcome::Reply(Reply::ConditionFailed { current_version })
             }
             "OUTCOME_UNKNOWN" => Outcome::Unknown,
             "NO_LEADER"
@@ -241,23 +240,24 @@ impl Client {
     }
 }
 
-/// Writes each key of a partition until the write is acknowledged, and then reads it until the read is answered. Both must
-/// work again, and whatever was acknowledged must still be there, which the new version shows too.
+/// Writes each key of a partition until the write is acknowledged, and then reads it until the read is
+/// answered. Both must work again, and whatever was acknowledged must still be there, which the new version
+/// shows too.
 pub async fn write_and_read_back(mut client: Client, partition: u32) {
     for key in keys_of(partition, client.partitions) {
         for reads in [false, true] {
             loop {
                 // A request of unknown outcome may still be applied, and the contract then requires another
                 // client id.
-                let id = RequestId { client_id: client.chance.number(), sequence: 1 };
+                let id = RequestId { client_id: client.rng.number(), sequence: 1 };
                 let request = match reads {
                     true => Request::Get,
                     false => Request::Put { value: client.value(id), condition: None },
                 };
-                if let Outcome::Answer(_) = client.carry_out(&key, &request, id).await {
+                if let Outcome::Reply(_) = client.carry_out(&key, &request, id).await {
                     break;
                 }
-                tokio::time::sleep(client.chance.millis(10, 50)).await;
+                tokio::time::sleep(client.rng.millis(10, 50)).await;
             }
         }
         client.shared.lock().ledger(partition).unread -= 1;
@@ -282,9 +282,9 @@ pub async fn watch(gateway: Arc<InProcess>, shared: Shared, partition: u32) {
                         Some(Ok(message)) => {
                             let changes = message.events.iter().filter_map(change).collect();
                             let delivery = Delivery { changes, position: message.position };
-                            let mut witness = shared.lock();
-                            witness.count("deliveries");
-                            witness.ledger(partition).delivered(delivery);
+                            let mut checker = shared.lock();
+                            checker.count("deliveries");
+                            checker.ledger(partition).delivered(delivery);
                         }
                         Some(Err(status)) => break Some(status),
                         None => break None,

@@ -6,13 +6,13 @@ use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::broker_get_response::Result as Got;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::internal::v1::{BrokerGetRequest, StepDownRequest};
-use evenkeel_test_support::history::{Answer, Request};
+use evenkeel_test_support::history::{Reply, Request};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::chance::Chance;
+use crate::checker::Shared;
 use crate::clients::{keys_of, stored};
-use crate::witness::Shared;
+use crate::rng::SeededRng;
 use crate::{machine, network};
 
 /// The number of the client that reads from deposed leaders.
@@ -33,39 +33,38 @@ fn leaders(shared: &Shared, partition: u32) -> Vec<usize> {
 }
 
 /// Asks the leader of a partition to hand it to a random broker, which sometimes has no replica of it.
-pub async fn transfer(shared: &Shared, chance: &mut Chance, brokers: usize, partitions: u32) {
-    let partition = 1 + chance.index(partitions as usize) as u32;
+pub async fn transfer(shared: &Shared, rng: &mut SeededRng, brokers: usize, partitions: u32) {
+    let partition = 1 + rng.index(partitions as usize) as u32;
     let members = shared.lock().groups[partition as usize].members.clone();
-    let target =
-        if chance.percent(10) { chance.index(brokers) } else { members[chance.index(members.len())] };
+    let target = if rng.percent(10) { rng.index(brokers) } else { members[rng.index(members.len())] };
     let leaders = leaders(shared, partition);
-    let Some(&leader) = leaders.get(chance.index(leaders.len())).filter(|leader| **leader != target) else {
+    let Some(&leader) = leaders.get(rng.index(leaders.len())).filter(|leader| **leader != target) else {
         return;
     };
     let Some(mut client) = broker(leader) else { return };
     let ask =
         StepDownRequest { partition_id: partition, candidates: vec![target as u64], ..Default::default() };
-    let Ok(Ok(answer)) = timeout(Duration::from_secs(9), client.step_down(ask)).await else { return };
-    let (answer, mut witness) = (answer.into_inner(), shared.lock());
-    let result = answer.result();
-    witness.note(&format!(
+    let Ok(Ok(reply)) = timeout(Duration::from_secs(9), client.step_down(ask)).await else { return };
+    let (reply, mut checker) = (reply.into_inner(), shared.lock());
+    let result = reply.result();
+    checker.note(&format!(
         "operator: partition {partition} from {leader} to {target}: {result:?} {}",
-        answer.detail
+        reply.detail
     ));
     if result == StepDown::Transferred {
-        witness.claimed(partition, answer.term, answer.to.unwrap_or(target as u64));
+        checker.claimed(partition, reply.term, reply.to.unwrap_or(target as u64));
     }
 }
 
 /// Reads from leaders that have a successor, as a second gateway would that has not heard of the successor.
 /// The one real gateway hardly ever does.
-pub async fn read_from_deposed_leaders(shared: Shared, mut chance: Chance, partitions: u32) {
+pub async fn read_from_deposed_leaders(shared: Shared, mut rng: SeededRng, partitions: u32) {
     while !shared.lock().quiet {
-        tokio::time::sleep(chance.millis(50, 250)).await;
+        tokio::time::sleep(rng.millis(50, 250)).await;
         for partition in 1..=partitions {
             let [deposed, _, ..] = leaders(&shared, partition)[..] else { continue };
             let keys: Vec<String> = keys_of(partition, partitions).collect();
-            if let Some(key) = keys.get(chance.index(keys.len())) {
+            if let Some(key) = keys.get(rng.index(keys.len())) {
                 tokio::spawn(read(shared.clone(), deposed, partition, key.clone()));
             }
         }
@@ -77,11 +76,11 @@ async fn read(shared: Shared, node: usize, partition: u32, key: String) {
     let operation = shared.lock().ledger(partition).call(READER, &key, Request::Get);
     shared.lock().count("reads from deposed leaders");
     let get = BrokerGetRequest { partition_id: partition, key: key.clone().into(), stale: false };
-    let Ok(Ok(answer)) = timeout(Duration::from_secs(2), client.get(get)).await else { return };
-    let mut witness = shared.lock();
+    let Ok(Ok(reply)) = timeout(Duration::from_secs(2), client.get(get)).await else { return };
+    let mut checker = shared.lock();
     // This call names no cluster, so a broker that has got a foreign disk since then cannot refuse it.
-    if let Some(Got::Found(found)) = answer.into_inner().result.filter(|_| !witness.is_stranger(node)) {
-        let answer = Answer::Read(found.record.as_ref().map(stored));
-        witness.answer(partition, operation, &format!("broker {node} {key}"), answer);
+    if let Some(Got::Found(found)) = reply.into_inner().result.filter(|_| !checker.is_on_foreign_disk(node)) {
+        let reply = Reply::Read(found.record.as_ref().map(stored));
+        checker.reply(partition, operation, &format!("broker {node} {key}"), reply);
     }
 }

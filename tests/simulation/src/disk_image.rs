@@ -13,7 +13,8 @@ use crate::machine::Machine;
 pub struct DiskImage {
     log: Vec<(PathBuf, Vec<u8>)>,
     state: SimulatedState,
-    /// The files of the data folder. Its subfolders are empty, since the log and the state are simulated.
+    /// The files of the data directory. Its subdirectories are empty, since the WAL and the state are
+    /// simulated.
     folder: Vec<(OsString, Vec<u8>)>,
 }
 

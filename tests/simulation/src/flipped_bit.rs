@@ -1,4 +1,4 @@
-//! One bit of a broker's log that its disk has flipped, in the middle of what was synced.
+//! A flipped bit in the synced part of a broker's WAL.
 //!
 //! A damaged last write cannot be told from a torn one, so the bit is before the last write, and also before
 //! the one preceding it. With those two after it, the broker must refuse to start, and name the file. Then
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use evenkeel_raft_storage::faulty_disk::FaultyDisk;
 use evenkeel_raft_storage::last_write;
 
-use crate::chance::Chance;
+use crate::rng::SeededRng;
 
 pub struct FlippedBit {
     pub node: usize,
@@ -21,32 +21,31 @@ pub struct FlippedBit {
 }
 
 impl FlippedBit {
-    /// Flips a bit anywhere in the log except in a segment's last two writes. `None` if there is nothing
+    /// Flips a bit anywhere in the WAL except in a segment's last two writes. `None` if there is nothing
     /// else.
-    pub fn flip(node: usize, disk: &FaultyDisk, chance: &mut Chance) -> Option<Self> {
+    pub fn flip(node: usize, disk: &FaultyDisk, rng: &mut SeededRng) -> Option<Self> {
         let files: Vec<PathBuf> = disk.files().into_iter().filter(|file| is_segment(file)).collect();
-        let index = chance.index(files.len());
+        let index = rng.index(files.len());
         let file = files.get(index)?.clone();
         let mut content = disk.content(&file)?;
-        // Room that a segment was given but that is not written to yet holds nothing that could be damaged. A
-        // running broker may not have synced its last write: if a crash lost it, the write before it would be
-        // the last.
+        // A segment's preallocated space holds nothing that could be damaged. A running broker may not have
+        // synced its last write: if a crash lost it, the write before it would be the last.
         let end = last_write(&content[..last_write(&content)?])?;
-        let (offset, mask) = (chance.index(end), 1 << chance.index(8));
+        let (offset, mask) = (rng.index(end), 1 << rng.index(8));
         content[offset] ^= mask;
         let byte = content[offset];
         disk.set_content(&file, content);
         Some(Self { node, file, offset, mask, byte })
     }
 
-    /// Whether the flipped bit is still in the log: segments are deleted once nothing in them is needed.
-    pub fn is_there(&self, disk: &FaultyDisk) -> bool {
+    /// Whether the flipped bit is still in the WAL: segments are deleted once nothing in them is needed.
+    pub fn is_present(&self, disk: &FaultyDisk) -> bool {
         disk.content(&self.file).is_some_and(|content| content.get(self.offset) == Some(&self.byte))
     }
 
     /// Puts the bit back.
     pub fn undo(&self, disk: &FaultyDisk) {
-        if let Some(mut content) = disk.content(&self.file).filter(|_| self.is_there(disk)) {
+        if let Some(mut content) = disk.content(&self.file).filter(|_| self.is_present(disk)) {
             content[self.offset] ^= self.mask;
             disk.set_content(&self.file, content);
         }

@@ -9,23 +9,23 @@ use evenkeel_protocol::{Epoch, NodeId};
 /// later entry has all committed ones before it.
 type EntryId = Option<(Epoch, u64)>;
 
-/// What a replica has promised its peers.
+/// What a replica has made durable, and its peers rely on.
 #[derive(Clone, Copy, Debug, Default)]
-struct Promises {
+struct DurableState {
     /// Its last durable entry.
     flushed: EntryId,
     /// Its vote is at most this.
     vote: Option<Epoch>,
 }
 
-impl Promises {
+impl DurableState {
     fn of(seen: &Observed) -> Self {
         // Without a leader it may have voted for anybody in its term.
         let vote = seen.follows.unwrap_or(Epoch { term: seen.term, node: NodeId(u64::MAX) });
         Self { flushed: seen.flushed, vote: Some(vote) }
     }
 
-    /// Whether a log that is durable up to `entry` keeps these promises. A leader's entries are never durable
+    /// Whether a log that is durable up to `entry` covers this state. A leader's entries are never durable
     /// without the vote for it.
     fn are_kept_by(&self, entry: EntryId) -> bool {
         entry >= self.flushed && entry.map(|(epoch, _)| epoch) >= self.vote
@@ -35,18 +35,18 @@ impl Promises {
 #[derive(Default)]
 struct Member {
     /// As last seen. Kept while the broker is down.
-    promises: Promises,
-    /// What it had promised when its disk was last emptied or reverted.
-    forgotten: Promises,
+    durable: DurableState,
+    /// Its durable state when its disk was last emptied or reverted.
+    forgotten: DurableState,
     /// The latest entry that any of its lost disks had flushed. Leaders rightly counted it then.
     flushed_on_lost_disks: EntryId,
-    /// Its applied and committed index in this life of the broker.
+    /// Its applied and committed index in this incarnation of the broker.
     reached: (u64, u64),
 }
 
 pub struct GroupSafety {
     members: BTreeMap<usize, Member>,
-    /// For each epoch, the life of its broker in which it was led.
+    /// For each epoch, the incarnation of its broker in which it was led.
     epochs: BTreeMap<Epoch, u64>,
     /// Who first applied each index, and which leader had proposed the entry.
     applied: BTreeMap<u64, (usize, Epoch)>,
@@ -61,13 +61,13 @@ impl GroupSafety {
     }
 
     /// Records what a replica has on its disk.
-    pub fn record_promises(&mut self, node: usize, seen: &Observed) {
+    pub fn record_durable(&mut self, node: usize, seen: &Observed) {
         if let Some(member) = self.members.get_mut(&node) {
-            member.promises = Promises::of(seen);
+            member.durable = DurableState::of(seen);
         }
     }
 
-    /// Records a look at a replica, and checks it against all earlier ones.
+    /// Records an observation of a replica, and checks it against all earlier ones.
     pub fn observe(&mut self, node: usize, seen: &Observed) -> Result<(), String> {
         let &Observed { purged, snapshot, applied, committed, appended, .. } = seen;
         if ![purged, snapshot, applied, committed, appended].is_sorted() {
@@ -77,7 +77,7 @@ impl GroupSafety {
             ));
         }
         let member = self.members.get_mut(&node).ok_or("the broker should have no such replica")?;
-        member.promises = Promises::of(seen);
+        member.durable = DurableState::of(seen);
         let (applied_before, committed_before) = std::mem::replace(&mut member.reached, (applied, committed));
         if applied_before > applied || committed_before > committed {
             return Err(format!(
@@ -97,9 +97,9 @@ impl GroupSafety {
     }
 
     /// Records a leadership, and returns whether it is new.
-    pub fn leads(&mut self, epoch: Epoch, life: u64) -> Result<bool, String> {
-        match self.epochs.insert(epoch, life) {
-            Some(known) if known != life => {
+    pub fn leads(&mut self, epoch: Epoch, incarnation: u64) -> Result<bool, String> {
+        match self.epochs.insert(epoch, incarnation) {
+            Some(known) if known != incarnation => {
                 Err(format!("it leads in term {} after a restart, and led in it before", epoch.term))
             }
             known => Ok(known.is_none()),
@@ -113,7 +113,7 @@ impl GroupSafety {
 
     /// Checks that whatever was ever committed is durable on a majority, or was before a disk was lost.
     pub fn check_commit_is_durable(&self) -> Result<(), String> {
-        let flushed = || self.members.values().map(|m| m.promises.flushed.max(m.flushed_on_lost_disks));
+        let flushed = || self.members.values().map(|m| m.durable.flushed.max(m.flushed_on_lost_disks));
         if 2 * flushed().filter(|flushed| *flushed >= self.committed).count() > self.members.len() {
             return Ok(());
         }
@@ -121,34 +121,33 @@ impl GroupSafety {
         Err(format!("committed {committed:?} ≤ flushed by a majority does not hold: {flushed:?}"))
     }
 
-    /// The broker has died. Its next life may have applied less.
+    /// The broker has died. Its next incarnation may have applied less.
     pub fn reset(&mut self, node: usize) {
         if let Some(member) = self.members.get_mut(&node) {
             member.reached = (0, 0);
         }
     }
 
-    /// Whether the replica may forget its promises unnoticed, because a majority keeps them without it. Of two
-    /// replicas the other one is enough, since nothing is decided without it.
+    /// Whether the replica may safely lose its durable state, because a majority holds that state without it.
+    /// Of two replicas the other one is enough, since nothing is decided without it.
     pub fn is_safe_to_revert(&self, node: usize) -> bool {
         let Some(reverted) = self.members.get(&node) else { return true };
         let others = self.members.iter().filter(|(other, _)| **other != node);
-        let keeping =
-            others.filter(|(_, other)| reverted.promises.are_kept_by(other.promises.flushed)).count();
+        let keeping = others.filter(|(_, other)| reverted.durable.are_kept_by(other.durable.flushed)).count();
         2 * keeping > self.members.len() || (self.members.len(), keeping) == (2, 1)
     }
 
     /// The broker's disk was emptied or reverted.
     pub fn lose_disk(&mut self, node: usize) {
         if let Some(member) = self.members.get_mut(&node) {
-            member.forgotten = std::mem::take(&mut member.promises);
+            member.forgotten = std::mem::take(&mut member.durable);
             member.flushed_on_lost_disks = member.flushed_on_lost_disks.max(member.forgotten.flushed);
         }
     }
 
-    /// Whether the replica keeps again what it had promised before it lost its disk.
+    /// Whether the replica has regained the durable state that it lost with its disk.
     pub fn has_caught_up(&self, node: usize) -> bool {
-        self.members.get(&node).is_none_or(|member| member.forgotten.are_kept_by(member.promises.flushed))
+        self.members.get(&node).is_none_or(|member| member.forgotten.are_kept_by(member.durable.flushed))
     }
 }
 
@@ -174,7 +173,8 @@ mod tests {
         for (vote, others, is_safe) in table {
             let mut group = GroupSafety::new(&(0..=others.len()).collect::<Vec<_>>());
             for (member, &(term, index)) in group.members.values_mut().zip([(2, 10)].iter().chain(others)) {
-                member.promises = Promises { flushed: Some((epoch(term), index)), vote: Some(epoch(vote)) };
+                member.durable =
+                    DurableState { flushed: Some((epoch(term), index)), vote: Some(epoch(vote)) };
             }
             assert_eq!(group.is_safe_to_revert(0), is_safe, "vote {vote}, others {others:?}");
         }

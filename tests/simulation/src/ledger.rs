@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use evenkeel_protocol::v1::Record;
-use evenkeel_test_support::history::{Answer, Change, Delivery, History, OperationId, Request, WatchLog};
+use evenkeel_test_support::history::{Change, Delivery, History, OperationId, Reply, Request, WatchLog};
 
 /// Keys with this prefix are written once and never deleted, so no later write hides their loss.
 pub const WRITTEN_ONCE: &str = "once-";
@@ -40,14 +40,14 @@ impl Ledger {
         self.history.call(self.sequence, client, key, request)
     }
 
-    pub fn answer(&mut self, id: OperationId, answer: Answer) {
+    pub fn reply(&mut self, id: OperationId, reply: Reply) {
         self.sequence += 1;
         let operation = &self.history.operations()[id.index()];
-        let changed = match (&operation.request, &answer) {
-            (Request::Put { value, .. }, Answer::Put { position, .. }) => {
+        let changed = match (&operation.request, &reply) {
+            (Request::Put { value, .. }, Reply::Put { position, .. }) => {
                 Some((*position, Some(value.clone())))
             }
-            (Request::Delete { .. }, Answer::Deleted { existed: true, position }) => Some((*position, None)),
+            (Request::Delete { .. }, Reply::Deleted { existed: true, position }) => Some((*position, None)),
             _ => None,
         };
         if let Some((position, value)) = changed {
@@ -57,7 +57,7 @@ impl Ledger {
             }
             self.watches.acknowledged(self.partition, Change { position, key, value });
         }
-        self.history.answer(self.sequence, id, answer);
+        self.history.reply(self.sequence, id, reply);
     }
 
     /// A new watch replaces the current one.

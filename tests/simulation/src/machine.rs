@@ -16,31 +16,30 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::{Notify, watch};
 
+use crate::checker::{Ended, Shared};
 use crate::network;
 use crate::shape::Shape;
-use crate::witness::{Ended, Shared};
 
 pub const PORT: u16 = 26501;
 const CLUSTER: &str = "simulated";
-/// What brokers report about their disks: the room on the disk that the tests run on is not a function of the
-/// seed.
+/// The disk space that brokers report. The real disk's free space is not a function of the seed.
 const SPACE: DiskSpace = DiskSpace { free_bytes: 1 << 40, size_bytes: 1 << 41 };
 /// How often a machine's clock is moved ahead.
 const CLOCK_STEP: Duration = Duration::from_millis(50);
-/// By then a log that found no room has tried again: what it gives up of a file may be enough.
-const TRIES_AGAIN: Duration = Duration::from_millis(75);
+/// By then a WAL that ran out of space has retried: releasing its preallocation may be enough.
+const WAL_RETRY_DELAY: Duration = Duration::from_millis(75);
 
 /// What outlives a broker's process.
 pub struct Machine {
     pub node: usize,
     pub disk: FaultyDisk,
     pub state: Mutex<SimulatedState>,
-    /// The identity and the lock of the data folder, on the real disk. Made before chance is simulated,
-    /// because how many names are tried depends on the folders that exist.
+    /// The identity and the lock of the data directory, on the real disk. Created before randomness is
+    /// simulated, because how many names are tried depends on the directories that exist.
     folder: TempDir,
-    /// The data folder as the running broker has opened it.
+    /// The data directory as the running broker has opened it.
     data: Mutex<Weak<DataDirectory>>,
-    /// Asks the broker to stop in an orderly way.
+    /// Asks the broker to stop gracefully.
     pub stop: Notify,
     /// By how many millionths the clock runs too fast.
     pub drift_ppm: AtomicU64,
@@ -95,7 +94,7 @@ impl Machine {
         options.network.insecure = true;
         options.network.port = PORT;
         options.data.directory = self.folder.path().display().to_string();
-        // The simulated log runs into a full disk by itself.
+        // The simulated WAL runs into a full disk by itself.
         options.data.free_bytes_min = 0;
         options.raft.snapshot_after_entries = self.shape.snapshot_after_entries;
         options.raft.log_entries_kept = self.shape.log_entries_kept;
@@ -103,13 +102,13 @@ impl Machine {
         options
     }
 
-    /// One life of the broker's process. The witness is told how it ended.
+    /// One incarnation of the broker's process. Reports to the checker how it ended.
     pub async fn run(self: Arc<Self>, shared: Shared) {
-        tokio::spawn(self.clone().misset_clock());
+        tokio::spawn(self.clone().skew_clock());
         let ended = match Box::pin(self.clone().serve(&shared)).await {
             Ok(()) => Ended::AskedTo,
             Err(error) => {
-                // The folder's name is not a function of the seed, and the trace has to be.
+                // The directory's name is not a function of the seed, and the trace has to be.
                 let why = format!("{error:#}").replace(&self.folder().display().to_string(), "DATA");
                 match error.downcast_ref() {
                     Some(BrokerError::OtherCluster { .. }) => Ended::OtherCluster,
@@ -137,11 +136,11 @@ impl Machine {
         // Small, so that segments end, are rewritten and deleted, and entries are read back from the disk.
         log_options.segment_bytes_max = 64 << 10;
         log_options.cache_bytes_max = 16 << 10;
-        // Little, because otherwise a full disk would have no effect: the log would continue in the room that
-        // it was given before.
+        // Little, because otherwise a full disk would have no effect: the WAL would continue in its
+        // preallocated space.
         log_options.preallocate_bytes = 512;
         let log = SharedLog::open(Arc::new(self.disk.clone()), log_options)?;
-        tokio::spawn(count_waits_for_room(log.full(), shared.clone()));
+        tokio::spawn(count_waits_for_space(log.full(), shared.clone()));
         let store = StateStore::open_simulated(&self.state.lock(), StoreOptions::default())?;
         let surroundings = Surroundings {
             log,
@@ -156,7 +155,7 @@ impl Machine {
     }
 
     /// Moves this machine's clock ahead of the others.
-    async fn misset_clock(self: Arc<Self>) {
+    async fn skew_clock(self: Arc<Self>) {
         let mut ahead = Duration::ZERO;
         loop {
             tokio::time::sleep(CLOCK_STEP).await;
@@ -172,10 +171,10 @@ impl Machine {
     }
 }
 
-/// Runs until the log is closed.
-async fn count_waits_for_room(mut full: watch::Receiver<bool>, shared: Shared) {
+/// Runs until the WAL is closed.
+async fn count_waits_for_space(mut full: watch::Receiver<bool>, shared: Shared) {
     while full.wait_for(|full| *full).await.is_ok() {
-        tokio::time::sleep(TRIES_AGAIN).await;
+        tokio::time::sleep(WAL_RETRY_DELAY).await;
         if *full.borrow() {
             shared.lock().count("logs that waited for room");
             drop(full.wait_for(|full| !*full).await);

@@ -3,12 +3,13 @@
 //! docs/testing.md.
 
 mod accidents;
-mod campaign;
-mod chance;
+mod checker;
 mod clients;
 mod direct_calls;
 mod disk_image;
+mod final_checks;
 mod flipped_bit;
+mod foreign_disk;
 mod group_safety;
 mod ledger;
 mod machine;
@@ -16,20 +17,19 @@ mod nemesis;
 mod network;
 mod operator;
 mod process;
+mod rng;
 mod run;
+mod seed_runner;
 mod shape;
-mod stranger;
 mod trace;
-mod verdict;
-mod witness;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use crate::campaign::Campaign;
 use crate::run::Plan;
+use crate::seed_runner::SeedRunner;
 
 const USAGE: &str = "\
 usage: evenkeel-simulation seed N [--seconds S] [--bug NAME] [--trace]
@@ -47,19 +47,19 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether everything was as it should be.
+/// Returns whether it passed.
 fn command() -> anyhow::Result<bool> {
     let mut words = std::env::args().skip(1);
     let verb = words.next().context("what is to be simulated?")?;
     let mut operand = None;
-    let mut campaign = Campaign::default();
+    let mut seed_runner = SeedRunner::default();
     let mut loud = false;
     while let Some(word) = words.next() {
         let mut value = || words.next().with_context(|| format!("{word} needs a value"));
         match word.as_str() {
-            "--seconds" => campaign.seconds = value()?.parse().context("--seconds")?,
-            "--jobs" => campaign.jobs = value()?.parse().context("--jobs")?,
-            "--bug" => campaign.bug = Some(value()?),
+            "--seconds" => seed_runner.seconds = value()?.parse().context("--seconds")?,
+            "--jobs" => seed_runner.jobs = value()?.parse().context("--jobs")?,
+            "--bug" => seed_runner.bug = Some(value()?),
             "--trace" => loud = true,
             _ if operand.is_none() && !word.starts_with('-') => operand = Some(word),
             _ => bail!("{word} is not understood"),
@@ -69,22 +69,22 @@ fn command() -> anyhow::Result<bool> {
     match verb.as_str() {
         "seed" => {
             let seed = operand()?.parse().context("the seed is a number")?;
-            wake(campaign.bug.as_deref())?;
+            wake(seed_runner.bug.as_deref())?;
             if let Ok(filter) = std::env::var("EVENKEEL_LOG") {
                 tracing_subscriber::fmt().with_env_filter(filter).without_time().init();
             }
-            let plan = Plan { seed, simulated: Duration::from_secs(campaign.seconds), loud };
+            let plan = Plan { seed, simulated: Duration::from_secs(seed_runner.seconds), loud };
             // On a new thread, whose hash maps are seeded by the simulation: the log's filter has already
             // seeded those of this thread at random.
             let simulated = std::thread::spawn(move || run::run(plan));
             let report = simulated.join().map_err(|_| anyhow::anyhow!("the simulation panicked"))??;
-            Ok(campaign::tell(plan, &report, process::processor_time(), campaign.bug.as_deref()))
+            Ok(seed_runner::tell(plan, &report, process::processor_time(), seed_runner.bug.as_deref()))
         }
         "seeds" => {
             let (from, to) = operand()?.split_once("..").context("seeds are FROM..TO")?;
-            campaign.run(from.parse().context("FROM")?..to.parse().context("TO")?)
+            seed_runner.run(from.parse().context("FROM")?..to.parse().context("TO")?)
         }
-        "fish" => campaign.fish(),
+        "fish" => seed_runner.fish(),
         _ => bail!("{verb} is not understood"),
     }
 }

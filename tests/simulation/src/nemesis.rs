@@ -1,4 +1,5 @@
-//! What goes wrong in a run, and when: chosen by the seed, and done between two steps of the simulation.
+//! The fault schedule of a run. The seed chooses it, and faults are injected between two steps of the
+//! simulation.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,11 +9,11 @@ use evenkeel_raft_storage::faulty_disk::Crash;
 use turmoil::Sim;
 
 use crate::accidents::{Accidents, Outage};
-use crate::chance::Chance;
+use crate::checker::{Ended, Shared};
 use crate::flipped_bit::FlippedBit;
 use crate::machine::{Machine, name};
+use crate::rng::SeededRng;
 use crate::shape::Clocks;
-use crate::witness::{Ended, Shared};
 
 pub const GATEWAY: &str = "gateway";
 /// How long a normal disk takes to sync.
@@ -20,7 +21,7 @@ const SYNC_FAST: (Duration, Duration) = (Duration::from_micros(200), Duration::f
 
 /// Ends a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Remedy {
+enum Undo {
     Restart(usize),
     Repair(String, String),
     Release(String, String),
@@ -31,17 +32,17 @@ enum Remedy {
 
 pub struct Nemesis {
     pub accidents: Accidents,
-    chance: Chance,
+    rng: SeededRng,
     machines: Vec<Arc<Machine>>,
     clocks: Clocks,
     next_at: Duration,
-    remedies: Vec<(Duration, Remedy)>,
-    /// Which brokers may end by themselves, because their disk fails or has changed their log.
+    remedies: Vec<(Duration, Undo)>,
+    /// Which brokers may exit on their own, because their disk fails or has corrupted their WAL.
     disk_trouble: Vec<bool>,
     down: Vec<bool>,
     /// At most one at a time.
     flipped: Option<FlippedBit>,
-    /// The broker that was started on a log with a flipped bit, which it must refuse.
+    /// The broker that was started on a WAL with a flipped bit, which it must refuse.
     must_refuse: Option<usize>,
 }
 
@@ -53,7 +54,7 @@ impl Nemesis {
         }
         let mut nemesis = Self {
             accidents,
-            chance: Chance::new(seed, "nemesis"),
+            rng: SeededRng::new(seed, "nemesis"),
             machines,
             clocks,
             next_at: Duration::from_secs(2),
@@ -63,16 +64,16 @@ impl Nemesis {
             flipped: None,
             must_refuse: None,
         };
-        nemesis.misset_clocks();
+        nemesis.skew_clocks();
         nemesis
     }
 
-    fn misset_clocks(&mut self) {
+    fn skew_clocks(&mut self) {
         for machine in &self.machines {
             let ppm = match self.clocks {
                 Clocks::Right => 0,
-                Clocks::Drifting => self.chance.between(0, 8_000),
-                Clocks::Wild => self.chance.between(0, 200_000),
+                Clocks::Drifting => self.rng.between(0, 8_000),
+                Clocks::Wild => self.rng.between(0, 200_000),
             };
             machine.drift_ppm.store(ppm, Ordering::Relaxed);
         }
@@ -80,12 +81,12 @@ impl Nemesis {
 
     /// Does whatever is due.
     pub fn act(&mut self, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
-        self.see_who_ended(now, sim, shared);
-        self.see_who_must_refuse(shared);
-        let due: Vec<Remedy> = {
+        self.restart_exited(now, sim, shared);
+        self.check_corrupt_start(shared);
+        let due: Vec<Undo> = {
             let (due, later) = self.remedies.drain(..).partition(|(at, _)| *at <= now);
             self.remedies = later;
-            let due: Vec<(Duration, Remedy)> = due;
+            let due: Vec<(Duration, Undo)> = due;
             due.into_iter().map(|(_, remedy)| remedy).collect()
         };
         for remedy in due {
@@ -93,7 +94,7 @@ impl Nemesis {
         }
         if now >= self.next_at {
             // Larger clusters get more faults, so that enough of them overlap to threaten a majority.
-            self.next_at = now + self.chance.millis(200, 12_000 / self.machines.len().max(4) as u64);
+            self.next_at = now + self.rng.millis(200, 12_000 / self.machines.len().max(4) as u64);
             self.strike(now, sim, shared);
         }
         let outages = self.accidents.act(&mut shared.lock(), self.flipped.as_ref().map(|bit| bit.node));
@@ -113,8 +114,8 @@ impl Nemesis {
         if !self.down[node] {
             self.crash(node, now, sim, shared);
         }
-        self.remedies.retain(|(_, remedy)| *remedy != Remedy::Restart(node));
-        self.remedies.push((until, Remedy::Restart(node)));
+        self.remedies.retain(|(_, remedy)| *remedy != Undo::Restart(node));
+        self.remedies.push((until, Undo::Restart(node)));
     }
 
     /// Ends all faults and starts all brokers.
@@ -123,24 +124,24 @@ impl Nemesis {
         if self.must_refuse.is_none() {
             self.put_bit_back(shared);
         }
-        let remedies: Vec<Remedy> = self.remedies.drain(..).map(|(_, remedy)| remedy).collect();
+        let remedies: Vec<Undo> = self.remedies.drain(..).map(|(_, remedy)| remedy).collect();
         for remedy in remedies {
             self.remedy(&remedy, sim, shared);
         }
         self.clocks = Clocks::Right;
-        self.misset_clocks();
+        self.skew_clocks();
         self.next_at = Duration::MAX;
         shared.lock().note("all faults end");
     }
 
-    fn later(&mut self, now: Duration, from_ms: u64, to_ms: u64, remedy: Remedy) {
-        let at = now + self.chance.millis(from_ms, to_ms);
+    fn later(&mut self, now: Duration, from_ms: u64, to_ms: u64, remedy: Undo) {
+        let at = now + self.rng.millis(from_ms, to_ms);
         self.remedies.push((at, remedy));
     }
 
     fn strike(&mut self, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
-        let node = self.chance.index(self.machines.len());
-        let kind = self.chance.between(0, 110);
+        let node = self.rng.index(self.machines.len());
+        let kind = self.rng.between(0, 110);
         match kind {
             0..26 if !self.down[node] => self.crash(node, now, sim, shared),
             26..30 => {
@@ -159,26 +160,26 @@ impl Nemesis {
                 let (a, b) = self.link();
                 note(shared, "stalled links", &format!("{a} and {b} hear each other late"));
                 sim.hold(a.as_str(), b.as_str());
-                self.later(now, 50, 3_000, Remedy::Release(a, b));
+                self.later(now, 50, 3_000, Undo::Release(a, b));
             }
             60..68 => {
                 let (a, b) = self.link();
-                let most = self.chance.millis(20, 400);
+                let most = self.rng.millis(20, 400);
                 note(shared, "slow links", &format!("{a} and {b}: up to {most:?}"));
                 sim.set_link_max_message_latency(a.as_str(), b.as_str(), most);
-                self.later(now, 500, 6_000, Remedy::Calm(a, b));
+                self.later(now, 500, 6_000, Undo::Calm(a, b));
             }
             68..74 => {
                 let (a, b) = self.link();
                 note(shared, "lossy links", &format!("{a} and {b} lose messages"));
                 sim.set_link_fail_rate(a.as_str(), b.as_str(), 0.02);
-                self.later(now, 200, 2_000, Remedy::Calm(a, b));
+                self.later(now, 200, 2_000, Undo::Calm(a, b));
             }
             74..84 => {
-                let (least, most) = (self.chance.millis(5, 50), self.chance.millis(50, 900));
+                let (least, most) = (self.rng.millis(5, 50), self.rng.millis(50, 900));
                 note(shared, "slow disks", &format!("broker {node}: syncs take {least:?} to {most:?}"));
-                self.machines[node].disk.slow_syncs(least, most, self.chance.number());
-                self.later(now, 300, 5_000, Remedy::FastDisk(node));
+                self.machines[node].disk.slow_syncs(least, most, self.rng.number());
+                self.later(now, 300, 5_000, Undo::FastDisk(node));
             }
             84..88 if !self.down[node] => {
                 note(shared, "full disks", &format!("broker {node}'s disk is full"));
@@ -188,8 +189,8 @@ impl Nemesis {
                     .filter_map(|file| self.machines[node].disk.content(file))
                     .map(|c| c.len())
                     .sum();
-                self.machines[node].disk.limit_bytes(Some(used as u64 + self.chance.between(0, 4_096)));
-                self.later(now, 500, 4_000, Remedy::Room(node));
+                self.machines[node].disk.limit_bytes(Some(used as u64 + self.rng.between(0, 4_096)));
+                self.later(now, 500, 4_000, Undo::Room(node));
             }
             88..92 if !self.down[node] => {
                 note(shared, "failing disks", &format!("broker {node}'s syncs fail"));
@@ -197,7 +198,7 @@ impl Nemesis {
                 self.disk_trouble[node] = true;
             }
             92..97 if self.clocks == Clocks::Wild => {
-                let jump = self.chance.between(50, 4_000);
+                let jump = self.rng.between(50, 4_000);
                 note(shared, "clock jumps", &format!("broker {node}'s clock jumps {jump} ms ahead"));
                 self.machines[node].jump_ms.store(jump, Ordering::Relaxed);
             }
@@ -211,21 +212,21 @@ impl Nemesis {
     /// it receives and sends everything at once. Its own timers keep running, unlike those of a process that
     /// the kernel has stopped.
     fn stall(&mut self, node: usize, now: Duration, sim: &Sim<'_>, shared: &Shared) {
-        let pause = self.chance.millis(300, 6_000);
+        let pause = self.rng.millis(300, 6_000);
         note(shared, "stalled brokers", &format!("broker {node} stands still for {pause:?}"));
         let others = (0..self.machines.len()).filter(|other| *other != node).map(name);
         for other in others.chain([GATEWAY.to_owned()]) {
             sim.hold(name(node), other.as_str());
-            self.remedies.push((now + pause, Remedy::Release(name(node), other)));
+            self.remedies.push((now + pause, Undo::Release(name(node), other)));
         }
         self.machines[node].disk.slow_syncs(pause, pause, 0);
-        self.remedies.push((now + pause, Remedy::FastDisk(node)));
+        self.remedies.push((now + pause, Undo::FastDisk(node)));
     }
 
     /// Some time later the broker runs into the damage, or is restarted, and must not continue.
     fn flip(&mut self, node: usize, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
         let disk = &self.machines[node].disk;
-        let Some(bit) = FlippedBit::flip(node, disk, &mut self.chance) else { return };
+        let Some(bit) = FlippedBit::flip(node, disk, &mut self.rng) else { return };
         note(
             shared,
             "flipped bits",
@@ -234,7 +235,7 @@ impl Nemesis {
         self.flipped = Some(bit);
         // The broker may come to read that bit.
         self.disk_trouble[node] = true;
-        if !self.down[node] && self.chance.percent(60) {
+        if !self.down[node] && self.rng.percent(60) {
             self.crash(node, now, sim, shared);
         }
     }
@@ -245,8 +246,8 @@ impl Nemesis {
         shared.lock().note(&format!("the flipped bit of broker {}'s log is put back", bit.node));
     }
 
-    /// A broker that starts on a damaged log must end, not run.
-    fn see_who_must_refuse(&mut self, shared: &Shared) {
+    /// A broker that starts on a corrupt WAL must exit, not run.
+    fn check_corrupt_start(&mut self, shared: &Shared) {
         let Some(node) = self.must_refuse else { return };
         let mut shared = shared.lock();
         if shared.runs(node) {
@@ -256,8 +257,8 @@ impl Nemesis {
     }
 
     fn link(&mut self) -> (String, String) {
-        let a = self.chance.index(self.machines.len());
-        let b = (a + 1 + self.chance.index(self.machines.len())) % (self.machines.len() + 1);
+        let a = self.rng.index(self.machines.len());
+        let b = (a + 1 + self.rng.index(self.machines.len())) % (self.machines.len() + 1);
         let host = |n: usize| if n == self.machines.len() { GATEWAY.to_owned() } else { name(n) };
         (host(a), host(b))
     }
@@ -265,26 +266,26 @@ impl Nemesis {
     fn cut(&mut self, now: Duration, sim: &Sim<'_>, shared: &Shared) {
         let (a, b) = self.link();
         // With up to three brokers, every split is an isolation.
-        match self.chance.between(0, if self.machines.len() > 3 { 5 } else { 3 }) {
+        match self.rng.between(0, if self.machines.len() > 3 { 5 } else { 3 }) {
             0 => {
                 note(shared, "one-way cuts", &format!("{b} hears nothing of {a}"));
                 sim.partition_oneway(a.as_str(), b.as_str());
-                self.later(now, 200, 5_000, Remedy::Repair(a, b));
+                self.later(now, 200, 5_000, Undo::Repair(a, b));
             }
             1 => {
                 note(shared, "cuts", &format!("{a} and {b} do not hear each other"));
                 sim.partition(a.as_str(), b.as_str());
-                self.later(now, 200, 5_000, Remedy::Repair(a, b));
+                self.later(now, 200, 5_000, Undo::Repair(a, b));
             }
             3.. => self.split(now, sim, shared),
             _ => {
                 note(shared, "isolations", &format!("{a} hears no broker, and none hears it"));
                 let others: Vec<String> =
                     (0..self.machines.len()).map(name).filter(|other| *other != a).collect();
-                let until = self.chance.millis(200, 5_000);
+                let until = self.rng.millis(200, 5_000);
                 for other in others {
                     sim.partition(a.as_str(), other.as_str());
-                    self.remedies.push((now + until, Remedy::Repair(a.clone(), other)));
+                    self.remedies.push((now + until, Undo::Repair(a.clone(), other)));
                 }
             }
         }
@@ -293,19 +294,19 @@ impl Nemesis {
     /// Cuts the brokers into two sides of at least two each. The gateway hears both.
     fn split(&mut self, now: Duration, sim: &Sim<'_>, shared: &Shared) {
         let mut rest: Vec<usize> = (0..self.machines.len()).collect();
-        let size = 2 + self.chance.index(rest.len() / 2 - 1);
-        let side: Vec<usize> = (0..size).map(|_| rest.remove(self.chance.index(rest.len()))).collect();
+        let size = 2 + self.rng.index(rest.len() / 2 - 1);
+        let side: Vec<usize> = (0..size).map(|_| rest.remove(self.rng.index(rest.len()))).collect();
         note(shared, "splits", &format!("brokers {side:?} and {rest:?} do not hear each other"));
-        let until = now + self.chance.millis(200, 6_000);
+        let until = now + self.rng.millis(200, 6_000);
         for (a, b) in side.iter().flat_map(|a| rest.iter().map(|b| (name(*a), name(*b)))) {
             sim.partition(a.as_str(), b.as_str());
-            self.remedies.push((until, Remedy::Repair(a, b)));
+            self.remedies.push((until, Undo::Repair(a, b)));
         }
     }
 
     fn crash(&mut self, node: usize, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
-        let seed = self.chance.number();
-        let crash = match self.chance.between(0, 100) {
+        let seed = self.rng.number();
+        let crash = match self.rng.between(0, 100) {
             0..15 => Crash::ProcessOnly,
             15..50 => Crash::LosesUnsynced,
             50..80 => Crash::Tears { seed },
@@ -314,9 +315,9 @@ impl Nemesis {
         note(shared, "crashes", &format!("broker {node} crashes: {crash:?}"));
         sim.crash(name(node));
         self.after_death(node, crash, shared);
-        match self.chance.between(0, 4) {
-            0 => self.later(now, 5_000, 12_000, Remedy::Restart(node)),
-            _ => self.later(now, 30, 3_000, Remedy::Restart(node)),
+        match self.rng.between(0, 4) {
+            0 => self.later(now, 5_000, 12_000, Undo::Restart(node)),
+            _ => self.later(now, 30, 3_000, Undo::Restart(node)),
         }
     }
 
@@ -329,17 +330,17 @@ impl Nemesis {
         let kept = match crash {
             Crash::ProcessOnly => usize::MAX,
             Crash::LosesUnsynced => 0,
-            Crash::Tears { .. } | Crash::Scatters { .. } => self.chance.index(state.unsynced() + 1),
+            Crash::Tears { .. } | Crash::Scatters { .. } => self.rng.index(state.unsynced() + 1),
         };
         state.crash(kept);
         self.down[node] = true;
         self.disk_trouble[node] = false;
         self.must_refuse = self.must_refuse.filter(|other| *other != node);
-        self.remedies.retain(|(_, remedy)| *remedy != Remedy::Room(node));
+        self.remedies.retain(|(_, remedy)| *remedy != Undo::Room(node));
     }
 
-    /// Restarts brokers that have ended by themselves, if they had a reason to.
-    fn see_who_ended(&mut self, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
+    /// Restarts brokers that have exited on their own, if they had a reason to.
+    fn restart_exited(&mut self, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
         for node in 0..self.machines.len() {
             let Some(why) = shared.lock().take_ended(node) else { continue };
             let damaged = self.flipped.as_ref().filter(|bit| bit.node == node);
@@ -356,17 +357,17 @@ impl Nemesis {
                 self.put_bit_back(shared);
                 sim.crash(name(node));
                 self.after_death(node, Crash::ProcessOnly, shared);
-                self.later(now, 50, 3_000, Remedy::Restart(node));
+                self.later(now, 50, 3_000, Undo::Restart(node));
                 continue;
             }
-            let (is_stranger, is_harmed) = {
-                let witness = shared.lock();
-                let is_harmed = matches!(why, Ended::ReplicaStopped(group, _) if witness.is_harmed(group));
-                (witness.is_stranger(node), is_harmed)
+            let (is_on_foreign_disk, is_harmed) = {
+                let checker = shared.lock();
+                let is_harmed = matches!(why, Ended::ReplicaStopped(group, _) if checker.is_harmed(group));
+                (checker.is_on_foreign_disk(node), is_harmed)
             };
             let crash = match why {
                 Ended::AskedTo => Crash::ProcessOnly,
-                Ended::OtherCluster if is_stranger => {
+                Ended::OtherCluster if is_on_foreign_disk => {
                     shared.lock().count("strangers that ended");
                     Crash::ProcessOnly
                 }
@@ -385,19 +386,19 @@ impl Nemesis {
             // This also ends the tasks that it left behind.
             sim.crash(name(node));
             self.after_death(node, crash, shared);
-            self.later(now, 50, 3_000, Remedy::Restart(node));
+            self.later(now, 50, 3_000, Undo::Restart(node));
         }
     }
 
-    fn remedy(&mut self, remedy: &Remedy, sim: &mut Sim<'_>, shared: &Shared) {
+    fn remedy(&mut self, remedy: &Undo, sim: &mut Sim<'_>, shared: &Shared) {
         shared.lock().note(&format!("remedy: {remedy:?}"));
         match remedy {
-            Remedy::Restart(node) => {
+            Undo::Restart(node) => {
                 self.down[*node] = false;
                 if self.accidents.concerns(*node) {
                     self.replace_disk(*node, shared);
                 }
-                if self.flipped.as_ref().is_some_and(|bit| !bit.is_there(&self.machines[bit.node].disk)) {
+                if self.flipped.as_ref().is_some_and(|bit| !bit.is_present(&self.machines[bit.node].disk)) {
                     self.flipped = None;
                 }
                 if self.flipped.as_ref().is_some_and(|bit| bit.node == *node) {
@@ -405,18 +406,18 @@ impl Nemesis {
                 }
                 sim.bounce(name(*node));
             }
-            Remedy::Repair(a, b) => sim.repair(a.as_str(), b.as_str()),
-            Remedy::Release(a, b) => sim.release(a.as_str(), b.as_str()),
-            Remedy::Calm(a, b) => {
+            Undo::Repair(a, b) => sim.repair(a.as_str(), b.as_str()),
+            Undo::Release(a, b) => sim.release(a.as_str(), b.as_str()),
+            Undo::Calm(a, b) => {
                 sim.set_link_max_message_latency(a.as_str(), b.as_str(), LATENCY_MAX);
                 sim.set_link_fail_rate(a.as_str(), b.as_str(), 0.0);
                 sim.repair(a.as_str(), b.as_str());
             }
-            Remedy::FastDisk(node) => {
-                let seed = self.chance.number();
+            Undo::FastDisk(node) => {
+                let seed = self.rng.number();
                 self.machines[*node].disk.slow_syncs(SYNC_FAST.0, SYNC_FAST.1, seed);
             }
-            Remedy::Room(node) => self.machines[*node].disk.limit_bytes(None),
+            Undo::Room(node) => self.machines[*node].disk.limit_bytes(None),
         }
     }
 
@@ -424,9 +425,9 @@ impl Nemesis {
         if self.flipped.as_ref().is_some_and(|bit| bit.node == node) {
             self.put_bit_back(shared);
         }
-        let mut witness = shared.lock();
-        if let Err(error) = self.accidents.before_start(node, &mut witness) {
-            witness.fail(format!("replacing the disk of broker {node}: {error}"));
+        let mut checker = shared.lock();
+        if let Err(error) = self.accidents.before_start(node, &mut checker) {
+            checker.fail(format!("replacing the disk of broker {node}: {error}"));
         }
     }
 }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use evenkeel_gateway::InProcess;
 use tower::ServiceExt;
 
-use crate::chance::Chance;
+use crate::checker::Shared;
 use crate::direct_calls;
-use crate::witness::Shared;
+use crate::rng::SeededRng;
 
 /// Now and then rebalances, drains, and asks for transfers.
 pub struct Operator {
     pub gateway: Arc<InProcess>,
     pub shared: Shared,
-    pub chance: Chance,
+    pub rng: SeededRng,
     pub brokers: usize,
     pub partitions: u32,
 }
@@ -22,7 +22,7 @@ impl Operator {
     pub async fn run(mut self) {
         let mut drained = None;
         loop {
-            tokio::time::sleep(self.chance.millis(300, 2_500)).await;
+            tokio::time::sleep(self.rng.millis(300, 2_500)).await;
             if self.shared.lock().quiet {
                 // A drained broker would not lead, which is for other runs to show.
                 if let Some(node) = drained.take() {
@@ -30,10 +30,10 @@ impl Operator {
                 }
                 return;
             }
-            match self.chance.between(0, 10) {
+            match self.rng.between(0, 10) {
                 0..2 => self.http("POST", "/actuator/rebalance", true).await,
                 2 => {
-                    let node = self.chance.index(self.brokers);
+                    let node = self.rng.index(self.brokers);
                     if let Some(before) = drained.replace(node) {
                         self.http("DELETE", &format!("/cluster/v2/brokers/{before}/drain"), false).await;
                     }
@@ -44,10 +44,7 @@ impl Operator {
                         self.http("DELETE", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
                     }
                 }
-                _ => {
-                    direct_calls::transfer(&self.shared, &mut self.chance, self.brokers, self.partitions)
-                        .await
-                }
+                _ => direct_calls::transfer(&self.shared, &mut self.rng, self.brokers, self.partitions).await,
             }
         }
     }

@@ -1,5 +1,4 @@
-//! Makes this process a function of its seed: what the C library says about time and chance comes from the
-//! simulation.
+//! Makes this process a function of its seed: the C library's time and randomness come from the simulation.
 //!
 //! Hash maps, tokio's fairness, back-off jitter, uuids and request ids all depend on `getrandom`, and every
 //! clock except tokio's depends on `clock_gettime`. Both are defined here, so that the code under test and
@@ -14,7 +13,7 @@ use std::time::Duration;
 use libc::{c_int, c_long, c_uint, c_void, size_t, ssize_t};
 
 static SIMULATED: AtomicBool = AtomicBool::new(false);
-static CHANCE: AtomicU64 = AtomicU64::new(0);
+static RNG_STATE: AtomicU64 = AtomicU64::new(0);
 static ELAPSED_NANOS: AtomicU64 = AtomicU64::new(0);
 
 /// Where simulated clocks begin, in nanoseconds: some time after boot, and in 2026 for the calendar.
@@ -22,13 +21,13 @@ const MONOTONIC_START: u64 = 1_000_000_000_000;
 const REALTIME_START: u64 = 1_767_225_600_000_000_000;
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// A run that takes longer than this hangs, and the kernel ends it. This is processor time, because a run may
-/// have to share its core with much else.
+/// A run that takes longer than this hangs, and the kernel ends it. This is CPU time, because a run may have
+/// to share its core with much else.
 const PROCESSOR_SECONDS_MAX: libc::rlim_t = 600;
-/// A run that waits for ever uses no processor time, so real time is limited too.
+/// A run that waits for ever uses no CPU time, so real time is limited too.
 const REAL_SECONDS_MAX: u32 = 3_600;
 
-/// From now on time and chance come from the simulation.
+/// From now on time and randomness come from the simulation.
 pub fn simulate(seed: u64) {
     let most = libc::rlimit { rlim_cur: PROCESSOR_SECONDS_MAX, rlim_max: PROCESSOR_SECONDS_MAX };
     // SAFETY: the kernel reads one limit from the address of one; the alarm takes a number and no memory.
@@ -36,7 +35,7 @@ pub fn simulate(seed: u64) {
         libc::setrlimit(libc::RLIMIT_CPU, &raw const most);
         libc::alarm(REAL_SECONDS_MAX);
     }
-    CHANCE.store(seed, Ordering::SeqCst);
+    RNG_STATE.store(seed, Ordering::SeqCst);
     SIMULATED.store(true, Ordering::SeqCst);
 }
 
@@ -45,7 +44,7 @@ pub fn set_elapsed(elapsed: Duration) {
     ELAPSED_NANOS.store(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
-/// The processor time that this process has used, to tell people how long a run takes.
+/// The CPU time that this process has used, to tell people how long a run takes.
 pub fn processor_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes one timespec to the address of one.
@@ -53,7 +52,7 @@ pub fn processor_time() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// The processor time used by the processes that this one has started and waited for.
+/// The CPU time used by the processes that this one has started and waited for.
 pub fn processor_time_of_children() -> Duration {
     // SAFETY: the structure has only numbers, for which zeros are valid; the kernel writes one to the address
     // of one.
@@ -70,7 +69,7 @@ pub fn processor_time_of_children() -> Duration {
 
 /// Splitmix64: each call returns the next number in the seed's sequence.
 fn next_number() -> u64 {
-    let state = CHANCE.fetch_add(GOLDEN, Ordering::Relaxed).wrapping_add(GOLDEN);
+    let state = RNG_STATE.fetch_add(GOLDEN, Ordering::Relaxed).wrapping_add(GOLDEN);
     let mixed = (state ^ (state >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     mixed ^ (mixed >> 31)
@@ -115,8 +114,8 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
     };
     if start == 0 || !SIMULATED.load(Ordering::Relaxed) {
         // SAFETY: as the caller promised.
-        let answer = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
-        return answer as c_int;
+        let reply = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
+        return reply as c_int;
     }
     let nanos = start + ELAPSED_NANOS.load(Ordering::Relaxed);
     let now = libc::timespec {

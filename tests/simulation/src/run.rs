@@ -1,4 +1,4 @@
-//! One seed: a cluster, its users, its faults, and what is left of it in the end.
+//! One seed: a cluster, its users, its faults, and the final checks.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::BTreeMap;
@@ -13,17 +13,17 @@ use tempfile::TempDir;
 use turmoil::{Builder, Sim};
 
 use crate::accidents::Accidents;
-use crate::chance::Chance;
+use crate::checker::{Checker, Shared};
 use crate::clients::{Client, keys_of, watch, write_and_read_back};
 use crate::direct_calls::read_from_deposed_leaders;
 use crate::disk_image::DiskImage;
+use crate::foreign_disk::FOREIGN_VALUE;
 use crate::machine::{Machine, contacts, name};
 use crate::nemesis::{GATEWAY, LATENCY_MAX, Nemesis};
 use crate::operator::Operator;
+use crate::rng::SeededRng;
 use crate::shape::{Disks, Shape};
-use crate::stranger::FOREIGN_VALUE;
-use crate::witness::{Shared, Witness};
-use crate::{network, process, verdict};
+use crate::{final_checks, network, process};
 
 /// After the last fault, every partition must have a leader within this time.
 const LED_WITHIN: Duration = Duration::from_secs(12);
@@ -36,7 +36,7 @@ const OTHER_CLUSTER_RUNS: Duration = Duration::from_secs(2);
 const SETTLED_INTERVAL_MS: u128 = 20;
 const LATENCY_MIN: Duration = Duration::from_micros(200);
 const TICK: Duration = Duration::from_millis(1);
-/// How many segments may be under way on one connection: far more than flow control lets accumulate.
+/// How many segments may be in flight on one connection: far more than flow control lets accumulate.
 const SEGMENTS_MAX: usize = 1 << 16;
 
 /// What a run is asked to do.
@@ -45,7 +45,7 @@ pub struct Plan {
     pub seed: u64,
     /// How long the time with faults lasts.
     pub simulated: Duration,
-    /// Prints the trace while the run is under way.
+    /// Prints the trace while the run is in progress.
     pub loud: bool,
 }
 
@@ -72,7 +72,7 @@ struct Cluster {
     led_after: Duration,
 }
 
-/// Simulates one seed. Afterwards this process is good for nothing else.
+/// Simulates one seed. The process cannot be reused afterwards.
 ///
 /// # Errors
 /// If the run could not be set up.
@@ -111,7 +111,7 @@ impl Cluster {
         foreign: Vec<DiskImage>,
         value_prefix: &'static str,
     ) -> Self {
-        let shared: Shared = Arc::new(Mutex::new(Witness::new(&shape, plan.loud)));
+        let shared: Shared = Arc::new(Mutex::new(Checker::new(&shape, plan.loud)));
         shared.lock().note(&format!("seed {}: {shape:?}", plan.seed));
         for partition in 1..=shape.partitions {
             shared.lock().ledger(partition).unread = keys_of(partition, shape.partitions).count();
@@ -156,7 +156,7 @@ impl Cluster {
         self.nemesis.heal(&mut self.sim, &self.shared);
         self.shared.lock().quiet = true;
         if self.settle() {
-            verdict::check_records(&mut self.shared.lock());
+            final_checks::check_records(&mut self.shared.lock());
         }
     }
 
@@ -169,24 +169,24 @@ impl Cluster {
                 healed_at = now;
                 continue;
             }
-            let (since, mut witness) = (now - healed_at, self.shared.lock());
+            let (since, mut checker) = (now - healed_at, self.shared.lock());
             if !is_led {
-                (is_led, self.led_after) = (verdict::is_led(&witness), since);
+                (is_led, self.led_after) = (final_checks::is_led(&checker), since);
                 if since > LED_WITHIN {
-                    let replicas = verdict::describe(&witness);
-                    witness.fail(format!(
+                    let replicas = final_checks::describe(&checker);
+                    checker.fail(format!(
                         "a partition has no leader {LED_WITHIN:?} after the last fault:\n{replicas}"
                     ));
                 }
             } else if now.as_millis().is_multiple_of(SETTLED_INTERVAL_MS) {
-                let settled = match self.nemesis.accidents.unrecovered(&witness) {
+                let settled = match self.nemesis.accidents.unrecovered(&checker) {
                     Some(node) => Err(format!("broker {node} has not recovered from the loss of its disk")),
-                    None => verdict::check_settled(&witness),
+                    None => final_checks::check_settled(&checker),
                 };
                 let Err(what) = settled else { return true };
                 if since > SETTLED_WITHIN {
-                    let replicas = verdict::describe(&witness);
-                    witness.fail(format!("{SETTLED_WITHIN:?} after the last fault: {what}\n{replicas}"));
+                    let replicas = final_checks::describe(&checker);
+                    checker.fail(format!("{SETTLED_WITHIN:?} after the last fault: {what}\n{replicas}"));
                 }
             }
         }
@@ -199,24 +199,24 @@ impl Cluster {
         self.nemesis.act(self.sim.elapsed(), &mut self.sim, &self.shared);
         process::set_elapsed(self.began_at + self.sim.elapsed());
         let stepped = self.sim.step();
-        let mut witness = self.shared.lock();
-        witness.now = self.sim.elapsed();
+        let mut checker = self.shared.lock();
+        checker.now = self.sim.elapsed();
         if let Err(error) = stepped {
-            witness.fail(format!("a host failed: {error}"));
+            checker.fail(format!("a host failed: {error}"));
         }
-        witness.check_now();
-        witness.failure.is_none()
+        checker.check_now();
+        checker.failure.is_none()
     }
 
     fn report(&self) -> Report {
-        let witness = self.shared.lock();
+        let checker = self.shared.lock();
         Report {
-            failure: witness.failure.clone(),
-            hash: witness.trace.hash(),
-            events: witness.trace.count(),
-            counts: witness.counts.clone(),
+            failure: checker.failure.clone(),
+            hash: checker.trace.hash(),
+            events: checker.trace.count(),
+            counts: checker.counts.clone(),
             led_after: self.led_after,
-            tail: witness.trace.tail().map(str::to_owned).collect(),
+            tail: checker.trace.tail().map(str::to_owned).collect(),
         }
     }
 }
@@ -231,7 +231,7 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'st
     let client = |number: u64| Client {
         gateway: gateway.clone(),
         shared: shared.clone(),
-        chance: Chance::new(seed, &format!("client {number}")),
+        rng: SeededRng::new(seed, &format!("client {number}")),
         number,
         partitions: shape.partitions,
         value_prefix,
@@ -243,12 +243,16 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'st
     let operator = Operator {
         gateway: gateway.clone(),
         shared: shared.clone(),
-        chance: Chance::new(seed, "operator"),
+        rng: SeededRng::new(seed, "operator"),
         brokers: shape.brokers,
         partitions: shape.partitions,
     };
     tokio::spawn(Box::pin(operator.run()));
-    tokio::spawn(read_from_deposed_leaders(shared.clone(), Chance::new(seed, "deposed"), shape.partitions));
+    tokio::spawn(read_from_deposed_leaders(
+        shared.clone(),
+        SeededRng::new(seed, "deposed"),
+        shape.partitions,
+    ));
     let clients = (0..CLIENTS).map(|number| tokio::spawn(client(number).run())).collect::<Vec<_>>();
     for client in clients {
         client.await?;
@@ -260,11 +264,11 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'st
 }
 
 /// Does what is not a function of the seed on another thread, so that this one has yet to make its first hash
-/// map and draw its first random number. Returns this many data folders.
+/// map and draw its first random number. Returns this many data directories.
 fn prepare(folders: usize) -> anyhow::Result<Vec<TempDir>> {
     let prepared = std::thread::spawn(move || {
-        // The metrics library's clock compares the processor's counter with the kernel's clock once, and
-        // would wait for ever for a simulated clock to move.
+        // The metrics library's clock compares the CPU's counter with the kernel's clock once, and would wait
+        // for ever for a simulated clock to move.
         drop(PrometheusBuilder::new().build_recorder());
         (0..folders).map(|_| tempfile::tempdir()).collect::<Result<Vec<_>, _>>()
     });
@@ -274,7 +278,7 @@ fn prepare(folders: usize) -> anyhow::Result<Vec<TempDir>> {
 
 /// Makes a panic fail the run, because tokio keeps a task's panic to itself. With `RUST_BACKTRACE=1` the
 /// failure says where it came from. After a harmful revert, openraft may find its own assertions broken: that
-/// stops the replica, and the nemesis judges whether its group was the harmed one.
+/// stops the replica, and the nemesis checks whether its group was the harmed one.
 fn fail_on_panic(shared: &Shared) {
     let shared = shared.clone();
     std::panic::set_hook(Box::new(move |panic| {
@@ -286,8 +290,8 @@ fn fail_on_panic(shared: &Shared) {
         let is_openraft = panic.location().is_some_and(|location| location.file().contains("/openraft-"));
         // The thread that panics may hold the lock.
         match shared.try_lock() {
-            Some(mut witness) if is_openraft && witness.is_any_harmed() => witness.note(&text),
-            Some(mut witness) => witness.fail(text),
+            Some(mut checker) if is_openraft && checker.is_any_harmed() => checker.note(&text),
+            Some(mut checker) => checker.fail(text),
             None => {
                 eprintln!("{text}");
                 std::process::abort();

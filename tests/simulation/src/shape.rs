@@ -6,9 +6,9 @@ use evenkeel_cluster::Member;
 use evenkeel_cluster::placement::Distribution;
 use evenkeel_protocol::NodeId;
 
-use crate::chance::Chance;
+use crate::rng::SeededRng;
 
-/// Each size is drawn as often as it is listed. Large clusters cost the most processor time.
+/// Each size is drawn as often as it is listed. Large clusters cost the most CPU time.
 const BROKERS: [usize; 16] = [1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 6, 7];
 /// The same for replication factors, of which those above the number of brokers are left out.
 const REPLICATION_FACTORS: [u32; 12] = [1, 2, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5];
@@ -52,24 +52,24 @@ pub struct Shape {
 
 impl Shape {
     pub fn of(seed: u64) -> Self {
-        let mut chance = Chance::new(seed, "shape");
-        let brokers = BROKERS[chance.index(BROKERS.len())];
+        let mut rng = SeededRng::new(seed, "shape");
+        let brokers = BROKERS[rng.index(BROKERS.len())];
         let factors = REPLICATION_FACTORS.partition_point(|factor| *factor as usize <= brokers);
-        let replication_factor = REPLICATION_FACTORS[chance.index(factors)];
+        let replication_factor = REPLICATION_FACTORS[rng.index(factors)];
         Self {
             brokers,
             replication_factor,
             partitions: (REPLICAS_MAX / replication_factor).min(brokers.max(2) as u32),
-            snapshot_after_entries: chance.between(40, 400),
-            log_entries_kept: chance.between(10, 100),
+            snapshot_after_entries: rng.between(40, 400),
+            log_entries_kept: rng.between(10, 100),
             // Mostly the usual lease, but sometimes one long enough for brokers to come back within it.
-            lease: Duration::from_millis(if chance.percent(25) { 2_000 } else { 500 }),
-            clocks: match chance.between(0, 10) {
+            lease: Duration::from_millis(if rng.percent(25) { 2_000 } else { 500 }),
+            clocks: match rng.between(0, 10) {
                 0..5 => Clocks::Right,
                 5..8 => Clocks::Drifting,
                 _ => Clocks::Wild,
             },
-            disks: match chance.between(0, 20) {
+            disks: match rng.between(0, 20) {
                 0..5 => Disks::Kept,
                 5..11 => Disks::Replaced,
                 // A gateway must take a whole cluster with another UUID for a restored one.

@@ -32,13 +32,13 @@ fn invariants_hold_for_every_seed() {
 fn a_seed_replays_identically() {
     let run = |mut command: Command| {
         let ran = command.output().unwrap();
-        let told = text(&ran);
-        assert!(ran.status.success(), "{told}");
+        let reported = text(&ran);
+        assert!(ran.status.success(), "{reported}");
         // Everything except how long it took in real time.
         let (trace, verdict) =
-            told.split_once("seed 7: ok").map(|(t, v)| (t.to_owned(), v.to_owned())).unwrap();
+            reported.split_once("seed 7: ok").map(|(t, v)| (t.to_owned(), v.to_owned())).unwrap();
         let verdict = verdict.split_once("led again").unwrap().1.to_owned();
-        assert!(trace.lines().count() > 100, "{told}");
+        assert!(trace.lines().count() > 100, "{reported}");
         (trace, verdict)
     };
     let traced = || command(&["seed", "7", "--seconds", "15", "--trace"]);

@@ -1,7 +1,7 @@
 //! Compares the search with trying every order, on thousands of small random histories, both correct and
 //! incorrect ones.
 
-use evenkeel_test_support::history::{Answer, Condition, History, Operation, Request, Stored};
+use evenkeel_test_support::history::{Condition, History, Operation, Reply, Request, Stored};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -12,12 +12,12 @@ struct Record {
 }
 
 /// What a correct store does, and answers, at this position.
-fn perform(record: &mut Record, request: &Request, position: u64) -> Answer {
+fn perform(record: &mut Record, request: &Request, position: u64) -> Reply {
     let condition = match request {
-        Request::Get if record.version == 0 => return Answer::Read(None),
+        Request::Get if record.version == 0 => return Reply::Read(None),
         Request::Get => {
             let Record { version, value, position } = record.clone();
-            return Answer::Read(Some(Stored { value, version, position }));
+            return Reply::Read(Some(Stored { value, version, position }));
         }
         Request::Put { condition, .. } | Request::Delete { condition } => condition,
     };
@@ -28,31 +28,31 @@ fn perform(record: &mut Record, request: &Request, position: u64) -> Answer {
         Some(Condition::PositionEquals(position)) => record.version > 0 && record.position == *position,
     };
     if !holds {
-        return Answer::ConditionFailed { current_version: Some(record.version) };
+        return Reply::ConditionFailed { current_version: Some(record.version) };
     }
     match request {
         Request::Put { value, .. } => {
             *record = Record { version: record.version + 1, value: value.clone(), position };
-            Answer::Put { version: record.version, position }
+            Reply::Put { version: record.version, position }
         }
         _ => {
             let existed = record.version > 0;
             *record = Record { version: 0, value: Vec::new(), position };
-            Answer::Deleted { existed, position }
+            Reply::Deleted { existed, position }
         }
     }
 }
 
 /// Whether some order of the answered operations and any of the open ones respects time and explains all
-/// answers. The positions of open writes are unknown, so any position between the known ones around them is
+/// responses. The positions of open writes are unknown, so any position between the known ones around them is
 /// allowed.
 fn explainable(operations: &[Operation], done: &mut Vec<usize>) -> bool {
     if orders_explain(operations, done) {
         return true;
     }
     // Nothing has to wait for an operation that was not carried out.
-    let over = |i: usize| match (&operations[i].answer, operations[i].answered_at) {
-        (Answer::NotDone, _) | (_, None) => u64::MAX,
+    let over = |i: usize| match (&operations[i].reply, operations[i].returned_at) {
+        (Reply::NotDone, _) | (_, None) => u64::MAX,
         (_, Some(at)) => at,
     };
     for next in 0..operations.len() {
@@ -71,11 +71,11 @@ fn explainable(operations: &[Operation], done: &mut Vec<usize>) -> bool {
 }
 
 fn orders_explain(operations: &[Operation], order: &[usize]) -> bool {
-    let needed = |i: usize| !matches!(operations[i].answer, Answer::Unknown | Answer::NotDone);
+    let needed = |i: usize| !matches!(operations[i].reply, Reply::Unknown | Reply::NotDone);
     if (0..operations.len()).any(|i| needed(i) && !order.contains(&i)) {
         return false;
     }
-    if order.iter().any(|&i| operations[i].answer == Answer::NotDone) {
+    if order.iter().any(|&i| operations[i].reply == Reply::NotDone) {
         return false;
     }
     let mut record = Record::default();
@@ -85,29 +85,29 @@ fn orders_explain(operations: &[Operation], order: &[usize]) -> bool {
     let mut unknown_here = false;
     for &i in order {
         let operation = &operations[i];
-        let told = match &operation.answer {
-            Answer::Put { position, .. } | Answer::Deleted { position, .. } => Some(*position),
+        let observed = match &operation.reply {
+            Reply::Put { position, .. } | Reply::Deleted { position, .. } => Some(*position),
             _ => None,
         };
-        let looks = match (&operation.request, &operation.answer) {
-            (Request::Get, _) | (_, Answer::ConditionFailed { .. }) => true,
-            _ => told.is_some_and(|position| position <= last_known),
+        let looks = match (&operation.request, &operation.reply) {
+            (Request::Get, _) | (_, Reply::ConditionFailed { .. }) => true,
+            _ => observed.is_some_and(|position| position <= last_known),
         };
-        if looks && told.is_some() {
+        if looks && observed.is_some() {
             return false;
         }
         let before = record.clone();
-        let mut answer = perform(&mut record, &operation.request, told.unwrap_or(0));
+        let mut reply = perform(&mut record, &operation.request, observed.unwrap_or(0));
         if record != before {
-            match told {
+            match observed {
                 Some(position) => (last_known, unknown_here) = (position, false),
                 None => unknown_here = true,
             }
-        } else if let Some(position) = told {
+        } else if let Some(position) = observed {
             // Deleting a record that does not exist takes a position, too.
             (last_known, unknown_here) = (position, false);
         }
-        if let (Answer::Read(Some(shown)), Answer::Read(Some(stored))) = (&operation.answer, &mut answer)
+        if let (Reply::Read(Some(shown)), Reply::Read(Some(stored))) = (&operation.reply, &mut reply)
             && unknown_here
             && shown.position > last_known
         {
@@ -116,13 +116,13 @@ fn orders_explain(operations: &[Operation], order: &[usize]) -> bool {
             (last_known, unknown_here) = (shown.position, false);
         }
         if let (
-            Answer::ConditionFailed { current_version: None },
-            Answer::ConditionFailed { current_version },
-        ) = (&operation.answer, &mut answer)
+            Reply::ConditionFailed { current_version: None },
+            Reply::ConditionFailed { current_version },
+        ) = (&operation.reply, &mut reply)
         {
             *current_version = None;
         }
-        if operation.answer != Answer::Unknown && answer != operation.answer {
+        if operation.reply != Reply::Unknown && reply != operation.reply {
             return false;
         }
     }
@@ -145,7 +145,7 @@ fn request() -> impl Strategy<Value = Request> {
 }
 
 /// When an operation is called, how long it takes, when within that time it takes effect (in quarters),
-/// whether its answer is lost, and which lie to tell.
+/// whether its response is lost, and how to falsify the response.
 type Shape = (Request, u64, u64, u64, u8, u8);
 
 fn history(shapes: &[Shape]) -> History {
@@ -155,35 +155,35 @@ fn history(shapes: &[Shape]) -> History {
     }
     order.sort_unstable();
     let mut record = Record::default();
-    let mut answers = vec![Answer::Unknown; shapes.len()];
+    let mut replies = vec![Reply::Unknown; shapes.len()];
     for (position, (_, index)) in order.into_iter().enumerate() {
         let (request, .., lost, _) = &shapes[index];
         match lost {
             // Lost before it had an effect, or refused.
             0 => {}
-            1 => answers[index] = Answer::NotDone,
+            1 => replies[index] = Reply::NotDone,
             2 => drop(perform(&mut record, request, position as u64 + 1)),
-            _ => answers[index] = perform(&mut record, request, position as u64 + 1),
+            _ => replies[index] = perform(&mut record, request, position as u64 + 1),
         }
     }
     let mut history = History::new();
     for (index, (request, called_at, takes, _, _, lie)) in shapes.iter().enumerate() {
-        let answer = match (answers[index].clone(), lie) {
-            (Answer::Read(Some(stored)), 0) => {
-                Answer::Read(Some(Stored { version: stored.version + 1, ..stored }))
+        let reply = match (replies[index].clone(), lie) {
+            (Reply::Read(Some(stored)), 0) => {
+                Reply::Read(Some(Stored { version: stored.version + 1, ..stored }))
             }
-            (Answer::Read(Some(stored)), 1) => {
-                Answer::Read(Some(Stored { position: stored.position + 1, ..stored }))
+            (Reply::Read(Some(stored)), 1) => {
+                Reply::Read(Some(Stored { position: stored.position + 1, ..stored }))
             }
-            (Answer::Read(Some(_)), 2) => Answer::Read(None),
-            (Answer::Put { version, position }, 0) => Answer::Put { version: version + 1, position },
-            (Answer::Put { version, position }, 1) => Answer::Put { version, position: position + 1 },
-            (Answer::ConditionFailed { .. }, 0) => Answer::ConditionFailed { current_version: None },
-            (Answer::Deleted { existed, position }, 0) => Answer::Deleted { existed: !existed, position },
-            (answer, _) => answer,
+            (Reply::Read(Some(_)), 2) => Reply::Read(None),
+            (Reply::Put { version, position }, 0) => Reply::Put { version: version + 1, position },
+            (Reply::Put { version, position }, 1) => Reply::Put { version, position: position + 1 },
+            (Reply::ConditionFailed { .. }, 0) => Reply::ConditionFailed { current_version: None },
+            (Reply::Deleted { existed, position }, 0) => Reply::Deleted { existed: !existed, position },
+            (reply, _) => reply,
         };
         let id = history.call(*called_at, index as u64, "k", request.clone());
-        history.answer(called_at + takes, id, answer);
+        history.reply(called_at + takes, id, reply);
     }
     history
 }

@@ -1,6 +1,6 @@
-//! Small histories, each accepted or refused for one reason.
+//! Small histories, each of which passes or fails for one reason.
 
-use evenkeel_test_support::history::{Answer, Condition, History, Request, Stored, Violation};
+use evenkeel_test_support::history::{Condition, History, Reply, Request, Stored, Violation};
 
 fn put(value: &str) -> Request {
     Request::Put { value: value.into(), condition: None }
@@ -12,25 +12,25 @@ fn put_if(value: &str, condition: Condition) -> Request {
 
 const DELETE: Request = Request::Delete { condition: None };
 
-fn is(version: u64, position: u64) -> Answer {
-    Answer::Put { version, position }
+fn is(version: u64, position: u64) -> Reply {
+    Reply::Put { version, position }
 }
 
-fn read(value: &str, version: u64, position: u64) -> Answer {
-    Answer::Read(Some(Stored { value: value.into(), version, position }))
+fn read(value: &str, version: u64, position: u64) -> Reply {
+    Reply::Read(Some(Stored { value: value.into(), version, position }))
 }
 
 /// Checks operations on one key, given as call time, answer time, request and answer.
-fn check(operations: &[(u64, u64, Request, Answer)]) -> Result<(), Violation> {
+fn check(operations: &[(u64, u64, Request, Reply)]) -> Result<(), Violation> {
     let mut history = History::new();
-    for (client, (called_at, answered_at, request, answer)) in operations.iter().enumerate() {
+    for (client, (called_at, returned_at, request, reply)) in operations.iter().enumerate() {
         let id = history.call(*called_at, client as u64, "k", request.clone());
-        history.answer(*answered_at, id, answer.clone());
+        history.reply(*returned_at, id, reply.clone());
     }
     history.check()
 }
 
-fn refused(operations: &[(u64, u64, Request, Answer)]) -> bool {
+fn refused(operations: &[(u64, u64, Request, Reply)]) -> bool {
     match check(operations) {
         Err(Violation::NotLinearizable { report, .. }) => report.contains("> ["),
         other => panic!("{other:?}"),
@@ -40,13 +40,13 @@ fn refused(operations: &[(u64, u64, Request, Answer)]) -> bool {
 #[test]
 fn a_sequential_history_passes() {
     check(&[
-        (0, 1, Request::Get, Answer::Read(None)),
+        (0, 1, Request::Get, Reply::Read(None)),
         (2, 3, put("a"), is(1, 10)),
         (4, 5, Request::Get, read("a", 1, 10)),
         (6, 7, put("b"), is(2, 12)),
-        (8, 9, DELETE, Answer::Deleted { existed: true, position: 13 }),
-        (10, 11, Request::Get, Answer::Read(None)),
-        (12, 13, DELETE, Answer::Deleted { existed: false, position: 14 }),
+        (8, 9, DELETE, Reply::Deleted { existed: true, position: 13 }),
+        (10, 11, Request::Get, Reply::Read(None)),
+        (12, 13, DELETE, Reply::Deleted { existed: false, position: 14 }),
         (14, 15, put("c"), is(1, 15)),
     ])
     .unwrap();
@@ -54,7 +54,7 @@ fn a_sequential_history_passes() {
 
 #[test]
 fn a_lost_write_fails() {
-    assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, Request::Get, Answer::Read(None))]));
+    assert!(refused(&[(0, 1, put("a"), is(1, 10)), (2, 3, Request::Get, Reply::Read(None))]));
     assert!(refused(&[
         (0, 1, put("a"), is(1, 10)),
         (2, 3, put("b"), is(2, 11)),
@@ -95,7 +95,7 @@ fn a_write_applied_twice_fails() {
 
 #[test]
 fn an_indeterminate_write_may_apply_at_any_time_or_never() {
-    let open = (2, 0, put("b"), Answer::Unknown);
+    let open = (2, 0, put("b"), Reply::Unknown);
     let first = (0, 1, put("a"), is(1, 10));
     check(&[first.clone(), open.clone(), (4, 5, Request::Get, read("a", 1, 10))]).unwrap();
     check(&[first.clone(), open.clone(), (4, 5, Request::Get, read("b", 2, 11))]).unwrap();
@@ -109,14 +109,14 @@ fn an_indeterminate_write_may_apply_at_any_time_or_never() {
     check(&[first.clone(), open.clone(), (4, 5, put("c"), is(3, 12))]).unwrap();
     // But at most once, and not before its call.
     assert!(refused(&[first.clone(), open, (4, 5, put("c"), is(4, 12))]));
-    assert!(refused(&[first, (2, 3, Request::Get, read("b", 2, 11)), (4, 0, put("b"), Answer::Unknown)]));
+    assert!(refused(&[first, (2, 3, Request::Get, read("b", 2, 11)), (4, 0, put("b"), Reply::Unknown)]));
 }
 
 #[test]
 fn an_indeterminate_write_does_not_reappear() {
     assert!(refused(&[
         (0, 1, put("a"), is(1, 10)),
-        (2, 0, put("b"), Answer::Unknown),
+        (2, 0, put("b"), Reply::Unknown),
         (4, 5, Request::Get, read("b", 2, 11)),
         (6, 7, put("c"), is(3, 12)),
         (8, 9, Request::Get, read("b", 4, 13)),
@@ -125,14 +125,14 @@ fn an_indeterminate_write_does_not_reappear() {
 
 #[test]
 fn a_failed_write_has_no_effect() {
-    check(&[(0, 1, put("a"), Answer::NotDone), (2, 3, put("b"), is(1, 10))]).unwrap();
-    assert!(refused(&[(0, 1, put("a"), Answer::NotDone), (2, 3, Request::Get, read("a", 1, 10))]));
+    check(&[(0, 1, put("a"), Reply::NotDone), (2, 3, put("b"), is(1, 10))]).unwrap();
+    assert!(refused(&[(0, 1, put("a"), Reply::NotDone), (2, 3, Request::Get, read("a", 1, 10))]));
 }
 
 #[test]
 fn conditions_are_checked() {
     let first = (0, 1, put_if("a", Condition::MustNotExist), is(1, 10));
-    let failed = |version| Answer::ConditionFailed { current_version: version };
+    let failed = |version| Reply::ConditionFailed { current_version: version };
     check(&[first.clone(), (2, 3, put_if("b", Condition::MustNotExist), failed(Some(1)))]).unwrap();
     check(&[first.clone(), (2, 3, put_if("b", Condition::VersionEquals(1)), is(2, 11))]).unwrap();
     assert!(refused(&[first.clone(), (2, 3, put_if("b", Condition::VersionEquals(1)), failed(None))]));
@@ -149,12 +149,12 @@ fn conditions_are_checked() {
 #[test]
 fn a_position_does_not_match_a_recreated_record() {
     let first = (0, 1, put("a"), is(1, 10));
-    let if_first = |answer| (6, 7, put_if("c", Condition::PositionEquals(10)), answer);
-    let failed = Answer::ConditionFailed { current_version: None };
+    let if_first = |reply| (6, 7, put_if("c", Condition::PositionEquals(10)), reply);
+    let failed = Reply::ConditionFailed { current_version: None };
     check(&[first.clone(), if_first(is(2, 11))]).unwrap();
     assert!(refused(&[first.clone(), if_first(failed.clone())]));
-    check(&[first.clone(), (2, 3, put("b"), Answer::Unknown), if_first(failed.clone())]).unwrap();
-    let deleted = (2, 3, DELETE, Answer::Deleted { existed: true, position: 11 });
+    check(&[first.clone(), (2, 3, put("b"), Reply::Unknown), if_first(failed.clone())]).unwrap();
+    let deleted = (2, 3, DELETE, Reply::Deleted { existed: true, position: 11 });
     let again = (4, 5, put("b"), is(1, 12));
     check(&[first.clone(), deleted.clone(), again.clone(), if_first(failed)]).unwrap();
     assert!(refused(&[first, deleted, again, if_first(is(2, 13))]));
@@ -171,11 +171,11 @@ fn keys_are_checked_independently() {
     let mut history = History::new();
     for (at, key) in [(0, "a"), (2, "b")] {
         let id = history.call(at, 1, key, put(key));
-        history.answer(at + 1, id, is(1, 10 + at));
+        history.reply(at + 1, id, is(1, 10 + at));
     }
     history.check().unwrap();
     let id = history.call(9, 1, "b", Request::Get);
-    history.answer(10, id, Answer::Read(None));
+    history.reply(10, id, Reply::Read(None));
     let violation = history.check().unwrap_err().to_string();
     assert!(violation.contains("key b") && violation.contains("version 1, last position 12"), "{violation}");
 }
@@ -184,8 +184,8 @@ fn keys_are_checked_independently() {
 fn hundreds_of_indeterminate_writes_stay_tractable() {
     let mut operations = Vec::new();
     for i in 0..300 {
-        operations.push((i, 0, put(&format!("open {i}")), Answer::Unknown));
-        operations.push((i, 0, DELETE, Answer::Unknown));
+        operations.push((i, 0, put(&format!("open {i}")), Reply::Unknown));
+        operations.push((i, 0, DELETE, Reply::Unknown));
     }
     operations.push((400, 401, put("x"), is(41, 100)));
     operations.push((402, 403, Request::Get, read("open 299", 7, 300)));
@@ -205,7 +205,7 @@ fn an_exhausted_search_does_not_pass() {
         history.call(0, client, "k", Request::Delete { condition: Some(Condition::VersionEquals(client)) });
     }
     let id = history.call(1, 99, "k", Request::Get);
-    history.answer(2, id, read("never written", 1, 1));
+    history.reply(2, id, read("never written", 1, 1));
     let violation = history.check_within(50).unwrap_err();
     assert!(matches!(violation, Violation::Undecided { .. }), "{violation}");
     let violation = history.check().unwrap_err();

@@ -1,4 +1,4 @@
-//! Deliveries of watches, each accepted or refused for one reason.
+//! Deliveries of watches, each of which passes or fails for one reason.
 
 use evenkeel_test_support::history::{Change, Delivery, WatchLog, WatchViolation};
 

@@ -1,11 +1,11 @@
-//! Looks for an order of one key's operations that respects time and explains every answer.
+//! Looks for an order of one key's operations that respects time and explains every response.
 //!
-//! This is Lowe's just-in-time linearization. It goes through calls and answers in order of time and keeps
+//! This is Lowe's just-in-time linearization. It goes through calls and responses in order of time and keeps
 //! the set of all *configurations* that could be true. A configuration consists of the register and which of
-//! the operations under way have taken effect. An operation must have taken effect by the time its answer
-//! arrives. So at that point every configuration is extended with effects of operations under way until this
+//! the operations in flight have taken effect. An operation must have taken effect by the time its response
+//! arrives. So at that point every configuration is extended with effects of operations in flight until this
 //! operation's effect is among them; configurations for which that is impossible are dropped. If none is
-//! left, the history is refused. Operations without an answer stay under way to the end.
+//! left, the history is not linearizable. Operations without a response stay in flight to the end.
 //!
 //! Four things keep the set small. Operations that change nothing take effect as soon as they fit. Of several
 //! identical open operations, only the earliest is tried. A configuration that used more open operations than
@@ -15,10 +15,10 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
 
 use crate::history::operation::Operation;
-use crate::history::register::{self, Register, Step, Told};
+use crate::history::register::{self, Observed, Register, Step};
 use crate::history::report;
 
-/// Why a history is refused.
+/// Why a history is not linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("key {key}: no order of its operations explains this answer\n{report}")]
@@ -34,7 +34,7 @@ pub enum Violation {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Configuration {
     register: Register,
-    /// Operations under way that have taken effect and will be answered, in ascending order.
+    /// Operations in flight that have taken effect and will be answered, in ascending order.
     done: Vec<usize>,
     /// Open operations that have taken effect, in ascending order.
     used: Vec<usize>,
@@ -42,7 +42,7 @@ struct Configuration {
 
 impl Configuration {
     fn with(mut self, operation: usize, step: &Step, register: Register) -> Self {
-        let list = if step.told == Told::Nothing { &mut self.used } else { &mut self.done };
+        let list = if step.observed == Observed::Nothing { &mut self.used } else { &mut self.done };
         if let Err(at) = list.binary_search(&operation) {
             list.insert(at, operation);
         }
@@ -105,7 +105,7 @@ impl fmt::Display for Register {
 
 struct Search<'a> {
     steps: &'a [Option<Step>],
-    under_way: BTreeSet<usize>,
+    in_flight: BTreeSet<usize>,
     possible: Minimal,
     configurations: usize,
     configurations_max: usize,
@@ -120,18 +120,18 @@ pub(crate) fn check(operations: &[&Operation], configurations_max: usize) -> Res
     let steps = register::steps(operations);
     let mut search = Search {
         steps: &steps,
-        under_way: BTreeSet::new(),
+        in_flight: BTreeSet::new(),
         possible: Minimal(HashMap::from([((Register::default(), Vec::new()), vec![Vec::new()])])),
         configurations: 0,
         configurations_max,
     };
-    for (_, is_answer, operation) in events(operations, &steps) {
-        if !is_answer {
-            search.under_way.insert(operation);
+    for (_, is_reply, operation) in events(operations, &steps) {
+        if !is_reply {
+            search.in_flight.insert(operation);
             continue;
         }
         let before = search.possible.clone();
-        match search.answered(operation) {
+        match search.returned(operation) {
             Err(TooMany) => {
                 return Err(Violation::Undecided { key: key(), configurations: search.configurations });
             }
@@ -149,7 +149,7 @@ pub(crate) fn check(operations: &[&Operation], configurations_max: usize) -> Res
     Ok(())
 }
 
-/// Calls and answers in order of time. If times are equal calls come first, so that the operations overlap.
+/// Calls and responses in order of time. If times are equal calls come first, so that the operations overlap.
 fn events(operations: &[&Operation], steps: &[Option<Step>]) -> Vec<(u64, bool, usize)> {
     let mut events = Vec::with_capacity(operations.len() * 2);
     for (index, operation) in operations.iter().enumerate() {
@@ -157,7 +157,7 @@ fn events(operations: &[&Operation], steps: &[Option<Step>]) -> Vec<(u64, bool, 
             continue;
         }
         events.push((operation.called_at, false, index));
-        if let Some(at) = operation.answered_at {
+        if let Some(at) = operation.returned_at {
             events.push((at, true, index));
         }
     }
@@ -167,7 +167,7 @@ fn events(operations: &[&Operation], steps: &[Option<Step>]) -> Vec<(u64, bool, 
 
 impl Search<'_> {
     /// Keeps the configurations that are still possible now that `operation` has been answered.
-    fn answered(&mut self, operation: usize) -> Result<(), TooMany> {
+    fn returned(&mut self, operation: usize) -> Result<(), TooMany> {
         let mut remaining = Minimal::default();
         let mut seen = Minimal::default();
         let mut open = VecDeque::new();
@@ -198,22 +198,22 @@ impl Search<'_> {
                 return Err(TooMany);
             }
         }
-        self.under_way.remove(&operation);
+        self.in_flight.remove(&operation);
         self.possible = remaining;
         Ok(())
     }
 
-    /// All ways to add one more effect, of any operation under way that fits.
+    /// All ways to add one more effect, of any operation in flight that fits.
     fn successors(&self, configuration: &Configuration) -> Vec<Configuration> {
         let mut tried = Vec::new();
         let mut successors = Vec::new();
-        for &candidate in &self.under_way {
+        for &candidate in &self.in_flight {
             let Some(step) = self.steps[candidate] else { continue };
             if configuration.is_done(candidate) {
                 continue;
             }
             // Identical and unanswered, so the first one stands for all of them.
-            if step.told == Told::Nothing {
+            if step.observed == Observed::Nothing {
                 if tried.contains(&step) {
                     continue;
                 }
@@ -227,11 +227,11 @@ impl Search<'_> {
     }
 
     /// Applies every operation that changes nothing and fits, which is never worse than applying it later. An
-    /// open operation that would change nothing now may change something later, so it stays under way.
+    /// open operation that would change nothing now may change something later, so it stays in flight.
     fn settled(&self, mut configuration: Configuration) -> Configuration {
-        for &candidate in &self.under_way {
+        for &candidate in &self.in_flight {
             let unchanged = Some(configuration.register);
-            let Some(step) = self.steps[candidate].filter(|step| step.told != Told::Nothing) else {
+            let Some(step) = self.steps[candidate].filter(|step| step.observed != Observed::Nothing) else {
                 continue;
             };
             if step.apply(configuration.register) == unchanged && !configuration.is_done(candidate) {

@@ -5,7 +5,7 @@
 pub enum Condition {
     MustNotExist,
     VersionEquals(u64),
-    /// The record was written at this position: a condition on its revision. An earlier answer in the same
+    /// The record was written at this position: a condition on its revision. An earlier response in the same
     /// history must have reported the position, because the checker knows no others.
     PositionEquals(u64),
 }
@@ -34,34 +34,34 @@ pub struct Stored {
     pub position: u64,
 }
 
-/// The answer that a client got.
+/// The response that a client got.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    /// Answers a [`Request::Get`]. `None` if there is no such record.
+pub enum Reply {
+    /// The reply to a [`Request::Get`]. `None` if there is no such record.
     Read(Option<Stored>),
-    /// Answers a [`Request::Put`] that took effect.
+    /// The reply to a [`Request::Put`] that took effect.
     Put { version: u64, position: u64 },
-    /// Answers a [`Request::Delete`] that took effect, even if there was nothing to delete.
+    /// The reply to a [`Request::Delete`] that took effect, even if there was nothing to delete.
     Deleted { existed: bool, position: u64 },
     /// The condition did not hold. Some interfaces report the record's current version, or 0 if there is
     /// none.
     ConditionFailed { current_version: Option<u64> },
     /// The operation certainly had no effect, and never will.
     NotDone,
-    /// There was no answer, or one that leaves open whether the operation has taken effect, or will.
+    /// There was no response, or one that leaves open whether the operation has taken effect, or will.
     Unknown,
 }
 
 /// A recorded operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// The client, only to show to people.
+    /// The client, for reports only.
     pub client: u64,
     pub key: Vec<u8>,
     pub request: Request,
     /// Read before anything was sent.
     pub called_at: u64,
-    pub answer: Answer,
-    /// Read after the answer had arrived. `None` for [`Answer::Unknown`].
-    pub answered_at: Option<u64>,
+    pub reply: Reply,
+    /// Read after the response had arrived. `None` for [`Reply::Unknown`].
+    pub returned_at: Option<u64>,
 }

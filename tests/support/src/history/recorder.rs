@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::history::linearizability::{self, Violation};
-use crate::history::operation::{Answer, Operation, Request};
+use crate::history::operation::{Operation, Reply, Request};
 
 /// Identifies an operation of a [`History`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -16,11 +16,11 @@ impl OperationId {
     }
 }
 
-/// What clients requested, and the answers that they got.
+/// What clients requested, and the responses that they got.
 ///
 /// Times are readings of a single clock that never goes back, in any unit: nanoseconds since the test began,
 /// or a counter. To record from several threads, hold a lock while reading the clock, or use one clock that
-/// is consistent across all of them. An answer and a call with the same time count as overlapping.
+/// is consistent across all of them. A response and a call with the same time count as overlapping.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     operations: Vec<Operation>,
@@ -31,24 +31,24 @@ impl History {
         Self::default()
     }
 
-    /// Records a call before it is sent. It stays open unless [`History::answer`] follows.
+    /// Records a call before it is sent. It stays open unless [`History::reply`] follows.
     pub fn call(&mut self, at: u64, client: u64, key: impl Into<Vec<u8>>, request: Request) -> OperationId {
         self.operations.push(Operation {
             client,
             key: key.into(),
             request,
             called_at: at,
-            answer: Answer::Unknown,
-            answered_at: None,
+            reply: Reply::Unknown,
+            returned_at: None,
         });
         OperationId(self.operations.len() - 1)
     }
 
-    /// Records an answer after it has arrived. [`Answer::Unknown`] leaves the operation open.
-    pub fn answer(&mut self, at: u64, id: OperationId, answer: Answer) {
+    /// Records a response after it has arrived. [`Reply::Unknown`] leaves the operation open.
+    pub fn reply(&mut self, at: u64, id: OperationId, reply: Reply) {
         let operation = &mut self.operations[id.0];
-        operation.answered_at = (answer != Answer::Unknown).then_some(at);
-        operation.answer = answer;
+        operation.returned_at = (reply != Reply::Unknown).then_some(at);
+        operation.reply = reply;
     }
 
     /// All operations, in the order of their calls to [`History::call`].
@@ -60,8 +60,8 @@ impl History {
     /// at first.
     ///
     /// # Errors
-    /// The first key, in byte order, for which no order of its operations explains the answers, or for which
-    /// the search could not decide within `configurations_max` states.
+    /// The first key, in byte order, for which no order of its operations explains the responses, or for
+    /// which the search could not decide within `configurations_max` states.
     pub fn check_within(&self, configurations_max: usize) -> Result<(), Violation> {
         let mut by_key: BTreeMap<&[u8], Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::history::operation::{Answer, Condition, Operation, Request};
+use crate::history::operation::{Condition, Operation, Reply, Request};
 
 /// Numbers the values: equal numbers mean equal values. All values that no read returned share [`UNSEEN`],
 /// because nothing distinguishes them.
@@ -27,9 +27,9 @@ pub(crate) enum Effect {
     Delete,
 }
 
-/// What the answer says about the register: before the operation for reads, after it for writes.
+/// What the response says about the register: before the operation for reads, after it for writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Told {
+pub(crate) enum Observed {
     Record { version: u64, value: ValueId, position: u64 },
     NoRecord,
     Put { version: u64, position: u64 },
@@ -43,7 +43,7 @@ pub(crate) enum Told {
 pub(crate) struct Step {
     pub effect: Effect,
     pub condition: Option<Condition>,
-    pub told: Told,
+    pub observed: Observed,
 }
 
 impl Step {
@@ -57,9 +57,9 @@ impl Step {
                 before.version > 0 && before.position_is_exact && before.position == position
             }
         };
-        if let Told::ConditionFailed { current_version } = self.told {
-            let as_told = current_version.is_none_or(|version| version == before.version);
-            return (self.condition.is_some() && !holds && as_told).then_some(before);
+        if let Observed::ConditionFailed { current_version } = self.observed {
+            let as_reported = current_version.is_none_or(|version| version == before.version);
+            return (self.condition.is_some() && !holds && as_reported).then_some(before);
         }
         if !holds {
             return None;
@@ -70,22 +70,22 @@ impl Step {
             |version, value, position| Register { version, value, position, position_is_exact: true };
         let somewhere =
             |version, value| Register { version, value, position: before.position, position_is_exact: false };
-        match (self.effect, self.told) {
-            (Effect::Nothing, Told::NoRecord) => (before.version == 0).then_some(before),
-            (Effect::Nothing, Told::Record { version, value, position }) => {
+        match (self.effect, self.observed) {
+            (Effect::Nothing, Observed::NoRecord) => (before.version == 0).then_some(before),
+            (Effect::Nothing, Observed::Record { version, value, position }) => {
                 let same = before.version == version && before.version > 0 && before.value == value;
                 let there =
                     if before.position_is_exact { position == before.position } else { beyond(position) };
                 (same && there).then(|| exactly(version, value, position))
             }
-            (Effect::Put(value), Told::Put { version, position }) => {
+            (Effect::Put(value), Observed::Put { version, position }) => {
                 (before.version + 1 == version && beyond(position)).then(|| exactly(version, value, position))
             }
-            (Effect::Put(value), Told::Nothing) => Some(somewhere(before.version + 1, value)),
-            (Effect::Delete, Told::Deleted { existed, position }) => {
+            (Effect::Put(value), Observed::Nothing) => Some(somewhere(before.version + 1, value)),
+            (Effect::Delete, Observed::Deleted { existed, position }) => {
                 (existed == (before.version > 0) && beyond(position)).then(|| exactly(0, UNSEEN, position))
             }
-            (Effect::Delete, Told::Nothing) => Some(somewhere(0, UNSEEN)),
+            (Effect::Delete, Observed::Nothing) => Some(somewhere(0, UNSEEN)),
             _ => None,
         }
     }
@@ -98,7 +98,7 @@ pub(crate) fn steps(operations: &[&Operation]) -> Vec<Option<Step>> {
     // put must have produced exactly these.
     let mut seen: HashMap<ValueId, (u64, u64)> = HashMap::new();
     for operation in operations {
-        if let Answer::Read(Some(stored)) = &operation.answer {
+        if let Reply::Read(Some(stored)) = &operation.reply {
             let next = u32::try_from(values.len() + 1).unwrap_or(u32::MAX);
             let id = *values.entry(&stored.value).or_insert(next);
             seen.entry(id).or_insert((stored.version, stored.position));
@@ -117,28 +117,30 @@ pub(crate) fn steps(operations: &[&Operation]) -> Vec<Option<Step>> {
             Request::Put { value, condition } => (Effect::Put(value_of(value)), *condition),
             Request::Delete { condition } => (Effect::Delete, *condition),
         };
-        let told = match &operation.answer {
-            Answer::NotDone => return None,
-            Answer::Unknown => match effect {
+        let observed = match &operation.reply {
+            Reply::NotDone => return None,
+            Reply::Unknown => match effect {
                 Effect::Nothing => return None,
                 Effect::Put(value) if value != UNSEEN && writers.get(&value) == Some(&1) => seen
                     .get(&value)
-                    .map_or(Told::Nothing, |&(version, position)| Told::Put { version, position }),
-                Effect::Put(_) | Effect::Delete => Told::Nothing,
+                    .map_or(Observed::Nothing, |&(version, position)| Observed::Put { version, position }),
+                Effect::Put(_) | Effect::Delete => Observed::Nothing,
             },
-            Answer::Read(None) => Told::NoRecord,
-            Answer::Read(Some(stored)) => Told::Record {
+            Reply::Read(None) => Observed::NoRecord,
+            Reply::Read(Some(stored)) => Observed::Record {
                 version: stored.version,
                 value: value_of(&stored.value),
                 position: stored.position,
             },
-            Answer::Put { version, position } => Told::Put { version: *version, position: *position },
-            Answer::Deleted { existed, position } => Told::Deleted { existed: *existed, position: *position },
-            Answer::ConditionFailed { current_version } => {
-                Told::ConditionFailed { current_version: *current_version }
+            Reply::Put { version, position } => Observed::Put { version: *version, position: *position },
+            Reply::Deleted { existed, position } => {
+                Observed::Deleted { existed: *existed, position: *position }
+            }
+            Reply::ConditionFailed { current_version } => {
+                Observed::ConditionFailed { current_version: *current_version }
             }
         };
-        Some(Step { effect, condition, told })
+        Some(Step { effect, condition, observed })
     };
     operations.iter().map(step).collect()
 }

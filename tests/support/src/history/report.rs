@@ -1,8 +1,8 @@
-//! Shows people the operations around an answer that cannot be explained.
+//! Prints the operations around a response that cannot be explained.
 
 use std::fmt::Write as _;
 
-use crate::history::operation::{Answer, Operation, Request};
+use crate::history::operation::{Operation, Reply, Request};
 
 /// Most operations to show before the one that cannot be explained. Those that overlap it are always shown.
 const BEFORE_COUNT_MAX: usize = 12;
@@ -11,13 +11,13 @@ const REGISTERS_COUNT_MAX: usize = 8;
 const VALUE_CHARS_MAX: usize = 40;
 
 pub(crate) fn around(operations: &[&Operation], refused: usize, registers: &[String]) -> String {
-    let answered_at = operations[refused].answered_at.unwrap_or(u64::MAX);
+    let returned_at = operations[refused].returned_at.unwrap_or(u64::MAX);
     let mut shown: Vec<usize> =
-        (0..operations.len()).filter(|&i| operations[i].called_at <= answered_at).collect();
+        (0..operations.len()).filter(|&i| operations[i].called_at <= returned_at).collect();
     shown.sort_by_key(|&i| (operations[i].called_at, i));
     // Operations that ended long before say little, but those that are still open may matter.
     let overlapping =
-        |i: usize| operations[i].answered_at.is_none_or(|at| at >= operations[refused].called_at);
+        |i: usize| operations[i].returned_at.is_none_or(|at| at >= operations[refused].called_at);
     let over = shown.iter().filter(|&&i| !overlapping(i)).count();
     let mut skip = over.saturating_sub(BEFORE_COUNT_MAX);
     let skipped = skip;
@@ -45,7 +45,7 @@ pub(crate) fn around(operations: &[&Operation], refused: usize, registers: &[Str
 }
 
 fn line(operation: &Operation) -> String {
-    let until = operation.answered_at.map_or_else(|| "open".to_owned(), |at| at.to_string());
+    let until = operation.returned_at.map_or_else(|| "open".to_owned(), |at| at.to_string());
     let asked = match &operation.request {
         Request::Get => "get".to_owned(),
         Request::Put { value, condition: None } => format!("put {}", shown(value)),
@@ -55,21 +55,21 @@ fn line(operation: &Operation) -> String {
         Request::Delete { condition: None } => "delete".to_owned(),
         Request::Delete { condition: Some(condition) } => format!("delete if {condition:?}"),
     };
-    let told = match &operation.answer {
-        Answer::Read(None) => "no record".to_owned(),
-        Answer::Read(Some(stored)) => {
+    let observed = match &operation.reply {
+        Reply::Read(None) => "no record".to_owned(),
+        Reply::Read(Some(stored)) => {
             format!("{}, version {}, position {}", shown(&stored.value), stored.version, stored.position)
         }
-        Answer::Put { version, position } => format!("version {version}, position {position}"),
-        Answer::Deleted { existed, position } => format!("existed {existed}, position {position}"),
-        Answer::ConditionFailed { current_version: Some(version) } => {
+        Reply::Put { version, position } => format!("version {version}, position {position}"),
+        Reply::Deleted { existed, position } => format!("existed {existed}, position {position}"),
+        Reply::ConditionFailed { current_version: Some(version) } => {
             format!("refused, version is {version}")
         }
-        Answer::ConditionFailed { current_version: None } => "refused by its condition".to_owned(),
-        Answer::NotDone => "not done".to_owned(),
-        Answer::Unknown => "unknown".to_owned(),
+        Reply::ConditionFailed { current_version: None } => "refused by its condition".to_owned(),
+        Reply::NotDone => "not done".to_owned(),
+        Reply::Unknown => "unknown".to_owned(),
     };
-    format!("[{}, {until}] client {}: {asked} -> {told}", operation.called_at, operation.client)
+    format!("[{}, {until}] client {}: {asked} -> {observed}", operation.called_at, operation.client)
 }
 
 fn shown(value: &[u8]) -> String {

@@ -116,7 +116,7 @@ impl WatchLog {
                 changes.iter().map(|change| ((partition, change.position, change.key.as_slice()), change)),
             );
         }
-        let mut told = Vec::new();
+        let mut observed = Vec::new();
         for (&(watcher, partition), watch) in &self.watches {
             let mut reached = watch.after;
             let mut delivered = BTreeSet::new();
@@ -148,9 +148,9 @@ impl WatchLog {
                 }
                 reached = delivery.position;
             }
-            told.push(delivered);
+            observed.push(delivered);
         }
-        for ((&(watcher, partition), watch), delivered) in self.watches.iter().zip(told) {
+        for ((&(watcher, partition), watch), delivered) in self.watches.iter().zip(observed) {
             let (from, to) = (watch.after, watch.position());
             // Sorts before every key.
             let behind = |position: u64| (partition, position + 1, &b""[..]);

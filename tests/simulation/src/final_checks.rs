@@ -3,27 +3,27 @@
 use evenkeel_broker::Observed;
 use evenkeel_protocol::v1::Record;
 
-use crate::stranger::{is_foreign, records};
-use crate::witness::Witness;
+use crate::checker::Checker;
+use crate::foreign_disk::{is_foreign, records};
 
-/// Whether every group that promises it has a leader.
-pub fn is_led(witness: &Witness) -> bool {
-    let has_leader = |id| witness.replicas().any(|(_, seen)| seen.partition.0 == id && seen.leads.is_some());
-    (0..).zip(&witness.groups).all(|(id, group)| group.is_harmed || has_leader(id))
+/// Whether every unharmed group has a leader.
+pub fn is_led(checker: &Checker) -> bool {
+    let has_leader = |id| checker.replicas().any(|(_, seen)| seen.partition.0 == id && seen.leads.is_some());
+    (0..).zip(&checker.groups).all(|(id, group)| group.is_harmed || has_leader(id))
 }
 
 /// Says what the cluster has yet to do before the run can end.
-pub fn check_settled(witness: &Witness) -> Result<(), String> {
-    if !witness.all_run() {
+pub fn check_settled(checker: &Checker) -> Result<(), String> {
+    if !checker.all_run() {
         return Err("a broker does not run".into());
     }
-    (0..witness.groups.len() as u32)
-        .try_for_each(|id| check_group_settled(witness, id).map_err(|what| format!("partition {id}: {what}")))
+    (0..checker.groups.len() as u32)
+        .try_for_each(|id| check_group_settled(checker, id).map_err(|what| format!("partition {id}: {what}")))
 }
 
-fn check_group_settled(witness: &Witness, id: u32) -> Result<(), String> {
-    let group = &witness.groups[id as usize];
-    let replicas = in_service(witness, id);
+fn check_group_settled(checker: &Checker, id: u32) -> Result<(), String> {
+    let group = &checker.groups[id as usize];
+    let replicas = in_service(checker, id);
     if group.is_harmed && is_disputed(&replicas) {
         return Ok(());
     }
@@ -42,37 +42,37 @@ fn check_group_settled(witness: &Witness, id: u32) -> Result<(), String> {
 }
 
 /// Checks the records of a settled cluster, and everything that its clients saw.
-pub fn check_records(witness: &mut Witness) {
-    for id in 0..witness.groups.len() as u32 {
-        if let Err(what) = check_group_records(witness, id) {
-            witness.fail(format!("partition {id}: {what}"));
+pub fn check_records(checker: &mut Checker) {
+    for id in 0..checker.groups.len() as u32 {
+        if let Err(what) = check_group_records(checker, id) {
+            checker.fail(format!("partition {id}: {what}"));
         }
     }
 }
 
-fn check_group_records(witness: &mut Witness, id: u32) -> Result<(), String> {
-    let replicas = in_service(witness, id);
+fn check_group_records(checker: &mut Checker, id: u32) -> Result<(), String> {
+    let replicas = in_service(checker, id);
     if is_disputed(&replicas) {
-        witness.count("partitions disputed");
+        checker.count("partitions disputed");
         return Ok(());
     }
     let records = common_records(&replicas)?;
-    if let Some(record) = records.iter().find(|record| witness.has_foreign_disks && is_foreign(record)) {
+    if let Some(record) = records.iter().find(|record| checker.has_foreign_disks && is_foreign(record)) {
         return Err(format!("it holds a record of another cluster: {record:?}"));
     }
-    let lost = witness.ledger(id).lost(&records);
-    if witness.is_harmed(id) {
+    let lost = checker.ledger(id).lost(&records);
+    if checker.is_harmed(id) {
         if let Some(key) = lost {
-            witness.event("partitions that lost writes", &format!("partition {id} has lost {key}"));
+            checker.event("partitions that lost writes", &format!("partition {id} has lost {key}"));
         }
         return Ok(());
     }
-    witness.ledger(id).check()?;
+    checker.ledger(id).check()?;
     lost.map_or(Ok(()), |key| Err(format!("{key} was acknowledged, and is lost")))
 }
 
 /// One line for each replica, for the report of a failure.
-pub fn describe(witness: &Witness) -> String {
+pub fn describe(checker: &Checker) -> String {
     let line = |(node, seen): (usize, Observed)| {
         let Observed { partition, term, leads, applied, appended, quarantined, disputed, .. } = seen;
         format!(
@@ -80,11 +80,11 @@ pub fn describe(witness: &Witness) -> String {
              {appended}, quarantined {quarantined}, disputed {disputed}"
         )
     };
-    witness.replicas().map(line).collect::<Vec<_>>().join("\n")
+    checker.replicas().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn in_service(witness: &Witness, group: u32) -> Vec<(usize, Observed)> {
-    witness.replicas_of(group).into_iter().filter(|(_, seen)| !seen.quarantined).collect()
+fn in_service(checker: &Checker, group: u32) -> Vec<(usize, Observed)> {
+    checker.replicas_of(group).into_iter().filter(|(_, seen)| !seen.quarantined).collect()
 }
 
 fn is_disputed(replicas: &[(usize, Observed)]) -> bool {

@@ -1,5 +1,5 @@
-//! The witness, to which everybody in a run reports, and what it checks all the time. `verdict.rs` has the
-//! checks at the end.
+//! The invariant checker, to which everything in a run reports, and its continuous checks. `final_checks.rs`
+//! has the checks at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use evenkeel_broker::{Observed, Observer};
 use evenkeel_protocol::Epoch;
-use evenkeel_test_support::history::{Answer, OperationId};
+use evenkeel_test_support::history::{OperationId, Reply};
 use parking_lot::Mutex;
 
+use crate::foreign_disk::ForeignDisk;
 use crate::group_safety::GroupSafety;
 use crate::ledger::Ledger;
 use crate::shape::{Clocks, Disks, Shape};
-use crate::stranger::Stranger;
 use crate::trace::Trace;
 
 /// Shared by the tasks of all hosts and by the loop that drives them.
-pub type Shared = Arc<Mutex<Witness>>;
+pub type Shared = Arc<Mutex<Checker>>;
 
-/// A broker whose replica has stopped must end within this time.
-const ENDS_WITHIN: Duration = Duration::from_secs(8);
+/// A broker whose replica has stopped must exit within this time.
+const EXITS_WITHIN: Duration = Duration::from_secs(8);
 
-pub struct Witness {
+pub struct Checker {
     pub trace: Trace,
     /// Simulated time.
     pub now: Duration,
@@ -30,7 +30,7 @@ pub struct Witness {
     pub failure: Option<String>,
     /// Whether clients, operators and watchers are to stop once they have finished what they are doing.
     pub quiet: bool,
-    /// Whether clocks stay within what leases allow. Linearizable reads are judged only then.
+    /// Whether clocks stay within what leases allow. Linearizable reads are checked only then.
     pub judge_reads: bool,
     /// Whether a response has shown that the gateway knows the cluster's UUID.
     pub gateway_knows_cluster: bool,
@@ -46,13 +46,13 @@ pub struct Witness {
 pub struct Group {
     pub members: Vec<usize>,
     pub ledger: Ledger,
-    /// A revert made a replica forget promises that no majority kept. From then on the group promises only
-    /// that its replicas end up equal, or that the difference is reported.
+    /// A revert lost durable state that no majority held. From then on the group guarantees only that its
+    /// replicas end up equal, or that the difference is reported.
     pub is_harmed: bool,
     safety: GroupSafety,
 }
 
-/// Why a broker ended by itself.
+/// Why a broker exited on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ended {
     AskedTo,
@@ -67,17 +67,17 @@ pub enum Ended {
 #[derive(Default)]
 struct BrokerSeen {
     observer: Option<Observer>,
-    life: u64,
+    incarnation: u64,
     ended: Option<Ended>,
     /// When the first of its replicas stopped.
     stopped_at: Option<Duration>,
-    /// For each group, the last index appended in this life.
+    /// For each group, the last index appended in this incarnation.
     appended: BTreeMap<u32, u64>,
     /// Present while it has the disk of another cluster.
-    stranger: Option<Stranger>,
+    foreign_disk: Option<ForeignDisk>,
 }
 
-impl Witness {
+impl Checker {
     pub fn new(shape: &Shape, loud: bool) -> Self {
         let group = |(id, members): (u32, Vec<usize>)| Group {
             ledger: Ledger::new(id),
@@ -118,7 +118,7 @@ impl Witness {
         self.failure.get_or_insert(what);
     }
 
-    /// Fails the run for a broken promise of a group, unless a harmful revert has voided it.
+    /// Fails the run for a violated invariant of a group, unless a harmful revert excuses it.
     pub fn fail_unless_harmed(&mut self, group: u32, what: &str) {
         if !self.is_harmed(group) {
             self.fail(format!("partition {group}: {what}"));
@@ -139,13 +139,13 @@ impl Witness {
         &mut self.groups[partition as usize].ledger
     }
 
-    pub fn answer(&mut self, partition: u32, id: OperationId, who: &str, answer: Answer) {
-        self.event("operations", &format!("{who}: {answer:?}"));
-        let answer = match answer {
-            Answer::Read(_) if !self.judge_reads => Answer::NotDone,
-            answer => answer,
+    pub fn reply(&mut self, partition: u32, id: OperationId, who: &str, reply: Reply) {
+        self.event("operations", &format!("{who}: {reply:?}"));
+        let reply = match reply {
+            Reply::Read(_) if !self.judge_reads => Reply::NotDone,
+            reply => reply,
         };
-        self.ledger(partition).answer(id, answer);
+        self.ledger(partition).reply(id, reply);
     }
 
     /// Checks a transfer that was reported as done: its target must have led since.
@@ -177,23 +177,26 @@ impl Witness {
         self.note(&format!("broker {node} ended: {why:?}"));
         let broker = &mut self.brokers[node];
         broker.ended = Some(why);
-        // The broker may have made something durable, and told a leader, since it was last looked at.
-        if let Some(observer) = broker.observer.take().filter(|_| broker.stranger.is_none()) {
+        // The broker may have made something durable, and acknowledged it, since it was last observed.
+        if let Some(observer) = broker.observer.take().filter(|_| broker.foreign_disk.is_none()) {
             for seen in observer.replicas() {
-                self.groups[seen.partition.0 as usize].safety.record_promises(node, &seen);
+                self.groups[seen.partition.0 as usize].safety.record_durable(node, &seen);
             }
         }
     }
 
-    /// The broker begins a new life, or is dead for now.
+    /// The broker begins a new incarnation, or is down.
     pub fn broker_reset(&mut self, node: usize) {
         let broker = &mut self.brokers[node];
-        *broker =
-            BrokerSeen { life: broker.life + 1, stranger: broker.stranger.take(), ..Default::default() };
+        *broker = BrokerSeen {
+            incarnation: broker.incarnation + 1,
+            foreign_disk: broker.foreign_disk.take(),
+            ..Default::default()
+        };
         self.groups.iter_mut().for_each(|group| group.safety.reset(node));
     }
 
-    /// Why the broker ended by itself. This is reported only once.
+    /// Why the broker exited on its own. This is reported only once.
     pub fn take_ended(&mut self, node: usize) -> Option<Ended> {
         self.brokers[node].ended.take()
     }
@@ -208,7 +211,7 @@ impl Witness {
 
     /// The replicas of the brokers that run on a disk of this cluster.
     pub fn replicas(&self) -> impl Iterator<Item = (usize, Observed)> {
-        let own = self.brokers.iter().enumerate().filter(|(_, broker)| broker.stranger.is_none());
+        let own = self.brokers.iter().enumerate().filter(|(_, broker)| broker.foreign_disk.is_none());
         let observers = own.filter_map(|(node, broker)| Some((node, broker.observer.as_ref()?)));
         observers.flat_map(|(node, observer)| observer.replicas().map(move |seen| (node, seen)))
     }
@@ -219,12 +222,12 @@ impl Witness {
 
     // Disks.
 
-    pub fn set_stranger(&mut self, node: usize, is_stranger: bool) {
-        self.brokers[node].stranger = is_stranger.then(Stranger::default);
+    pub fn set_foreign_disk(&mut self, node: usize, is_on_foreign_disk: bool) {
+        self.brokers[node].foreign_disk = is_on_foreign_disk.then(ForeignDisk::default);
     }
 
-    pub fn is_stranger(&self, node: usize) -> bool {
-        self.brokers[node].stranger.is_some()
+    pub fn is_on_foreign_disk(&self, node: usize) -> bool {
+        self.brokers[node].foreign_disk.is_some()
     }
 
     /// The groups that could lose acknowledged writes if the broker's disk were reverted now.
@@ -233,7 +236,7 @@ impl Witness {
         groups.filter(|(_, group)| !group.safety.is_safe_to_revert(node)).map(|(id, _)| id).collect()
     }
 
-    /// Checks what the group's clients have seen so far, and then voids its promises.
+    /// Checks what the group's clients have seen so far, and then suspends its invariants.
     pub fn harm(&mut self, group: u32) {
         if let Err(violation) = self.ledger(group).check() {
             self.fail_unless_harmed(group, &violation);
@@ -246,7 +249,7 @@ impl Witness {
         self.groups.iter_mut().for_each(|group| group.safety.lose_disk(node));
     }
 
-    /// Whether the broker keeps again all that it had promised before it lost its disk.
+    /// Whether the broker has regained all durable state that it lost with its disk.
     pub fn has_caught_up(&self, node: usize) -> bool {
         self.groups.iter().all(|group| group.is_harmed || group.safety.has_caught_up(node))
     }
@@ -271,14 +274,14 @@ impl Witness {
     fn check_replica(&mut self, node: usize, seen: &Observed) -> Result<(), String> {
         let partition = seen.partition.0;
         let (broker, group) = (&mut self.brokers[node], &mut self.groups[partition as usize]);
-        // The disk may have failed, or the broker may have been asked to stop. But then the broker must end.
+        // The disk may have failed, or the broker may have been asked to stop. But then the broker must exit.
         if let Some(reason) = &seen.stopped
-            && self.now > *broker.stopped_at.get_or_insert(self.now) + ENDS_WITHIN
+            && self.now > *broker.stopped_at.get_or_insert(self.now) + EXITS_WITHIN
         {
             return Err(format!("the replica stopped, but the broker runs on: {reason}"));
         }
-        if let Some(stranger) = &mut broker.stranger {
-            return stranger.observe(seen, group.members.len() == 1);
+        if let Some(foreign_disk) = &mut broker.foreign_disk {
+            return foreign_disk.observe(seen, group.members.len() == 1);
         }
         if group.is_harmed {
             return Ok(());
@@ -290,7 +293,7 @@ impl Witness {
         let has_skipped =
             broker.appended.insert(partition, seen.appended).is_some_and(|end| seen.purged > end);
         if let Some(epoch) = seen.leads
-            && group.safety.leads(epoch, broker.life)?
+            && group.safety.leads(epoch, broker.incarnation)?
         {
             self.event(
                 "leaderships",

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 /// Each purpose has its own sequence, so that a change to one leaves the others as they were.
 #[derive(Debug, Clone)]
-pub struct Chance(u64);
+pub struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     pub fn new(seed: u64, purpose: &str) -> Self {
         Self(xxhash_rust::xxh3::xxh3_64_with_seed(purpose.as_bytes(), seed))
     }

@@ -20,14 +20,14 @@ pub fn records(seen: &Observed) -> Result<Vec<Record>, String> {
 }
 
 #[derive(Default)]
-pub struct Stranger {
+pub struct ForeignDisk {
     /// For each group, the last durable entry that the disk came with.
     flushed: BTreeMap<u32, Option<(Epoch, u64)>>,
     /// For each group, the applied index at which its records were last checked.
     checked: BTreeMap<u32, u64>,
 }
 
-impl Stranger {
+impl ForeignDisk {
     /// `is_alone` says that the replica is its group's only one. It then elects itself, and its log grows.
     pub fn observe(&mut self, seen: &Observed, is_alone: bool) -> Result<(), String> {
         let group = seen.partition.0;

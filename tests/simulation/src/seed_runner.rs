@@ -15,8 +15,8 @@ use crate::shape::Shape;
 
 /// A known bug must be found within this many seeds.
 const FISH_SEEDS_MAX: u64 = 200;
-/// Faults that may be over before they have an effect, and what is counted when they have one.
-const FELT_AS: [(&str, &str); 5] = [
+/// Faults that may end without an effect, each with the counter that shows an effect.
+const EFFECT_COUNTERS: [(&str, &str); 5] = [
     ("full disks", "logs that waited for room"),
     ("flipped bits", "damaged logs refused"),
     ("emptied disks", "disks rebuilt"),
@@ -24,15 +24,15 @@ const FELT_AS: [(&str, &str); 5] = [
     ("harmful reverts", "partitions that lost writes"),
 ];
 /// Out of this many faults, at least one must have had an effect.
-const FELT_WITHIN: u64 = 20;
+const EFFECT_WITHIN: u64 = 20;
 
 /// The outcome of one seed.
-struct Ran {
+struct SeedResult {
     is_ok: bool,
     output: String,
 }
 
-impl Ran {
+impl SeedResult {
     /// What was counted, and how often.
     fn counts(&self) -> impl Iterator<Item = (&str, u64)> {
         let listed = self.output.split_once(" events; ").and_then(|(_, rest)| rest.lines().next());
@@ -43,13 +43,13 @@ impl Ran {
     }
 }
 
-pub struct Campaign {
+pub struct SeedRunner {
     pub seconds: u64,
     pub jobs: usize,
     pub bug: Option<String>,
 }
 
-impl Default for Campaign {
+impl Default for SeedRunner {
     fn default() -> Self {
         let jobs = std::thread::available_parallelism().map_or(1, usize::from);
         Self { seconds: 60, jobs, bug: None }
@@ -60,8 +60,7 @@ fn listed(counts: &BTreeMap<&str, u64>) -> String {
     counts.iter().map(|(what, count)| format!("{what} {count}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Prints the outcome of one seed and the processor time that it took. Returns whether everything was as it
-/// should be.
+/// Prints the outcome of one seed and the CPU time that it took. Returns whether it passed.
 pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<&str>) -> bool {
     let Plan { seed, simulated, .. } = plan;
     let verdict = if report.failure.is_some() { "FAILED" } else { "ok" };
@@ -90,7 +89,7 @@ pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<&str>) -> b
     false
 }
 
-impl Campaign {
+impl SeedRunner {
     /// Runs all seeds and prints the failed ones. Returns whether there were none, and the faults had an
     /// effect.
     pub fn run(&self, seeds: Range<u64>) -> anyhow::Result<bool> {
@@ -111,7 +110,7 @@ impl Campaign {
             per_minute(used)
         );
         let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
-        for (what, count) in ran.values().flat_map(Ran::counts) {
+        for (what, count) in ran.values().flat_map(SeedResult::counts) {
             *totals.entry(what).or_default() += count;
         }
         println!("in all: {}", listed(&totals));
@@ -119,12 +118,13 @@ impl Campaign {
             println!("failed: seed {seed}");
         }
         let counted = |what: &str| totals.get(what).copied().unwrap_or(0);
-        let is_unfelt = |(fault, felt): &(&str, &str)| counted(fault) >= FELT_WITHIN && counted(felt) == 0;
-        let unfelt = FELT_AS.into_iter().find(is_unfelt);
-        if let Some((fault, felt)) = unfelt {
-            println!("failed: {} {fault}, and no {felt}: they test nothing", counted(fault));
+        let is_ineffective =
+            |(fault, effects): &(&str, &str)| counted(fault) >= EFFECT_WITHIN && counted(effects) == 0;
+        let ineffective = EFFECT_COUNTERS.into_iter().find(is_ineffective);
+        if let Some((fault, effects)) = ineffective {
+            println!("failed: {} {fault}, and no {effects}: they test nothing", counted(fault));
         }
-        Ok(failed.is_empty() && unfelt.is_none())
+        Ok(failed.is_empty() && ineffective.is_none())
     }
 
     /// Looks for each known bug, seed after seed, until it is found. The seed that finds it must succeed
@@ -142,7 +142,7 @@ impl Campaign {
             let hunt = Self { bug: Some(name.to_owned()), ..*self };
             let ran = hunt.each(0..FISH_SEEDS_MAX, true)?;
             match ran.iter().find(|(_, ran)| !ran.is_ok) {
-                Some((seed, Ran { output, .. })) => {
+                Some((seed, SeedResult { output, .. })) => {
                     let marker = format!("seed {seed} failed: ");
                     let why = output.split(&marker).nth(1).and_then(|rest| rest.lines().next()).unwrap_or("");
                     println!("{name}: found by seed {seed}, {:.0} s: {why}", began.elapsed().as_secs_f64());
@@ -165,7 +165,7 @@ impl Campaign {
     }
 
     /// With `first_only`, no more seeds are started after one has failed.
-    fn each(&self, seeds: Range<u64>, first_only: bool) -> anyhow::Result<BTreeMap<u64, Ran>> {
+    fn each(&self, seeds: Range<u64>, first_only: bool) -> anyhow::Result<BTreeMap<u64, SeedResult>> {
         let program = std::env::current_exe().context("this program's own path")?;
         let next = AtomicU64::new(seeds.start);
         let found = AtomicBool::new(false);
@@ -191,7 +191,7 @@ impl Campaign {
                 if !first_only {
                     print!("{text}");
                 }
-                ran.lock().insert(seed, Ran { is_ok, output: text });
+                ran.lock().insert(seed, SeedResult { is_ok, output: text });
             }
         };
         std::thread::scope(|scope| {
