@@ -300,3 +300,24 @@ fn same_names_elsewhere_are_not_dependencies() {
         assert!(!closes_cycle(b), "{b}");
     }
 }
+
+#[test]
+fn no_crate_has_module_cycles() {
+    let crates = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
+    let (mut report, mut roots) = (String::new(), 0);
+    for entry in std::fs::read_dir(crates).unwrap().map(Result::unwrap) {
+        let sources = |file: &str| std::fs::read_to_string(entry.path().join("src").join(file)).ok();
+        for root in ["lib.rs", "main.rs"].into_iter().filter(|root| sources(root).is_some()) {
+            roots += 1;
+            let found = cycles(&sources, root);
+            if !found.is_empty() {
+                write!(report, "\ncrates/{}/src:\n{found}", entry.file_name().display()).unwrap();
+            }
+        }
+    }
+    assert!(roots > 0, "no crate was found");
+    assert!(
+        report.is_empty(),
+        "modules depend on each other; move what they share into a lower one\n{report}"
+    );
+}
