@@ -4,5 +4,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let _ = evenkeel_gateway::bad_input::rebalance_body(bytes);
+    let _ = evenkeel_gateway::fuzz::rebalance_body(bytes);
 });

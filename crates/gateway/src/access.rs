@@ -33,14 +33,16 @@ pub(crate) fn stays_open(path: &str) -> bool {
 /// The role that a request to the API or the monitoring port requires. Probes have no credentials, and health
 /// reveals nothing worth hiding.
 pub(crate) fn http_need(method: &Method, path: &str) -> Need {
-    let looks = matches!(*method, Method::GET | Method::HEAD);
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
     match path {
-        _ if looks && (path == "/actuator/health" || path.starts_with("/actuator/health/")) => Need::Nothing,
+        _ if is_read && (path == "/actuator/health" || path.starts_with("/actuator/health/")) => {
+            Need::Nothing
+        }
         // Neither reveals anything about the cluster; the console then asks for a token.
-        _ if looks && (path == "/" || path.starts_with("/console/")) => Need::Nothing,
+        _ if is_read && (path == "/" || path.starts_with("/console/")) => Need::Nothing,
         "/cluster/v2/audit" => Need::Role(Role::Operate),
-        _ if looks => Need::Role(Role::Read),
-        // It only asks others to wait for a moment, and supervisors have no more than this role.
+        _ if is_read => Need::Role(Role::Read),
+        // It only asks other restarts to wait for a moment, and supervisors have no more than this role.
         _ if path.starts_with("/cluster/v2/brokers/") && path.ends_with("/restart-risk") => {
             Need::Role(Role::Read)
         }
@@ -58,7 +60,7 @@ mod tests {
     const OPERATE: Need = Need::Role(Role::Operate);
 
     #[test]
-    fn every_call_takes_the_least_role_that_it_can() {
+    fn calls_require_the_least_role() {
         let table = [
             ("/grpc.health.v1.Health/Check", Need::Nothing),
             ("/evenkeel.v1.Records/Get", READ),
@@ -91,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn looking_takes_read_and_acting_takes_operate() {
+    fn reads_need_read_and_actions_need_operate() {
         let (get, post, put, delete) = (Method::GET, Method::POST, Method::PUT, Method::DELETE);
         let table = [
             (&get, "/actuator/health", Need::Nothing),

@@ -1,13 +1,13 @@
-//! The threads of the control plane: rebalances, the API port, monitoring and all upkeep.
+//! The control plane's runtime: the controller, the API port, monitoring and background tasks.
 //!
-//! An answer about a thousand partitions takes milliseconds to build, and so does a plan. On the threads that
-//! serve records, writes would have to wait for that.
+//! A response about a thousand partitions takes milliseconds to build, and so does a plan. On the threads
+//! that serve records, writes would have to wait for that.
 
 use std::io;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Threads of its own, which end when this is dropped.
+/// A runtime that shuts down when dropped.
 pub(crate) struct ControlPlane(Option<Runtime>);
 
 impl ControlPlane {

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use crate::records::writes::Router;
+use crate::records::router::Router;
 use crate::refusals::Refusal;
 
 pub(crate) struct ControllerAdapter {

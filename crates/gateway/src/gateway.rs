@@ -1,67 +1,30 @@
-//! The gateway process: binds its three listeners, serves, and stops in order.
+//! The gateway process: binds its three listeners, serves, and shuts down in order.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::middleware::from_fn;
-use evenkeel_protocol::gateway_protocol::gateway_server::GatewayServer;
-use evenkeel_protocol::v1::cluster_server::ClusterServer;
-use evenkeel_protocol::v1::records_server::RecordsServer;
-use evenkeel_protocol::{Dialer, FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX};
+use evenkeel_protocol::Dialer;
 use evenkeel_server::http::Connections;
 use evenkeel_server::supervision::Progress;
-use evenkeel_server::traces::TraceLayer;
-use evenkeel_transport::{GrpcGuard, Security, may_be_replaced};
+use evenkeel_transport::{Security, may_be_replaced};
+use futures::FutureExt;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Server;
-use tonic::{Request, Status};
-use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthReporter;
 
-use crate::access;
-use crate::admission::byte_budget::ByteBudget;
-use crate::admission::intake::Intake;
-use crate::admission::untaken::Share;
 use crate::control_plane::ControlPlane;
-use crate::health::{self, HEALTH_NAMES, PublicHealth, report_health};
+use crate::health::report_health;
 use crate::http::routes::{api_routes, monitoring_routes};
-use crate::http::trace_names;
-use crate::memory::{Memory, STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
-use crate::metric_definitions::{self, RecorderError, UPKEEP_INTERVAL, install_recorder};
+use crate::memory::Memory;
+use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};
-use crate::records::service::RecordsService;
-use crate::topology::service::TopologyService;
 use crate::wiring::Wired;
+use crate::{access, grpc_server};
 
-/// How long requests under way may take once the gateway has been asked to stop.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
-/// Most reflection streams open at once. The rest of a stream is not read while its client takes no answers.
-const REFLECTION_STREAMS_MAX: usize = 32;
-/// Rarely what holds a client back: even if half of all streams that may wait to be read are on one
-/// connection, everything else on it goes on.
-const CONNECTION_WINDOW_BYTES: u32 =
-    (WRITE_STREAMS_MAX + REFLECTION_STREAMS_MAX + 32) as u32 * (STREAM_WINDOW_BYTES / 2);
-/// h2 counts up to 256 bytes for each small message that waits to be read, and ends a connection when that
-/// adds up to half of its window. One stream alone must not get there.
-const _: () = assert!(256 * STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES / 2);
-/// A window full of small messages takes 2.5 times its size. No connection may fill the memory alone.
-const _: () = assert!(5 * (CONNECTION_WINDOW_BYTES / 2) < 1 << 30);
-/// Requests and watches that one client connection may have open.
-const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
-/// Most requests that clients gave up before the gateway looked at them; any more end the connection. After a
-/// pause there are as many as clients sent and gave up in the meantime.
-const RESET_STREAMS_MAX: usize = 1_024;
-/// Clients that vanished, or stopped in the middle of a header, are noticed within twice this time.
-const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Longest request for health, which anybody may send, or for reflection: both name a service or two.
-const QUESTION_BYTES_MAX: usize = 4 << 10;
+/// How long requests in flight may take once the gateway has been asked to stop.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a gateway did not start, or why it ended.
 #[derive(Debug, thiserror::Error)]
@@ -141,7 +104,7 @@ impl std::fmt::Debug for Gateway {
     }
 }
 
-/// Runs a gateway until `shutdown`, then drains it. `progress` shows its state meanwhile.
+/// Runs a gateway until `shutdown`, then stops it gracefully. `progress` shows its state meanwhile.
 ///
 /// # Errors
 /// If the options cannot work or a listener cannot be bound; later only if the gRPC server fails.
@@ -194,8 +157,8 @@ impl Gateway {
         self.addresses
     }
 
-    /// Serves until `shutdown`. Then it reports NOT_SERVING, goes on for `network.leave_delay`, and drains:
-    /// requests under way finish and the audit is stored, within 10 s at most.
+    /// Serves until `shutdown`. Then it reports NOT_SERVING, goes on for `network.leave_delay`, and stops:
+    /// requests in flight finish and the audit is stored, within 10 s at most.
     ///
     /// # Errors
     /// If metrics or reflection cannot be set up, or the gRPC server fails.
@@ -213,132 +176,93 @@ impl Gateway {
             &options,
             memory,
             &dialer,
-            prometheus,
+            prometheus.clone(),
             stopping.clone(),
             progress.clone(),
             &control,
         )?;
-        let topology = wired.http.topology.clone();
-        let upkeep = &mut wired.upkeep;
-        upkeep.spawn_on(security.clone().keep_fresh(), &control);
+        let (health, leaving) = (HealthReporter::new(), wired.http.leaving.clone());
+        let reporter =
+            report_health(health.clone(), wired.router.topology.clone(), leaving.clone(), stopping.clone());
+        wired.background.spawn_on(reporter, &control);
+        wired.background.spawn_on(security.clone().watch_files(), &control);
+        wired.background.spawn_on(run_upkeep(prometheus), &control);
 
-        let health = HealthReporter::new();
-        let health_service = HealthServer::new(PublicHealth::new(&health));
-        let leaving = wired.http.leaving.clone();
-        upkeep.spawn_on(report_health(health, topology.clone(), leaving.clone(), stopping.clone()), &control);
-        let drained_metrics = wired.http.prometheus.clone();
-        let keep_up = async move {
-            let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
-            loop {
-                tick.tick().await;
-                drained_metrics.run_upkeep();
-            }
+        let routes = grpc_server::routes(&wired, &health, options.message_bytes_max(), &stopping)?;
+        let connections = Connections::new(grpc, bound(options.limits.connections_max));
+        let grpc = grpc_server::serve(routes, connections, security.clone(), stopping.clone());
+        let http = |listener, routes, until: &CancellationToken| {
+            let (names, security, until) = (names.clone(), security.clone(), until.clone().cancelled_owned());
+            evenkeel_server::http::serve(
+                listener,
+                names,
+                security,
+                access::http_need,
+                memory.bodies,
+                routes,
+                until,
+            )
         };
-        upkeep.spawn_on(keep_up, &control);
-
-        let message_bytes_max = options.message_bytes_max();
-        let gatekeeper = RecordsService::gatekeeper(wired.router);
-        let intake = Arc::new(ByteBudget::new(memory.arriving));
-        let untaken = wired.records.untaken.clone();
-        let records = RecordsServer::from_arc(wired.records)
-            .max_decoding_message_size(message_bytes_max)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let shown = || {
-            TopologyService::new(topology.clone(), untaken.clone(), wired.watchers.clone(), stopping.clone())
-        };
-        let health_service = health_service.max_decoding_message_size(QUESTION_BYTES_MAX);
-        let reflection_v1 = reflection("grpc.reflection.v1.ServerReflection").build_v1()?;
-        let reflection_v1 = reflection_v1.max_decoding_message_size(QUESTION_BYTES_MAX);
-        // What grpcurl and others used before version 1 existed.
-        let reflection_v1alpha = reflection("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?;
-        let reflection_v1alpha = reflection_v1alpha.max_decoding_message_size(QUESTION_BYTES_MAX);
-        let room = Arc::new(Semaphore::new(REFLECTION_STREAMS_MAX));
-        let admit = move |stream| admit_reflection(&room, stream);
-        let records = Intake::new(records, Arc::clone(&intake)).guarded(gatekeeper);
-        // Health checks are bounded per connection only: strangers could fill any room that they shared.
-        let boundless = Arc::new(ByteBudget::new(Semaphore::MAX_PERMITS));
-        let health_service = InterceptedService::new(Intake::new(health_service, boundless), health::admit);
-        let health_routes = Routes::new(health_service).into_axum_router();
-        let routes = Routes::from(health_routes.route_layer(from_fn(health::count_errors)))
-            .add_service(InterceptedService::new(
-                Intake::new(reflection_v1, Arc::clone(&intake)),
-                admit.clone(),
-            ))
-            .add_service(InterceptedService::new(Intake::new(reflection_v1alpha, Arc::clone(&intake)), admit))
-            .add_service(records)
-            .add_service(Intake::new(ClusterServer::new(shown()), Arc::clone(&intake)))
-            .add_service(Intake::new(GatewayServer::new(shown()), intake));
-        let grpc_server = Server::builder()
-            .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
-            .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
-            .layer(TraceLayer::new(trace_names::grpc))
-            .serve_with_incoming_shutdown(
-                routes.prepare(),
-                Connections::new(grpc, bound(options.limits.connections_max)).http2(security.grpc()),
-                stopping.clone().cancelled_owned(),
-            );
-
-        let state = wired.http;
-        let (runs, audit) = (wired.runs, state.audit.clone());
-        let mut servers = JoinSet::new();
-        servers.spawn(async { grpc_server.await.map_err(GatewayError::from) });
-        let serve = |listener, routes, until: &CancellationToken| {
-            let until = until.clone().cancelled_owned();
-            let (names, security) = (names.clone(), security.clone());
-            let need = access::http_need;
-            evenkeel_server::http::serve(listener, names, security, need, memory.bodies, routes, until)
-        };
-        let api_server = serve(api, api_routes(state.clone()), &stopping);
-        let api_server = async {
-            api_server.await;
-            Ok(())
-        };
-        servers.spawn_on(api_server, &control);
-        // Health and metrics stay available until everything else has drained.
-        let drained_all = CancellationToken::new();
-        let monitoring_server = control.spawn(serve(monitoring, monitoring_routes(state), &drained_all));
+        let mut serving = JoinSet::new();
+        serving.spawn(grpc);
+        serving.spawn_on(http(api, api_routes(wired.http.clone()), &stopping).map(Ok), &control);
+        let stop_monitoring = CancellationToken::new();
+        let monitoring =
+            control.spawn(http(monitoring, monitoring_routes(wired.http.clone()), &stop_monitoring));
 
         progress.start();
-        let early = tokio::select! {
+        let failed = tokio::select! {
             () = shutdown => None,
             // No server ends before it is asked to, unless it failed.
-            ended = servers.join_next() => ended,
+            ended = serving.join_next() => ended,
         };
         leaving.cancel();
         let delay = options.network.leave_delay;
-        if early.is_none() && !delay.is_zero() {
+        if failed.is_none() && !delay.is_zero() {
             tracing::info!(
                 "leaving: no longer ready, but serving for another {}",
                 humantime::format_duration(delay)
             );
             tokio::time::sleep(delay).await;
         }
-        tracing::info!("stopping: requests under way may finish");
-        stopping.cancel();
-        runs.close();
-        let drained = async {
+        let stopped = Servers { serving, stopping, monitoring, stop_monitoring }.stop(&wired).await;
+        Ok(failed.and_then(Result::ok).unwrap_or(Ok(())).and(stopped)?)
+    }
+}
+
+/// The running servers, each with the token that stops it.
+struct Servers {
+    /// gRPC and the HTTP API.
+    serving: JoinSet<Result<(), tonic::transport::Error>>,
+    stopping: CancellationToken,
+    monitoring: JoinHandle<()>,
+    stop_monitoring: CancellationToken,
+}
+
+impl Servers {
+    /// Lets requests and runs finish and stores the audit. Health and metrics stay available until then.
+    async fn stop(mut self, wired: &Wired) -> Result<(), tonic::transport::Error> {
+        tracing::info!("stopping: requests in flight may finish");
+        self.stopping.cancel();
+        wired.runs.close();
+        let finished = async {
             let mut outcome = Ok(());
-            while let Some(ended) = servers.join_next().await {
+            while let Some(ended) = self.serving.join_next().await {
                 outcome = outcome.and(ended.unwrap_or(Ok(())));
             }
-            runs.wait().await;
-            audit.flush().await;
-            drained_all.cancel();
+            wired.runs.wait().await;
+            wired.http.audit.flush().await;
+            self.stop_monitoring.cancel();
             // It could fail only by a panic, which has been reported.
-            let _ = monitoring_server.await;
+            let _ = self.monitoring.await;
             outcome
         };
-        let outcome = tokio::time::timeout(DRAIN_MAX, drained).await.unwrap_or_else(|_| {
-            tracing::warn!("requests still under way after {} s are cut off", DRAIN_MAX.as_secs());
+        let outcome = tokio::time::timeout(SHUTDOWN_TIMEOUT, finished).await.unwrap_or_else(|_| {
+            tracing::warn!("requests still in flight after {} s are cut off", SHUTDOWN_TIMEOUT.as_secs());
             Ok(())
         });
-        audit.report_lost();
-        early.and_then(Result::ok).unwrap_or(Ok(())).and(outcome)
+        wired.http.audit.report_lost();
+        outcome
     }
 }
 
@@ -355,31 +279,11 @@ fn budgets(options: &Options) -> Memory {
             limit >> 20
         );
     }
-    tracing::info!("what waits here may take {} MiB of memory: {memory:?}", memory.bytes() >> 20);
+    tracing::info!("memory budgets total {} MiB: {memory:?}", memory.bytes() >> 20);
     for (part, bytes) in memory.parts() {
         metric_definitions::memory_budget(part, bytes);
     }
     memory
-}
-
-/// Names only what is served here: the descriptors also hold the services that brokers use among themselves.
-fn reflection(itself: &str) -> tonic_reflection::server::Builder<'static> {
-    let builder = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-    let served =
-        HEALTH_NAMES.into_iter().filter(|name| !name.is_empty()).chain(["grpc.health.v1.Health", itself]);
-    served.fold(builder, |builder, name| builder.with_service_name(name))
-}
-
-/// Gives a stream its place, which it keeps until it has been read to its end.
-fn admit_reflection(room: &Arc<Semaphore>, mut stream: Request<()>) -> Result<Request<()>, Status> {
-    let place = Arc::clone(room).try_acquire_owned().map_err(|_| {
-        let full = format!("{REFLECTION_STREAMS_MAX} streams of reflection are open already; retry later");
-        Status::resource_exhausted(full)
-    })?;
-    stream.extensions_mut().insert::<Share>(Arc::new(place));
-    Ok(stream)
 }
 
 async fn listen(key: &'static str, host: &str, port: u16) -> Result<(TcpListener, SocketAddr), GatewayError> {
@@ -404,7 +308,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_may_pass_by_itself_is_no_wrong_setting() {
+    async fn transient_failures_are_not_configuration_errors() {
         let holder = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let taken = holder.local_addr().unwrap().port();
         type Change<'a> = &'a dyn Fn(&mut Options);
@@ -417,13 +321,13 @@ mod tests {
             }),
             ("stop the process that holds the port", false, &|o| o.network.port = taken),
         ];
-        for (told, expected, change) in table {
+        for (message, expected, change) in table {
             let mut options = Options::default();
             options.cluster.brokers = vec!["0=127.0.0.1:1".into()];
             change(&mut options);
             let error = Gateway::bind(options).await.unwrap_err();
             assert_eq!(error.is_configuration(), expected, "{error}");
-            assert!(error.to_string().contains(told), "{error}");
+            assert!(error.to_string().contains(message), "{error}");
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Health over gRPC. Anybody may ask for it, so what strangers can keep open is bounded, and takes nothing
-//! from the watches of others.
+//! The gRPC health service. It needs no credentials, so what anonymous callers can keep open is bounded
+//! separately from everything else.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware::Next;
 use evenkeel_cluster::topology::SharedTopology;
-use evenkeel_transport::{Connection, QUESTIONS_MAX};
-use tokio::sync::{Semaphore, watch};
+use evenkeel_transport::{ANONYMOUS_REQUESTS_MAX, Connection};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
@@ -15,53 +15,54 @@ use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_health::server::{HealthReporter, HealthService};
 
-use crate::admission::untaken::{Share, with_share};
+use crate::admission::budget::Budget;
+use crate::admission::responses::{MemoryPermit, with_permit};
 
-/// Most health watches open at once. A check needs none of this room, so probes go on even if it is full.
+/// Most health watches open at once. Checks do not count, so probes go on at the limit.
 const HEALTH_WATCHES_MAX: usize = 1_024;
-/// How long NOT_SERVING is shown before health watches are ended. Left open, they would hold up the drain.
+/// How long NOT_SERVING is shown before health watches are ended. Left open, they would delay the shutdown.
 const NOT_SERVING_SHOWN: Duration = Duration::from_secs(1);
 
 /// Services whose health is reported; the empty name stands for the whole gateway.
 pub(crate) const HEALTH_NAMES: [&str; 4] =
     ["", "evenkeel.v1.Records", "evenkeel.v1.Cluster", "gateway_protocol.Gateway"];
 
-/// Gives a health request one of its connection's places before the request has arrived: it may never be
-/// complete, and its answer may never be taken. There is no room that connections share, since strangers
-/// could fill it.
-pub(crate) fn admit(mut question: Request<()>) -> Result<Request<()>, Status> {
-    if let Some(connection) = question.extensions().get::<Arc<Connection>>() {
-        let place = Arc::clone(&connection.questions).try_acquire_owned().map_err(|_| {
+/// Gives a health request one of its connection's permits before its body has arrived: it may never be
+/// complete, and its response may never be read. Connections share no budget, since anonymous callers could
+/// exhaust it.
+pub(crate) fn admit(mut request: Request<()>) -> Result<Request<()>, Status> {
+    if let Some(connection) = request.extensions().get::<Arc<Connection>>() {
+        let permit = Arc::clone(&connection.questions).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{QUESTIONS_MAX} questions about health are open on this connection; end them, or take their answers, first"
+                "{ANONYMOUS_REQUESTS_MAX} health requests are open on this connection; end them or read their responses first"
             ))
         })?;
-        question.extensions_mut().insert::<Share>(Arc::new(place));
+        request.extensions_mut().insert::<MemoryPermit>(Arc::new(permit));
     }
-    Ok(question)
+    Ok(request)
 }
 
-/// Counts error answers, whose places are free again before the client has taken them.
-pub(crate) async fn count_errors(question: axum::extract::Request, next: Next) -> axum::response::Response {
-    let connection = question.extensions().get::<Arc<Connection>>().cloned();
-    let answer = next.run(question).await;
+/// Counts error responses, whose permits are released before the client has read them.
+pub(crate) async fn count_errors(request: axum::extract::Request, next: Next) -> axum::response::Response {
+    let connection = request.extensions().get::<Arc<Connection>>().cloned();
+    let response = next.run(request).await;
     if let Some(connection) = connection
-        && answer.headers().contains_key("grpc-status")
+        && response.headers().contains_key("grpc-status")
     {
         connection.count_error();
     }
-    answer
+    response
 }
 
 pub(crate) struct PublicHealth {
     health: HealthService,
-    room: Arc<Semaphore>,
+    watches: Budget,
 }
 
 impl PublicHealth {
     pub(crate) fn new(reporter: &HealthReporter) -> Self {
         let health = HealthService::from_health_reporter(reporter.clone());
-        Self { health, room: Arc::new(Semaphore::new(HEALTH_WATCHES_MAX)) }
+        Self { health, watches: Budget::new(HEALTH_WATCHES_MAX) }
     }
 }
 
@@ -73,22 +74,22 @@ impl Health for PublicHealth {
         &self,
         mut request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        let place = request.extensions_mut().remove::<Share>();
-        Ok(with_share(self.health.check(request).await?, place))
+        let permit = request.extensions_mut().remove::<MemoryPermit>();
+        Ok(with_permit(self.health.check(request).await?, permit))
     }
 
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let share = Arc::clone(&self.room).try_acquire_owned().map_err(|_| {
+        let permit = self.watches.try_acquire(1).ok_or_else(|| {
             let full =
-                format!("{HEALTH_WATCHES_MAX} watches of health are open already; check it now and then");
+                format!("{HEALTH_WATCHES_MAX} health watches are open already; poll with Check instead");
             // On any other error, gRPC clients would consider the gateway unhealthy. On this one they go on
             // without health checks.
             Status::unimplemented(full)
         })?;
-        Ok(with_share(self.health.watch(request).await?, Some(Arc::new(share))))
+        Ok(with_permit(self.health.watch(request).await?, Some(Arc::new(permit))))
     }
 }
 

@@ -1,19 +1,30 @@
 //! The gateway of an Evenkeel cluster: stateless, in front of the brokers.
 //!
-//! Brokers push the topology to it. It sends each request to its partition's leader, parks and
-//! replays writes while a partition changes leader, shows the cluster over gRPC and HTTP, and runs
-//! the [controller](evenkeel_controller). [`run`] is the whole process; [`Gateway`] splits it into binding and serving.
+//! Brokers push the topology to it. It routes each request to its partition's leader, parks and replays
+//! writes while a partition changes leader, serves the topology over gRPC and HTTP, and runs the
+//! [controller](evenkeel_controller). [`run`] is the whole process; [`Gateway`] splits it into binding and
+//! serving.
+//!
+//! | Layer, top down | Job |
+//! | --- | --- |
+//! | `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
+//! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
+//! | `records`, `topology` | The gRPC services, routing and replay |
+//! | `links` | Connections and streams to brokers |
+//! | `admission` | Budgets and request limits |
+//! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
 
 mod access;
 mod admission;
-pub mod bad_input;
 mod clock;
 mod control_plane;
 mod controller_adapter;
+pub mod fuzz;
 mod gateway;
+mod grpc_server;
 mod health;
 mod http;
-pub mod links;
+mod links;
 mod memory;
 mod metric_definitions;
 mod options;

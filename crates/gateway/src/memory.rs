@@ -22,21 +22,21 @@ pub(crate) const WRITE_STREAMS_MAX: usize = 1_024;
 /// The budgets, in bytes except for the last three.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Memory {
-    /// Calls that are incomplete or not yet looked at, and the same again for messages on write streams.
+    /// Calls that are incomplete or not yet handled, and the same again for messages on write streams.
     pub(crate) arriving: usize,
-    /// Commands of calls under way: a broker that accepts writes and never answers must not fill the memory.
+    /// Commands of calls in flight: a broker that accepts writes and never responds must not fill the memory.
     pub(crate) calls: usize,
-    /// Commands of streams. Streams wait for room when calls would be refused.
+    /// Commands of streams. Streams wait where calls would be refused.
     pub(crate) streams: usize,
-    /// Large answers waiting for their clients.
-    pub(crate) answers: usize,
+    /// Large responses waiting for their clients.
+    pub(crate) responses: usize,
     /// Large changes on their way to watchers. A change larger than this is sent alone.
     pub(crate) changes: usize,
     /// Other messages of watches, beyond the size that each of them may have.
     pub(crate) watch_messages: usize,
     /// Long bodies of HTTP requests, for each port.
     pub(crate) bodies: usize,
-    /// Pages of lists under way.
+    /// Pages of lists in flight.
     pub(crate) pages: usize,
     pub(crate) write_streams: usize,
     /// Partitions being watched, counted once for each watch. With plenty of memory they get what is left.
@@ -50,7 +50,7 @@ impl Default for Memory {
             arriving: 256 * MIB,
             calls: 256 * MIB,
             streams: 128 * MIB,
-            answers: 256 * MIB,
+            responses: 256 * MIB,
             changes: 256 * MIB,
             watch_messages: 96 * MIB,
             bodies: evenkeel_server::http::LONG_BODIES_BYTES_MAX,
@@ -62,14 +62,14 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// Budgets for a process that may use `limit` bytes, or [`Self::needed`] if that is more. `message` is the size
-    /// of the largest message that clients may send.
+    /// Budgets for a process that may use `limit` bytes, or [`Self::needed`] if that is more. `message` is
+    /// the size of the largest message that clients may send.
     pub(crate) fn within(limit: u64, message: usize) -> Self {
         let (least, most) = (Self::least(message), Self::default());
-        let room = (limit - limit / ALLOCATOR_SHARE).saturating_sub(OTHERS_BYTES);
+        let usable = (limit - limit / ALLOCATOR_SHARE).saturating_sub(OTHERS_BYTES);
         let (needs, wants) = (least.bytes(), most.bytes());
-        let rest = room.clamp(needs, wants) - needs;
-        let left = room.saturating_sub(wants) as usize;
+        let rest = usable.clamp(needs, wants) - needs;
+        let left = usable.saturating_sub(wants) as usize;
         let part = |budget: fn(&Self) -> usize| {
             let (least, most) = (budget(&least), budget(&most));
             least + (u128::from(rest) * (most - least) as u128 / u128::from(wants - needs)) as usize
@@ -78,7 +78,7 @@ impl Memory {
             arriving: part(|budgets| budgets.arriving),
             calls: part(|budgets| budgets.calls),
             streams: part(|budgets| budgets.streams),
-            answers: part(|budgets| budgets.answers),
+            responses: part(|budgets| budgets.responses),
             changes: part(|budgets| budgets.changes),
             watch_messages: part(|budgets| budgets.watch_messages),
             bodies: part(|budgets| budgets.bodies),
@@ -101,7 +101,7 @@ impl Memory {
             // A quarter always stays free.
             streams: 2 * message,
             // A connection holds no more than it leaves to others.
-            answers: 2 * message,
+            responses: 2 * message,
             changes: 2 * message,
             watch_messages: 0,
             bodies: evenkeel_server::http::BODY_BYTES_MAX,
@@ -120,7 +120,7 @@ impl Memory {
             ("arriving", 2 * 2 * self.arriving),
             ("calls", self.calls),
             ("streams", self.streams),
-            ("answers", self.answers),
+            ("answers", self.responses),
             ("changes", self.changes),
             ("watch_messages", self.watch_messages),
             ("bodies", 2 * self.bodies),
@@ -143,7 +143,7 @@ mod tests {
     use crate::options::Options;
 
     #[test]
-    fn all_budgets_are_full_within_the_limit_and_as_large_as_ever_where_there_is_plenty() {
+    fn full_budgets_fit_the_memory_limit() {
         let mut large_batches = Options::default();
         large_batches.limits.batch_bytes_max = 32 << 20;
         for message in [Options::default(), large_batches].map(|options| options.message_bytes_max()) {

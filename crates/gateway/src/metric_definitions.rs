@@ -32,7 +32,7 @@ const REQUEST_SECONDS_BUCKETS: [f64; 18] = [
 const DEFAULT_BUCKETS: [f64; 10] = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 60.0];
 
 /// How often the recorder's upkeep must run. It drains what histograms have collected.
-pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The metrics recorder could not be set up.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -61,25 +61,34 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
         PARTITION_ROLES,
         "Role of a broker's replica as the gateway sees it: 0 inactive, 1 follower, 2 candidate, 3 leader"
     );
-    describe_counter!(REQUESTS, "Requests answered, by method and gRPC status");
-    describe_histogram!(REQUEST_SECONDS, "Time from a request's arrival to its answer, parking included");
+    describe_counter!(REQUESTS, "Completed requests, by method and gRPC status");
+    describe_histogram!(REQUEST_SECONDS, "Time from a request's arrival to its response, parking included");
     describe_gauge!(PARKED, "Requests that wait for a partition's leader");
-    describe_gauge!(MEMORY_BUDGET, "Bytes that may wait in the gateway's memory, by their kind");
-    describe_counter!(REPLAYS, "Attempts that ended in a setback and were made again, by reason");
+    describe_gauge!(MEMORY_BUDGET, "Size of each of the gateway's memory budgets, in bytes");
+    describe_counter!(REPLAYS, "Attempts that failed and were retried, by reason");
     describe_gauge!(
         PARTITION_BALANCED,
-        "1 when the partition is led by its primary, or by anybody where priorities do not decide or \
+        "1 when the partition is led by its preferred leader, or by anybody where priorities do not decide or \
          rebalance.policy is not primary; else 0"
     );
     describe_gauge!(
         QUORUM_MARGIN,
         "How many more replicas the partition can lose and still have a majority; below 0 it has none"
     );
-    describe_gauge!(BROKER_REACHABLE, "1 when the gateway hears the broker, 0 when not");
-    describe_gauge!(BROKER_DRAINED, "1 when an operator wants the broker to lead nothing");
+    describe_gauge!(BROKER_REACHABLE, "1 when the gateway receives the broker's status, else 0");
+    describe_gauge!(BROKER_DRAINED, "1 when an operator has drained the broker, else 0");
     // Created at the start, so that a rate over it begins at 0.
     gauge!(PARKED).set(0.0);
     Ok(handle)
+}
+
+/// Runs the recorder's upkeep, forever.
+pub(crate) async fn run_upkeep(prometheus: PrometheusHandle) {
+    let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
+    loop {
+        tick.tick().await;
+        prometheus.run_upkeep();
+    }
 }
 
 /// The numbers that `atomix_role` uses.
@@ -124,7 +133,7 @@ pub(crate) fn broker_drained(broker: NodeId) -> Gauge {
     gauge!(BROKER_DRAINED, "broker" => broker.to_string())
 }
 
-/// Highest gRPC status code.
+/// The number of gRPC status codes.
 const CODES: usize = 17;
 
 /// One method's requests. Looks up its series only once, since every request passes here.

@@ -9,9 +9,9 @@ use evenkeel_protocol::{ClusterUuid, ClusterVersion, ERROR_DOMAIN, NodeId, Parti
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// When a client that was turned away for lack of room should try again.
+/// When a client should retry after an exhausted budget.
 const RETRY_WHEN_FULL: Duration = Duration::from_millis(200);
-/// When a client whose partition's disks are full should try again: somebody has to make room first.
+/// When a client should retry after a full disk: an operator has to free space first.
 const RETRY_WHEN_DISK_FULL: Duration = Duration::from_secs(5);
 /// When a client whose partition had no leader should try again.
 const RETRY_WHEN_LEADERLESS: Duration = Duration::from_millis(500);
@@ -19,10 +19,10 @@ const RETRY_WHEN_LEADERLESS: Duration = Duration::from_millis(500);
 /// Why a request could not be carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("{in_flight_max} requests are under way already; retry later or raise routing.in_flight_max")]
+    #[error("{in_flight_max} requests are in flight already; retry later or raise routing.in_flight_max")]
     TooManyInFlight { in_flight_max: usize },
     #[error(
-        "writes under way already use all {bytes_max} bytes allowed for them; retry later or send smaller ones"
+        "writes in flight already use all {bytes_max} bytes allowed for them; retry later or send smaller ones"
     )]
     BytesInFlightFull { bytes_max: usize },
     #[error(
@@ -30,9 +30,9 @@ pub(crate) enum Refusal {
     )]
     RequestBytesFull { bytes_max: usize },
     #[error(
-        "large answers that clients have not read yet use as much as they may of {bytes_max} bytes; read yours, or retry later"
+        "large responses that clients have not read yet use as much as they may of {bytes_max} bytes; read yours, or retry later"
     )]
-    AnswerBytesFull { bytes_max: usize },
+    ResponseBytesFull { bytes_max: usize },
     #[error("the request did not arrive within {} s; send it again", .waited.as_secs())]
     RequestLate { waited: Duration },
     #[error(
@@ -41,15 +41,15 @@ pub(crate) enum Refusal {
     )]
     BrokerOverloaded { partition: PartitionId },
     #[error(
-        "the watcher took nothing for {} while changes were waiting; read faster, and resume after the last position \
-         received", humantime::format_duration(*.patience)
+        "the watcher read nothing for {} while changes were waiting; read faster, and resume after the last position \
+         received", humantime::format_duration(*.timeout)
     )]
-    SlowWatcher { patience: Duration },
+    SlowWatcher { timeout: Duration },
     #[error(
-        "the client read no answers for {}; read them while you write, and send writes without an answer again, with the same request ids",
-        humantime::format_duration(*.patience)
+        "the client read no responses for {}; read them while you write, and resend writes without a response with the same request ids",
+        humantime::format_duration(*.timeout)
     )]
-    AnswersUntaken { patience: Duration },
+    ResponsesUnread { timeout: Duration },
     #[error("{watchers_max} watches are open already; close some or raise limits.watchers_max")]
     TooManyWatchers { watchers_max: usize },
     #[error(
@@ -70,7 +70,7 @@ pub(crate) enum Refusal {
     NoTopology,
     #[error("partition {partition} had no leader that could take the request in time ({last}); retry")]
     Unavailable { partition: PartitionId, last: &'static str },
-    #[error("partition {partition} did not answer in time; retry")]
+    #[error("partition {partition} did not respond in time; retry")]
     ReadTimedOut { partition: PartitionId },
     #[error(
         "the write to partition {partition} may or may not have taken effect; retry it with the same request id \
@@ -82,7 +82,7 @@ pub(crate) enum Refusal {
          sequence and one client id for each concurrent request"
     )]
     Superseded { last_sequence: u64 },
-    #[error("precondition of operation {operation} does not hold: {}", version_in_words(*.current_version))]
+    #[error("precondition of operation {operation} does not hold: {}", describe_version(*.current_version))]
     PreconditionFailed { operation: u32, current_version: u64 },
     #[error("precondition of operation {operation} does not hold: the record's revision is {current}")]
     RevisionDiffers { operation: u32, current_version: u64, current: Revision },
@@ -126,23 +126,23 @@ pub(crate) enum Refusal {
     BeyondEnd { partition: PartitionId, after: u64, first_available_position: u64 },
     #[error(
         "the positions or the page token are from cluster {theirs}, and this is {}; check the gateway's address, or \
-         list the records again and watch from there", cluster_in_words(*.ours)
+         list the records again and watch from there", describe_cluster(*.ours)
     )]
     ForeignCursor { theirs: ClusterUuid, ours: Option<ClusterUuid> },
     #[error("the gateway is stopping; connect to another one or wait for it to return")]
     Stopping,
-    #[error("a broker answered what it must not: {detail}")]
+    #[error("invalid response from a broker: {detail}")]
     BrokerMisbehaved { detail: String },
 }
 
-fn version_in_words(current: u64) -> String {
+fn describe_version(current: u64) -> String {
     match current {
         0 => "there is no such record".to_owned(),
         current => format!("the record's version is {current}"),
     }
 }
 
-fn cluster_in_words(cluster: Option<ClusterUuid>) -> String {
+fn describe_cluster(cluster: Option<ClusterUuid>) -> String {
     cluster.map_or_else(|| "a cluster without a UUID".to_owned(), |uuid| format!("cluster {uuid}"))
 }
 
@@ -161,11 +161,11 @@ impl Refusal {
             Self::TooManyInFlight { .. } => (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT"),
             Self::BytesInFlightFull { .. } => (Code::ResourceExhausted, "BYTES_IN_FLIGHT_FULL"),
             Self::RequestBytesFull { .. } => (Code::ResourceExhausted, "REQUEST_BYTES_FULL"),
-            Self::AnswerBytesFull { .. } => (Code::ResourceExhausted, "ANSWER_BYTES_FULL"),
+            Self::ResponseBytesFull { .. } => (Code::ResourceExhausted, "ANSWER_BYTES_FULL"),
             Self::RequestLate { .. } => (Code::DeadlineExceeded, "REQUEST_LATE"),
             Self::BrokerOverloaded { .. } => (Code::ResourceExhausted, "BROKER_OVERLOADED"),
             Self::SlowWatcher { .. } => (Code::ResourceExhausted, "SLOW_WATCHER"),
-            Self::AnswersUntaken { .. } => (Code::ResourceExhausted, "ANSWERS_UNTAKEN"),
+            Self::ResponsesUnread { .. } => (Code::ResourceExhausted, "ANSWERS_UNTAKEN"),
             Self::TooManyWatchers { .. } | Self::TooManyWatchedPartitions { .. } => {
                 (Code::ResourceExhausted, "TOO_MANY_WATCHERS")
             }
@@ -184,7 +184,7 @@ impl Refusal {
             Self::PreconditionFailed { .. } | Self::RevisionDiffers { .. } | Self::ForeignRevision { .. } => {
                 (Code::FailedPrecondition, "PRECONDITION_FAILED")
             }
-            // Not FAILED_PRECONDITION, which makes a client read the record and try again for ever.
+            // Not FAILED_PRECONDITION, which makes a client read the record and try again forever.
             Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION"),
             Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
@@ -201,7 +201,7 @@ impl Refusal {
             Self::TooManyInFlight { in_flight_max: limit }
             | Self::BytesInFlightFull { bytes_max: limit }
             | Self::RequestBytesFull { bytes_max: limit }
-            | Self::AnswerBytesFull { bytes_max: limit }
+            | Self::ResponseBytesFull { bytes_max: limit }
             | Self::TooManyWatchers { watchers_max: limit }
             | Self::TooManyWatchedPartitions { partitions_max: limit }
             | Self::TooManyWriteStreams { streams_max: limit } => vec![("limit", limit.to_string())],
@@ -252,7 +252,7 @@ impl Refusal {
             | Self::RequestIdReused
             | Self::RequestLate { .. }
             | Self::SlowWatcher { .. }
-            | Self::AnswersUntaken { .. }
+            | Self::ResponsesUnread { .. }
             | Self::Invalid { .. }
             | Self::Stopping
             | Self::BrokerMisbehaved { .. } => Vec::new(),
@@ -266,9 +266,9 @@ impl Refusal {
             Self::TooManyInFlight { .. }
             | Self::BytesInFlightFull { .. }
             | Self::RequestBytesFull { .. }
-            | Self::AnswerBytesFull { .. }
+            | Self::ResponseBytesFull { .. }
             | Self::BrokerOverloaded { .. }
-            | Self::AnswersUntaken { .. }
+            | Self::ResponsesUnread { .. }
             | Self::TooManyWatchers { .. }
             | Self::TooManyWatchedPartitions { .. }
             | Self::TooManyWriteStreams { .. }
@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_tells_reason_and_what_to_do() {
+    fn refusals_carry_reason_and_retry_advice() {
         let status = Status::from(Refusal::PreconditionFailed { operation: 0, current_version: 4 });
         assert_eq!(status.code(), Code::FailedPrecondition);
         let info = status.get_details_error_info().unwrap();

@@ -22,8 +22,8 @@ use crate::http::topology_stream::TopologyStreams;
 use crate::links::broker_link::BrokerLinks;
 use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
+use crate::records::router::Router;
 use crate::records::service::RecordsService;
-use crate::records::writes::Router;
 use crate::topology::feed;
 use crate::topology::leaderships::Leaderships;
 
@@ -37,8 +37,8 @@ pub(crate) struct Wired {
     pub(crate) router: Arc<Router>,
     pub(crate) http: HttpState,
     pub(crate) runs: TaskTracker,
-    /// Ends when this is dropped.
-    pub(crate) upkeep: JoinSet<()>,
+    /// Aborted on drop.
+    pub(crate) background: JoinSet<()>,
 }
 
 impl Wired {
@@ -52,25 +52,25 @@ impl Wired {
         control: &Handle,
     ) -> Result<Self, OptionsError> {
         let runs = TaskTracker::new();
-        let mut upkeep = JoinSet::new();
+        let mut background = JoinSet::new();
         let contacts = options.contacts()?;
         let any_leader = options.rebalance.policy != Policy::Primary;
-        let unheard = Topology { any_leader, ..Topology::default() };
-        let (publish, topology) = watch::channel(SharedTopology::new(unheard));
+        let initial = Topology { any_leader, ..Topology::default() };
+        let (publish, topology) = watch::channel(SharedTopology::new(initial));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;
-        upkeep.spawn(feed::run(contacts, received, publish, links.prefix.clone(), progress.clone()));
+        background.spawn(feed::run(contacts, received, publish, links.prefix.clone(), progress.clone()));
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
         // Everything spawned from here on belongs to the control plane.
         let _entered = control.enter();
         let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
         let automatic = options.rebalance.config()?;
         let Controller { rebalancer, drains, ownership, audit, store } =
-            Controller::start(adapter, automatic, &runs, &stopping, &mut upkeep);
+            Controller::start(adapter, automatic, &runs, &stopping, &mut background);
         let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
         let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
         let leaderships = Leaderships::default();
-        upkeep.spawn(leaderships.clone().follow(topology.clone()));
+        background.spawn(leaderships.clone().follow(topology.clone()));
         let topology_streams = TopologyStreams::default();
         let records = Arc::new(records);
         let http = HttpState {
@@ -89,7 +89,7 @@ impl Wired {
             stopping,
             progress,
         };
-        Ok(Self { records, watchers, router, http, runs, upkeep })
+        Ok(Self { records, watchers, router, http, runs, background })
     }
 }
 

@@ -1,57 +1,57 @@
-//! Room for large changes on their way to watchers. Each change holds its part until it has been sent.
+//! The memory for large changes on their way to watchers. Each change holds a permit until it is sent.
 //!
-//! Changes queue for room. A client may watch a lot and take it slowly, and it keeps the room of what it is
-//! taking. So no connection gets more than it leaves to others, as with large answers (`untaken.rs`):
-//! anything beyond that waits outside the queue, where it holds nobody up.
+//! Changes queue for memory. A client may watch a lot and read slowly, holding its permits meanwhile. So, as
+//! with large [responses](super::responses), no connection gets more than it leaves to others: the excess
+//! waits outside the queue, where it blocks nobody.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use evenkeel_server::http::Share;
+use evenkeel_server::http::MemoryPermit;
 use evenkeel_transport::Connection;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 /// How often a change outside the queue checks whether it may join.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct LargeChanges {
     /// One permit per byte.
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     bytes_max: usize,
 }
 
 impl LargeChanges {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { room: Arc::new(Semaphore::new(bytes_max)), bytes_max }
+        Self { permits: Arc::new(Semaphore::new(bytes_max)), bytes_max }
     }
 
-    /// Room for a change of so many bytes to a watcher on this connection. A change larger than the whole
-    /// room is sent alone.
-    pub(crate) async fn room_for(&self, bytes: u64, connection: &Arc<Connection>) -> Option<Share> {
+    /// Waits for memory for a change to a watcher on this connection. A change larger than the whole budget
+    /// is sent alone.
+    pub(crate) async fn acquire(&self, bytes: u64, connection: &Arc<Connection>) -> Option<MemoryPermit> {
         let bytes = bytes.min(self.bytes_max as u64) as usize;
         // Nothing is free while others wait in the queue.
         let add = |held: usize| {
-            let leaves_as_much = held + 2 * bytes <= self.room.available_permits();
+            let leaves_as_much = held + 2 * bytes <= self.permits.available_permits();
             (held == 0 || leaves_as_much).then_some(held + bytes)
         };
         while connection.changes_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        let part = Part { bytes, connection: Arc::clone(connection) };
-        let room = Arc::clone(&self.room).acquire_many_owned(bytes as u32).await.ok()?;
-        Some(Arc::new((part, room)))
+        let usage = ConnectionUsage { bytes, connection: Arc::clone(connection) };
+        let permit = Arc::clone(&self.permits).acquire_many_owned(bytes as u32).await.ok()?;
+        Some(Arc::new((usage, permit)))
     }
 }
 
-/// What a connection has of the room, or is queueing for.
-struct Part {
+/// Bytes that a connection holds or is queueing for.
+struct ConnectionUsage {
     bytes: usize,
     connection: Arc<Connection>,
 }
 
-impl Drop for Part {
+impl Drop for ConnectionUsage {
     fn drop(&mut self) {
         self.connection.changes_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -73,20 +73,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_does_not_take_its_changes_holds_up_none_of_anybody_else() {
+    async fn a_slow_connection_does_not_block_others() {
         let changes = LargeChanges::new(BYTES_MAX as usize);
         let (slow, quick) = (connection(), connection());
         let (mut on_their_way, mut waiting) = (Vec::new(), Vec::new());
         for _ in 0..2 * BYTES_MAX / CHANGE_BYTES {
-            let mut next = Box::pin(changes.room_for(CHANGE_BYTES, &slow));
+            let mut next = Box::pin(changes.acquire(CHANGE_BYTES, &slow));
             match poll!(&mut next) {
-                Poll::Ready(room) => on_their_way.push(room.unwrap()),
+                Poll::Ready(permits) => on_their_way.push(permits.unwrap()),
                 Poll::Pending => waiting.push(next),
             }
         }
         assert_eq!(on_their_way.len() as u64, BYTES_MAX / CHANGE_BYTES / 2);
-        let room = changes.room_for(BYTES_MAX / 2, &quick).now_or_never();
-        assert!(room.flatten().is_some(), "as much as the other has");
+        let permits = changes.acquire(BYTES_MAX / 2, &quick).now_or_never();
+        assert!(permits.flatten().is_some(), "as much as the other has");
         drop(on_their_way);
         for next in waiting {
             assert!(next.await.is_some());

@@ -81,7 +81,7 @@ impl Limits {
     ) -> Result<PartitionId, Refusal> {
         if operations.len() > OPERATIONS_MAX {
             let problem = format!(
-                "the batch has {} operations, at most {OPERATIONS_MAX} are allowed; make several of it",
+                "the batch has {} operations, at most {OPERATIONS_MAX} are allowed; split it",
                 operations.len()
             );
             return Err(Refusal::invalid("TOO_MANY_OPERATIONS", "operations", problem));
@@ -126,7 +126,7 @@ impl Limits {
 }
 
 /// Checks a request id, if one was given. A field that was left out is 0. All writes of a client that forgets
-/// it would count as one: answered like the first, and never carried out.
+/// it would count as one: they would get the first one's response, and never be applied.
 pub(crate) fn check_request_id(given: Option<&RequestId>) -> Result<(), Refusal> {
     let left_out = match given {
         Some(RequestId { client_id: 0, .. }) => "client_id",

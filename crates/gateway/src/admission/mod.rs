@@ -1,14 +1,21 @@
-//! What clients may take of the gateway at once: requests that are still arriving, commands under way,
-//! answers not taken yet, watches and streams. Each has a room of its own, whose size `memory` decides.
-//! Nobody waits for room: a request that finds none is refused, and a stream is held back.
+//! Admission control: what clients may use of the gateway at once.
+//!
+//! Arriving requests, commands in flight, unsent responses, watches and streams each have a
+//! [`Budget`](budget::Budget), sized by [`crate::memory`]. A request that does not fit is refused, and a
+//! stream is not read further. Only long messages of streams, large changes and pages of lists queue, on
+//! semaphores.
 
-pub(crate) mod byte_budget;
-pub(crate) mod intake;
+pub(crate) mod budget;
 pub(crate) mod large_changes;
 pub(crate) mod limits;
 mod message_parts;
+pub(crate) mod request_bodies;
+pub(crate) mod responses;
 pub(crate) mod stream_shares;
-pub(crate) mod untaken;
+pub(crate) mod unread_streams;
 pub(crate) mod watch_allowance;
 pub(crate) mod watchers;
-pub(crate) mod while_read;
+
+pub(crate) mod untaken {
+    pub(crate) use super::responses::with_permit_in_bytes as holding;
+} // ALIAS

@@ -1,41 +1,31 @@
 //! Bounds on watches, of records and of the topology together, and on the partitions that they follow: for
 //! each watch, each partition is a stream to a broker.
 
-use std::sync::Arc;
-
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
+use super::budget::{Budget, Permit};
 use crate::refusals::Refusal;
 
-/// Cheap handle.
+/// Clones share the budgets.
 #[derive(Clone, Debug)]
 pub(crate) struct Watchers {
-    room: Arc<Semaphore>,
-    watchers_max: usize,
-    partitions: Arc<Semaphore>,
-    partitions_max: usize,
+    watches: Budget,
+    partitions: Budget,
 }
 
 impl Watchers {
     pub(crate) fn new(watchers_max: usize, partitions_max: usize) -> Self {
-        let [room, partitions] = [watchers_max, partitions_max].map(|most| Arc::new(Semaphore::new(most)));
-        Self { room, watchers_max, partitions, partitions_max }
+        Self { watches: Budget::new(watchers_max), partitions: Budget::new(partitions_max) }
     }
 
-    /// Room for one watch, until the permit is dropped.
-    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        Arc::clone(&self.room)
-            .try_acquire_owned()
-            .map_err(|_| Refusal::TooManyWatchers { watchers_max: self.watchers_max })
+    /// A permit for one watch.
+    pub(crate) fn admit(&self) -> Result<Permit, Refusal> {
+        self.watches.try_acquire(1).ok_or(Refusal::TooManyWatchers { watchers_max: self.watches.capacity() })
     }
 
-    /// The same for the partitions of one watch. A watch of more partitions than there is room for runs
-    /// alone.
-    pub(crate) fn admit_partitions(&self, count: usize) -> Result<OwnedSemaphorePermit, Refusal> {
-        let count = count.min(self.partitions_max) as u32;
-        Arc::clone(&self.partitions)
-            .try_acquire_many_owned(count)
-            .map_err(|_| Refusal::TooManyWatchedPartitions { partitions_max: self.partitions_max })
+    /// A permit for the partitions of one watch. A watch that exceeds the whole budget runs alone.
+    pub(crate) fn admit_partitions(&self, count: usize) -> Result<Permit, Refusal> {
+        let partitions_max = self.partitions.capacity();
+        let permit = self.partitions.try_acquire(count.min(partitions_max));
+        permit.ok_or(Refusal::TooManyWatchedPartitions { partitions_max })
     }
 }
 
@@ -44,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_of_more_partitions_than_there_is_room_for_is_let_in_alone() {
+    fn an_oversized_watch_runs_alone() {
         let watchers = Watchers::new(1, 10);
         let one = watchers.admit_partitions(1).unwrap();
         assert!(watchers.admit_partitions(100).is_err());

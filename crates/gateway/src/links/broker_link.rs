@@ -30,7 +30,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::get_stream::{GetStream, Gets};
-use super::tagged_stream::{self, Ended, Exchange, TaggedStream, Wait};
+use super::tagged_stream::{self, Completion, Rpc, TaggedStream, Wait};
 use super::write_stream::{Outstanding, Reply, WriteStream, Writes};
 use crate::options::OptionsError;
 
@@ -66,16 +66,16 @@ const fn watches_max(earlier_connections: usize) -> u32 {
 }
 
 /// A request to a broker, as part of the current trace.
-pub(crate) fn traced<T>(ask: T) -> Request<T> {
-    let mut request = Request::new(ask);
+pub(crate) fn traced<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
     if let Some(trace) = evenkeel_server::traces::current().and_then(|trace| trace.to_string().parse().ok()) {
         request.metadata_mut().insert(evenkeel_server::traces::TRACEPARENT, trace);
     }
     request
 }
 
-/// A broker's answer to a read.
-pub(crate) enum Answer<T> {
+/// A broker's response to a read.
+pub(crate) enum ReadResponse<T> {
     Value(T),
     NotLeader(NotLeader),
     Refused(Refused),
@@ -88,7 +88,7 @@ pub(crate) struct BrokerLink {
     /// Names the cluster that calls are meant for.
     prefix: AgentPrefix,
     /// When the last status came.
-    heard_at: Mutex<Instant>,
+    last_status_at: Mutex<Instant>,
     /// As many as have ever been needed at once.
     watch_connections: Mutex<Vec<WatchConnection>>,
     /// Connects with these flow-control windows, of a stream and of the connection.
@@ -103,7 +103,7 @@ pub(crate) struct BrokerLinks {
     by_node: BTreeMap<NodeId, Arc<BrokerLink>>,
     /// Set it to make all calls name the cluster that they are meant for.
     pub(crate) prefix: AgentPrefix,
-    _upkeep: JoinSet<()>,
+    _background: JoinSet<()>,
 }
 
 impl BrokerLinks {
@@ -113,16 +113,16 @@ impl BrokerLinks {
         dialer: &Dialer,
         events: &mpsc::Sender<Event>,
     ) -> Result<Self, OptionsError> {
-        let mut upkeep = JoinSet::new();
+        let mut background = JoinSet::new();
         let (mut by_node, prefix) = (BTreeMap::new(), AgentPrefix::default());
         for contact in contacts {
             let link = Arc::new(BrokerLink::new(contact, &prefix, dialer)?);
-            upkeep.spawn(Arc::clone(&link).keep_subscribed(events.clone()));
-            upkeep.spawn(Arc::clone(&link).keep_writing());
-            upkeep.spawn(Arc::clone(&link).keep_getting());
+            background.spawn(Arc::clone(&link).keep_subscribed(events.clone()));
+            background.spawn(Arc::clone(&link).keep_writing());
+            background.spawn(Arc::clone(&link).keep_getting());
             by_node.insert(contact.node, link);
         }
-        Ok(Self { by_node, prefix, _upkeep: upkeep })
+        Ok(Self { by_node, prefix, _background: background })
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<BrokerLink>> {
@@ -168,7 +168,7 @@ impl BrokerLink {
             node: contact.node,
             prefix: prefix.clone(),
             channel: RwLock::new(connect(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)),
-            heard_at: Mutex::new(Instant::now()),
+            last_status_at: Mutex::new(Instant::now()),
             watch_connections: Mutex::default(),
             connect: Box::new(connect),
             writes: RwLock::new(None),
@@ -176,7 +176,7 @@ impl BrokerLink {
         })
     }
 
-    /// A handle for calls whose answers are read at once. Cheap.
+    /// A client for calls whose responses are read at once. Cheap.
     pub(crate) fn client(&self) -> BrokerClient<PrefixedChannel> {
         broker_client(self.channel.read().clone(), &self.prefix)
     }
@@ -187,24 +187,24 @@ impl BrokerLink {
 
     /// For how long no status has come.
     pub(crate) fn silent_for(&self) -> Duration {
-        self.heard_at.lock().elapsed()
+        self.last_status_at.lock().elapsed()
     }
 
-    /// Another process answers at the broker's address. The broker may have moved, so this looks up its name
-    /// again; the present connection is healthy and would otherwise be kept.
-    fn connect_anew(&self) {
+    /// Resolves the broker's name again, because another process responds at its address: the broker may have
+    /// moved. The present connection is healthy and would otherwise be kept.
+    fn reconnect(&self) {
         *self.channel.write() = (self.connect)(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
         self.watch_connections.lock().clear();
     }
 
-    /// A connection with room for one more watch.
+    /// A connection with capacity for one more watch.
     pub(crate) fn watch_connection(&self) -> WatchConnection {
         let mut connections = self.watch_connections.lock();
         // The list itself holds one reference.
-        let has_room = |(earlier, connection): &(usize, &WatchConnection)| {
+        let has_capacity = |(earlier, connection): &(usize, &WatchConnection)| {
             Arc::strong_count(connection) <= watches_max(*earlier) as usize
         };
-        if let Some((_, connection)) = connections.iter().enumerate().find(has_room) {
+        if let Some((_, connection)) = connections.iter().enumerate().find(has_capacity) {
             return Arc::clone(connection);
         }
         let stream_window = WATCHES_WINDOW_BYTES / watches_max(connections.len());
@@ -221,7 +221,7 @@ impl BrokerLink {
         self.watch_connections.lock().retain(|known| !Arc::ptr_eq(known, connection));
     }
 
-    /// Queues a write whose answer is awaited until `until`. `None` if the broker is not connected or its
+    /// Queues a write whose response is awaited until `until`. `None` if the broker is not connected or its
     /// queue is full; then nothing was sent.
     pub(crate) fn write(
         &self,
@@ -245,43 +245,47 @@ impl BrokerLink {
         writes.as_ref().is_some_and(|stream| stream.queue((partition, command), wait, reply).is_some())
     }
 
-    /// Gets one record, whose answer is awaited until `until`. It goes on the stream that all gets share, or
-    /// in a call of its own if that stream takes none or the current trace has to go along.
-    pub(crate) async fn get(&self, ask: BrokerGetRequest, until: Instant) -> Result<Answer<Found>, Status> {
+    /// Gets one record, whose response is awaited until `until`. It goes on the stream that all gets share,
+    /// or in a call of its own if that stream takes none or the current trace has to go along.
+    pub(crate) async fn get(
+        &self,
+        request: BrokerGetRequest,
+        until: Instant,
+    ) -> Result<ReadResponse<Found>, Status> {
         use broker_get_response::Result as R;
         let streamed = match evenkeel_server::traces::current() {
-            None => self.gets.read().as_ref().and_then(|stream| stream.send(ask.clone(), until)),
+            None => self.gets.read().as_ref().and_then(|stream| stream.send(request.clone(), until)),
             Some(_) => None,
         };
         let result = match streamed {
             Some(outstanding) => match outstanding.await {
-                Ended::Answered(result) => Some(result),
-                Ended::Overdue => Some(R::Refused(Refused {
+                Completion::Responded(result) => Some(result),
+                Completion::Overdue => Some(R::Refused(Refused {
                     reason: Reason::Overloaded.into(),
-                    detail: "more is asked of the broker than the way to it carries".into(),
+                    detail: "requests to the broker exceed what its connection carries".into(),
                 })),
-                Ended::NotSent | Ended::Unknown => {
+                Completion::NotSent | Completion::Unknown => {
                     return Err(Status::unavailable("the connection to the broker broke"));
                 }
             },
-            None => self.client().get(traced(ask)).await?.into_inner().result,
+            None => self.client().get(traced(request)).await?.into_inner().result,
         };
         match result {
-            Some(R::Found(found)) => Ok(Answer::Value(found)),
-            Some(R::NotLeader(not)) => Ok(Answer::NotLeader(not)),
-            Some(R::Refused(refused)) => Ok(Answer::Refused(refused)),
-            None => Err(Status::internal("an empty answer to Get")),
+            Some(R::Found(found)) => Ok(ReadResponse::Value(found)),
+            Some(R::NotLeader(not)) => Ok(ReadResponse::NotLeader(not)),
+            Some(R::Refused(refused)) => Ok(ReadResponse::Refused(refused)),
+            None => Err(Status::internal("an empty response to Get")),
         }
     }
 
     /// Gets a page of records.
-    pub(crate) async fn list(&self, ask: BrokerListRequest) -> Result<Answer<Page>, Status> {
+    pub(crate) async fn list(&self, request: BrokerListRequest) -> Result<ReadResponse<Page>, Status> {
         use broker_list_response::Result as R;
-        match self.client().list(traced(ask)).await?.into_inner().result {
-            Some(R::Page(page)) => Ok(Answer::Value(page)),
-            Some(R::NotLeader(not)) => Ok(Answer::NotLeader(not)),
-            Some(R::Refused(refused)) => Ok(Answer::Refused(refused)),
-            None => Err(Status::internal("an empty answer to List")),
+        match self.client().list(traced(request)).await?.into_inner().result {
+            Some(R::Page(page)) => Ok(ReadResponse::Value(page)),
+            Some(R::NotLeader(not)) => Ok(ReadResponse::NotLeader(not)),
+            Some(R::Refused(refused)) => Ok(ReadResponse::Refused(refused)),
+            None => Err(Status::internal("an empty response to List")),
         }
     }
 
@@ -313,23 +317,23 @@ impl BrokerLink {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
                 if is_refusal(&status) {
-                    self.connect_anew();
+                    self.reconnect();
                 }
                 return status.message().to_owned();
             }
-            Err(_) => return format!("no answer in {}", humantime::format_duration(OPEN_TIMEOUT)),
+            Err(_) => return format!("no response in {}", humantime::format_duration(OPEN_TIMEOUT)),
         };
-        let mut told = ReportedStatus::default();
+        let mut status_so_far = ReportedStatus::default();
         loop {
             match timeout(STATUS_TIMEOUT, statuses.message()).await {
                 Ok(Ok(Some(status))) => {
-                    *self.heard_at.lock() = Instant::now();
+                    *self.last_status_at.lock() = Instant::now();
                     if !reported.is_empty() {
                         tracing::info!(broker = %self.node, "broker reachable again");
                         reported.clear();
                     }
-                    told.update(status);
-                    if events.send(Event::Status(Box::new(told.clone()))).await.is_err() {
+                    status_so_far.update(status);
+                    if events.send(Event::Status(Box::new(status_so_far.clone()))).await.is_err() {
                         return "the gateway stops".into();
                     }
                 }
@@ -364,11 +368,11 @@ fn broker_client(channel: Channel, prefix: &AgentPrefix) -> BrokerClient<Prefixe
 }
 
 /// Reopens a stream whenever it ends, and publishes it while it is open.
-async fn keep_open<X: Exchange, F>(
+async fn keep_open<X: Rpc, F>(
     shown: &RwLock<Option<Arc<TaggedStream<X>>>>,
     open: impl Fn(tagged_stream::Frames<X>) -> F,
 ) where
-    F: Future<Output = Result<Response<Streaming<X::AnswerFrame>>, Status>>,
+    F: Future<Output = Result<Response<Streaming<X::ResponseFrame>>, Status>>,
 {
     let mut backoff = Backoff::default();
     loop {
@@ -416,7 +420,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn watches_that_a_connection_has_no_room_for_get_another() {
+    async fn watches_overflow_to_another_connection() {
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port: 1 };
         let link = BrokerLink::new(&contact, &AgentPrefix::default(), &Dialer::network()).unwrap();
         let mut watches: Vec<_> = (0..watches_max(0)).map(|_| link.watch_connection()).collect();
@@ -424,13 +428,13 @@ mod tests {
         assert!(watches.iter().all(|connection| Arc::ptr_eq(connection, &first)));
         assert!(!Arc::ptr_eq(&link.watch_connection(), &first));
         drop(watches);
-        assert!(Arc::ptr_eq(&link.watch_connection(), &first), "those that ended left their room");
+        assert!(Arc::ptr_eq(&link.watch_connection(), &first), "those that ended freed their slots");
         link.leave(&first);
         assert!(!Arc::ptr_eq(&link.watch_connection(), &first), "it led to another process");
     }
 
     #[test]
-    fn a_connection_for_watches_is_on_the_threads_that_serve_records_whoever_watches_first() {
+    fn watch_connections_run_on_the_data_plane() {
         let [records, control] = [(); 2].map(|()| tokio::runtime::Runtime::new().unwrap());
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port: 1 };
         let link = {
@@ -459,10 +463,10 @@ mod tests {
         let serving = tokio::spawn(other.serve_with_incoming(TcpListenerStream::new(listener)));
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port };
         let link = BrokerLink::new(&contact, &AgentPrefix::default(), &dialer).unwrap();
-        let (events, _told) = mpsc::channel(1);
+        let (events, _received) = mpsc::channel(1);
         link.follow_status(&events, &mut String::new()).await;
         assert_eq!(connections.load(Ordering::Relaxed), 2);
-        // A broker that is away is dialled again on the same channel.
+        // A broker that is down is retried on the same channel.
         serving.abort();
         let _ = serving.await;
         link.follow_status(&events, &mut String::new()).await;

@@ -7,18 +7,18 @@ use evenkeel_protocol::internal::v1::{
     BrokerGetRequest, GetFrame, GetResponseFrame, TaggedGet, broker_get_response,
 };
 
-use super::tagged_stream::{Exchange, TaggedStream};
+use super::tagged_stream::{Rpc, TaggedStream};
 
 /// Gets of single keys.
 pub(crate) enum Gets {}
 
 pub(crate) type GetStream = TaggedStream<Gets>;
 
-impl Exchange for Gets {
+impl Rpc for Gets {
     type Request = BrokerGetRequest;
     type Frame = GetFrame;
-    type Answer = broker_get_response::Result;
-    type AnswerFrame = GetResponseFrame;
+    type Response = broker_get_response::Result;
+    type ResponseFrame = GetResponseFrame;
 
     fn bytes(get: &BrokerGetRequest) -> usize {
         get.key.len()
@@ -33,7 +33,7 @@ impl Exchange for Gets {
         GetFrame { gets: requests.map(tagged).collect() }
     }
 
-    fn answers(frame: GetResponseFrame) -> impl Iterator<Item = (u64, Option<Self::Answer>)> {
+    fn responses(frame: GetResponseFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)> {
         frame.responses.into_iter().map(|tagged| (tagged.tag, tagged.response.and_then(|r| r.result)))
     }
 }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brokers_are_told_how_much_longer_somebody_waits() {
+    fn gets_carry_their_remaining_time() {
         let waits = [Duration::ZERO, Duration::from_millis(1_500), Duration::MAX];
         let frame = Gets::frame(waits.into_iter().map(|wait| (1, BrokerGetRequest::default(), wait)));
         assert_eq!(frame.gets.iter().map(|get| get.wait_ms).collect::<Vec<_>>(), [1, 1_500, u32::MAX]);

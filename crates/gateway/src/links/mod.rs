@@ -3,5 +3,5 @@
 
 pub(crate) mod broker_link;
 mod get_stream;
-pub mod tagged_stream;
+pub(crate) mod tagged_stream;
 pub(crate) mod write_stream;

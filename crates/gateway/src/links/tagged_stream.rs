@@ -1,16 +1,16 @@
-//! One bidirectional stream to a broker: frames of requests go out, frames of answers come back, matched by
+//! One bidirectional stream to a broker: frames of requests go out, frames of responses come back, matched by
 //! tag. Writes and gets have one each.
 //!
 //! A frame carries whatever is waiting when the connection is ready for more, up to a bound. There is no
 //! timer, so a lone request leaves at once and a busy stream batches by itself. The HTTP/2 connection polls
 //! the frame stream directly: between a request's task and the socket there is one queue and no other task.
 //!
-//! Every request ends in exactly one way: with the broker's answer, as *not sent* or *overdue* (it never left
-//! this process), or as *unknown* (its frame was handed to the connection and no answer came).
+//! Every request ends in exactly one way: with the broker's response, as *not sent* or *overdue* (it never
+//! left this process), or as *unknown* (its frame was handed to the connection and no response came).
 //!
-//! If more is sent than the connection carries, each request would leave just before its time is up, and the
-//! connection would be full of requests for which nobody waits any more. So requests that did not fit into a
-//! frame are no longer sent once they have used up some of their time.
+//! If more is sent than the connection carries, each request would leave just before its deadline, and the
+//! connection would be full of abandoned requests. So requests that did not fit into a frame are shed once
+//! they have used up some of their time.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -31,35 +31,35 @@ const QUEUE_MAX: usize = 16_384;
 const FRAME_REQUESTS_MAX: usize = 512;
 /// …or this many bytes. The last request may exceed it, so that a single large one passes.
 const FRAME_BYTES_MAX: usize = 512 << 10;
-/// A request may spend one part in this many of its time waiting for a frame. What left before it is still on
-/// the way, and takes some of the rest.
+/// A request may spend one part in this many of its time waiting for a frame. Earlier frames are still in
+/// flight, and take some of the rest.
 const QUEUE_SHARE: u32 = 4;
 
-/// What is exchanged over a stream.
-pub(crate) trait Exchange {
+/// The request and response types of a stream.
+pub(crate) trait Rpc {
     type Request;
     type Frame;
-    type Answer;
-    type AnswerFrame;
+    type Response;
+    type ResponseFrame;
 
     /// How many bytes the request counts for in a frame.
     fn bytes(request: &Self::Request) -> usize;
-    /// One frame of requests, each with its tag and how much longer its answer is awaited.
+    /// One frame of requests, each with its tag and how much longer its response is awaited.
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> Self::Frame;
-    /// The answers of a frame by tag; `None` for an answer that says nothing.
-    fn answers(frame: Self::AnswerFrame) -> impl Iterator<Item = (u64, Option<Self::Answer>)>;
+    /// The responses of a frame by tag; `None` for an empty one.
+    fn responses(frame: Self::ResponseFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)>;
 }
 
 /// How a request on this stream ended.
 #[derive(Debug)]
-pub(crate) enum Ended<A> {
-    /// The broker answered.
-    Answered(A),
+pub(crate) enum Completion<A> {
+    /// The broker responded.
+    Responded(A),
     /// It never left this process.
     NotSent,
-    /// It never left this process either: more is asked of the broker than the connection carries.
+    /// It was shed before it left this process: the connection is overloaded.
     Overdue,
-    /// It was on its way when the stream broke.
+    /// It was in flight when the stream broke.
     Unknown,
 }
 
@@ -67,14 +67,14 @@ pub(crate) enum Ended<A> {
 #[derive(Debug)]
 pub(crate) enum Reply<A> {
     /// To the task that waits for it.
-    One(oneshot::Sender<Ended<A>>),
-    /// To a client's stream, which numbers the many requests that it has under way.
-    Numbered(mpsc::UnboundedSender<(u64, Ended<A>)>, u64),
+    One(oneshot::Sender<Completion<A>>),
+    /// To a client's stream, which numbers the many requests that it has in flight.
+    Numbered(mpsc::UnboundedSender<(u64, Completion<A>)>, u64),
 }
 
 impl<A> Reply<A> {
-    /// The requester may have given up; then nobody needs the answer.
-    fn send(self, ended: Ended<A>) {
+    /// The requester may have given up; then nobody needs the response.
+    fn send(self, ended: Completion<A>) {
         match self {
             Self::One(reply) => drop(reply.send(ended)),
             Self::Numbered(replies, number) => drop(replies.send((number, ended))),
@@ -89,7 +89,7 @@ impl<A> Reply<A> {
     }
 }
 
-/// The time during which an answer is awaited.
+/// The time during which a response is awaited.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wait {
     pub(crate) from: Instant,
@@ -103,23 +103,23 @@ impl Wait {
     }
 }
 
-struct Queued<X: Exchange> {
+struct Queued<X: Rpc> {
     tag: u64,
     request: X::Request,
     wait: Wait,
-    reply: Unsent<X::Answer>,
+    reply: Unsent<X::Response>,
 }
 
-impl<X: Exchange> Queued<X> {
-    /// Whether it is still worth sending, after it did not fit into an earlier frame. If not, whoever waits
-    /// for it is told.
+impl<X: Rpc> Queued<X> {
+    /// Whether it is still worth sending after it did not fit into an earlier frame. If not, reports it as
+    /// overdue.
     fn is_still_of_use(&mut self, now: Instant) -> bool {
         if self.reply.is_closed() {
             return false;
         }
         let is_overdue = self.wait.is_overdue(now);
         if is_overdue && let Some(reply) = self.reply.0.take() {
-            reply.send(Ended::Overdue);
+            reply.send(Completion::Overdue);
         }
         !is_overdue
     }
@@ -144,7 +144,7 @@ impl<A> Unsent<A> {
 impl<A> Drop for Unsent<A> {
     fn drop(&mut self) {
         if let Some(reply) = self.0.take() {
-            reply.send(Ended::NotSent);
+            reply.send(Completion::NotSent);
         }
     }
 }
@@ -157,42 +157,42 @@ struct Waiting<A> {
 }
 
 /// The sending side. Lives as long as its connection.
-pub(crate) struct TaggedStream<X: Exchange> {
+pub(crate) struct TaggedStream<X: Rpc> {
     queue: mpsc::Sender<Queued<X>>,
-    waiting: Arc<Mutex<Waiting<X::Answer>>>,
+    waiting: Arc<Mutex<Waiting<X::Response>>>,
     next_tag: AtomicU64,
 }
 
 /// The frames, for the connection to poll.
-pub(crate) struct Frames<X: Exchange> {
+pub(crate) struct Frames<X: Rpc> {
     queue: mpsc::Receiver<Queued<X>>,
     /// Buffer to receive into; empty between polls.
     received: Vec<Queued<X>>,
     /// Taken from the queue, but too many bytes for the last frame.
     taken: VecDeque<Queued<X>>,
-    waiting: Arc<Mutex<Waiting<X::Answer>>>,
+    waiting: Arc<Mutex<Waiting<X::Response>>>,
 }
 
 /// A stream that is not connected yet.
-pub(crate) fn open<X: Exchange>() -> (TaggedStream<X>, Frames<X>) {
+pub(crate) fn open<X: Rpc>() -> (TaggedStream<X>, Frames<X>) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
     let waiting = Arc::new(Mutex::new(Waiting { replies: HashMap::default(), closed: false }));
     let stream = TaggedStream { queue: sender, waiting: Arc::clone(&waiting), next_tag: AtomicU64::new(1) };
     (stream, Frames { queue: receiver, received: Vec::new(), taken: VecDeque::new(), waiting })
 }
 
-impl<X: Exchange> TaggedStream<X> {
-    /// Queues a request whose answer is awaited until `until`. `None` if the stream is closed or its queue is
-    /// full.
-    pub(crate) fn send(&self, request: X::Request, until: Instant) -> Option<Outstanding<X::Answer>> {
-        let (reply, answer) = oneshot::channel();
+impl<X: Rpc> TaggedStream<X> {
+    /// Queues a request whose response is awaited until `until`. `None` if the stream is closed or its queue
+    /// is full.
+    pub(crate) fn send(&self, request: X::Request, until: Instant) -> Option<Outstanding<X::Response>> {
+        let (reply, response) = oneshot::channel();
         let tag = self.queue(request, Wait { from: Instant::now(), until }, Reply::One(reply))?;
-        Some(Outstanding { answer, tag, waiting: Arc::clone(&self.waiting), ended: false })
+        Some(Outstanding { response, tag, waiting: Arc::clone(&self.waiting), ended: false })
     }
 
     /// Queues a request whose outcome goes to `reply`, and returns its tag. `None` if the stream is closed or
     /// its queue is full; then nothing is reported.
-    pub(crate) fn queue(&self, request: X::Request, wait: Wait, reply: Reply<X::Answer>) -> Option<u64> {
+    pub(crate) fn queue(&self, request: X::Request, wait: Wait, reply: Reply<X::Response>) -> Option<u64> {
         let tag = self.next_tag.fetch_add(1, Ordering::Relaxed);
         match self.queue.try_send(Queued { tag, request, wait, reply: Unsent(Some(reply)) }) {
             Ok(()) => Some(tag),
@@ -203,13 +203,13 @@ impl<X: Exchange> TaggedStream<X> {
         }
     }
 
-    /// Delivers answers until the stream ends, then ends every remaining request as unknown.
-    pub(crate) async fn deliver<S, E>(&self, mut answers: S) -> Option<E>
+    /// Delivers responses until the stream ends, then ends every remaining request as unknown.
+    pub(crate) async fn deliver<S, E>(&self, mut responses: S) -> Option<E>
     where
-        S: Stream<Item = Result<X::AnswerFrame, E>> + Unpin,
+        S: Stream<Item = Result<X::ResponseFrame, E>> + Unpin,
     {
         let failure = loop {
-            match answers.next().await {
+            match responses.next().await {
                 Some(Ok(frame)) => self.settle(frame),
                 Some(Err(failure)) => break Some(failure),
                 None => break None,
@@ -219,28 +219,28 @@ impl<X: Exchange> TaggedStream<X> {
         failure
     }
 
-    fn settle(&self, frame: X::AnswerFrame) {
+    fn settle(&self, frame: X::ResponseFrame) {
         let mut waiting = self.waiting.lock();
-        for (tag, answer) in X::answers(frame) {
+        for (tag, response) in X::responses(frame) {
             let Some(reply) = waiting.replies.remove(&tag) else { continue };
-            reply.send(answer.map_or(Ended::Unknown, Ended::Answered));
+            reply.send(response.map_or(Completion::Unknown, Completion::Responded));
         }
     }
 
-    /// Refuses new requests, and ends those under way as unknown.
+    /// Refuses new requests, and ends those in flight as unknown.
     pub(crate) fn close(&self) {
         let mut waiting = self.waiting.lock();
         waiting.closed = true;
         for (_, reply) in waiting.replies.drain() {
-            reply.send(Ended::Unknown);
+            reply.send(Completion::Unknown);
         }
     }
 }
 
 // Nothing inside is pinned.
-impl<X: Exchange> Unpin for Frames<X> {}
+impl<X: Rpc> Unpin for Frames<X> {}
 
-impl<X: Exchange> Stream for Frames<X> {
+impl<X: Rpc> Stream for Frames<X> {
     type Item = X::Frame;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<X::Frame>> {
@@ -270,8 +270,7 @@ impl<X: Exchange> Stream for Frames<X> {
             this.taken.clear();
             return Poll::Ready(None);
         }
-        // A requester that gave up before now was told under this lock that nothing was sent. If that leaves
-        // the frame empty, it does no harm.
+        // `give_up` has reported, under this lock, that these were not sent. An empty frame does no harm.
         this.taken.retain(|queued| !queued.reply.is_closed());
         let now = Instant::now();
         let mut bytes = 0;
@@ -289,9 +288,9 @@ impl<X: Exchange> Stream for Frames<X> {
     }
 }
 
-/// A request under way. Dropping it forgets its tag, so giving up leaves nothing behind.
+/// A request in flight. Dropping it forgets its tag, so giving up leaves nothing behind.
 pub(crate) struct Outstanding<A> {
-    answer: oneshot::Receiver<Ended<A>>,
+    response: oneshot::Receiver<Completion<A>>,
     tag: u64,
     waiting: Arc<Mutex<Waiting<A>>>,
     ended: bool,
@@ -300,23 +299,23 @@ pub(crate) struct Outstanding<A> {
 impl<A> Outstanding<A> {
     /// Stops waiting. If no outcome has been reported by now, it is *unknown* for a request that has left,
     /// and *not sent* for one that has not, and now never will.
-    pub(crate) fn give_up(mut self) -> Ended<A> {
+    pub(crate) fn give_up(mut self) -> Completion<A> {
         let mut waiting = self.waiting.lock();
-        self.answer.close();
+        self.response.close();
         let has_left = waiting.replies.remove(&self.tag).is_some();
         drop(waiting);
         self.ended = true;
-        self.answer.try_recv().unwrap_or(if has_left { Ended::Unknown } else { Ended::NotSent })
+        self.response.try_recv().unwrap_or(if has_left { Completion::Unknown } else { Completion::NotSent })
     }
 }
 
 impl<A> Future for Outstanding<A> {
-    type Output = Ended<A>;
+    type Output = Completion<A>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Ended<A>> {
-        Pin::new(&mut self.answer).poll(cx).map(|answer| {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Completion<A>> {
+        Pin::new(&mut self.response).poll(cx).map(|response| {
             self.ended = true;
-            answer.unwrap_or(Ended::Unknown)
+            response.unwrap_or(Completion::Unknown)
         })
     }
 }
@@ -338,19 +337,19 @@ mod tests {
     use tokio::time::{sleep, sleep_until};
 
     use super::*;
-    use crate::admission::byte_budget::ByteBudget;
+    use crate::admission::budget::Budget;
     use crate::links::write_stream::Writes;
 
     fn write(partition: u32, length: usize) -> (PartitionId, Bytes) {
         (PartitionId(partition), Bytes::from(vec![b'x'; length]))
     }
 
-    /// A deadline for answers.
+    /// A deadline for responses.
     fn soon() -> Instant {
         Instant::now() + Duration::from_secs(2)
     }
 
-    fn answer(tag: u64) -> WriteResult {
+    fn response(tag: u64) -> WriteResult {
         WriteResult {
             tag,
             result: Some(write_result::Result::NotLeader(NotLeader { leader: None, term: tag })),
@@ -358,16 +357,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_leaves_in_one_frame_and_answers_match_in_any_order() {
+    async fn queued_requests_share_a_frame_and_match_by_tag() {
         let (stream, mut frames) = open::<Writes>();
         let first = stream.send(write(1, 10), soon()).unwrap();
         let second = stream.send(write(2, 10), soon()).unwrap();
         let frame = frames.next().await.unwrap();
         let tags: Vec<u64> = frame.writes.iter().map(|write| write.tag).collect();
         assert_eq!(tags.len(), 2);
-        stream.settle(WriteResultFrame { results: vec![answer(tags[1]), answer(tags[0])] });
+        stream.settle(WriteResultFrame { results: vec![response(tags[1]), response(tags[0])] });
         for (outstanding, tag) in [(first, tags[0]), (second, tags[1])] {
-            let Ended::Answered(write_result::Result::NotLeader(result)) = outstanding.await else {
+            let Completion::Responded(write_result::Result::NotLeader(result)) = outstanding.await else {
                 panic!()
             };
             assert_eq!(result.term, tag);
@@ -385,29 +384,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broken_stream_tells_sent_from_not_sent() {
+    async fn a_broken_stream_distinguishes_sent_from_unsent() {
         let (stream, mut frames) = open::<Writes>();
         let sent = stream.send(write(1, 1), soon()).unwrap();
         frames.next().await.unwrap();
         let queued = stream.send(write(1, 1), soon()).unwrap();
         stream.close();
         drop(frames);
-        assert!(matches!(sent.await, Ended::Unknown));
-        assert!(matches!(queued.await, Ended::NotSent));
+        assert!(matches!(sent.await, Completion::Unknown));
+        assert!(matches!(queued.await, Completion::NotSent));
         assert!(stream.send(write(1, 1), soon()).is_none());
     }
 
     #[tokio::test]
-    async fn who_is_being_queued_while_the_connection_breaks_is_told_that_nothing_was_sent() {
+    async fn a_request_queued_during_a_break_is_not_sent() {
         let (stream, frames) = open::<Writes>();
-        let (ends_to, mut ends) = mpsc::unbounded_channel();
+        let (completions_tx, mut completions) = mpsc::unbounded_channel();
         let place = stream.queue.try_reserve().unwrap();
         drop(frames);
-        let reply = Unsent(Some(Reply::Numbered(ends_to, 7)));
+        let reply = Unsent(Some(Reply::Numbered(completions_tx, 7)));
         let wait = Wait { from: Instant::now(), until: soon() };
         place.send(Queued { tag: 1, request: write(1, 1), wait, reply });
         drop(stream);
-        assert!(matches!(ends.recv().await, Some((7, Ended::NotSent))));
+        assert!(matches!(completions.recv().await, Some((7, Completion::NotSent))));
     }
 
     #[tokio::test]
@@ -422,43 +421,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_gives_up_is_told_whether_it_may_have_been_sent() {
+    async fn giving_up_reports_whether_it_was_sent() {
         let (stream, mut frames) = open::<Writes>();
         let next = || stream.send(write(1, 1), soon()).unwrap();
-        let (answered, sent) = (next(), next());
+        let (responded, sent) = (next(), next());
         let tag = frames.next().await.unwrap().writes[0].tag;
         let queued = next();
-        stream.settle(WriteResultFrame { results: vec![answer(tag)] });
-        assert!(matches!(answered.give_up(), Ended::Answered(_)));
-        assert!(matches!(sent.give_up(), Ended::Unknown));
-        assert!(matches!(queued.give_up(), Ended::NotSent));
+        stream.settle(WriteResultFrame { results: vec![response(tag)] });
+        assert!(matches!(responded.give_up(), Completion::Responded(_)));
+        assert!(matches!(sent.give_up(), Completion::Unknown));
+        assert!(matches!(queued.give_up(), Completion::NotSent));
         assert!(frames.next().now_or_never().is_none(), "nor will it be");
         assert!(stream.waiting.lock().replies.is_empty());
     }
 
     #[tokio::test]
-    async fn what_was_given_up_after_it_was_too_much_for_a_frame_is_not_sent_and_holds_nothing() {
+    async fn abandoned_requests_are_dropped_unsent() {
         let (stream, mut frames) = open::<Writes>();
-        let budget = Arc::new(ByteBudget::new(20 * FRAME_BYTES_MAX));
-        let large = || (PartitionId(1), budget.hold(vec![0; FRAME_BYTES_MAX]).unwrap());
+        let budget = Budget::new(20 * FRAME_BYTES_MAX);
+        let large = || (PartitionId(1), budget.try_charge(vec![0; FRAME_BYTES_MAX]).unwrap());
         let mut given_up: Vec<_> = (0..20).map(|_| stream.send(large(), soon()).unwrap()).collect();
         let first = given_up.remove(0);
         assert_eq!(frames.next().await.unwrap().writes.len(), 1);
         drop(given_up);
-        assert!(budget.take(2 * FRAME_BYTES_MAX).is_none(), "they are still in memory");
+        assert!(budget.try_acquire(2 * FRAME_BYTES_MAX).is_none(), "they are still in memory");
         let last = stream.send(large(), soon()).unwrap();
         let next = frames.next().await.unwrap();
         assert_eq!(next.writes.iter().map(|write| write.tag).collect::<Vec<_>>(), [last.tag]);
         drop(next);
-        assert!(budget.take(20 * FRAME_BYTES_MAX).is_some());
+        assert!(budget.try_acquire(20 * FRAME_BYTES_MAX).is_some());
         drop(first);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_are_answered_in_time_though_more_are_sent_than_the_connection_carries() {
+    async fn shedding_keeps_an_overloaded_connection_useful() {
         const SECONDS: u64 = 60;
         const CARRIED_PER_S: u64 = 8;
-        // How long a request that has left is on its way.
+        // How long a request is in flight.
         const WAY: Duration = Duration::from_secs(1);
         let (stream, mut frames) = open::<Writes>();
         let began = Instant::now();
@@ -469,7 +468,7 @@ mod tests {
                 waiting.push((soon(), stream.send(write(1, 1 << 20), soon()).unwrap()));
                 waiting.retain_mut(|(until, outstanding)| {
                     let ended = outstanding.now_or_never();
-                    overdue += u64::from(matches!(ended, Some(Ended::Overdue)));
+                    overdue += u64::from(matches!(ended, Some(Completion::Overdue)));
                     ended.is_none() && *until > Instant::now()
                 });
             }
@@ -485,6 +484,6 @@ mod tests {
         }
         assert!(in_time >= SECONDS * CARRIED_PER_S * 9 / 10, "{in_time}");
         let overdue = offered.await.unwrap();
-        assert!(overdue >= SECONDS * 80, "{overdue} of the others are told at once");
+        assert!(overdue >= SECONDS * 80, "{overdue} of the others are shed at once");
     }
 }

@@ -6,21 +6,21 @@ use bytes::Bytes;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::{Write, WriteFrame, WriteResultFrame, write_result};
 
-use super::tagged_stream::{self, Exchange, TaggedStream};
+use super::tagged_stream::{self, Rpc, TaggedStream};
 
 /// Commands for partitions.
 pub(crate) enum Writes {}
 
 pub(crate) type WriteStream = TaggedStream<Writes>;
-pub(crate) type Ended = tagged_stream::Ended<write_result::Result>;
+pub(crate) type Completion = tagged_stream::Completion<write_result::Result>;
 pub(crate) type Reply = tagged_stream::Reply<write_result::Result>;
 pub(crate) type Outstanding = tagged_stream::Outstanding<write_result::Result>;
 
-impl Exchange for Writes {
+impl Rpc for Writes {
     type Request = (PartitionId, Bytes);
     type Frame = WriteFrame;
-    type Answer = write_result::Result;
-    type AnswerFrame = WriteResultFrame;
+    type Response = write_result::Result;
+    type ResponseFrame = WriteResultFrame;
 
     fn bytes((_, command): &Self::Request) -> usize {
         command.len()
@@ -35,7 +35,7 @@ impl Exchange for Writes {
         WriteFrame { writes: requests.map(write).collect() }
     }
 
-    fn answers(frame: WriteResultFrame) -> impl Iterator<Item = (u64, Option<Self::Answer>)> {
+    fn responses(frame: WriteResultFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)> {
         frame.results.into_iter().map(|result| (result.tag, result.result))
     }
 }

@@ -55,7 +55,7 @@ pub(crate) async fn check_cluster(
     let view = topology.borrow();
     match view.cluster_uuid {
         Some(ours) if ours == theirs => Ok(()),
-        // The gateway cannot tell yet, and the caller must not throw its copy away for that.
+        // The gateway does not know yet, and the caller must not discard its copy for that.
         None if !view.is_reachable() => Err(Refusal::NoTopology),
         ours => Err(Refusal::ForeignCursor { theirs, ours }),
     }
@@ -68,7 +68,7 @@ async fn wait_briefly(
 ) {
     let until = deadline.min(Instant::now() + IDENTITY_WAIT_MAX);
     let mut topology = topology.clone();
-    // The caller looks at the topology afterwards, however the wait ended.
+    // The caller checks the topology afterwards, however the wait ended.
     let _ = timeout_at(until, topology.wait_for(|view| is_over(view))).await;
 }
 

@@ -7,8 +7,8 @@
 //! Every page gives the positions at which the first one was read. Later pages are read later, so a watch
 //! after these positions misses no change.
 //!
-//! A page in the making holds several times its final size, here and in the brokers' connections, so only a
-//! few are made at once.
+//! Building a page takes several times its final size, here and in the brokers' connections, so only a few
+//! are built at once.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -28,8 +28,8 @@ use tokio::time::{Instant, timeout_at};
 use super::cluster_identity::{check_cluster, set_revision, uuid_to_issue};
 use super::page_token::PageToken;
 use super::reads::is_readable;
-use super::replay::Setback;
-use super::writes::Router;
+use super::replay::RetryReason;
+use super::router::Router;
 use crate::memory::PAGE_BYTES;
 use crate::refusals::Refusal;
 
@@ -42,7 +42,7 @@ const PARTITION_BYTES_MIN: usize = 64 << 10;
 /// How many pages are merged at once, and how many partitions are asked at once if values are small.
 const FAN_OUT_MAX: usize = 32;
 
-/// Makes one page, when it gets its turn among `pages`.
+/// Builds one page, under a permit of `pages`.
 pub(crate) async fn page(
     router: &Router,
     pages: &Semaphore,
@@ -72,7 +72,7 @@ pub(crate) async fn page(
     if let Some(theirs) = token.cluster {
         check_cluster(&router.topology, theirs, deadline).await?;
     }
-    let _turn = turn(router, pages, &partitions, stale, deadline).await?;
+    let _permit = acquire_permit(router, pages, &partitions, stale, deadline).await?;
     let cluster = token.cluster.or_else(|| router.cluster_uuid());
     let bytes_max = (PAGE_BYTES_MAX / partitions.len()).max(PARTITION_BYTES_MIN);
     let ask = BrokerListRequest {
@@ -177,9 +177,9 @@ fn part_of_page(page_size: usize, partitions: usize) -> usize {
     page_size.min(part + 4 * (part.isqrt() + 1))
 }
 
-/// Waits until every partition has a broker that can be asked, and only then for one of the few turns: a
-/// partition without a leader keeps no turn from others.
-async fn turn<'a>(
+/// Waits until every partition has a broker that can be asked, and only then for one of the few permits: a
+/// partition without a leader keeps no permit from others.
+async fn acquire_permit<'a>(
     router: &Router,
     pages: &'a Semaphore,
     partitions: &[PartitionId],
@@ -189,20 +189,20 @@ async fn turn<'a>(
     let unreadable =
         |view: &Topology| partitions.iter().copied().find(|partition| !is_readable(view, *partition, stale));
     let mut topology = router.topology.clone();
-    let mut turn = pin!(async {
+    let mut acquiring = pin!(async {
         // This fails only if the gateway stops.
         let _ = topology.wait_for(|view| unreadable(view).is_none()).await;
         pages.acquire().await.map_err(|_| Refusal::Stopping)
     });
-    if let Some(turn) = turn.as_mut().now_or_never() {
-        return turn;
+    if let Some(permit) = acquiring.as_mut().now_or_never() {
+        return permit;
     }
-    let in_vain = || match unreadable(&router.topology.borrow()) {
-        Some(partition) => Refusal::Unavailable { partition, last: Setback::NoLeader.reason() },
+    let timed_out = || match unreadable(&router.topology.borrow()) {
+        Some(partition) => Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() },
         None => Refusal::ReadTimedOut { partition: partitions[0] },
     };
-    let _place = router.place_to_wait(partitions[0]).map_err(|_| in_vain())?;
-    timeout_at(deadline, turn).await.unwrap_or_else(|_| Err(in_vain()))
+    let _waiting = router.admit_waiter(partitions[0]).map_err(|_| timed_out())?;
+    timeout_at(deadline, acquiring).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Merges pages into what earlier ones gave, all in key order. Returns the longest page that certainly has no
@@ -330,14 +330,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pages_take_turns_and_one_without_a_leader_to_ask_takes_none() {
+    async fn leaderless_pages_hold_no_permit() {
         let (publish, topology) = watch::channel(led_by(0));
-        let router = Router::out_of_reach(&contacts(), topology);
+        let router = Router::unreachable(&contacts(), topology);
         let pages = Semaphore::new(1);
         let partition = PartitionId(1);
         let next = || {
             let deadline = Instant::now() + Duration::from_secs(10);
-            turn(&router, &pages, &[PartitionId(1)], false, deadline)
+            acquire_permit(&router, &pages, &[PartitionId(1)], false, deadline)
         };
         let first = next().await.unwrap();
         assert_eq!(next().await.err(), Some(Refusal::ReadTimedOut { partition }));
@@ -350,8 +350,8 @@ mod tests {
         let mut leaderless = pin!(next());
         assert!(futures::poll!(&mut leaderless).is_pending());
         assert_eq!(pages.available_permits(), 1);
-        let in_vain = Refusal::Unavailable { partition, last: Setback::NoLeader.reason() };
-        assert_eq!(leaderless.await.err(), Some(in_vain));
+        let timed_out = Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() };
+        assert_eq!(leaderless.await.err(), Some(timed_out));
     }
 
     #[test]

@@ -1,14 +1,18 @@
-//! How requests for records are handled: [`service`] checks a request, and `writes`, `reads`, `list` or
-//! `watch` has brokers carry it out. `replay` decides what follows a setback.
+//! Requests for records. [`service`] checks a request, and `writes`, `streamed_writes`, `reads`, `list` or
+//! `watch` sends it to brokers through the [`router`]. `replay` decides what follows a failed attempt.
 
+mod attempt;
 pub(crate) mod cluster_identity;
 mod conditions;
 mod list;
 mod page_token;
+mod partition_watch;
 pub(crate) mod reads;
 mod replay;
 mod request_ids;
+pub(crate) mod router;
 pub(crate) mod service;
+mod stream_load;
 mod streamed_writes;
 mod watch;
 pub(crate) mod watch_delivery;

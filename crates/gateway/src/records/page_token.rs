@@ -17,7 +17,7 @@ const KEY_BYTES_MAX: usize = 32 << 10;
 /// Holds the positions of 1,024 partitions with 2^35 entries each. In Base64 that still fits into the 8 KiB
 /// that proxies allow a URL. Longer positions are left out.
 const POSITIONS_BYTES_MAX: usize = 5 << 10;
-/// Leaves room for the UUID and the framing.
+/// Includes the UUID and the framing.
 const TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + POSITIONS_BYTES_MAX + 64;
 
 /// Where a list continues.

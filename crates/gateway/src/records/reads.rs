@@ -1,5 +1,4 @@
-//! How a read is handled: it goes to the partition's leader, and after a setback somewhere else. If the
-//! client accepts a stale answer, it goes to any replica that can be reached.
+//! Routes a read to the partition's leader, and retries it. A stale read goes to any reachable replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +10,20 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
-use super::replay::{Next, Replay, Setback};
-use super::writes::{Router, sheds};
-use crate::links::broker_link::{Answer, BrokerLink};
+use super::replay::{Next, Replay, RetryReason};
+use super::router::{Router, sheds};
+use crate::links::broker_link::{BrokerLink, ReadResponse};
 use crate::metric_definitions;
 use crate::refusals::Refusal;
 
-/// Any replica can answer a stale read, so one that has not answered within this time is skipped for another.
-/// Only the leader can answer other reads, and asking it again would just give it more to do.
+/// Any replica can serve a stale read, so one that has not responded within this time is skipped for another.
+/// Only the leader can serve other reads, and asking it again would just add to its load.
 const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
 impl Router {
-    /// Asks brokers until one answers with a value, or until `deadline`. Each is told until when its answer
-    /// is awaited. `alone` is false for one of many reads that belong to one request: together they have no
-    /// more than that request's one place.
+    /// Calls brokers until one returns a value, or until `deadline`. `call` gets the attempt's deadline.
+    /// `alone` is false for one of many reads of a single request, which has one permit to wait for all of
+    /// them.
     pub(crate) async fn read<T, F>(
         &self,
         partition: PartitionId,
@@ -34,57 +33,57 @@ impl Router {
         call: impl Fn(Arc<BrokerLink>, Instant) -> F,
     ) -> Result<T, Refusal>
     where
-        F: Future<Output = Result<Answer<T>, Status>>,
+        F: Future<Output = Result<ReadResponse<T>, Status>>,
     {
         let mut replay = Replay::default();
-        let mut place = None;
+        let mut permit = None;
         let mut candidates =
             if stale { reachable_replicas(&self.topology.borrow(), partition) } else { Vec::new() };
         loop {
             let (leader, seen) = self.target(&replay, partition);
             let replica = candidates.pop();
             let target = replica.or(leader);
-            let setback = match target.and_then(|node| self.links.get(node)) {
-                None => Setback::NoLeader,
+            let reason = match target.and_then(|node| self.links.get(node)) {
+                None => RetryReason::NoLeader,
                 Some(link) => {
                     let until = match replica {
                         Some(_) => (Instant::now() + STALE_ATTEMPT_MAX).min(deadline),
                         None => deadline,
                     };
-                    let in_vain = async {
+                    let futile = async {
                         match replica {
                             Some(_) => sleep_until(until).await,
-                            None => self.until_in_vain(partition, (link.node, seen), until).await,
+                            None => self.until_futile(partition, (link.node, seen), until).await,
                         }
                     };
                     tokio::select! {
                         biased;
-                        answer = call(Arc::clone(link), until) => match answer {
-                            Ok(Answer::Value(value)) => return Ok(value),
-                            answer => setback_of(answer)?,
+                        response = call(Arc::clone(link), until) => match response {
+                            Ok(ReadResponse::Value(value)) => return Ok(value),
+                            response => retry_reason(response)?,
                         },
-                        () = in_vain => Setback::NoAnswer,
+                        () = futile => RetryReason::NoResponse,
                     }
                 }
             };
-            if sheds(setback, partition) && candidates.is_empty() {
+            if sheds(reason, partition) && candidates.is_empty() {
                 return Err(Refusal::BrokerOverloaded { partition });
             }
             if Instant::now() >= deadline {
-                return Err(gave_up(partition, setback));
+                return Err(gave_up(partition, reason));
             }
-            metric_definitions::replays(setback.reason()).increment(1);
-            evenkeel_server::traces::event("replayed", setback.reason());
+            metric_definitions::replays(reason.label()).increment(1);
+            evenkeel_server::traces::event("replayed", reason.label());
             if !candidates.is_empty() {
                 continue;
             }
-            if let Next::Wait(pause) = replay.after(setback, target, rand::random()) {
-                if place.is_none() && alone && !setback.leaves_outcome_unknown() {
-                    place = Some(self.place_to_wait(partition).map_err(|_| gave_up(partition, setback))?);
+            if let Next::Wait(pause) = replay.after(reason, target, rand::random()) {
+                if permit.is_none() && alone && !reason.leaves_outcome_unknown() {
+                    permit = Some(self.admit_waiter(partition).map_err(|_| gave_up(partition, reason))?);
                 }
                 self.wait_for_leader_change(partition, seen, pause, deadline).await;
                 if Instant::now() >= deadline {
-                    return Err(gave_up(partition, setback));
+                    return Err(gave_up(partition, reason));
                 }
                 // From now on the leader is asked, and replicas again only if there is none.
                 if stale && self.target(&replay, partition).0.is_none() {
@@ -95,41 +94,43 @@ impl Router {
     }
 }
 
-/// Why an answer without a value is worth another attempt, or an error if it is not.
-fn setback_of<T>(answer: Result<Answer<T>, Status>) -> Result<Setback, Refusal> {
-    match answer {
-        Ok(Answer::NotLeader(not)) => Ok(Setback::NotLeader { hint: not.leader.map(NodeId), term: not.term }),
-        Ok(Answer::Refused(refused)) => match refused.reason() {
+/// Why a response without a value is worth another attempt, or an error if it is not.
+fn retry_reason<T>(response: Result<ReadResponse<T>, Status>) -> Result<RetryReason, Refusal> {
+    match response {
+        Ok(ReadResponse::NotLeader(not)) => {
+            Ok(RetryReason::NotLeader { hint: not.leader.map(NodeId), term: not.term })
+        }
+        Ok(ReadResponse::Refused(refused)) => match refused.reason() {
             Reason::Malformed | Reason::TooLarge => Err(Refusal::BrokerMisbehaved { detail: refused.detail }),
-            Reason::Overloaded => Ok(Setback::Overloaded),
-            Reason::DiskFull => Ok(Setback::DiskFull),
-            Reason::Stopped | Reason::UnknownPartition => Ok(Setback::Stopped),
-            Reason::UnknownOutcome | Reason::Storage | Reason::Unspecified => Ok(Setback::NoAnswer),
+            Reason::Overloaded => Ok(RetryReason::Overloaded),
+            Reason::DiskFull => Ok(RetryReason::DiskFull),
+            Reason::Stopped | Reason::UnknownPartition => Ok(RetryReason::Stopped),
+            Reason::UnknownOutcome | Reason::Storage | Reason::Unspecified => Ok(RetryReason::NoResponse),
         },
-        Ok(Answer::Value(_)) => Ok(Setback::NoAnswer),
-        Err(status) => call_setback(&status),
+        Ok(ReadResponse::Value(_)) => Ok(RetryReason::NoResponse),
+        Err(status) => retry_reason_of_status(&status),
     }
 }
 
 /// What a failed call means: another broker may help, unless this one did not understand the call.
-pub(crate) fn call_setback(status: &Status) -> Result<Setback, Refusal> {
+pub(crate) fn retry_reason_of_status(status: &Status) -> Result<RetryReason, Refusal> {
     match status.code() {
         Code::InvalidArgument | Code::Unimplemented | Code::OutOfRange | Code::Internal => {
-            // A connection that breaks in the middle of an answer surfaces as INTERNAL, with a transport
+            // A connection that breaks in the middle of a response surfaces as INTERNAL, with a transport
             // error below it.
             if std::error::Error::source(status).is_some() {
-                return Ok(Setback::Disconnected);
+                return Ok(RetryReason::Disconnected);
             }
             Err(Refusal::BrokerMisbehaved { detail: status.message().to_owned() })
         }
-        _ => Ok(Setback::Disconnected),
+        _ => Ok(RetryReason::Disconnected),
     }
 }
 
-fn gave_up(partition: PartitionId, last: Setback) -> Refusal {
+fn gave_up(partition: PartitionId, last: RetryReason) -> Refusal {
     match last {
-        Setback::NoAnswer | Setback::UnknownOutcome => Refusal::ReadTimedOut { partition },
-        last => Refusal::Unavailable { partition, last: last.reason() },
+        RetryReason::NoResponse | RetryReason::UnknownOutcome => Refusal::ReadTimedOut { partition },
+        last => Refusal::Unavailable { partition, last: last.label() },
     }
 }
 
@@ -164,7 +165,7 @@ pub(crate) mod tests {
     use crate::clock;
 
     const PARTITION: PartitionId = PartitionId(1);
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     pub(crate) fn contacts() -> [Contact; 2] {
         [0, 1].map(|node| Contact { node: NodeId(node), host: "127.0.0.1".into(), port: 1 })
@@ -172,11 +173,11 @@ pub(crate) mod tests {
 
     /// Both brokers have the partition. `leader` leads it, if it is one of them.
     pub(crate) fn led_by(leader: u64) -> SharedTopology {
-        told_by(&[0, 1], leader)
+        reported_by(&[0, 1], leader)
     }
 
-    /// The same, but only these brokers are heard.
-    fn told_by(nodes: &[u64], leader: u64) -> SharedTopology {
+    /// The same, but only these brokers report.
+    fn reported_by(nodes: &[u64], leader: u64) -> SharedTopology {
         let mut state = ClusterState::new(&contacts());
         for &node_id in nodes {
             let replica = ReplicaStatus {
@@ -194,15 +195,15 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_answers_late_is_asked_once() {
+    async fn a_slow_leader_is_asked_once() {
         let (_publish, topology) = watch::channel(led_by(0));
-        let router = Router::out_of_reach(&contacts(), topology);
+        let router = Router::unreachable(&contacts(), topology);
         let asked = Mutex::new(Vec::new());
-        let read = router.read(PARTITION, false, true, Instant::now() + PATIENCE, |broker, _| {
+        let read = router.read(PARTITION, false, true, Instant::now() + TIMEOUT, |broker, _| {
             asked.lock().push(broker.node);
             async {
-                sleep(PATIENCE / 2).await;
-                Ok(Answer::Value(()))
+                sleep(TIMEOUT / 2).await;
+                Ok(ReadResponse::Value(()))
             }
         });
         assert_eq!(read.await, Ok(()));
@@ -210,38 +211,38 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_broker_that_is_named_as_the_leader_and_not_heard_is_not_asked() {
-        let (_publish, topology) = watch::channel(told_by(&[0], 0));
-        let router = Router::out_of_reach(&contacts(), topology);
+    async fn a_hint_at_an_unreachable_broker_is_ignored() {
+        let (_publish, topology) = watch::channel(reported_by(&[0], 0));
+        let router = Router::unreachable(&contacts(), topology);
         let asked = Mutex::new(Vec::new());
-        let read = router.read(PARTITION, false, true, Instant::now() + PATIENCE, |broker, _| {
+        let read = router.read(PARTITION, false, true, Instant::now() + TIMEOUT, |broker, _| {
             asked.lock().push(broker.node);
-            async { Ok(Answer::<()>::NotLeader(NotLeader { leader: Some(1), term: 9 })) }
+            async { Ok(ReadResponse::<()>::NotLeader(NotLeader { leader: Some(1), term: 9 })) }
         });
         assert_eq!(read.await, Err(Refusal::Unavailable { partition: PARTITION, last: "no_leader" }));
         assert_eq!(*asked.lock(), [NodeId(0)]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn replicas_are_asked_again_for_what_may_be_stale_while_nobody_leads() {
+    async fn stale_reads_retry_replicas_without_a_leader() {
         let (_publish, topology) = watch::channel(led_by(2));
-        let router = Router::out_of_reach(&contacts(), topology);
+        let router = Router::unreachable(&contacts(), topology);
         let asked = Mutex::new(0);
-        let read = router.read(PARTITION, true, true, Instant::now() + PATIENCE, |_, _| {
+        let read = router.read(PARTITION, true, true, Instant::now() + TIMEOUT, |_, _| {
             *asked.lock() += 1;
             let broke = *asked.lock() <= contacts().len();
-            async move { if broke { Err(Status::unavailable("broke")) } else { Ok(Answer::Value(())) } }
+            async move { if broke { Err(Status::unavailable("broke")) } else { Ok(ReadResponse::Value(())) } }
         });
         assert_eq!(read.await, Ok(()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_is_left_for_the_next_leader_or_for_another_replica() {
+    async fn reads_move_on_from_a_silent_broker() {
         for stale in [false, true] {
             let (publish, topology) = watch::channel(led_by(0));
-            let router = Router::out_of_reach(&contacts(), topology);
+            let router = Router::unreachable(&contacts(), topology);
             let asked = Mutex::new(Vec::new());
-            let read = router.read(PARTITION, stale, true, Instant::now() + PATIENCE, |broker, _| {
+            let read = router.read(PARTITION, stale, true, Instant::now() + TIMEOUT, |broker, _| {
                 asked.lock().push(broker.node);
                 let is_first = asked.lock().len() == 1;
                 publish.send_replace(led_by(1));
@@ -249,7 +250,7 @@ pub(crate) mod tests {
                     if is_first {
                         pending::<()>().await;
                     }
-                    Ok(Answer::Value(()))
+                    Ok(ReadResponse::Value(()))
                 }
             });
             assert_eq!(read.await, Ok(()));

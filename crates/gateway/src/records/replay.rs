@@ -1,4 +1,4 @@
-//! Decides what a request does after a setback: ask another broker, or wait and try again. Pure.
+//! Decides what a request does after a failed attempt: ask another broker, or wait and retry. Pure.
 //!
 //! Redirects follow a broker's hint at once, but only a few times between waits: during a failed transfer two
 //! leaders may point at each other. Waits double up to a cap, and end early if the topology changes.
@@ -13,14 +13,14 @@ const REDIRECTS_MAX: u32 = 2;
 const WAIT_MIN_MS: u64 = 2;
 const WAIT_MAX_MS: u64 = 250;
 
-/// Why an attempt did not bring an answer.
+/// Why an attempt has to be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Setback {
+pub(crate) enum RetryReason {
     /// Nobody is known to lead the partition.
     NoLeader,
     /// The broker does not lead it, or no longer does. It may know who does, and in which term.
     NotLeader { hint: Option<NodeId>, term: u64 },
-    /// The broker has too much to do, or the connection to it too much to carry. Nothing was written.
+    /// The broker or the connection to it is overloaded. Nothing was written.
     Overloaded,
     /// The broker's disk is full. Nothing was written, and another broker may take over as leader.
     DiskFull,
@@ -32,18 +32,18 @@ pub(crate) enum Setback {
     Disconnected,
     /// The broker says that the write may or may not take effect.
     UnknownOutcome,
-    /// No answer came, and another broker leads by now.
-    NoAnswer,
+    /// No response came, and another broker leads by now.
+    NoResponse,
 }
 
-impl Setback {
+impl RetryReason {
     /// Whether the request may have taken effect all the same.
     pub(crate) fn leaves_outcome_unknown(self) -> bool {
-        matches!(self, Self::Disconnected | Self::UnknownOutcome | Self::NoAnswer)
+        matches!(self, Self::Disconnected | Self::UnknownOutcome | Self::NoResponse)
     }
 
     /// Label of the replay metric.
-    pub(crate) fn reason(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             Self::NoLeader => "no_leader",
             Self::NotLeader { .. } => "not_leader",
@@ -53,7 +53,7 @@ impl Setback {
             Self::NotSent => "not_sent",
             Self::Disconnected => "disconnected",
             Self::UnknownOutcome => "unknown_outcome",
-            Self::NoAnswer => "no_answer",
+            Self::NoResponse => "no_answer",
         }
     }
 }
@@ -67,7 +67,7 @@ pub(crate) enum Next {
     Wait(Duration),
 }
 
-/// One request's memory of its setbacks.
+/// The retry state of one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Replay {
     redirects: u32,
@@ -91,14 +91,14 @@ impl Replay {
         self.outcome_unknown
     }
 
-    /// What to do after `setback` when asking `asked`. `random`, in 0..1, spreads the waits.
-    pub(crate) fn after(&mut self, setback: Setback, asked: Option<NodeId>, random: f64) -> Next {
-        self.outcome_unknown |= setback.leaves_outcome_unknown();
+    /// What to do after `reason` when asking `asked`. `random`, in 0..1, spreads the waits.
+    pub(crate) fn after(&mut self, reason: RetryReason, asked: Option<NodeId>, random: f64) -> Next {
+        self.outcome_unknown |= reason.leaves_outcome_unknown();
         // A hint that led nowhere must not be followed again.
         if self.hint.is_some_and(|(_, node)| Some(node) == asked) {
             self.hint = None;
         }
-        if let Setback::NotLeader { hint: Some(node), term } = setback
+        if let RetryReason::NotLeader { hint: Some(node), term } = reason
             && Some(node) != asked
         {
             self.hint = Some((term, node));
@@ -132,8 +132,8 @@ mod tests {
         }
     }
 
-    fn not_leader(hint: Option<u64>, term: u64) -> Setback {
-        Setback::NotLeader { hint: hint.map(NodeId), term }
+    fn not_leader(hint: Option<u64>, term: u64) -> RetryReason {
+        RetryReason::NotLeader { hint: hint.map(NodeId), term }
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn waits_double_to_a_cap() {
         let mut replay = Replay::default();
-        let waits: Vec<Next> = (0..9).map(|_| replay.after(Setback::NoLeader, None, 1.0)).collect();
+        let waits: Vec<Next> = (0..9).map(|_| replay.after(RetryReason::NoLeader, None, 1.0)).collect();
         let expected = [2, 4, 8, 16, 32, 64, 128, 250, 250].map(|ms| Next::Wait(Duration::from_millis(ms)));
         assert_eq!(waits, expected);
     }
@@ -175,22 +175,22 @@ mod tests {
     #[test]
     fn only_what_may_have_taken_effect_is_unknown() {
         let table = [
-            (Setback::NoLeader, false),
+            (RetryReason::NoLeader, false),
             (not_leader(None, 1), false),
-            (Setback::Overloaded, false),
-            (Setback::DiskFull, false),
-            (Setback::Stopped, false),
-            (Setback::NotSent, false),
-            (Setback::Disconnected, true),
-            (Setback::UnknownOutcome, true),
-            (Setback::NoAnswer, true),
+            (RetryReason::Overloaded, false),
+            (RetryReason::DiskFull, false),
+            (RetryReason::Stopped, false),
+            (RetryReason::NotSent, false),
+            (RetryReason::Disconnected, true),
+            (RetryReason::UnknownOutcome, true),
+            (RetryReason::NoResponse, true),
         ];
-        for (setback, unknown) in table {
+        for (reason, unknown) in table {
             let mut replay = Replay::default();
-            replay.after(setback, Some(NodeId(0)), 0.0);
-            assert_eq!(replay.outcome_unknown(), unknown, "{setback:?}");
-            replay.after(Setback::NoLeader, None, 0.0);
-            assert_eq!(replay.outcome_unknown(), unknown, "a later setback does not make it known");
+            replay.after(reason, Some(NodeId(0)), 0.0);
+            assert_eq!(replay.outcome_unknown(), unknown, "{reason:?}");
+            replay.after(RetryReason::NoLeader, None, 0.0);
+            assert_eq!(replay.outcome_unknown(), unknown, "a later failure does not make it known");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Request ids for clients that send none.
 //!
-//! A *lane* is a random client id with a growing sequence and at most one request under way, as the
+//! A *lane* is a random client id with a growing sequence and at most one request in flight, as the
 //! request-id contract demands. A lane whose request ended without a known outcome is thrown away: that
 //! request may still be applied later, and a newer sequence with the same client id would make the two depend
 //! on each other.
@@ -14,7 +14,7 @@ pub(crate) struct Lanes {
     idle: Mutex<Vec<RequestId>>,
 }
 
-/// A lane with a request under way. If it is dropped without [`Lane::settle`], it is discarded.
+/// A lane with a request in flight. If it is dropped without [`Lane::settle`], it is discarded.
 #[derive(Debug)]
 pub(crate) struct Lane<'a> {
     lanes: &'a Lanes,

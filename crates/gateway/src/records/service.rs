@@ -1,4 +1,4 @@
-//! The gRPC service `evenkeel.v1.Records`: checks a request, finds its partition, and has it carried out.
+//! The gRPC service `evenkeel.v1.Records`: checks a request, finds its partition, and routes it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use evenkeel_protocol::v1::{
     PutResponse, StreamedWrites, WatchRequest, WatchResponse, batch_operation,
 };
 use evenkeel_protocol::{PartitionId, partition_of};
-use evenkeel_server::http::{LargeMessage, sharing};
+use evenkeel_server::http::{LargeMessage, with_permits};
 use evenkeel_transport::{Admission, Connection};
 use futures::{Stream, StreamExt};
 use prost::Message;
@@ -24,30 +24,30 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::attempt::batch_response;
 use super::cluster_identity::{self, check_cluster, revision, set_revision};
-use super::streamed_writes::StreamedAnswers;
-use super::writes::Router;
+use super::router::{Router, less_margin};
+use super::streamed_writes::StreamedWriteResults;
 use super::{list, watch, watch_delivery};
-use crate::admission::intake::Gatekeeper;
+use crate::admission::budget::Budget;
 use crate::admission::limits::{check_request_id, key_of};
-use crate::admission::untaken::{Untaken, connection_of, with_share};
+use crate::admission::request_bodies::Gatekeeper;
+use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
+use crate::admission::unread_streams::DropIfUnread;
 use crate::admission::watchers::Watchers;
-use crate::admission::while_read::WhileRead;
 use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
-
-/// Reserved from a caller's deadline for the way back, so that it gets our answer and not its own time-out.
-const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 pub(crate) struct RecordsService {
     router: Arc<Router>,
     limits: Limits,
     watchers: Watchers,
-    pub(crate) untaken: Untaken,
-    /// Pages of lists under way.
+    pub(crate) responses: ResponseBudget,
+    pub(crate) untaken: ResponseBudget, // ALIAS
+    /// Pages of lists in flight.
     pages: Semaphore,
-    write_streams: Arc<Semaphore>,
+    write_streams: Budget,
     slow_watcher_timeout: Duration,
     stopping: CancellationToken,
     put: MethodMetrics,
@@ -68,13 +68,15 @@ impl RecordsService {
         stopping: CancellationToken,
     ) -> Self {
         let memory = router.memory;
+        let responses = ResponseBudget::new(memory.responses);
         Self {
             router,
             limits: options.request_limits(),
             watchers,
-            untaken: Untaken::new(memory.answers),
+            untaken: responses.clone(), // ALIAS
+            responses,
             pages: Semaphore::new(memory.pages),
-            write_streams: Arc::new(Semaphore::new(memory.write_streams)),
+            write_streams: Budget::new(memory.write_streams),
             slow_watcher_timeout: options.limits.slow_watcher_timeout,
             stopping,
             put: MethodMetrics::new("Put"),
@@ -87,9 +89,9 @@ impl RecordsService {
         }
     }
 
-    /// Refuses a request while there is no room for another. A request takes its room only once it is
-    /// complete, so a client that merely begins requests keeps none from others. Watches have a bound of
-    /// their own.
+    /// Refuses a request while the limit on calls in flight is reached. A request acquires its permit only
+    /// once it is complete, so a client that merely begins requests keeps none from others. Watches have
+    /// their own limit.
     pub(crate) fn gatekeeper(router: Arc<Router>) -> Gatekeeper {
         let bounded = ["Put", "Delete", "Get", "List", "Batch"].map(|name| (name, MethodMetrics::new(name)));
         Arc::new(move |path| {
@@ -101,7 +103,7 @@ impl RecordsService {
         })
     }
 
-    /// How many partitions the cluster has; 0 until a broker has been heard.
+    /// How many partitions the cluster has; 0 until a broker has reported.
     pub(crate) fn partitions_known(&self) -> usize {
         self.router.topology.borrow().partitions_count as usize
     }
@@ -127,8 +129,8 @@ impl RecordsService {
         Instant::now() + time_allowed(metadata, self.router.park_timeout)
     }
 
-    /// Answers a request that is a single message, if there is room for it.
-    fn carry_out<T>(
+    /// Runs a unary request under a permit, and records its metrics.
+    fn run_unary<T>(
         &self,
         metrics: &MethodMetrics,
         work: impl Future<Output = Result<T, Refusal>>,
@@ -137,7 +139,7 @@ impl RecordsService {
         let work = Box::pin(work);
         async move {
             let admitted = async {
-                let _room = self.router.admit()?;
+                let _permit = self.router.admit()?;
                 work.await
             };
             observe(metrics, admitted).await
@@ -185,7 +187,7 @@ impl Records for RecordsService {
         let deadline = self.deadline(request.metadata());
         let PutRequest { key, value, precondition, request_id } = request.into_inner();
         let operation = batch_operation::Operation::Put(BatchPut { key, value, precondition });
-        self.carry_out(&self.put, async {
+        self.run_unary(&self.put, async {
             let operation = BatchOperation { operation: Some(operation) };
             let (partition, position, result) = self.write_one(operation, request_id, deadline).await?;
             let revision = revision(self.router.cluster_uuid(), position);
@@ -198,7 +200,7 @@ impl Records for RecordsService {
         let deadline = self.deadline(request.metadata());
         let DeleteRequest { key, precondition, request_id } = request.into_inner();
         let operation = batch_operation::Operation::Delete(BatchDelete { key, precondition });
-        self.carry_out(&self.delete, async {
+        self.run_unary(&self.delete, async {
             let operation = BatchOperation { operation: Some(operation) };
             let (partition, position, result) = self.write_one(operation, request_id, deadline).await?;
             Ok(DeleteResponse { partition_id: partition.0, position, existed: result.existed })
@@ -209,25 +211,19 @@ impl Records for RecordsService {
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
         let deadline = self.deadline(request.metadata());
         let request = request.into_inner();
-        self.carry_out(&self.batch, async {
+        self.run_unary(&self.batch, async {
             check_request_id(request.request_id.as_ref())?;
             let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
             let BatchRequest { operations, request_id } = request;
             let partition = self.limits.check_batch(&operations, partitions)?;
             let expected = operations.len();
             let applied = self.router.write(partition, request_id, operations, deadline).await?;
-            if applied.results.len() != expected {
-                let detail = format!("{} results for {expected} operations", applied.results.len());
-                return Err(Refusal::BrokerMisbehaved { detail });
-            }
-            let outcome::Applied { position, results } = applied;
-            let revision = revision(self.router.cluster_uuid(), position);
-            Ok(BatchResponse { partition_id: partition.0, position, results, revision })
+            batch_response(partition, expected, applied, self.router.cluster_uuid())
         })
         .await
     }
 
-    type WriteStreamStream = WhileRead<StreamedAnswers<Streaming<StreamedWrites>>>;
+    type WriteStreamStream = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;
 
     async fn write_stream(
         &self,
@@ -236,9 +232,9 @@ impl Records for RecordsService {
         // A stream has no end, so each of its writes has a deadline of its own.
         let deadline = Instant::now() + self.router.park_timeout;
         let opened = async {
-            let open = Arc::clone(&self.write_streams).try_acquire_owned().map_err(|_| {
-                Refusal::TooManyWriteStreams { streams_max: self.router.memory.write_streams }
-            })?;
+            let streams_max = self.write_streams.capacity();
+            let open =
+                self.write_streams.try_acquire(1).ok_or(Refusal::TooManyWriteStreams { streams_max })?;
             self.router.partitions_count(deadline).await?;
             Ok::<_, Refusal>(open)
         };
@@ -250,16 +246,16 @@ impl Records for RecordsService {
         let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());
         let admission = request.extensions().get::<Admission>().cloned();
         let inbound = (request.into_inner(), admission);
-        let answers = StreamedAnswers::new(router, limits, inbound, stopping, open);
-        Ok(Response::new(WhileRead::new(answers, self.slow_watcher_timeout)))
+        let responses = StreamedWriteResults::new(router, limits, inbound, stopping, open);
+        Ok(Response::new(DropIfUnread::new(responses, self.slow_watcher_timeout)))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
-        let mut share = None;
-        self.carry_out(&self.get, async {
+        let mut permit = None;
+        self.run_unary(&self.get, async {
             self.limits.check_key(&request.key, "key")?;
             let stale = request.consistency() == Consistency::Stale;
             // A slice would keep the whole message in memory while the partition has no leader.
@@ -277,29 +273,29 @@ impl Records for RecordsService {
                 set_revision(record, self.router.cluster_uuid());
             }
             let bytes = record.as_ref().map_or(0, |record| record.value.len());
-            share = self.untaken.share(bytes, connection)?;
+            permit = self.responses.try_acquire(bytes, connection)?;
             Ok(GetResponse { record, partition_id: partition.0 })
         })
         .await
-        .map(|found| with_share(found, share))
+        .map(|found| with_permit(found, permit))
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
-        let mut share = None;
-        self.carry_out(&self.list, async {
+        let mut permit = None;
+        self.run_unary(&self.list, async {
             self.limits.check_prefix(&request.prefix, "prefix")?;
             let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
             let page =
                 list::page(&self.router, &self.pages, request, partitions, value_bytes_max, deadline).await?;
-            share = self.untaken.share(page.encoded_len(), connection)?;
+            permit = self.responses.try_acquire(page.encoded_len(), connection)?;
             Ok(page)
         })
         .await
-        .map(|page| with_share(page, share))
+        .map(|page| with_permit(page, permit))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
@@ -307,11 +303,11 @@ impl Records for RecordsService {
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         // A watch has no end, so the caller's deadline does not bound the wait for the first broker.
         let deadline = Instant::now() + self.router.park_timeout;
-        // An HTTP/1 connection has only one at a time and need not be named.
+        // An HTTP/1 connection has only one watch at a time, so it shares its count with no other.
         let connection = connection_of(&request).unwrap_or_else(|| Arc::new(Connection::new(None, None)));
         let message = LargeMessage::default();
-        // Messages are not sent there as they are, either: the code that makes events of them says how these
-        // are taken.
+        // A watch over HTTP sends events instead of these messages, and passes in the handle that tracks
+        // them.
         let unsent = request.extensions().get().cloned().unwrap_or_else(|| message.unsent());
         let request = request.into_inner();
         observe(&self.watch, async {
@@ -336,7 +332,7 @@ impl Records for RecordsService {
             Ok(Box::pin(delivered.map(|item| item.map_err(Status::from))))
         })
         .await
-        .map(|changes| sharing(changes, message).map(|changes| Box::pin(changes) as Self::WatchStream))
+        .map(|changes| with_permits(changes, message).map(|changes| Box::pin(changes) as Self::WatchStream))
     }
 }
 
@@ -345,11 +341,6 @@ fn time_allowed(metadata: &MetadataMap, most: Duration) -> Duration {
     let given =
         metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_grpc_timeout);
     given.map_or(most, |given| less_margin(given).min(most))
-}
-
-/// How long a request may take here for its answer to arrive in time.
-pub(crate) fn less_margin(given: Duration) -> Duration {
-    given - DEADLINE_MARGIN_MAX.min(given / 10)
 }
 
 /// `8S`, `200m`, …: up to eight digits and a unit, as the gRPC protocol over HTTP/2 defines.
@@ -384,7 +375,7 @@ mod tests {
     #[tokio::test]
     async fn reads_that_wait_do_not_keep_the_message_that_they_came_in() {
         let (_publish, topology) = watch::channel(led_by(0));
-        let router = Router::out_of_reach(&contacts(), topology);
+        let router = Router::unreachable(&contacts(), topology);
         let service =
             RecordsService::new(&Options::default(), router, Watchers::new(1, 1), CancellationToken::new());
         let get = Bytes::from(GetRequest { key: "a".into(), ..Default::default() }.encode_to_vec());
@@ -399,11 +390,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_that_wait_for_the_first_broker_hold_no_more_than_those_that_wait_for_a_leader() {
+    async fn writes_without_a_topology_count_as_parked() {
         const VALUE_BYTES: usize = 1 << 20;
         let options = Options::default();
         let (_publish, topology) = watch::channel(Default::default());
-        let router = Router::out_of_reach(&[], topology);
+        let router = Router::unreachable(&[], topology);
         let service = RecordsService::new(&options, router, Watchers::new(1, 1), CancellationToken::new());
         let put = || {
             let put =
@@ -416,7 +407,7 @@ mod tests {
             let (mut put, came) = put();
             match poll!(&mut put) {
                 Poll::Pending => waiting.push(put),
-                Poll::Ready(answer) => break answer.unwrap_err(),
+                Poll::Ready(response) => break response.unwrap_err(),
             }
             assert!(came.is_unique(), "it keeps the message that it came in");
         };
@@ -425,9 +416,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn few_watches_are_too_many_where_they_follow_more_partitions_than_there_is_room_for() {
+    async fn watched_partitions_are_bounded() {
         let (_publish, topology) = watch::channel(led_by(0));
-        let router = Router::out_of_reach(&contacts(), topology);
+        let router = Router::unreachable(&contacts(), topology);
         let watchers = Watchers::new(10, 2);
         let service = RecordsService::new(&Options::default(), router, watchers, CancellationToken::new());
         let watch = || service.watch(Request::new(WatchRequest::default()));

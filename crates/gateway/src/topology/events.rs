@@ -1,10 +1,10 @@
-//! What a watcher of the topology is told when one view follows another. Pure.
+//! The events that describe the difference between two views of the topology. Pure.
 
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
 use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{self};
 
-use super::answers::{epoch_to_v1, to_v1};
+use super::formats::{epoch_to_v1, to_v1};
 
 /// The whole view.
 pub(crate) fn snapshot(topology: &Topology) -> v1::TopologyEvent {
@@ -32,10 +32,10 @@ fn same_shape(before: &Topology, after: &Topology) -> bool {
     let rules = |view: &Topology| {
         (view.cluster_size, view.partitions_count, view.replication_factor, view.priority_election)
     };
-    let told = |BrokerView { node, facts, integrity, .. }: &BrokerView| {
+    let facts = |BrokerView { node, facts, integrity, .. }: &BrokerView| {
         (*node, facts.disk_full, facts.disk_hangs, facts.state_damaged, integrity.clone())
     };
-    let brokers = |view: &Topology| view.brokers.iter().map(told).collect::<Vec<_>>();
+    let brokers = |view: &Topology| view.brokers.iter().map(facts).collect::<Vec<_>>();
     let placed = |(before, after): (&PartitionView, &PartitionView)| {
         before.preferred_leader == after.preferred_leader && before.replicas == after.replicas
     };
@@ -98,7 +98,7 @@ mod tests {
         }
     }
 
-    fn told(before: &Topology, after: &Topology) -> Vec<Event> {
+    fn diff(before: &Topology, after: &Topology) -> Vec<Event> {
         events(before, after).into_iter().map(|event| event.event.unwrap()).collect()
     }
 
@@ -108,20 +108,20 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_a_new_epoch_and_a_lost_leader_are_told_with_the_fencing_token() {
+    fn leader_changes_carry_the_fencing_token() {
         let before = view(vec![partition(1, Some(0), 3, 0), partition(2, Some(1), 3, 1)]);
         let moved = view(vec![partition(1, Some(1), 4, 1), partition(2, Some(1), 3, 1)]);
-        assert_eq!(told(&before, &moved), [leader_event(1, Some(1), 4, 1)]);
+        assert_eq!(diff(&before, &moved), [leader_event(1, Some(1), 4, 1)]);
         // The same broker once more: anybody who fences by epoch must know.
         let again = view(vec![partition(1, Some(0), 5, 0), partition(2, Some(1), 3, 1)]);
-        assert_eq!(told(&before, &again), [leader_event(1, Some(0), 5, 0)]);
+        assert_eq!(diff(&before, &again), [leader_event(1, Some(0), 5, 0)]);
         let lost = view(vec![partition(1, None, 3, 0), partition(2, None, 3, 1)]);
         let expected = [leader_event(1, None, 3, 0), leader_event(2, None, 3, 1)];
-        assert_eq!(told(&before, &lost), expected);
+        assert_eq!(diff(&before, &lost), expected);
     }
 
     #[test]
-    fn a_broker_that_comes_goes_or_drains_is_told_before_the_leaders() {
+    fn broker_events_precede_leader_events() {
         let before = view(vec![partition(1, Some(0), 3, 0)]);
         let mut after = view(vec![partition(1, Some(1), 4, 1)]);
         after.brokers[0].reachable = false;
@@ -129,15 +129,15 @@ mod tests {
         let changed = [broker_changed(&after.brokers[0]), broker_changed(&after.brokers[1])];
         assert!(!changed[0].reachable && changed[1].draining);
         let [gone, draining] = changed.map(Event::BrokerChanged);
-        assert_eq!(told(&before, &after), [gone, draining, leader_event(1, Some(1), 4, 1)]);
+        assert_eq!(diff(&before, &after), [gone, draining, leader_event(1, Some(1), 4, 1)]);
     }
 
     #[test]
-    fn records_and_lag_are_no_news_and_another_shape_is_a_snapshot() {
+    fn only_structural_changes_send_a_snapshot() {
         let before = view(vec![partition(1, Some(0), 3, 0)]);
         let mut busy = before.clone();
         busy.partitions[0].records = 9;
-        assert_eq!(told(&before, &busy), []);
+        assert_eq!(diff(&before, &busy), []);
         let mut grown = before.clone();
         grown.brokers.push(BrokerView::reachable(2));
         let mut switched = before.clone();
@@ -149,7 +149,7 @@ mod tests {
         let mut hanging = before.clone();
         hanging.brokers[0].facts.disk_hangs = true;
         for after in [grown, switched, placed, damaged, hanging] {
-            assert_eq!(told(&before, &after), [Event::Snapshot(to_v1(&after))]);
+            assert_eq!(diff(&before, &after), [Event::Snapshot(to_v1(&after))]);
         }
     }
 
@@ -173,7 +173,7 @@ mod tests {
         fn events_applied_in_order_give_the_last_view(views in proptest::collection::vec(views(), 1..8)) {
             let mut copy = to_v1(&views[0]);
             for pair in views.windows(2) {
-                for event in told(&pair[0], &pair[1]) {
+                for event in diff(&pair[0], &pair[1]) {
                     match event {
                         Event::Snapshot(snapshot) => copy = snapshot,
                         Event::LeaderChanged(changed) => {

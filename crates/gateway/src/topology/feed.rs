@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use evenkeel_cluster::topology::{
     BrokerView, ClusterState, Contact, Event, Group, PartitionView, SharedTopology, Topology, TopologyDelta,
@@ -21,10 +21,10 @@ const TICK: Duration = Duration::from_millis(250);
 /// leaders must be known soon.
 const PAUSE_MIN: Duration = Duration::from_micros(500);
 const PAUSE_MAX: Duration = Duration::from_millis(5);
-/// Most events that are merged into one new view when they arrive in a crowd.
+/// Most events that are merged into one new view.
 const EVENTS_MERGED_MAX: usize = 256;
 
-/// Publishes a new view after every change until all senders of `events` are gone. The loop goes round at
+/// Publishes a new view after every change until all senders of `events` are gone. Reports progress at least
 /// every tick.
 pub(crate) async fn run(
     contacts: Vec<Contact>,
@@ -50,37 +50,41 @@ pub(crate) async fn run(
         progress.beat();
         let now = clock::now();
         for event in batch.drain(..) {
-            let node = match &event {
-                Event::Status(status) => Some(NodeId(status.head.node_id)),
-                Event::Lost(_) | Event::Drained(_) | Event::Tick => None,
-            };
-            match (state.apply(event, now), node) {
-                (Ok(()), Some(node)) => {
-                    refusals.remove(&node);
-                }
-                (Err(refused), Some(node)) => {
-                    let text = refused.to_string();
-                    if refusals.insert(node, text.clone()).as_ref() != Some(&text) {
-                        tracing::error!("status ignored: {text}");
-                    }
-                }
-                (_, None) => {}
-            }
+            apply(&mut state, event, now, &mut refusals);
         }
         let began = clock::now();
-        let news = state.delta(&publish.borrow(), now);
-        if let Some(news) = news {
-            name_cluster(&prefix, publish.borrow().cluster_uuid, news.cluster_uuid());
-            show(&publish.borrow(), &news);
-            // In place, unless somebody is still looking at the previous view.
-            publish.send_modify(|view| Arc::make_mut(view).apply(news));
+        let delta = state.delta(&publish.borrow(), now);
+        if let Some(delta) = delta {
+            name_cluster(&prefix, publish.borrow().cluster_uuid, delta.cluster_uuid());
+            record_changes(&publish.borrow(), &delta);
+            // In place, unless somebody still holds the previous view.
+            publish.send_modify(|view| Arc::make_mut(view).apply(delta));
         }
-        // News of thousands of replicas takes milliseconds. Whatever arrives in the meantime is merged into
-        // the next view.
+        // A delta of thousands of replicas takes milliseconds. Whatever arrives in the meantime is merged
+        // into the next view.
         let took = clock::now().saturating_duration_since(began);
         if took >= PAUSE_MIN {
             tokio::time::sleep(took.min(PAUSE_MAX)).await;
         }
+    }
+}
+
+/// Applies an event. A refused status is logged once for each broker and reason; `refusals` has the last
+/// ones.
+fn apply(state: &mut ClusterState, event: Event, now: Instant, refusals: &mut HashMap<NodeId, String>) {
+    let node = match &event {
+        Event::Status(status) => Some(NodeId(status.head.node_id)),
+        Event::Lost(_) | Event::Drained(_) | Event::Tick => None,
+    };
+    match (state.apply(event, now), node) {
+        (Ok(()), Some(node)) => drop(refusals.remove(&node)),
+        (Err(refused), Some(node)) => {
+            let text = refused.to_string();
+            if refusals.insert(node, text.clone()).as_ref() != Some(&text) {
+                tracing::error!("status ignored: {text}");
+            }
+        }
+        (_, None) => {}
     }
 }
 
@@ -98,25 +102,25 @@ fn name_cluster(prefix: &AgentPrefix, before: Option<ClusterUuid>, now: Option<C
 
 /// Reports to the log and to metrics what differs from the view `before`. Only gauges that have changed are
 /// set: a large cluster has tens of thousands.
-fn show(before: &Topology, news: &TopologyDelta) {
+fn record_changes(before: &Topology, delta: &TopologyDelta) {
     let number = |yes| f64::from(u8::from(yes));
-    // If any leader will do, an alert about leaders off their primaries would never end.
-    let primaries_are_to_lead = news.priority_election() && !before.any_leader;
-    let balanced = |partition: &PartitionView| partition.is_balanced(primaries_are_to_lead);
-    if before.priority_election != news.priority_election() {
-        // This decides whether a leader is the right one, even for partitions without news.
+    // If any leader will do, an alert about unbalanced partitions would never end.
+    let prefers_leaders = delta.priority_election() && !before.any_leader;
+    let balanced = |partition: &PartitionView| partition.is_balanced(prefers_leaders);
+    if before.priority_election != delta.priority_election() {
+        // This decides whether a partition is balanced, even if it is not in the delta.
         for partition in &before.partitions {
             metric_definitions::partition_balanced(partition.id).set(number(balanced(partition)));
         }
     }
-    for broker in news.brokers() {
+    for broker in delta.brokers() {
         let state = |broker: &BrokerView| (broker.reachable, broker.drained);
         if before.broker(broker.node).map(state) != Some(state(broker)) {
             metric_definitions::broker_reachable(broker.node).set(number(broker.reachable));
             metric_definitions::broker_drained(broker.node).set(number(broker.drained));
         }
     }
-    for group in news.groups.iter().filter(|group| group.view.id != SYSTEM_GROUP) {
+    for group in delta.groups.iter().filter(|group| group.view.id != SYSTEM_GROUP) {
         let id = group.view.id;
         let before = before.group(id);
         let earlier = before.as_ref().and_then(|group| group.view.leader);
@@ -154,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// One partition with a replica on each broker; `None` for a broker that is away.
+    /// One partition with a replica on each broker; `None` for a broker that is unreachable.
     fn view(roles: &[Option<Role>]) -> Topology {
         let broker = |(node, role): (u64, &Option<Role>)| BrokerView {
             reachable: role.is_some(),
@@ -185,16 +189,16 @@ mod tests {
 
     #[test]
     fn the_quorum_margin_is_what_can_be_lost_before_the_majority_is() {
-        let (leader, follower, away) = (Some(Role::Leader), Some(Role::Follower), None);
+        let (leader, follower, down) = (Some(Role::Leader), Some(Role::Follower), None);
         let table = [
             (vec![leader], 0),
             (vec![leader, follower], 0),
             (vec![leader, follower, follower], 1),
-            (vec![leader, away, follower], 0),
-            (vec![Some(Role::Candidate), away, away], -1),
+            (vec![leader, down, follower], 0),
+            (vec![Some(Role::Candidate), down, down], -1),
             (vec![leader, Some(Role::Inactive), follower], 0),
             (vec![leader, follower, follower, follower, follower], 2),
-            (vec![away, away, away], -2),
+            (vec![down, down, down], -2),
         ];
         for (roles, margin) in table {
             assert_eq!(quorum_margins(&view(&roles)), [(PartitionId(1), margin)].into(), "{roles:?}");
@@ -202,11 +206,11 @@ mod tests {
     }
 
     #[test]
-    fn where_primaries_are_not_to_lead_whoever_leads_is_right_also_where_nothing_else_changed() {
+    fn the_balanced_gauge_follows_the_policy() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let (now, mut before) = (clock::now(), Topology::default());
         let mut state = ClusterState::new(&[Contact { node: NodeId(0), host: "b".into(), port: 1 }]);
-        // Its primary would be broker 1.
+        // Its preferred leader is broker 1.
         let led = ReplicaStatus {
             partition_id: 1,
             role: Role::Leader.into(),
@@ -221,9 +225,9 @@ mod tests {
             let status =
                 BrokerStatus { partitions_count: 1, priority_election, replicas, ..Default::default() };
             state.apply(Event::Status(Box::new(status.into())), now).unwrap();
-            let news = state.delta(&before, now).unwrap();
-            metrics::with_local_recorder(&recorder, || show(&before, &news));
-            before.apply(news);
+            let delta = state.delta(&before, now).unwrap();
+            metrics::with_local_recorder(&recorder, || record_changes(&before, &delta));
+            before.apply(delta);
             let shown = recorder.handle().render();
             let wanted = format!("evenkeel_partition_balanced{{partition=\"1\"}} {balanced}\n");
             assert!(shown.contains(&wanted), "{wanted}{shown}");

@@ -94,7 +94,7 @@ mod tests {
         Topology { partitions_count: 1, partitions: vec![partition], ..Topology::default() }
     }
 
-    fn told(leaderships: &Leaderships) -> Vec<(Option<u64>, Option<u64>)> {
+    fn history(leaderships: &Leaderships) -> Vec<(Option<u64>, Option<u64>)> {
         leaderships.of(PartitionId(1)).iter().map(|l| (l.leader.map(|node| node.0), l.term)).collect()
     }
 
@@ -108,7 +108,7 @@ mod tests {
             leaderships.take(&led(leader, term), now);
         }
         let expected = [(Some(2), Some(4)), (Some(2), Some(3)), (None, Some(1)), (Some(0), Some(1))];
-        assert_eq!(told(&leaderships), expected);
+        assert_eq!(history(&leaderships), expected);
         assert!(leaderships.of(PartitionId(2)).is_empty());
     }
 
@@ -118,8 +118,8 @@ mod tests {
         for term in 1..=LEADERSHIPS_KEPT_MAX as u64 + 3 {
             leaderships.take(&led(Some(0), term), SystemTime::now());
         }
-        let told = told(&leaderships);
-        assert_eq!(told.len(), LEADERSHIPS_KEPT_MAX);
-        assert_eq!(told.last(), Some(&(Some(0), Some(4))));
+        let history = history(&leaderships);
+        assert_eq!(history.len(), LEADERSHIPS_KEPT_MAX);
+        assert_eq!(history.last(), Some(&(Some(0), Some(4))));
     }
 }

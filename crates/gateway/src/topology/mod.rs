@@ -1,9 +1,11 @@
-//! Publishes the topology: [`feed`] merges what brokers report into an [`evenkeel_cluster::topology::Topology`],
-//! and `watcher` sends its changes to clients.
+//! Publishes the topology: [`feed`] merges what brokers report into an
+//! [`evenkeel_cluster::topology::Topology`], and `watcher` sends its changes to clients.
 
-pub(crate) mod answers;
 mod events;
 pub(crate) mod feed;
+pub(crate) mod formats;
 pub(crate) mod leaderships;
 pub(crate) mod service;
 mod watcher;
+
+pub(crate) use formats as answers; // ALIAS

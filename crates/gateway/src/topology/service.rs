@@ -11,16 +11,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
-use super::answers;
+use super::formats;
 use super::watcher::{self, QUEUE_EVENTS_MAX};
-use crate::admission::untaken::{Untaken, connection_of, with_share};
+use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::metric_definitions::MethodMetrics;
 
-/// Answers from the published topology. Never waits.
+/// Serves the published topology. Never waits.
 pub(crate) struct TopologyService {
     topology: watch::Receiver<SharedTopology>,
-    untaken: Untaken,
+    responses: ResponseBudget,
     watchers: Watchers,
     stopping: CancellationToken,
     metrics: MethodMetrics,
@@ -31,12 +31,12 @@ impl TopologyService {
     /// `stopping` ends open watches.
     pub(crate) fn new(
         topology: watch::Receiver<SharedTopology>,
-        untaken: Untaken,
+        responses: ResponseBudget,
         watchers: Watchers,
         stopping: CancellationToken,
     ) -> Self {
         let (metrics, watch_metrics) = (MethodMetrics::new("Topology"), MethodMetrics::new("WatchTopology"));
-        Self { topology, untaken, watchers, stopping, metrics, watch_metrics }
+        Self { topology, responses, watchers, stopping, metrics, watch_metrics }
     }
 
     fn show<Q, T: Message>(
@@ -47,9 +47,10 @@ impl TopologyService {
         let started = Instant::now();
         let topology = self.topology.borrow().clone();
         let shown = shape(&topology);
-        let share = self.untaken.share(shown.encoded_len(), connection_of(request)).map_err(Status::from);
-        self.metrics.record(share.as_ref().map_or_else(Status::code, |_| Code::Ok), started.elapsed());
-        Ok(with_share(Response::new(shown), share?))
+        let permit =
+            self.responses.try_acquire(shown.encoded_len(), connection_of(request)).map_err(Status::from);
+        self.metrics.record(permit.as_ref().map_or_else(Status::code, |_| Code::Ok), started.elapsed());
+        Ok(with_permit(Response::new(shown), permit?))
     }
 }
 
@@ -61,7 +62,7 @@ impl Cluster for TopologyService {
         &self,
         request: Request<v1::TopologyRequest>,
     ) -> Result<Response<v1::TopologyResponse>, Status> {
-        self.show(&request, |topology| answers::to_v1(topology))
+        self.show(&request, |topology| formats::to_v1(topology))
     }
 
     async fn watch_topology(
@@ -73,11 +74,11 @@ impl Cluster for TopologyService {
         let code = admitted.as_ref().map_or_else(Status::code, |_| Code::Ok);
         self.watch_metrics.record(code, started.elapsed());
         let permit = admitted?;
-        let (out, told) = mpsc::channel(QUEUE_EVENTS_MAX);
+        let (out, events_rx) = mpsc::channel(QUEUE_EVENTS_MAX);
         tokio::spawn(watcher::follow(self.topology.clone(), out, self.stopping.clone()));
-        let events = stream::unfold((told, permit), |(mut told, permit)| async move {
-            let event = told.recv().await?;
-            Some((event.map_err(Status::from), (told, permit)))
+        let events = stream::unfold((events_rx, permit), |(mut events_rx, permit)| async move {
+            let event = events_rx.recv().await?;
+            Some((event.map_err(Status::from), (events_rx, permit)))
         });
         Ok(Response::new(events.boxed()))
     }
@@ -89,6 +90,6 @@ impl Gateway for TopologyService {
         &self,
         request: Request<zeebe::TopologyRequest>,
     ) -> Result<Response<zeebe::TopologyResponse>, Status> {
-        self.show(&request, |topology| answers::to_zeebe(topology))
+        self.show(&request, |topology| formats::to_zeebe(topology))
     }
 }

@@ -1,7 +1,7 @@
-//! One watcher of the topology: follows what is published, and queues what the watcher has not been told yet.
+//! One watcher of the topology: follows what is published, and queues the events.
 //!
-//! The queue is bounded. A watcher that does not read it holds nobody up, and misses nothing that still
-//! matters: once there is room again, a snapshot replaces everything that did not fit.
+//! The queue is bounded. A watcher that does not read it blocks nobody, and misses nothing that still
+//! matters: once the queue has capacity again, a snapshot replaces everything that did not fit.
 
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::TopologyEvent;
@@ -15,27 +15,27 @@ use crate::refusals::Refusal;
 /// snapshot says that better.
 pub(crate) const QUEUE_EVENTS_MAX: usize = 256;
 
-/// What a watcher is told: an event or, as the last word, why there are no more.
-pub(crate) type Told = Result<TopologyEvent, Refusal>;
+/// An event, or the error that ends the stream.
+pub(crate) type WatchItem = Result<TopologyEvent, Refusal>;
 
 /// Follows `topology` until the watcher goes away, or until `stopping`.
 pub(crate) async fn follow(
     mut topology: watch::Receiver<SharedTopology>,
-    out: mpsc::Sender<Told>,
+    out: mpsc::Sender<WatchItem>,
     stopping: CancellationToken,
 ) {
     tokio::select! {
-        () = tell(&mut topology, &out) => {}
+        () = send_events(&mut topology, &out) => {}
         () = stopping.cancelled() => {
-            // If there is no room for it, the end of the stream says as much.
+            // If the queue is full, the end of the stream says as much.
             let _ = out.try_send(Err(Refusal::Stopping));
         }
     }
 }
 
-async fn tell(topology: &mut watch::Receiver<SharedTopology>, out: &mpsc::Sender<Told>) {
-    let mut told = topology.borrow_and_update().clone();
-    if out.send(Ok(snapshot(&told))).await.is_err() {
+async fn send_events(topology: &mut watch::Receiver<SharedTopology>, out: &mpsc::Sender<WatchItem>) {
+    let mut sent = topology.borrow_and_update().clone();
+    if out.send(Ok(snapshot(&sent))).await.is_err() {
         return;
     }
     loop {
@@ -44,8 +44,8 @@ async fn tell(topology: &mut watch::Receiver<SharedTopology>, out: &mpsc::Sender
             () = out.closed() => return,
         }
         let seen = topology.borrow_and_update().clone();
-        let news = events(&told, &seen);
-        told = seen;
+        let news = events(&sent, &seen);
+        sent = seen;
         match out.try_reserve_many(news.len()) {
             Ok(permits) => {
                 for (permit, event) in permits.zip(news) {
@@ -54,9 +54,9 @@ async fn tell(topology: &mut watch::Receiver<SharedTopology>, out: &mpsc::Sender
             }
             Err(mpsc::error::TrySendError::Closed(())) => return,
             Err(mpsc::error::TrySendError::Full(())) => {
-                let Ok(room) = out.reserve().await else { return };
-                told = topology.borrow_and_update().clone();
-                room.send(Ok(snapshot(&told)));
+                let Ok(permit) = out.reserve().await else { return };
+                sent = topology.borrow_and_update().clone();
+                permit.send(Ok(snapshot(&sent)));
             }
         }
     }
@@ -86,8 +86,8 @@ mod tests {
         Topology { partitions_count: 1, partitions: vec![partition], ..Topology::default() }
     }
 
-    fn term_of(told: Told) -> (bool, u64) {
-        match told.unwrap().event.unwrap() {
+    fn term_of(sent: WatchItem) -> (bool, u64) {
+        match sent.unwrap().event.unwrap() {
             Event::Snapshot(view) => (true, view.partitions[0].epoch.unwrap().term),
             Event::LeaderChanged(changed) => (false, changed.epoch.unwrap().term),
             Event::BrokerChanged(changed) => panic!("no broker changed: {changed:?}"),
@@ -105,7 +105,7 @@ mod tests {
     async fn a_watcher_that_does_not_read_gets_what_was_queued_and_then_a_snapshot() {
         const QUEUE: usize = 4;
         let (publish, topology) = watch::channel(Arc::new(led_in(1)));
-        let (out, mut told) = mpsc::channel(QUEUE);
+        let (out, mut sent) = mpsc::channel(QUEUE);
         let follower = tokio::spawn(follow(topology, out, CancellationToken::new()));
         for term in 2..=50 {
             settle().await;
@@ -114,18 +114,18 @@ mod tests {
         settle().await;
         let mut seen = Vec::new();
         while seen.last().is_none_or(|(_, term)| *term < 50) {
-            seen.push(term_of(told.recv().await.unwrap()));
+            seen.push(term_of(sent.recv().await.unwrap()));
         }
         assert_eq!(seen, [(true, 1), (false, 2), (false, 3), (false, 4), (true, 50)]);
         // And from there on, event by event again.
         publish.send_replace(Arc::new(led_in(51)));
-        assert_eq!(term_of(told.recv().await.unwrap()), (false, 51));
-        drop(told);
+        assert_eq!(term_of(sent.recv().await.unwrap()), (false, 51));
+        drop(sent);
         follower.await.unwrap();
     }
 
     #[tokio::test]
-    async fn changes_that_do_not_fit_the_queue_together_are_told_as_one_snapshot() {
+    async fn overflowing_events_become_a_snapshot() {
         let two = |term| {
             let mut view = led_in(term);
             let second = PartitionView { id: PartitionId(2), ..view.partitions[0].clone() };
@@ -133,22 +133,22 @@ mod tests {
             Arc::new(view)
         };
         let (publish, topology) = watch::channel(two(1));
-        let (out, mut told) = mpsc::channel(1);
+        let (out, mut sent) = mpsc::channel(1);
         tokio::spawn(follow(topology, out, CancellationToken::new()));
-        assert_eq!(term_of(told.recv().await.unwrap()), (true, 1));
+        assert_eq!(term_of(sent.recv().await.unwrap()), (true, 1));
         publish.send_replace(two(2));
-        assert_eq!(term_of(told.recv().await.unwrap()), (true, 2));
+        assert_eq!(term_of(sent.recv().await.unwrap()), (true, 2));
     }
 
     #[tokio::test]
-    async fn a_stopping_gateway_says_so_as_its_last_word() {
+    async fn a_stopping_gateway_ends_the_watch_with_an_error() {
         let (_publish, topology) = watch::channel(Arc::new(led_in(1)));
-        let (out, mut told) = mpsc::channel(2);
+        let (out, mut sent) = mpsc::channel(2);
         let stopping = CancellationToken::new();
         tokio::spawn(follow(topology, out, stopping.clone()));
-        assert_eq!(term_of(told.recv().await.unwrap()), (true, 1));
+        assert_eq!(term_of(sent.recv().await.unwrap()), (true, 1));
         stopping.cancel();
-        assert!(matches!(told.recv().await, Some(Err(Refusal::Stopping))));
-        assert!(told.recv().await.is_none());
+        assert!(matches!(sent.recv().await, Some(Err(Refusal::Stopping))));
+        assert!(sent.recv().await.is_none());
     }
 }

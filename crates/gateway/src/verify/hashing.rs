@@ -1,6 +1,6 @@
 //! Has every replica of a partition hash its records at the same log position.
 //!
-//! Each replica is told a random marker. The marker is then written to the partition's log, and each replica
+//! Each replica is sent a random marker. The marker is then written to the partition's log, and each replica
 //! hashes its records as of that entry while writes go on.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,8 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, Streaming};
 
 use super::verdict::{Hashed, Hashes, NotVerified};
-use crate::records::writes::Router;
+use crate::records::router::Router;
+use crate::records::writes::Source;
 use crate::refusals::Refusal;
 
 /// How long a broker may take to accept a marker or a quarantine.
@@ -23,7 +24,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const MARKER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica is silent while it waits for the marker, and then reports once a second.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
-/// Ends a hash that reports progress for ever.
+/// Ends a hash that reports progress forever.
 const HASHING_MAX: Duration = Duration::from_secs(12 * 3_600);
 
 /// Records hashed, and records in all, for each replica that has begun.
@@ -67,8 +68,8 @@ pub(crate) async fn quarantine(
     let mut broker = router.links.get(node).ok_or("it is not in cluster.brokers")?.integrity_client();
     let request = QuarantineRequest { partition_id: partition.0, position };
     match timeout(CALL_TIMEOUT, broker.quarantine(request)).await {
-        Ok(answer) => answer.map(drop).map_err(|status| status.message().to_owned()),
-        Err(_) => Err(no_answer(CALL_TIMEOUT)),
+        Ok(response) => response.map(drop).map_err(|status| status.message().to_owned()),
+        Err(_) => Err(no_response(CALL_TIMEOUT)),
     }
 }
 
@@ -88,10 +89,11 @@ async fn open(router: &Router, node: NodeId, request: HashRecordsRequest) -> Res
 
 /// The command has no operations and no request id, so it changes nothing, on release 0.1.0 either.
 async fn write_marker(router: &Router, partition: PartitionId, marker: u64) -> Result<(), Refusal> {
-    let command = router.encoded(partition, Command { verify_marker: marker, ..Command::default() }, true)?;
+    let marker = Command { verify_marker: marker, ..Command::default() };
+    let command = router.encoded(partition, marker, Source::Call)?;
     let in_doubt = Refusal::ReadTimedOut { partition };
     let deadline = Instant::now() + MARKER_TIMEOUT;
-    router.send_until_known(partition, &command, in_doubt, deadline, true, None).await.map(drop)
+    router.send_until_known(partition, &command, in_doubt, deadline, Source::Call, None).await.map(drop)
 }
 
 async fn follow(
@@ -120,11 +122,11 @@ async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, NotVerified>>,
 ) -> Result<T, NotVerified> {
-    timeout(limit, work).await.unwrap_or_else(|_| Err(NotVerified::Failed(no_answer(limit))))
+    timeout(limit, work).await.unwrap_or_else(|_| Err(NotVerified::Failed(no_response(limit))))
 }
 
-fn no_answer(limit: Duration) -> String {
-    format!("no answer in {}", humantime::format_duration(limit))
+fn no_response(limit: Duration) -> String {
+    format!("no response in {}", humantime::format_duration(limit))
 }
 
 fn not_verified(status: Status) -> NotVerified {

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use evenkeel_cluster::Quorum;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::Serialize;
 
@@ -76,10 +77,11 @@ pub(crate) fn compare(partition: PartitionId, mut replicas: Hashes) -> Compariso
     }
     let mut groups: Vec<Vec<NodeId>> = by_hash.into_values().collect();
     groups.sort_by_key(|group| (Reverse(group.len()), group.first().copied()));
+    let quorum = Quorum::of(replicas.keys().copied());
     let verdict = match &groups[..] {
         [all] if all.len() == replicas.len() => Verdict::Consistent,
         [] | [_] => Verdict::Incomplete,
-        [largest, ..] if largest.len() > replicas.len() / 2 => Verdict::Diverged,
+        [largest, ..] if quorum.is_met(|node| largest.contains(&node)) => Verdict::Diverged,
         _ => Verdict::Disputed,
     };
     Comparison { partition, verdict, position, replicas, groups }
@@ -113,7 +115,7 @@ impl Comparison {
         if self.verdict == Verdict::Disputed {
             let groups: Vec<String> = self.groups.iter().map(|group| brokers(group)).collect();
             problems.push(format!(
-                "the records differ and no majority agrees: {}; verify again once every replica takes part, or decide \
+                "the records differ and no majority agrees: {}; verify again once every replica is active, or decide \
                  which group is right and, for each other broker N, {}",
                 groups.join(" against "),
                 rebuild(&"N")

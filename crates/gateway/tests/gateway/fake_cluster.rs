@@ -30,7 +30,7 @@ pub enum Manner {
     Proper,
     /// Takes requests and does not answer them, but its status is still known.
     Silent,
-    /// Applies writes, then breaks its streams without an answer.
+    /// Applies writes, then breaks its streams without a response.
     ApplyAndBreak,
     /// Applies writes, but says that it does not know whether it did.
     ApplyAndDoubt,
@@ -119,8 +119,8 @@ pub struct FakeCluster {
 }
 
 impl FakeCluster {
-    /// Three brokers with replicas of every partition. Broker (p − 1) mod 3 is p's primary and leads it. The
-    /// system group is led by the first broker that is alive, while most are.
+    /// Three brokers with replicas of every partition. Broker (p − 1) mod 3 is p's preferred leader and leads
+    /// it. The system group is led by the first broker that is alive, while most are.
     pub async fn start(partitions: u32) -> Self {
         let new_partition = |p: u32| Partition {
             leader: Some(u64::from(p.saturating_sub(1)) % BROKERS),
@@ -189,7 +189,7 @@ impl FakeCluster {
         self.publish();
     }
 
-    /// Gives all replicas the same priority, so that no partition has a primary.
+    /// Gives all replicas the same priority, so that no partition has a preferred leader.
     pub fn share_priority(&self) {
         for partition in &mut self.state.lock().partitions {
             partition.priorities.iter_mut().for_each(|(_, priority)| *priority = 1);
@@ -221,13 +221,13 @@ impl FakeCluster {
         self.state.lock().nodes[node].exporting_paused
     }
 
-    /// As if the broker had a new data folder.
+    /// As if the broker had a new data directory.
     pub fn forget_drained(&self, node: usize) {
         self.state.lock().nodes[node].drained = false;
         self.publish();
     }
 
-    /// Has the brokers stay drained or not, as they are, and not answer when they are told otherwise.
+    /// Has the brokers stay drained or not, as they are, and not respond when they are told otherwise.
     pub fn hear_of_no_drains(&self) {
         self.state.lock().hears_of_drains = false;
     }
@@ -499,7 +499,7 @@ impl FakeCluster {
         pb::BrokerGetResponse { result: Some(result) }
     }
 
-    /// `None` for no answer.
+    /// `None` for no response.
     fn write(&self, node: u64, write: &pb::Write) -> Option<write_result::Result> {
         let command = pb::Command::decode(write.command.clone()).unwrap();
         if command.verify_marker != 0 {
@@ -686,7 +686,7 @@ impl Broker for FakeBroker {
         self.cluster.check_alive(self.node)?;
         let (node, cluster) = (self.node, self.cluster.clone());
         let results = request.into_inner().filter_map(move |frame| {
-            let answers: Vec<pb::WriteResult> = frame
+            let results: Vec<pb::WriteResult> = frame
                 .map(|frame| frame.writes)
                 .unwrap_or_default()
                 .iter()
@@ -695,7 +695,7 @@ impl Broker for FakeBroker {
                     Some(pb::WriteResult { tag: write.tag, result: Some(result) })
                 })
                 .collect();
-            async move { (!answers.is_empty()).then_some(Ok(pb::WriteResultFrame { results: answers })) }
+            async move { (!results.is_empty()).then_some(Ok(pb::WriteResultFrame { results })) }
         });
         Ok(Response::new(breakable(results, self.cluster.streams(self.node))))
     }
@@ -718,11 +718,11 @@ impl Broker for FakeBroker {
         }
         let (node, cluster) = (self.node, self.cluster.clone());
         let responses = request.into_inner().map(move |frame| {
-            let answer = |asked: pb::TaggedGet| pb::TaggedGetResponse {
+            let respond = |asked: pb::TaggedGet| pb::TaggedGetResponse {
                 tag: asked.tag,
                 response: Some(cluster.get(node, &asked.get.unwrap_or_default())),
             };
-            Ok(pb::GetResponseFrame { responses: frame?.gets.into_iter().map(answer).collect() })
+            Ok(pb::GetResponseFrame { responses: frame?.gets.into_iter().map(respond).collect() })
         });
         Ok(Response::new(breakable(responses, self.cluster.streams(self.node))))
     }
@@ -770,7 +770,7 @@ impl Broker for FakeBroker {
         }
         let request = request.into_inner();
         self.cluster.state.lock().watched.push(request.clone());
-        let room = request.room_bytes.max(WATCH_BYTES_MAX);
+        let bytes_max = request.room_bytes.max(WATCH_BYTES_MAX);
         let (sender, receiver) = mpsc::channel(1);
         let (node, cluster) = (self.node, self.cluster.clone());
         tokio::spawn(async move {
@@ -800,7 +800,7 @@ impl Broker for FakeBroker {
                         let mut position = partition.position;
                         let records = events.iter().filter_map(|event| event.record.as_ref());
                         let bytes: u64 = records.clone().map(|record| record.value.len() as u64).sum();
-                        if bytes > room {
+                        if bytes > bytes_max {
                             next_bytes = bytes;
                             position = records.map(|record| record.position).min().unwrap() - 1;
                             events.clear();
@@ -845,14 +845,14 @@ impl Broker for FakeBroker {
             std::future::pending::<()>().await;
         }
         let status = self.cluster.state.lock().nodes[self.node as usize].status.subscribe();
-        let patience = Duration::from_millis(request.into_inner().probe_ms.into());
-        if !patience.is_zero() {
+        let probe_timeout = Duration::from_millis(request.into_inner().probe_ms.into());
+        if !probe_timeout.is_zero() {
             let take = self.cluster.state.lock().probes_take;
             let probed = async move {
-                tokio::time::sleep(take.min(patience)).await;
+                tokio::time::sleep(take.min(probe_timeout)).await;
                 let mut now = status.borrow().clone();
                 let followers = now.replicas.iter_mut().flat_map(|replica| &mut replica.followers);
-                followers.for_each(|follower| follower.silent = take > patience);
+                followers.for_each(|follower| follower.silent = take > probe_timeout);
                 Ok(now)
             };
             return Ok(Response::new(Box::pin(futures::stream::once(probed))));
@@ -923,7 +923,7 @@ impl Broker for FakeBroker {
             self.cluster.set_leader(id, best);
             step_down_response::Result::Transferred
         };
-        // In the first case nobody writes; in the second, writes wait for something that nobody answers.
+        // In the first case nobody writes; in the second, writes wait for something that nobody responds.
         let (frozen_us, idle) = match result {
             step_down_response::Result::TimeoutNowExhausted => (90_000, true),
             step_down_response::Result::PauseFailed => (45_000, false),

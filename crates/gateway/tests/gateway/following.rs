@@ -10,8 +10,8 @@ async fn events(harness: &Harness, id: &str) -> HttpAnswer {
 }
 
 /// Names and data, in order.
-fn parse(answer: &HttpAnswer) -> Vec<(String, Value)> {
-    let text = String::from_utf8(answer.body.to_vec()).unwrap();
+fn parse(response: &HttpAnswer) -> Vec<(String, Value)> {
+    let text = String::from_utf8(response.body.to_vec()).unwrap();
     let line = |event: &str, field: &str| {
         event.lines().find_map(|line| line.strip_prefix(field)).map(|value| value.trim().to_owned())
     };
@@ -21,7 +21,7 @@ fn parse(answer: &HttpAnswer) -> Vec<(String, Value)> {
 }
 
 #[tokio::test]
-async fn every_step_of_a_run_is_told_in_order_and_the_end_is_the_last() {
+async fn run_events_arrive_in_order() {
     let harness = Harness::start(6).await;
     for partition in [2, 5] {
         harness.cluster.set_leader(partition, Some(0));
@@ -32,28 +32,28 @@ async fn every_step_of_a_run_is_told_in_order_and_the_end_is_the_last() {
     assert_eq!(started.header("location"), Some("/cluster/v2/rebalance/1"));
     until("a leader to be asked", async || !harness.cluster.step_downs().is_empty()).await;
     let path = "/cluster/v2/rebalance/1/events";
-    let answer = http_then("GET", harness.addresses.api, path, || hold.cancel()).await;
-    assert_eq!((answer.status, answer.header("content-type")), (200, Some("text/event-stream")));
-    let told = parse(&answer);
-    let names: Vec<&str> = told.iter().map(|(name, _)| name.as_str()).collect();
+    let response = http_then("GET", harness.addresses.api, path, || hold.cancel()).await;
+    assert_eq!((response.status, response.header("content-type")), (200, Some("text/event-stream")));
+    let received = parse(&response);
+    let names: Vec<&str> = received.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!((names.first(), names.last()), (Some(&"rebalance"), Some(&"finished")), "{names:?}");
-    let (first, last) = (&told[0].1, &told[told.len() - 1].1);
+    let (first, last) = (&received[0].1, &received[received.len() - 1].1);
     assert_eq!((&first["rebalanceId"], &last["result"]), (&1.into(), &"COMPLETED".into()));
     for partition in [2, 5] {
         let mut steps =
-            told.iter().filter(|(name, data)| name == "partition" && data["partitionId"] == partition);
-        let last = steps.next_back().unwrap_or_else(|| panic!("nothing was told of {partition}: {told:?}"));
+            received.iter().filter(|(name, data)| name == "partition" && data["partitionId"] == partition);
+        let last = steps.next_back().unwrap_or_else(|| panic!("no event for {partition}: {received:?}"));
         assert_eq!((&last.1["progress"], &last.1["result"]), (&"COMPLETED".into(), &"TRANSFERRED".into()));
     }
 
     let afterwards = parse(&events(&harness, "1").await);
     let names: Vec<&str> = afterwards.iter().map(|(name, _)| name.as_str()).collect();
-    assert_eq!(names, ["rebalance", "finished"], "a finished run is told at once");
+    assert_eq!(names, ["rebalance", "finished"], "a finished run is reported at once");
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_run_that_was_asked_to_stop_is_told_as_such_before_it_has() {
+async fn cancellation_is_reported_before_the_run_ends() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -65,22 +65,22 @@ async fn a_run_that_was_asked_to_stop_is_told_as_such_before_it_has() {
     let history = http("GET", harness.addresses.api, "/cluster/v2/rebalance/history").await.json();
     assert_eq!(history["rebalances"][0]["cancelRequested"], true, "{history}");
     let path = "/cluster/v2/rebalance/1/events";
-    let told = parse(&http_then("GET", harness.addresses.api, path, || hold.cancel()).await);
-    assert_eq!((&*told[0].0, &told[0].1["cancelRequested"]), ("rebalance", &true.into()));
+    let received = parse(&http_then("GET", harness.addresses.api, path, || hold.cancel()).await);
+    assert_eq!((&*received[0].0, &received[0].1["cancelRequested"]), ("rebalance", &true.into()));
     harness.stop().await;
 }
 
 /// Real leaders are in this state for some milliseconds, until a majority has their first entry.
 #[tokio::test]
-async fn a_leader_that_has_just_been_elected_is_asked_again_and_then_told_as_initializing() {
+async fn a_new_leader_is_retried_then_reported_as_initializing() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
     let run = async |id: u64| {
         assert_eq!(http("POST", harness.addresses.api, "/cluster/v2/rebalance").await.status, 202);
-        let told = parse(&events(&harness, &id.to_string()).await).pop().unwrap().1;
-        let partition = told["partitions"][1].clone();
-        (told["result"].clone(), partition["result"].clone(), partition["currentLeader"].clone())
+        let received = parse(&events(&harness, &id.to_string()).await).pop().unwrap().1;
+        let partition = received["partitions"][1].clone();
+        (received["result"].clone(), partition["result"].clone(), partition["currentLeader"].clone())
     };
     harness.cluster.refuse_step_downs(2, Some(StepDown::LeaderInitializing));
     assert_eq!(run(1).await, ("FAILED".into(), "LEADER_INITIALIZING".into(), "0".into()));
@@ -94,8 +94,11 @@ async fn a_leader_that_has_just_been_elected_is_asked_again_and_then_told_as_ini
 async fn an_unknown_run_has_no_events() {
     let harness = Harness::start(3).await;
     for id in ["7", "seven"] {
-        let answer = events(&harness, id).await;
-        assert_eq!((answer.status, answer.header("content-type")), (404, Some("application/problem+json")));
+        let response = events(&harness, id).await;
+        assert_eq!(
+            (response.status, response.header("content-type")),
+            (404, Some("application/problem+json"))
+        );
     }
     harness.stop().await;
 }

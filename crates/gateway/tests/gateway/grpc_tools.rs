@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{GetRequest, ListRequest, PutRequest};
-use evenkeel_transport::QUESTIONS_MAX;
+use evenkeel_transport::ANONYMOUS_REQUESTS_MAX;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use http::Request;
@@ -38,10 +38,10 @@ async fn reflection_names_every_service_in_both_versions() {
             ..Default::default()
         };
         let mut client = ServerReflectionClient::new(harness.channel.clone());
-        let answers = client.server_reflection_info(futures::stream::iter([request])).await.unwrap();
-        let answer = answers.into_inner().next().await.unwrap().unwrap();
-        let Some(MessageResponse::ListServicesResponse(list)) = answer.message_response else {
-            panic!("{answer:?}");
+        let responses = client.server_reflection_info(futures::stream::iter([request])).await.unwrap();
+        let response = responses.into_inner().next().await.unwrap().unwrap();
+        let Some(MessageResponse::ListServicesResponse(list)) = response.message_response else {
+            panic!("{response:?}");
         };
         list.service.into_iter().map(|service| service.name).collect::<Vec<_>>()
     };
@@ -56,10 +56,10 @@ async fn reflection_names_every_service_in_both_versions() {
             ..Default::default()
         };
         let mut client = ServerReflectionClient::new(harness.channel.clone());
-        let answers = client.server_reflection_info(futures::stream::iter([request])).await.unwrap();
-        let answer = answers.into_inner().next().await.unwrap().unwrap();
-        let Some(MessageResponse::ListServicesResponse(list)) = answer.message_response else {
-            panic!("{answer:?}");
+        let responses = client.server_reflection_info(futures::stream::iter([request])).await.unwrap();
+        let response = responses.into_inner().next().await.unwrap().unwrap();
+        let Some(MessageResponse::ListServicesResponse(list)) = response.message_response else {
+            panic!("{response:?}");
         };
         list.service.into_iter().map(|service| service.name).collect::<Vec<_>>()
     };
@@ -89,7 +89,7 @@ async fn each_service_has_a_health_of_its_name_and_others_have_none() {
 }
 
 #[tokio::test]
-async fn watches_of_health_have_little_room_and_checks_need_none() {
+async fn health_watches_are_bounded_and_checks_are_not() {
     const BEYOND_ROOM: usize = 2_000;
     let harness = Harness::start(1).await;
     let mut health = HealthClient::new(harness.channel.clone());
@@ -104,7 +104,7 @@ async fn watches_of_health_have_little_room_and_checks_need_none() {
     assert_eq!(refused.code(), Code::Unimplemented, "{refused}");
     health.check(HealthCheckRequest::default()).await.unwrap();
     open.pop();
-    until("room for another watch", async || {
+    until("a permit for another watch", async || {
         health.clone().watch(HealthCheckRequest::default()).await.is_ok()
     })
     .await;
@@ -113,7 +113,7 @@ async fn watches_of_health_have_little_room_and_checks_need_none() {
 }
 
 #[tokio::test]
-async fn streams_of_reflection_have_little_room() {
+async fn reflection_streams_are_bounded() {
     use tonic_reflection::pb::v1::ServerReflectionRequest;
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     const BEYOND_ROOM: usize = 100;
@@ -122,26 +122,26 @@ async fn streams_of_reflection_have_little_room() {
     // A client that drops both has left.
     let open_one = async || {
         let (asks, asked) = futures::channel::mpsc::unbounded::<ServerReflectionRequest>();
-        reflection.clone().server_reflection_info(asked).await.map(|answers| (asks, answers))
+        reflection.clone().server_reflection_info(asked).await.map(|responses| (asks, responses))
     };
     let mut open = Vec::new();
     let refused = loop {
         match open_one().await {
-            Ok(answers) => open.push(answers),
+            Ok(responses) => open.push(responses),
             Err(refused) => break refused,
         }
         assert!(open.len() < BEYOND_ROOM);
     };
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     open.pop();
-    until("room for another stream", async || open_one().await.is_ok()).await;
+    until("a permit for another stream", async || open_one().await.is_ok()).await;
     drop(open);
     harness.stop().await;
 }
 
 /// Begins a call whose request never ends, and returns its outcome.
-async fn unfinished(mut channel: Channel, path: &'static str, question: Bytes) -> Status {
-    let message = futures::stream::iter([Ok::<_, Status>(Frame::data(question))]);
+async fn unfinished(mut channel: Channel, path: &'static str, request: Bytes) -> Status {
+    let message = futures::stream::iter([Ok::<_, Status>(Frame::data(request))]);
     let body = Body::new(StreamBody::new(message.chain(futures::stream::pending())));
     let request = Request::post(path).header("content-type", "application/grpc").body(body).unwrap();
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
@@ -151,20 +151,20 @@ async fn unfinished(mut channel: Channel, path: &'static str, question: Bytes) -
 }
 
 #[tokio::test]
-async fn a_connection_may_have_few_questions_about_health_open() {
+async fn health_requests_are_bounded_per_connection() {
     let harness = Harness::start(1).await;
-    let questions: [fn(Channel) -> BoxFuture<'static, Status>; 2] = [
+    let requests: [fn(Channel) -> BoxFuture<'static, Status>; 2] = [
         |channel| unfinished(channel, CHECK, Bytes::from_static(&[0])).boxed(),
-        // Checks whose answers have no room to arrive, unlike errors.
+        // Checks whose responses get no flow-control window, unlike errors.
         |channel| {
             let check = async { HealthClient::new(channel).check(HealthCheckRequest::default()).await };
             check.map(Result::unwrap_err).boxed()
         },
     ];
-    for question in questions {
+    for request in requests {
         let address = format!("http://{}", harness.addresses.grpc);
         let channel = Endpoint::from_shared(address).unwrap().initial_stream_window_size(0).connect_lazy();
-        let mut open: JoinSet<_> = (0..=QUESTIONS_MAX).map(|_| question(channel.clone())).collect();
+        let mut open: JoinSet<_> = (0..=ANONYMOUS_REQUESTS_MAX).map(|_| request(channel.clone())).collect();
         let refused = open.join_next().await.unwrap().unwrap();
         assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
         HealthClient::new(harness.channel.clone()).check(HealthCheckRequest::default()).await.unwrap();
@@ -179,7 +179,7 @@ async fn a_connection_may_have_few_questions_about_health_open() {
 }
 
 #[tokio::test]
-async fn a_connection_ends_when_strangers_are_answered_too_many_errors() {
+async fn too_many_anonymous_errors_close_the_connection() {
     const BEYOND_BOUND: usize = 2_000;
     let harness = Harness::start(1).await;
     let health = HealthClient::new(harness.new_channel());
@@ -198,26 +198,26 @@ async fn a_connection_ends_when_strangers_are_answered_too_many_errors() {
 }
 
 #[tokio::test]
-async fn questions_that_do_not_end_are_ended_and_take_no_room_from_others() {
+async fn unfinished_health_requests_time_out_and_block_nobody() {
     // These ask for services, which health does not look at.
-    const QUESTION: &[u8] = &[0, 0, 0, 0, 2, 0x3a, 0];
+    const REQUEST: &[u8] = &[0, 0, 0, 0, 2, 0x3a, 0];
     /// More than 256 MiB, if each of their parts counted as much as a write's does.
-    const LONG_QUESTIONS: usize = 600;
+    const LONG_REQUESTS: usize = 600;
     /// A connection may have a few more than this open.
-    const QUESTIONS_OF_ONE: usize = 100;
-    let long_question = Bytes::from([&[0, 0, 0, 0x10, 0][..], &[0x0a, 0].repeat(2_048)].concat());
+    const REQUESTS_PER_CONNECTION: usize = 100;
+    let long_request = Bytes::from([&[0, 0, 0, 0x10, 0][..], &[0x0a, 0].repeat(2_048)].concat());
     let harness = Harness::start(1).await;
-    let mut questions = vec![(CHECK, Code::DeadlineExceeded, long_question); LONG_QUESTIONS];
-    questions.extend([
-        (CHECK, Code::DeadlineExceeded, Bytes::from_static(QUESTION)),
-        ("/grpc.health.v1.Health/Watch", Code::DeadlineExceeded, Bytes::from_static(QUESTION)),
-        ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Code::Ok, Bytes::from_static(QUESTION)),
+    let mut requests = vec![(CHECK, Code::DeadlineExceeded, long_request); LONG_REQUESTS];
+    requests.extend([
+        (CHECK, Code::DeadlineExceeded, Bytes::from_static(REQUEST)),
+        ("/grpc.health.v1.Health/Watch", Code::DeadlineExceeded, Bytes::from_static(REQUEST)),
+        ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Code::Ok, Bytes::from_static(REQUEST)),
     ]);
-    let ended = questions.chunks(QUESTIONS_OF_ONE).flat_map(|questions| {
+    let ended = requests.chunks(REQUESTS_PER_CONNECTION).flat_map(|requests| {
         let channel = harness.new_channel();
-        questions.iter().map(move |(path, _, question)| unfinished(channel.clone(), path, question.clone()))
+        requests.iter().map(move |(path, _, request)| unfinished(channel.clone(), path, request.clone()))
     });
-    for ((path, code, _), status) in questions.iter().zip(futures::future::join_all(ended).await) {
+    for ((path, code, _), status) in requests.iter().zip(futures::future::join_all(ended).await) {
         assert_eq!(status.code(), *code, "{path}: {status}");
     }
     harness.stop().await;
@@ -251,9 +251,9 @@ async fn errors_say_which_field_is_wrong_and_when_to_come_back() {
 
     harness.cluster.set_leader(1, None);
     harness.until_leader(1, None).await;
-    let away = records.put(put(&harness.key(1, 1), "v")).await.unwrap_err();
-    assert_eq!(away.code(), Code::Unavailable, "{away:?}");
-    assert_eq!(away.get_details_error_info().unwrap().reason, "NO_LEADER");
-    assert!(away.get_details_retry_info().unwrap().retry_delay.is_some_and(|delay| !delay.is_zero()));
+    let leaderless = records.put(put(&harness.key(1, 1), "v")).await.unwrap_err();
+    assert_eq!(leaderless.code(), Code::Unavailable, "{leaderless:?}");
+    assert_eq!(leaderless.get_details_error_info().unwrap().reason, "NO_LEADER");
+    assert!(leaderless.get_details_retry_info().unwrap().retry_delay.is_some_and(|delay| !delay.is_zero()));
     harness.stop().await;
 }

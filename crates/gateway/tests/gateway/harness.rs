@@ -35,7 +35,7 @@ impl Harness {
         Self::with_options(partitions, |_| ()).await
     }
 
-    /// A running gateway that has heard every broker.
+    /// A running gateway that has a status from every broker.
     pub async fn with_options(partitions: u32, change: impl FnOnce(&mut Options)) -> Self {
         let cluster = FakeCluster::start(partitions).await;
         let mut options = Options::default();
@@ -88,8 +88,8 @@ impl Harness {
 
     /// The value of a series in the process's metrics, to which all its tests add; 0 if there is none.
     pub async fn metric(&self, series: &str) -> f64 {
-        let answer = http("GET", self.addresses.monitoring, "/metrics").await;
-        let text = std::str::from_utf8(&answer.body).unwrap();
+        let response = http("GET", self.addresses.monitoring, "/metrics").await;
+        let text = std::str::from_utf8(&response.body).unwrap();
         let value = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         value.map_or(0.0, |value| value.parse().unwrap())
     }
@@ -115,7 +115,7 @@ pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, held).await.is_ok(), "waited in vain for {what}");
+    assert!(tokio::time::timeout(PATIENCE, held).await.is_ok(), "timed out waiting for {what}");
 }
 
 pub fn put(key: &Bytes, value: &'static str) -> PutRequest {
@@ -160,7 +160,7 @@ pub async fn post_with_key(at: std::net::SocketAddr, path: &str, key: &str) -> H
     send("POST", at, path, ("idempotency-key", key), "", || ()).await
 }
 
-/// Requests events, and does something between the first bytes of the answer and the rest.
+/// Requests events, and does something between the first bytes of the response and the rest.
 pub async fn http_then(
     method: &str,
     at: std::net::SocketAddr,
@@ -181,8 +181,8 @@ async fn send(
     let client = Client::builder(TokioExecutor::new()).build_http::<Full<Bytes>>();
     let request = http::Request::builder().method(method).uri(format!("http://{at}{path}"));
     let request = request.header(header.0, header.1);
-    let answer = client.request(request.body(body.into()).unwrap()).await.unwrap();
-    let (head, mut body) = answer.into_parts();
+    let response = client.request(request.body(body.into()).unwrap()).await.unwrap();
+    let (head, mut body) = response.into_parts();
     let first = body.frame().await.map(|frame| frame.unwrap().into_data().unwrap()).unwrap_or_default();
     then();
     let body = [first, body.collect().await.unwrap().to_bytes()].concat().into();

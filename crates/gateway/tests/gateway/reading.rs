@@ -20,7 +20,7 @@ fn get(key: &Bytes, consistency: Consistency) -> GetRequest {
 }
 
 #[tokio::test]
-async fn reads_find_what_was_written_and_tell_what_was_not() {
+async fn reads_find_records_and_report_missing_ones() {
     let harness = Harness::start(3).await;
     let mut records = harness.records();
     let key = harness.key(2, 3);
@@ -83,35 +83,35 @@ async fn a_record_beyond_what_this_gateway_lets_in_is_read_all_the_same() {
     harness.stop().await;
 }
 
-/// Sends requests over a separate connection until one is refused, and takes none of the answers.
-async fn leave_untaken(harness: &Harness, request: &GetRequest) -> (Channel, Vec<http::Response<Body>>) {
+/// Sends requests over a separate connection until one is refused, and takes none of the responses.
+async fn leave_unread(harness: &Harness, request: &GetRequest) -> (Channel, Vec<http::Response<Body>>) {
     let message = request.encode_to_vec();
     let message = Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
     let gateway = Endpoint::from_shared(format!("http://{}", harness.addresses.grpc)).unwrap();
     let narrow = gateway.initial_stream_window_size(1 << 10).initial_connection_window_size(1 << 16);
     let mut narrow = narrow.connect_lazy();
-    let mut untaken = Vec::new();
+    let mut unread = Vec::new();
     loop {
         let request = http::Request::post("/evenkeel.v1.Records/Get")
             .header("content-type", "application/grpc")
             .body(Body::new(Full::new(message.clone())))
             .unwrap();
         std::future::poll_fn(|cx| narrow.poll_ready(cx)).await.unwrap();
-        let answer = tokio::time::timeout(PATIENCE, narrow.call(request)).await.unwrap().unwrap();
-        if let Some(status) = Status::from_header_map(answer.headers()) {
+        let response = tokio::time::timeout(PATIENCE, narrow.call(request)).await.unwrap().unwrap();
+        if let Some(status) = Status::from_header_map(response.headers()) {
             assert_eq!(error_info(&status).reason, "ANSWER_BYTES_FULL");
-            return (narrow, untaken);
+            return (narrow, unread);
         }
-        untaken.push(answer);
+        unread.push(response);
     }
 }
 
 #[tokio::test]
-async fn who_takes_no_large_answers_is_refused_and_others_go_on_until_many_do_so() {
+async fn unread_large_responses_are_bounded_per_connection() {
     const PARTITIONS: u32 = 100;
     const LARGE_BYTES: usize = 16 << 20;
     let harness = Harness::start(PARTITIONS).await;
-    // One answer per message, as from brokers that watch how large it gets.
+    // One response per message, as from brokers that watch how large it gets.
     harness.cluster.forget_get_streams();
     let [large, small] = [("large", LARGE_BYTES), ("small", 1)].map(|(key, bytes)| {
         harness.cluster.put(partition_of(key.as_bytes(), PARTITIONS).0, key, vec![0; bytes]);
@@ -122,15 +122,15 @@ async fn who_takes_no_large_answers_is_refused_and_others_go_on_until_many_do_so
     let over_http = ["/v1/records/large", "/v1/records?prefix=zeros"];
     let mut others = harness.records().max_decoding_message_size(2 * LARGE_BYTES);
 
-    let mut untaken = vec![leave_untaken(&harness, &large).await];
-    assert!(!untaken[0].1.is_empty());
+    let mut unread = vec![leave_unread(&harness, &large).await];
+    assert!(!unread[0].1.is_empty());
     others.get(large.clone()).await.unwrap();
     for path in over_http {
         assert_eq!(http("GET", harness.addresses.api, path).await.status, 200, "{path}");
     }
 
-    while untaken.last().is_some_and(|(_, answers)| !answers.is_empty()) {
-        untaken.push(leave_untaken(&harness, &large).await);
+    while unread.last().is_some_and(|(_, responses)| !responses.is_empty()) {
+        unread.push(leave_unread(&harness, &large).await);
     }
     let status = others.get(large.clone()).await.unwrap_err();
     assert_eq!(error_info(&status).reason, "ANSWER_BYTES_FULL");
@@ -138,9 +138,9 @@ async fn who_takes_no_large_answers_is_refused_and_others_go_on_until_many_do_so
         assert_eq!(http("GET", harness.addresses.api, path).await.status, 429, "{path}");
     }
     others.get(small).await.unwrap();
-    assert!(harness.topology().await.encoded_len() > 4 << 10, "the topology is no small answer");
-    drop(untaken);
-    until("room again", async || others.clone().get(large.clone()).await.is_ok()).await;
+    assert!(harness.topology().await.encoded_len() > 4 << 10, "the topology is no small response");
+    drop(unread);
+    until("a free budget", async || others.clone().get(large.clone()).await.is_ok()).await;
     harness.stop().await;
 }
 
@@ -170,7 +170,7 @@ async fn a_page_of_large_records_takes_from_most_partitions_only_what_can_get_in
         harness.cluster.put(partition, format!("first-{partition:02}"), value.clone());
         harness.cluster.put(partition, format!("last-{:02}", PARTITIONS - partition), value.clone());
     }
-    // Eight partitions are asked at once. Two answers exceed a page, and nine partitions have been asked by
+    // Eight partitions are asked at once. Two responses exceed a page, and nine partitions have been asked by
     // then; the others send only what precedes the first of those records.
     for (prefix, key, listed_max) in [("first-", "first-01", 9), ("last-", "last-00", 40)] {
         let before = harness.cluster.listed();

@@ -1,12 +1,12 @@
-//! Write streams: answers by tag, errors of individual writes, replays, and how much a stream may have under
-//! way.
+//! Write streams: results by tag, errors of individual writes, replays, and how much a stream may have in
+//! flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::streamed_result::Result as Told;
+use evenkeel_protocol::v1::streamed_result::Result as WriteResult;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, Precondition, RequestId, StreamedResults, StreamedWrite,
     StreamedWrites, batch_operation, precondition,
@@ -25,7 +25,7 @@ const STREAM_WRITES_MAX: usize = 4_096;
 /// A client's stream.
 struct Writes {
     messages: mpsc::Sender<StreamedWrites>,
-    answers: Streaming<StreamedResults>,
+    results: Streaming<StreamedResults>,
 }
 
 impl Writes {
@@ -35,28 +35,28 @@ impl Writes {
 
     async fn open_by(mut records: RecordsClient<Channel>) -> Self {
         let (messages, receiver) = mpsc::channel(1);
-        let answers = records.write_stream(ReceiverStream::new(receiver)).await.unwrap();
-        Self { messages, answers: answers.into_inner() }
+        let results = records.write_stream(ReceiverStream::new(receiver)).await.unwrap();
+        Self { messages, results: results.into_inner() }
     }
 
     async fn send(&self, writes: Vec<StreamedWrite>) {
         self.messages.send(StreamedWrites { writes }).await.unwrap();
     }
 
-    /// The next `count` answers, by tag.
-    async fn answers(&mut self, count: usize) -> BTreeMap<u64, Told> {
-        let mut told = BTreeMap::new();
+    /// The next `count` results, by tag.
+    async fn results(&mut self, count: usize) -> BTreeMap<u64, WriteResult> {
+        let mut results = BTreeMap::new();
         let all = async {
-            while told.len() < count {
-                let message = self.answers.message().await.unwrap().expect("an answer to each write");
+            while results.len() < count {
+                let message = self.results.message().await.unwrap().expect("a result for each write");
                 assert!(!message.results.is_empty());
                 for result in message.results {
-                    assert!(told.insert(result.tag, result.result.unwrap()).is_none(), "answered twice");
+                    assert!(results.insert(result.tag, result.result.unwrap()).is_none(), "two results");
                 }
             }
         };
         tokio::time::timeout(PATIENCE, all).await.unwrap();
-        told
+        results
     }
 }
 
@@ -69,22 +69,22 @@ fn write(tag: u64, operations: Vec<BatchOperation>) -> StreamedWrite {
     StreamedWrite { tag, operations, ..StreamedWrite::default() }
 }
 
-fn error(told: &Told) -> (Code, &str) {
-    match told {
-        Told::Error(error) => (Code::from(error.code), &error.reason),
-        Told::Written(written) => panic!("{written:?}"),
+fn error(result: &WriteResult) -> (Code, &str) {
+    match result {
+        WriteResult::Error(error) => (Code::from(error.code), &error.reason),
+        WriteResult::Written(written) => panic!("{written:?}"),
     }
 }
 
-fn versions(told: &Told) -> Vec<u64> {
-    match told {
-        Told::Written(written) => written.results.iter().map(|result| result.version).collect(),
-        Told::Error(error) => panic!("{error:?}"),
+fn versions(result: &WriteResult) -> Vec<u64> {
+    match result {
+        WriteResult::Written(written) => written.results.iter().map(|result| result.version).collect(),
+        WriteResult::Error(error) => panic!("{error:?}"),
     }
 }
 
 #[tokio::test]
-async fn writes_of_one_message_reach_their_leaders_and_are_answered_by_tag() {
+async fn streamed_writes_get_results_by_tag() {
     let harness = Harness::start(3).await;
     let mut writes = Writes::open(&harness).await;
     let keys = [1, 2, 3].map(|partition| harness.key(partition, 3));
@@ -92,30 +92,30 @@ async fn writes_of_one_message_reach_their_leaders_and_are_answered_by_tag() {
     writes
         .send(vec![write(7, vec![put(&keys[0], "a")]), write(5, vec![put(&keys[1], "a")]), write(0, batch)])
         .await;
-    let told = writes.answers(3).await;
+    let results = writes.results(3).await;
     assert_eq!(
-        (versions(&told[&7]), versions(&told[&5]), versions(&told[&0])),
+        (versions(&results[&7]), versions(&results[&5]), versions(&results[&0])),
         (vec![1], vec![1], vec![1, 2])
     );
     for (tag, partition) in [(7, 1), (5, 2), (0, 3)] {
-        let Told::Written(written) = &told[&tag] else { panic!() };
+        let WriteResult::Written(written) = &results[&tag] else { panic!() };
         assert_eq!(written.partition_id, partition);
         assert_eq!(written.position, harness.cluster.position(partition));
     }
     let received = harness.cluster.received();
     let leaders: BTreeSet<u64> = received.iter().map(|(node, _)| *node).collect();
     assert_eq!((received.len(), leaders), (3, BTreeSet::from([0, 1, 2])));
-    // A tag may be used again once it has been answered. A client that is done gets the rest of its answers,
-    // and then the end.
+    // A tag may be used again once it has a result. A client that is done gets the rest of its
+    // responses, and then the end.
     let delete = BatchDelete { key: keys[0].clone(), precondition: None };
     let delete = BatchOperation { operation: Some(batch_operation::Operation::Delete(delete)) };
     writes.send(vec![write(7, vec![delete])]).await;
-    let Writes { messages, answers } = writes;
+    let Writes { messages, results } = writes;
     drop(messages);
     let (messages, _) = mpsc::channel(1);
-    let mut writes = Writes { messages, answers };
-    assert_eq!(versions(&writes.answers(1).await[&7]), [0]);
-    assert!(writes.answers.message().await.unwrap().is_none());
+    let mut writes = Writes { messages, results };
+    assert_eq!(versions(&writes.results(1).await[&7]), [0]);
+    assert!(writes.results.message().await.unwrap().is_none());
     harness.stop().await;
 }
 
@@ -129,7 +129,7 @@ async fn a_write_that_cannot_be_has_its_own_error_and_the_stream_goes_on() {
     let conditional = BatchOperation { operation: Some(batch_operation::Operation::Put(conditional)) };
     let without_sequence = Some(RequestId { client_id: 7, sequence: 0 });
     writes.send(vec![write(1, vec![put(&key, "a")])]).await;
-    writes.answers(1).await;
+    writes.results(1).await;
     writes
         .send(vec![
             write(2, Vec::new()),
@@ -142,7 +142,7 @@ async fn a_write_that_cannot_be_has_its_own_error_and_the_stream_goes_on() {
             StreamedWrite { request_id: without_sequence, ..write(9, vec![put(&key, "c")]) },
         ])
         .await;
-    let told = writes.answers(8).await;
+    let results = writes.results(8).await;
     let errors = [
         (2, Code::InvalidArgument, "EMPTY_BATCH"),
         (3, Code::InvalidArgument, "EMPTY_KEY"),
@@ -153,22 +153,22 @@ async fn a_write_that_cannot_be_has_its_own_error_and_the_stream_goes_on() {
         (9, Code::InvalidArgument, "BAD_REQUEST_ID"),
     ];
     for (tag, code, reason) in errors {
-        assert_eq!(error(&told[&tag]), (code, reason));
+        assert_eq!(error(&results[&tag]), (code, reason));
     }
-    let Told::Error(refused) = &told[&6] else { panic!() };
+    let WriteResult::Error(refused) = &results[&6] else { panic!() };
     assert_eq!(refused.metadata["current_version"], "1");
-    assert_eq!(versions(&told[&8]), [2]);
+    assert_eq!(versions(&results[&8]), [2]);
     harness.cluster.set_manner(0, Manner::Overloaded);
     writes.send(vec![write(9, vec![put(&key, "c")])]).await;
-    let told = writes.answers(1).await;
-    assert_eq!(error(&told[&9]), (Code::ResourceExhausted, "BROKER_OVERLOADED"));
-    let Told::Error(overloaded) = &told[&9] else { panic!() };
+    let results = writes.results(1).await;
+    assert_eq!(error(&results[&9]), (Code::ResourceExhausted, "BROKER_OVERLOADED"));
+    let WriteResult::Error(overloaded) = &results[&9] else { panic!() };
     assert!(overloaded.retry_after_ms.is_some_and(|ms| ms > 0));
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn writes_whose_answers_were_lost_are_replayed_with_their_request_ids_and_applied_once() {
+async fn streamed_writes_with_lost_responses_apply_once() {
     const WRITES: u64 = 300;
     for manner in [Manner::ApplyAndBreak, Manner::ApplyAndDoubt, Manner::Silent] {
         let harness = Harness::start(1).await;
@@ -179,8 +179,8 @@ async fn writes_whose_answers_were_lost_are_replayed_with_their_request_ids_and_
         writes.send(all.collect()).await;
         until("the first leader to receive something", async || !harness.cluster.received().is_empty()).await;
         harness.cluster.set_leader(1, Some(1));
-        let told = writes.answers(WRITES as usize).await;
-        assert!(told.values().all(|told| versions(told) == [1]), "{manner:?}: applied once");
+        let results = writes.results(WRITES as usize).await;
+        assert!(results.values().all(|result| versions(result) == [1]), "{manner:?}: applied once");
         let received = harness.cluster.received();
         let ids: BTreeSet<u64> = received.iter().map(|(_, id)| id.client_id).collect();
         assert_eq!(ids.len() as u64, WRITES, "{manner:?}: one request id for each write");
@@ -197,9 +197,9 @@ async fn writes_parked_while_their_partition_has_no_leader_go_to_the_next_and_ho
     let mut writes = Writes::open(&harness).await;
     let (parked, other) = (harness.key(1, 2), harness.key(2, 2));
     writes.send(vec![write(1, vec![put(&parked, "a")]), write(2, vec![put(&other, "a")])]).await;
-    assert_eq!(writes.answers(1).await.into_keys().collect::<Vec<_>>(), [2]);
+    assert_eq!(writes.results(1).await.into_keys().collect::<Vec<_>>(), [2]);
     harness.cluster.set_leader(1, Some(2));
-    assert_eq!(versions(&writes.answers(1).await[&1]), [1]);
+    assert_eq!(versions(&writes.results(1).await[&1]), [1]);
     harness.stop().await;
 }
 
@@ -209,7 +209,7 @@ async fn a_write_sent_again_on_another_stream_is_applied_once() {
     let key = harness.key(1, 1);
     let request_id = Some(RequestId { client_id: 3, sequence: 1 });
     let again = || StreamedWrite { request_id, ..write(1, vec![put(&key, "a")]) };
-    // The first stream goes away with its write under way.
+    // The first stream goes away with its write in flight.
     harness.cluster.set_manner(0, Manner::Silent);
     let first = Writes::open(&harness).await;
     first.send(vec![again()]).await;
@@ -219,19 +219,19 @@ async fn a_write_sent_again_on_another_stream_is_applied_once() {
     for _ in 0..2 {
         let mut next = Writes::open(&harness).await;
         next.send(vec![again()]).await;
-        assert_eq!(versions(&next.answers(1).await[&1]), [1]);
+        assert_eq!(versions(&next.results(1).await[&1]), [1]);
     }
     assert_eq!(harness.cluster.version(1, &key), Some(1));
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_stream_has_so_many_writes_under_way_and_the_rest_is_not_read() {
+async fn a_full_stream_is_not_read() {
     const WRITES: usize = 3 * STREAM_WRITES_MAX;
     let harness = Harness::with_options(1, |o| o.routing.in_flight_max = 100_000).await;
     harness.cluster.set_manner(0, Manner::Silent);
     let writes = Writes::open(&harness).await;
-    let Writes { messages, answers } = writes;
+    let Writes { messages, results } = writes;
     let key = harness.key(1, 1);
     let sending = tokio::spawn(async move {
         for tag in 0..WRITES as u64 {
@@ -253,14 +253,14 @@ async fn a_stream_has_so_many_writes_under_way_and_the_rest_is_not_read() {
     assert_eq!(harness.cluster.received().len(), STREAM_WRITES_MAX + 1);
     harness.cluster.set_leader(1, Some(1));
     let (messages, _) = mpsc::channel(1);
-    let told = Writes { messages, answers }.answers(WRITES).await;
-    assert!(told.values().all(|told| versions(told).len() == 1));
+    let results = Writes { messages, results }.results(WRITES).await;
+    assert!(results.values().all(|result| versions(result).len() == 1));
     sending.await.unwrap();
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_stream_that_has_all_the_room_is_held_back_and_keeps_out_neither_calls_nor_other_streams() {
+async fn a_full_stream_blocks_neither_calls_nor_other_streams() {
     const WRITES_MAX: u64 = 8;
     const WRITES: u64 = 100;
     let harness = Harness::with_options(2, |o| o.routing.in_flight_max = WRITES_MAX as i64).await;
@@ -268,22 +268,22 @@ async fn a_stream_that_has_all_the_room_is_held_back_and_keeps_out_neither_calls
     let (silent, other) = (harness.key(1, 2), harness.key(2, 2));
     let mut first = Writes::open(&harness).await;
     first.send((0..WRITES).map(|tag| write(tag, vec![put(&silent, "a")])).collect()).await;
-    until("the room to be taken", async || harness.cluster.received().len() as u64 >= WRITES_MAX).await;
+    until("the limit to be reached", async || harness.cluster.received().len() as u64 >= WRITES_MAX).await;
     harness.records().put(harness::put(&other, "a")).await.unwrap();
     let mut second = Writes::open(&harness).await;
     second.send((0..WRITES).map(|tag| write(tag, vec![put(&other, "b")])).collect()).await;
-    let told = second.answers(WRITES as usize).await;
-    assert!(told.values().all(|told| versions(told).len() == 1));
+    let results = second.results(WRITES as usize).await;
+    assert!(results.values().all(|result| versions(result).len() == 1));
     let held_back = harness.cluster.received().iter().filter(|(node, _)| *node == 0).count() as u64;
     assert_eq!(held_back, WRITES_MAX);
     harness.cluster.set_leader(1, Some(1));
-    let told = first.answers(WRITES as usize).await;
-    assert!(told.values().all(|told| versions(told).len() == 1), "none is refused");
+    let results = first.results(WRITES as usize).await;
+    assert!(results.values().all(|result| versions(result).len() == 1), "none is refused");
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_stream_whose_writes_nobody_answers_goes_on_when_others_make_room() {
+async fn a_blocked_stream_resumes_when_others_finish() {
     let harness = Harness::with_options(3, |o| {
         o.routing.in_flight_max = 2;
         // Nothing here ends by itself, and no stream is woken to see whether it is being read.
@@ -309,7 +309,7 @@ async fn a_stream_whose_writes_nobody_answers_goes_on_when_others_make_room() {
     // On the same connection, and so after it.
     harness.records().put(harness::put(&keys[2], "b")).await.unwrap();
     drop(other);
-    assert_eq!(held_back.answers(1).await.into_keys().collect::<Vec<_>>(), [2]);
+    assert_eq!(held_back.results(1).await.into_keys().collect::<Vec<_>>(), [2]);
     drop(held_back);
     harness.stop().await;
 }
@@ -330,7 +330,7 @@ async fn streams_that_are_not_read_hold_up_nothing_else_on_their_connection() {
     let written = async {
         for _ in 0..STREAMS {
             let writes = Writes::open(&harness).await;
-            // What follows the write under way is not read. The last message is sent once the one before it
+            // What follows the write in flight is not read. The last message is sent once the one before it
             // is on its way.
             for operation in [put(&silent, "a"), large.clone(), put(&silent, "b")] {
                 writes.send(vec![write(1, vec![operation])]).await;
@@ -345,7 +345,7 @@ async fn streams_that_are_not_read_hold_up_nothing_else_on_their_connection() {
 }
 
 #[tokio::test]
-async fn who_reads_no_answers_loses_the_stream_and_keeps_no_room_from_others() {
+async fn an_unread_stream_is_dropped_and_frees_its_budget() {
     const WRITES_MAX: u64 = 10;
     // Less than its share if there are two streams, so it is not held back.
     const HELD: u64 = 4;
@@ -358,44 +358,44 @@ async fn who_reads_no_answers_loses_the_stream_and_keeps_no_room_from_others() {
     harness.cluster.set_manner(0, Manner::Silent);
     let silent = harness.key(1, 1);
     let gateway = Endpoint::from_shared(format!("http://{}", harness.addresses.grpc)).unwrap();
-    // Less than one answer needs.
+    // Less than one response needs.
     let channel = gateway.initial_stream_window_size(64).connect_lazy();
     let mut writes = Writes::open_by(RecordsClient::new(channel)).await;
     writes.send((0..HELD).map(|tag| write(tag, vec![put(&silent, "a")])).collect()).await;
     until("its writes to arrive", async || harness.cluster.received().len() as u64 == HELD).await;
     let other = Writes::open(&harness).await;
     other.send((0..WRITES_MAX).map(|tag| write(tag, vec![put(&silent, "a")])).collect()).await;
-    until("all the room for another", async || {
-        // A refused write is answered at once, and nobody takes the answer.
+    until("the whole budget for another", async || {
+        // A refused write gets its result at once, and nobody reads it.
         let refused = StreamedWrites { writes: vec![write(HELD, Vec::new())] };
         let _ = writes.messages.try_send(refused);
         harness.cluster.received().len() as u64 == HELD + WRITES_MAX
     })
     .await;
     drop(other);
-    let last_word = loop {
-        match tokio::time::timeout(PATIENCE, writes.answers.message()).await.unwrap() {
+    let final_error = loop {
+        match tokio::time::timeout(PATIENCE, writes.results.message()).await.unwrap() {
             Ok(message) => assert!(message.is_some(), "the stream ended without a word"),
             Err(status) => break status,
         }
     };
-    assert_eq!(error_info(&last_word).reason, "ANSWERS_UNTAKEN");
+    assert_eq!(error_info(&final_error).reason, "ANSWERS_UNTAKEN");
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn a_message_of_too_many_writes_ends_the_stream_before_any_of_them_is_looked_at() {
+async fn a_message_of_too_many_writes_ends_the_stream() {
     let harness = Harness::start(1).await;
     let mut writes = Writes::open(&harness).await;
     writes.send(vec![StreamedWrite::default(); 200_001]).await;
-    let last_word = tokio::time::timeout(PATIENCE, writes.answers.message()).await.unwrap().unwrap_err();
-    let reason = error_info(&last_word).reason;
-    assert_eq!((last_word.code(), reason.as_str()), (Code::InvalidArgument, "TOO_MANY_OPERATIONS"));
+    let final_error = tokio::time::timeout(PATIENCE, writes.results.message()).await.unwrap().unwrap_err();
+    let reason = error_info(&final_error).reason;
+    assert_eq!((final_error.code(), reason.as_str()), (Code::InvalidArgument, "TOO_MANY_OPERATIONS"));
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn write_streams_are_bounded_and_a_gateway_that_stops_answers_what_it_has_read() {
+async fn write_streams_are_bounded_and_finish_on_shutdown() {
     const STREAMS_MAX: usize = 1_024;
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -404,19 +404,19 @@ async fn write_streams_are_bounded_and_a_gateway_that_stops_answers_what_it_has_
     let refused = loop {
         let (messages, receiver) = mpsc::channel(1);
         match harness.records().write_stream(ReceiverStream::new(receiver)).await {
-            Ok(answers) => open.push(Writes { messages, answers: answers.into_inner() }),
+            Ok(results) => open.push(Writes { messages, results: results.into_inner() }),
             Err(refused) => break refused,
         }
         assert!(open.len() <= STREAMS_MAX);
     };
-    let told = error_info(&refused);
-    assert_eq!((refused.code(), told.reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_WRITE_STREAMS"));
-    assert_eq!(told.metadata["limit"], open.len().to_string());
+    let info = error_info(&refused);
+    assert_eq!((refused.code(), info.reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_WRITE_STREAMS"));
+    assert_eq!(info.metadata["limit"], open.len().to_string());
     let mut last = open.pop().unwrap();
     drop(open);
     last.send(vec![write(1, vec![put(&key, "a")])]).await;
-    last.answers(1).await;
-    let ended = tokio::spawn(async move { last.answers.message().await });
+    last.results(1).await;
+    let ended = tokio::spawn(async move { last.results.message().await });
     harness.stop().await;
     let status = tokio::time::timeout(PATIENCE, ended).await.unwrap().unwrap().unwrap_err();
     assert_eq!((status.code(), error_info(&status).reason.as_str()), (Code::Unavailable, "STOPPING"));

@@ -26,7 +26,7 @@ async fn first_snapshot(events: &mut Streaming<TopologyEvent>) -> TopologyRespon
 }
 
 #[tokio::test]
-async fn a_watch_begins_with_a_snapshot_and_tells_every_new_leader_with_its_fencing_token() {
+async fn a_watch_sends_a_snapshot_then_leader_changes() {
     let harness = Harness::start(3).await;
     let mut events = watch(&harness).await;
     let snapshot = first_snapshot(&mut events).await;
@@ -40,7 +40,7 @@ async fn a_watch_begins_with_a_snapshot_and_tells_every_new_leader_with_its_fenc
             match next(&mut events).await {
                 Event::LeaderChanged(changed) if changed.leader == Some(leader) => break changed,
                 // The old leader may give up its claim before the new one makes its own, and a broker that is
-                // held up for seconds counts as away.
+                // held up for seconds counts as unreachable.
                 Event::LeaderChanged(LeaderChanged { leader: None, .. }) | Event::BrokerChanged(_) => {}
                 other => panic!("no such leader: {other:?}"),
             }
@@ -51,7 +51,7 @@ async fn a_watch_begins_with_a_snapshot_and_tells_every_new_leader_with_its_fenc
 }
 
 #[tokio::test]
-async fn a_broker_that_dies_and_the_leaders_lost_with_it_are_told() {
+async fn a_dead_broker_and_its_lost_leaders_are_reported() {
     let harness = Harness::start(2).await;
     let mut events = watch(&harness).await;
     first_snapshot(&mut events).await;
@@ -71,7 +71,7 @@ async fn a_broker_that_dies_and_the_leaders_lost_with_it_are_told() {
 }
 
 #[tokio::test]
-async fn watchers_of_the_topology_are_bounded_and_their_room_is_given_back() {
+async fn topology_watches_hold_a_permit_while_open() {
     let harness = Harness::with_options(1, |o| o.limits.watchers_max = 1).await;
     let mut events = watch(&harness).await;
     first_snapshot(&mut events).await;
@@ -79,12 +79,12 @@ async fn watchers_of_the_topology_are_bounded_and_their_room_is_given_back() {
     let status = cluster.watch_topology(WatchTopologyRequest {}).await.unwrap_err();
     assert_eq!((status.code(), &*error_info(&status).reason), (Code::ResourceExhausted, "TOO_MANY_WATCHERS"));
     drop(events);
-    let room = async {
+    let admitted = async {
         while cluster.watch_topology(WatchTopologyRequest {}).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, room).await.unwrap();
+    tokio::time::timeout(PATIENCE, admitted).await.unwrap();
     harness.stop().await;
 }
 

@@ -4,12 +4,12 @@ use serde_json::{Value, json};
 
 use crate::harness::{Harness, http};
 
-/// The last line of the answer, once each broker reports this hash. `None` is a broker of release 0.1.0.
+/// The last line of the response, once each broker reports this hash. `None` is a broker of release 0.1.0.
 async fn verified(harness: &Harness, hashes: [Option<u64>; 3]) -> Value {
     harness.cluster.set_hashes(hashes);
-    let answer = http("POST", harness.addresses.api, "/cluster/v2/partitions/1/verify").await;
-    assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/x-ndjson")));
-    serde_json::from_str(std::str::from_utf8(&answer.body).unwrap().lines().last().unwrap()).unwrap()
+    let response = http("POST", harness.addresses.api, "/cluster/v2/partitions/1/verify").await;
+    assert_eq!((response.status, response.header("content-type")), (200, Some("application/x-ndjson")));
+    serde_json::from_str(std::str::from_utf8(&response.body).unwrap().lines().last().unwrap()).unwrap()
 }
 
 #[tokio::test]

@@ -67,8 +67,8 @@ async fn a_watch_ends_rather_than_seem_quiet_if_only_this_gateway_does_not_reach
     let leader = harness.cluster.leader(2).unwrap();
     harness.cluster.set_manner(leader, Manner::Dead);
     harness.cluster.break_streams(leader);
-    let told = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap();
-    assert_eq!(error_info(&told.unwrap_err()).reason, "NO_LEADER");
+    let received = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap();
+    assert_eq!(error_info(&received.unwrap_err()).reason, "NO_LEADER");
     harness.stop().await;
 }
 
@@ -77,14 +77,14 @@ async fn a_watch_over_http_has_no_ids_before_it_has_begun_wherever_there_is_a_le
     let harness = Harness::start(2).await;
     harness.cluster.set_manner(harness.cluster.leader(2).unwrap(), Manner::Silent);
     let (begun, has_begun) = tokio::sync::oneshot::channel();
-    let told = http_then("GET", harness.addresses.api, "/v1/records", || begun.send(()).unwrap());
+    let received = http_then("GET", harness.addresses.api, "/v1/records", || begun.send(()).unwrap());
     let stopped = async {
         has_begun.await.unwrap();
         harness.stop().await;
     };
-    let (told, ()) = tokio::join!(told, stopped);
-    let told = String::from_utf8_lossy(&told.body);
-    assert!(told.contains("watching") && !told.contains("id:"), "{told}");
+    let (received, ()) = tokio::join!(received, stopped);
+    let received = String::from_utf8_lossy(&received.body);
+    assert!(received.contains("watching") && !received.contains("id:"), "{received}");
 }
 
 #[tokio::test]
@@ -114,7 +114,7 @@ async fn a_watch_resumes_from_a_position_filters_by_prefix_and_covers_all_partit
 }
 
 #[tokio::test]
-async fn a_large_change_is_asked_for_from_where_it_was_announced_which_its_watcher_is_told_first() {
+async fn a_large_change_is_fetched_from_its_announced_position() {
     const VALUE_BYTES: usize = 1 << 20;
     let harness = Harness::start(1).await;
     let mut records = harness.records();
@@ -129,8 +129,8 @@ async fn a_large_change_is_asked_for_from_where_it_was_announced_which_its_watch
     let after = vec![PartitionPosition { partition_id: 1, position: first }];
     let request = WatchRequest { prefix: "key-".into(), after, ..WatchRequest::default() };
     let mut changes = records.watch(request).await.unwrap().into_inner();
-    let told = next(&mut changes).await;
-    assert_eq!((told.events.len(), told.position), (0, large - 1));
+    let received = next(&mut changes).await;
+    assert_eq!((received.events.len(), received.position), (0, large - 1));
     assert_eq!(take(&mut changes, 1).await, [(1, key.clone(), large)]);
     let last = records.put(put(&key, "v")).await.unwrap().into_inner().position;
     assert_eq!(take(&mut changes, 1).await, [(1, key, last)]);
@@ -165,7 +165,7 @@ async fn a_watch_from_before_what_is_kept_names_the_first_available_position() {
 }
 
 #[tokio::test]
-async fn watches_are_bounded_and_their_room_is_given_back() {
+async fn watches_hold_a_permit_while_open() {
     let harness = Harness::with_options(1, |o| o.limits.watchers_max = 1).await;
     let mut records = harness.records();
     let mut changes = records.watch(WatchRequest::default()).await.unwrap().into_inner();
@@ -173,12 +173,12 @@ async fn watches_are_bounded_and_their_room_is_given_back() {
     let status = records.watch(WatchRequest::default()).await.unwrap_err();
     assert_eq!(error_info(&status).reason, "TOO_MANY_WATCHERS");
     drop(changes);
-    let room = async {
+    let admitted = async {
         while records.watch(WatchRequest::default()).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, room).await.unwrap();
+    tokio::time::timeout(PATIENCE, admitted).await.unwrap();
     let unknown = WatchRequest { partition_ids: vec![9], ..WatchRequest::default() };
     assert!(records.watch(unknown).await.is_err());
     harness.stop().await;

@@ -33,7 +33,7 @@ fn distinct_ids(harness: &Harness) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test]
-async fn writes_reach_their_partitions_leader_and_tell_version_and_position() {
+async fn writes_return_version_and_position() {
     let harness = Harness::start(3).await;
     let mut records = harness.records();
     for partition in 1..=3 {
@@ -71,7 +71,7 @@ async fn a_write_parked_while_its_partition_has_no_leader_goes_to_the_next_one()
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_was_lost_is_replayed_with_the_same_request_id_and_applied_once() {
+async fn a_write_with_a_lost_response_applies_once() {
     for manner in [Manner::ApplyAndBreak, Manner::ApplyAndDoubt, Manner::Silent] {
         let harness = Harness::start(1).await;
         let key = harness.key(1, 1);
@@ -128,7 +128,7 @@ async fn brokers_that_point_at_each_other_cannot_make_a_request_spin() {
 
 #[tokio::test]
 async fn at_the_deadline_a_write_that_may_have_been_applied_says_so_and_gives_its_id() {
-    // Not the caller's own deadline: the client would give up then, and an answer that comes late would be
+    // Not the caller's own deadline: the client would give up then, and a response that comes late would be
     // lost.
     let harness = Harness::with_options(1, |o| o.routing.park_timeout = Duration::from_secs(1)).await;
     let key = harness.key(1, 1);
@@ -175,7 +175,7 @@ async fn parked_bytes_are_bounded() {
         let (mut records, request) = (harness.records(), put(&key, big));
         waiting.spawn(async move { records.put(request).await });
     }
-    // Those beyond the bound are turned away at once, while the others wait on.
+    // Those beyond the bound are refused at once, while the others wait on.
     for _ in 0..4 {
         let status = tokio::time::timeout(PATIENCE, waiting.join_next()).await.unwrap().unwrap().unwrap();
         let status = status.unwrap_err();
@@ -193,7 +193,7 @@ async fn parked_bytes_are_bounded() {
 }
 
 #[tokio::test]
-async fn requests_under_way_are_bounded() {
+async fn requests_in_flight_are_bounded() {
     let harness = Harness::with_options(1, |o| o.routing.in_flight_max = 1).await;
     let key = harness.key(1, 1);
     harness.cluster.set_manner(0, Manner::Silent);
@@ -207,7 +207,7 @@ async fn requests_under_way_are_bounded() {
 }
 
 #[tokio::test]
-async fn a_partition_without_a_leader_leaves_room_for_the_requests_of_others() {
+async fn a_leaderless_partition_does_not_starve_others() {
     const REQUESTS_MAX: usize = 8;
     let harness = Harness::with_options(2, |o| o.routing.in_flight_max = REQUESTS_MAX as i64).await;
     let (lost, healthy) = (harness.key(1, 2), harness.key(2, 2));
@@ -231,7 +231,7 @@ async fn a_partition_without_a_leader_leaves_room_for_the_requests_of_others() {
 }
 
 #[tokio::test]
-async fn requests_that_never_become_whole_keep_no_room_from_others() {
+async fn unfinished_requests_hold_no_permit() {
     const REQUESTS_MAX: i64 = 8;
     let harness = Harness::with_options(1, |o| o.routing.in_flight_max = REQUESTS_MAX).await;
     let mut channel = harness.channel.clone();
@@ -252,7 +252,7 @@ async fn requests_that_never_become_whole_keep_no_room_from_others() {
 }
 
 #[tokio::test]
-async fn a_write_whose_request_id_lacks_a_field_is_refused_and_not_taken_for_another_ones_repetition() {
+async fn an_incomplete_request_id_is_refused() {
     let harness = Harness::start(1).await;
     let mut records = harness.records();
     let key = harness.key(1, 1);

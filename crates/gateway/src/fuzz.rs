@@ -1,4 +1,4 @@
-//! Entry points for untrusted bytes, for property tests and the fuzz targets in `fuzz/`.
+//! Fuzz entry points, for property tests and the targets in `fuzz/`.
 
 use evenkeel_controller::runs::RebalanceRequest;
 
@@ -16,12 +16,12 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn no_body_brings_the_gateway_down(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bodies_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = super::rebalance_body(&bytes);
         }
 
         #[test]
-        fn no_almost_right_body_does(
+        fn nearly_valid_bodies_never_panic(
             key in "(partitions|policy|maxMoves|budget|replicationLagThreshold|replicationTimeout|leaderWaitTimeout|[a-z]{1,8})",
             value in r#"(null|true|-?[0-9]{1,25}(\.[0-9]{1,9})?(e[0-9]{1,4})?|"P?T?[0-9]{0,25}[A-Za-z]{0,3}"|\[[0-9,]{0,12}\]|\[{1,200}|\{\})"#,
         ) {

@@ -1,17 +1,15 @@
-//! Bounds what clients are still sending: each request's body counts against one budget and must arrive in
-//! time.
+//! Bounds the memory and time of gRPC request bodies that are still arriving.
 //!
-//! Before that a gatekeeper admits or refuses the request, when only its header has arrived: clients send
-//! headers far ahead of the bodies, and under overload most of the work is to say no.
+//! First a [`Gatekeeper`] may refuse the request by its header alone: clients send headers far ahead of the
+//! bodies, and under overload most of the work is refusing.
 //!
-//! This wraps a service whose requests are single messages or streams of them. In a stream each message
-//! counts by itself, from its first byte until the service asks for what follows it. These bounds apply
-//! before the service's own checks, which see a request only when it is complete. Without them, clients that
-//! begin many large requests at once would fill the memory, and clients that never finish theirs would hold
-//! their streams for ever. A part of a message becomes an object many times its size, so each part counts for
-//! the memory that it will take, and a message with too many parts is refused before it is complete.
+//! The service's own checks see a request only when it is complete. Without these bounds, clients that begin
+//! many large requests would exhaust the memory, and clients that never finish theirs would hold their
+//! streams forever. In a stream each message counts by itself, from its first byte until the service polls
+//! for the next. A decoded part of a message is many times its encoded size, so each part counts for its
+//! decoded size, and a message with too many parts is refused before it is complete.
 //!
-//! Streams have a budget of their own, since they hold what waits to be written. Long messages take turns for
+//! Streams have a budget of their own, since they hold what waits to be written. Long messages queue for
 //! three quarters of it: many read at once would fill it before any of them is complete. Short ones never
 //! wait.
 
@@ -21,7 +19,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_server::http::in_pieces;
+use evenkeel_server::http::in_chunks;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, Map, MaybeDone, Ready, maybe_done, ready};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
@@ -32,24 +30,24 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
-use super::byte_budget::ByteBudget;
+use super::budget::{Budget, Permit};
 use super::limits::OPERATIONS_MAX;
 use super::message_parts::MessageParts;
-use super::untaken::{Share, held_until_taken};
+use super::responses::{MemoryPermit, hold_until_sent};
 use crate::access;
 use crate::refusals::Refusal;
 
-/// How long a client may take to send a request, and how long a long message of a stream waits for its turn.
+/// How long a client may take to send a request, and how long a long message of a stream queues.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A client that has sent this much of a request within that time gets as long again: over 10 Mbit/s, the
 /// largest request that can be allowed takes half a minute. A client that stops in the middle of a request
-/// holds its room for twice that time at most.
-const GOING_ON_BYTES_MIN: usize = 4 << 20;
+/// holds its memory for twice that time at most.
+const PROGRESS_BYTES_MIN: usize = 4 << 20;
 /// A message that counts for more than this is a long one.
 const SHORT_BYTES_MAX: usize = 2 << 20;
-/// After this much of a message its final size can be estimated. All streams may wait for their turn at once,
-/// each with this much.
-const TELLING_BYTES: usize = 32 << 10;
+/// After this much of a message its final size can be estimated. All streams may queue at once, each with
+/// this much.
+const ESTIMATE_AFTER_BYTES: usize = 32 << 10;
 /// One part in this many of the streams' budget is reserved for short messages, and a long one asks for no
 /// more than that.
 const SHORT_SHARE: usize = 4;
@@ -59,26 +57,26 @@ const PARTS_MAX: usize = 2 * OPERATIONS_MAX;
 /// is two of them, and takes 430 bytes.
 const PART_BYTES: usize = 256;
 
-/// Decides by its path whether a request may come in. Nothing is held for the request yet: it may never be
+/// Admits or refuses a request by its path. Nothing is acquired for the request yet: it may never be
 /// complete.
 pub(crate) type Gatekeeper = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
 
 /// A service whose request bodies share a budget with those of other services.
 #[derive(Clone)]
-pub(crate) struct Intake<S> {
+pub(crate) struct BodyLimiter<S> {
     service: S,
-    budget: Arc<ByteBudget>,
+    budget: Budget,
     /// An equal budget for streams, which hold what waits to be written.
-    streams_budget: Arc<ByteBudget>,
+    streams_budget: Budget,
     /// How many bytes of that long messages may take.
     long_messages: Arc<Semaphore>,
     gatekeeper: Gatekeeper,
 }
 
-impl<S> Intake<S> {
-    pub(crate) fn new(service: S, budget: Arc<ByteBudget>) -> Self {
-        let streams_budget = Arc::new(ByteBudget::new(budget.bytes_max));
-        let long_messages = Arc::new(Semaphore::new(budget.bytes_max - budget.bytes_max / SHORT_SHARE));
+impl<S> BodyLimiter<S> {
+    pub(crate) fn new(service: S, budget: Budget) -> Self {
+        let streams_budget = Budget::new(budget.capacity());
+        let long_messages = Arc::new(Semaphore::new(budget.capacity() - budget.capacity() / SHORT_SHARE));
         Self { service, budget, streams_budget, long_messages, gatekeeper: Arc::new(|_| Ok(())) }
     }
 
@@ -87,20 +85,22 @@ impl<S> Intake<S> {
     }
 }
 
-impl<S: NamedService> NamedService for Intake<S> {
+impl<S: NamedService> NamedService for BodyLimiter<S> {
     const NAME: &'static str = S::NAME;
 }
 
-type Answered<E> = Result<http::Response<Body>, E>;
+type ServiceResult<E> = Result<http::Response<Body>, E>;
 
-impl<S> Service<http::Request<Body>> for Intake<S>
+impl<S> Service<http::Request<Body>> for BodyLimiter<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>>,
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future =
-        Either<Ready<Answered<S::Error>>, Map<S::Future, fn(Answered<S::Error>) -> Answered<S::Error>>>;
+    type Future = Either<
+        Ready<ServiceResult<S::Error>>,
+        Map<S::Future, fn(ServiceResult<S::Error>) -> ServiceResult<S::Error>>,
+    >;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.service.poll_ready(cx)
@@ -112,51 +112,46 @@ where
         }
         let long_messages = access::stays_open(request.uri().path()).then(|| Arc::clone(&self.long_messages));
         let budget = if long_messages.is_some() { &self.streams_budget } else { &self.budget };
-        let budget = Arc::clone(budget);
-        let place = request.extensions().get::<Share>().cloned();
+        let admission = request.extensions().get::<MemoryPermit>().cloned();
         let bounded = |body| {
-            let mut body = BoundedBody::new(body, budget, long_messages);
-            body._place = place;
-            Body::new(body)
+            Body::new(BoundedBody { _admission: admission, ..BoundedBody::new(body, budget, long_messages) })
         };
-        let held: fn(Answered<S::Error>) -> _ = |answered| answered.map(held_until_taken).map(in_pieces);
+        let held: fn(ServiceResult<S::Error>) -> _ = |result| result.map(hold_until_sent).map(in_chunks);
         Either::Right(self.service.call(request.map(bounded)).map(held))
     }
 }
 
-/// What a long message waits for and then holds. If that takes too long, it goes on without.
-type Turn = MaybeDone<BoxFuture<'static, Option<OwnedSemaphorePermit>>>;
+/// A long message's place in the queue, and then its permit. After a timeout it goes on without.
+type LongMessagePermit = MaybeDone<BoxFuture<'static, Option<OwnedSemaphorePermit>>>;
 
-/// A body that is still arriving, and the share of the budget that it holds until its service has read it.
+/// A body that is still arriving, and the memory that it holds until its service has read it.
 struct BoundedBody<B> {
     body: B,
     /// Deadline for the missing rest, set when it is first waited for.
     until: Option<Pin<Box<Sleep>>>,
     /// What has arrived since then, or since the deadline was last extended.
-    came: usize,
-    budget: Arc<ByteBudget>,
-    held: usize,
+    received_bytes: usize,
+    memory: Permit,
     messages: MessageBytes,
     /// Set for a stream, where messages follow each other and each counts by itself.
     long_messages: Option<Arc<Semaphore>>,
-    turn: Option<Turn>,
-    /// The place that it was admitted with, kept for as long as the body may be unread.
-    _place: Option<Share>,
+    queued: Option<LongMessagePermit>,
+    /// The permit that the request was admitted with, kept while the body may be unread.
+    _admission: Option<MemoryPermit>,
 }
 
 impl<B> BoundedBody<B> {
-    fn new(body: B, budget: Arc<ByteBudget>, long_messages: Option<Arc<Semaphore>>) -> Self {
-        let messages = MessageBytes::default();
+    fn new(body: B, budget: &Budget, long_messages: Option<Arc<Semaphore>>) -> Self {
+        let (memory, messages) = (budget.empty_permit(), MessageBytes::default());
         Self {
             body,
             until: None,
-            came: 0,
-            budget,
-            held: 0,
+            received_bytes: 0,
+            memory,
             messages,
             long_messages,
-            turn: None,
-            _place: None,
+            queued: None,
+            _admission: None,
         }
     }
 
@@ -164,29 +159,27 @@ impl<B> BoundedBody<B> {
         self.long_messages.is_some()
     }
 
-    /// A service that asks for more has taken every complete message.
-    fn give_back_whole_messages(&mut self) {
-        let whole = self.held.saturating_sub(self.messages.begun());
-        if self.is_stream() && whole > 0 {
-            self.budget.give_back(whole);
-            self.held -= whole;
-            (self.turn, self.until) = (None, None);
+    /// A service that polls for more has consumed every complete message.
+    fn release_complete_messages(&mut self) {
+        if self.is_stream() && self.memory.shrink_to(self.messages.begun()) {
+            (self.queued, self.until) = (None, None);
         }
     }
 
-    /// Ready when more may come. The rest of a long message waits for its turn.
-    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Ready when more may be read. The rest of a long message waits in the queue.
+    fn poll_queue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(long_messages) = &self.long_messages
-            && self.turn.is_none()
-            && self.messages.begun() > TELLING_BYTES
+            && self.queued.is_none()
+            && self.messages.begun() > ESTIMATE_AFTER_BYTES
             && self.messages.expected() > SHORT_BYTES_MAX
         {
-            let bytes = self.messages.expected().min(self.budget.bytes_max / SHORT_SHARE);
-            let turn = timeout(REQUEST_WAIT_MAX, Arc::clone(long_messages).acquire_many_owned(bytes as u32));
-            self.turn = Some(maybe_done(async { turn.await.ok()?.ok() }.boxed()));
+            let bytes = self.messages.expected().min(self.memory.budget().capacity() / SHORT_SHARE);
+            let queued =
+                timeout(REQUEST_WAIT_MAX, Arc::clone(long_messages).acquire_many_owned(bytes as u32));
+            self.queued = Some(maybe_done(async { queued.await.ok()?.ok() }.boxed()));
             self.until = None;
         }
-        self.turn.as_mut().map_or(Poll::Ready(()), |turn| turn.poll_unpin(cx))
+        self.queued.as_mut().map_or(Poll::Ready(()), |queued| queued.poll_unpin(cx))
     }
 }
 
@@ -200,7 +193,7 @@ struct MessageBytes {
     /// Bytes received of the message that is not complete yet, including its header.
     have: usize,
     /// Bytes still missing, once the header is complete.
-    lacking: usize,
+    missing: usize,
     parts: MessageParts,
 }
 
@@ -212,7 +205,7 @@ impl MessageBytes {
 
     /// What it will count for when complete, if it goes on as it began.
     fn expected(&self) -> usize {
-        self.begun() * (self.have + self.lacking) / self.have
+        self.begun() * (self.have + self.missing) / self.have
     }
 
     /// What these bytes count for.
@@ -225,9 +218,9 @@ impl MessageBytes {
                 self.have += now.len();
                 bytes = rest;
                 let [_, length @ ..] = self.header;
-                self.lacking = u32::from_be_bytes(length) as usize;
+                self.missing = u32::from_be_bytes(length) as usize;
             } else {
-                let (now, rest) = bytes.split_at(bytes.len().min(self.lacking));
+                let (now, rest) = bytes.split_at(bytes.len().min(self.missing));
                 let before = self.parts.so_far();
                 let parts = self.parts.count(now, is_stream);
                 if parts > PARTS_MAX {
@@ -235,10 +228,10 @@ impl MessageBytes {
                 }
                 counted += (parts - before) * PART_BYTES;
                 self.have += now.len();
-                self.lacking -= now.len();
+                self.missing -= now.len();
                 bytes = rest;
             }
-            if self.have >= MESSAGE_HEADER_BYTES && self.lacking == 0 {
+            if self.have >= MESSAGE_HEADER_BYTES && self.missing == 0 {
                 self.have = 0;
                 self.parts = MessageParts::default();
             }
@@ -262,8 +255,8 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for BoundedBody
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.give_back_whole_messages();
-        ready!(self.poll_turn(cx));
+        self.release_complete_messages();
+        ready!(self.poll_queue(cx));
         match Pin::new(&mut self.body).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 let this = &mut *self;
@@ -272,25 +265,24 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for BoundedBody
                     Ok(counted) => counted,
                     Err(refusal) => return Poll::Ready(Some(Err(refusal.into()))),
                 };
-                if !this.budget.add(counted) {
-                    let full = Refusal::RequestBytesFull { bytes_max: this.budget.bytes_max };
+                if !this.memory.try_grow(counted) {
+                    let full = Refusal::RequestBytesFull { bytes_max: this.memory.budget().capacity() };
                     return Poll::Ready(Some(Err(full.into())));
                 }
-                this.held += counted;
-                this.came += data.len();
+                this.received_bytes += data.len();
                 Poll::Ready(Some(Ok(frame)))
             }
             // Between two messages there is no deadline.
             Poll::Pending if self.is_stream() && self.messages.begun() == 0 => Poll::Pending,
             Poll::Pending => {
-                let Self { until, came, .. } = &mut *self;
+                let Self { until, received_bytes, .. } = &mut *self;
                 let until = until.get_or_insert_with(|| {
-                    *came = 0;
+                    *received_bytes = 0;
                     Box::pin(sleep(REQUEST_WAIT_MAX))
                 });
                 loop {
                     ready!(until.as_mut().poll(cx));
-                    if std::mem::take(came) < GOING_ON_BYTES_MIN {
+                    if std::mem::take(received_bytes) < PROGRESS_BYTES_MIN {
                         let late = Refusal::RequestLate { waited: REQUEST_WAIT_MAX };
                         return Poll::Ready(Some(Err(late.into())));
                     }
@@ -310,12 +302,6 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for BoundedBody
     }
 }
 
-impl<B> Drop for BoundedBody<B> {
-    fn drop(&mut self) {
-        self.budget.give_back(self.held);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use evenkeel_protocol::v1::{BatchOperation, BatchRequest, StreamedWrite, StreamedWrites};
@@ -328,14 +314,14 @@ mod tests {
 
     type Parts = futures::stream::Iter<std::vec::IntoIter<Result<Frame<Bytes>, Status>>>;
 
-    fn body(parts: &[usize], budget: &Arc<ByteBudget>) -> BoundedBody<StreamBody<Parts>> {
+    fn body(parts: &[usize], budget: &Budget) -> BoundedBody<StreamBody<Parts>> {
         let parts: Vec<_> = parts.iter().map(|bytes| Ok(Frame::data(vec![0; *bytes].into()))).collect();
-        BoundedBody::new(StreamBody::new(futures::stream::iter(parts)), Arc::clone(budget), None)
+        BoundedBody::new(StreamBody::new(futures::stream::iter(parts)), budget, None)
     }
 
     #[tokio::test]
     async fn bodies_share_a_budget_until_they_are_read() {
-        let budget = Arc::new(ByteBudget::new(10));
+        let budget = Budget::new(10);
         let mut first = body(&[4, 4], &budget);
         while first.frame().await.is_some() {}
         let mut second = body(&[2, 1], &budget);
@@ -346,13 +332,13 @@ mod tests {
         assert!(body(&[10], &budget).frame().await.unwrap().is_ok());
     }
 
-    /// Answers with the request's body.
+    /// Responds with the request's body.
     struct Echo;
 
     impl Service<http::Request<Body>> for Echo {
         type Response = http::Response<Body>;
         type Error = std::convert::Infallible;
-        type Future = Ready<Answered<Self::Error>>;
+        type Future = Ready<ServiceResult<Self::Error>>;
 
         fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
@@ -364,30 +350,30 @@ mod tests {
     }
 
     fn received<const N: usize>(
-        intake: &mut Intake<Echo>,
+        limiter: &mut BodyLimiter<Echo>,
         path: &str,
         frames: [impl Into<Bytes>; N],
     ) -> Body {
         let frames = frames.map(|frame| Ok::<_, Status>(Frame::data(frame.into())));
         let body = Body::new(StreamBody::new(futures::stream::iter(frames)));
-        let echo = intake.call(http::Request::post(path).body(body).unwrap());
+        let echo = limiter.call(http::Request::post(path).body(body).unwrap());
         echo.now_or_never().unwrap().unwrap().into_body()
     }
 
     #[tokio::test]
-    async fn streams_take_no_room_from_calls() {
+    async fn streams_and_calls_have_separate_budgets() {
         const BYTES_MAX: usize = 100;
-        let mut intake = Intake::new(Echo, Arc::new(ByteBudget::new(BYTES_MAX)));
+        let mut limiter = BodyLimiter::new(Echo, Budget::new(BYTES_MAX));
         let mut sent = Vec::new();
         for path in [access::WRITE_STREAM, "/evenkeel.v1.Records/Put"] {
-            let mut body = received(&mut intake, path, [vec![0; BYTES_MAX], Vec::new()]);
+            let mut body = received(&mut limiter, path, [vec![0; BYTES_MAX], Vec::new()]);
             assert!(body.frame().await.unwrap().is_ok(), "{path}");
             sent.push(body);
         }
     }
 
     #[test]
-    fn messages_are_told_apart_however_they_are_cut() {
+    fn message_boundaries_survive_any_framing() {
         let mut bytes = Vec::new();
         for length in [0u32, 1, 300, 7] {
             bytes.push(0);
@@ -419,7 +405,7 @@ mod tests {
 
     /// Two messages of 10 bytes, headers included, and the first 4 bytes of a third.
     fn stream_of_messages(
-        budget: &Arc<ByteBudget>,
+        budget: &Budget,
         then: Parts,
     ) -> BoundedBody<impl HttpBody<Data = Bytes, Error = Status>> {
         let message = [0, 0, 0, 0, 5, 1, 2, 3, 4, 5];
@@ -428,47 +414,50 @@ mod tests {
         let body = StreamBody::new(
             futures::stream::iter(parts.collect::<Vec<_>>()).chain(then).chain(futures::stream::pending()),
         );
-        BoundedBody::new(body, Arc::clone(budget), Some(Arc::new(Semaphore::new(0))))
+        BoundedBody::new(body, budget, Some(Arc::new(Semaphore::new(0))))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_message_of_a_stream_counts_until_the_next_is_asked_for_and_has_to_come_in_time() {
-        let budget = Arc::new(ByteBudget::new(14));
+    async fn stream_messages_count_and_time_out_separately() {
+        let budget = Budget::new(14);
         let mut stream = stream_of_messages(&budget, futures::stream::iter(Vec::new()));
         assert!(stream.frame().await.unwrap().is_ok());
-        assert!(budget.take(5).is_none() && budget.take(4).is_some());
+        assert!(budget.try_acquire(5).is_none() && budget.try_acquire(4).is_some());
         assert!(stream.frame().await.unwrap().is_ok(), "the first message is not counted any more");
         let late = stream.frame().await.unwrap().unwrap_err();
         assert_eq!(late.code(), Code::DeadlineExceeded);
-        assert!(budget.take(10).is_some() && budget.take(11).is_none(), "the begun message is still there");
+        assert!(
+            budget.try_acquire(10).is_some() && budget.try_acquire(11).is_none(),
+            "the begun message is still there"
+        );
         drop(stream);
-        assert!(budget.take(14).is_some());
+        assert!(budget.try_acquire(14).is_some());
     }
 
     #[tokio::test]
-    async fn writes_count_for_what_they_take_and_not_for_their_bytes_alone() {
+    async fn writes_count_for_their_decoded_size() {
         const WRITES: usize = 1_000;
         let write = StreamedWrite { operations: vec![BatchOperation::default()], ..Default::default() };
         let message = StreamedWrites { writes: vec![write; WRITES] }.encode_to_vec();
         let message = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let counted = message.len() + 2 * WRITES * PART_BYTES;
-        let budget = Arc::new(ByteBudget::new(counted));
+        let budget = Budget::new(counted);
         // Wherever the message is cut.
         let parts: Vec<_> = message.chunks(999).map(|part| Ok(Frame::data(part.to_vec().into()))).collect();
         let frames = parts.len();
         let body = StreamBody::new(futures::stream::iter(parts).chain(futures::stream::pending()));
-        let mut stream = BoundedBody::new(body, Arc::clone(&budget), Some(Arc::new(Semaphore::new(0))));
+        let mut stream = BoundedBody::new(body, &budget, Some(Arc::new(Semaphore::new(0))));
         for _ in 0..frames {
             assert!(stream.frame().await.unwrap().is_ok());
         }
-        assert!(budget.take(1).is_none());
+        assert!(budget.try_acquire(1).is_none());
         assert!(stream.frame().now_or_never().is_none());
-        assert!(budget.take(counted).is_some(), "whoever asks for more has taken them");
+        assert!(budget.try_acquire(counted).is_some(), "polling for more releases them");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_between_two_messages_may_be_silent() {
-        let budget = Arc::new(ByteBudget::new(100));
+        let budget = Budget::new(100);
         let rest = vec![Ok(Frame::data(Bytes::from_static(&[5, 1, 2, 3, 4, 5])))];
         let mut stream = stream_of_messages(&budget, futures::stream::iter(rest));
         for _ in 0..3 {
@@ -479,14 +468,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_messages_take_turns_for_a_while_and_short_ones_go_on_at_once() {
-        for makes_room in [true, false] {
-            let mut intake = Intake::new(Echo, Arc::new(ByteBudget::new(32 << 20)));
+    async fn only_long_messages_queue() {
+        for frees_memory in [true, false] {
+            let mut limiter = BodyLimiter::new(Echo, Budget::new(32 << 20));
             let mut streams = [8, 8, 8, 8, 2].map(|mebibytes: u32| {
                 let length = (mebibytes << 20) - MESSAGE_HEADER_BYTES as u32;
                 let mut begun = [&[0][..], &length.to_be_bytes(), &vec![0; length as usize]].concat();
                 let rest = begun.split_off(begun.len() / 8 * 3);
-                received(&mut intake, access::WRITE_STREAM, [begun, rest])
+                received(&mut limiter, access::WRITE_STREAM, [begun, rest])
             });
             let goes_on =
                 |stream: &mut Body| stream.frame().now_or_never().is_some_and(|f| f.unwrap().is_ok());
@@ -494,7 +483,7 @@ mod tests {
             assert_eq!(streams.each_mut().map(goes_on), [true, true, true, false, true]);
             let [first, _, _, mut last, short] = streams;
             drop(short);
-            if makes_room {
+            if frees_memory {
                 drop(first);
                 assert!(goes_on(&mut last));
             } else {
@@ -504,7 +493,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_messages_that_wait_for_their_turn_leave_room_to_those_that_have_it() {
+    async fn queued_messages_do_not_starve_admitted_ones() {
         const FRAME_BYTES: usize = 16 << 10;
         const MESSAGE_BYTES: usize = 4 << 20;
         let mut message = vec![0; MESSAGE_BYTES];
@@ -513,29 +502,29 @@ mod tests {
         let message = Bytes::from(message);
         let frame = |number| message.slice(number * FRAME_BYTES..(number + 1) * FRAME_BYTES);
         let frames: [Bytes; MESSAGE_BYTES / FRAME_BYTES] = std::array::from_fn(frame);
-        let mut intake = Intake::new(Echo, Arc::new(ByteBudget::new(8 * MESSAGE_BYTES)));
+        let mut limiter = BodyLimiter::new(Echo, Budget::new(8 * MESSAGE_BYTES));
         let mut streams: Vec<_> =
-            (0..16).map(|_| received(&mut intake, access::WRITE_STREAM, frames.clone())).collect();
+            (0..16).map(|_| received(&mut limiter, access::WRITE_STREAM, frames.clone())).collect();
         while !streams.is_empty() {
             streams.retain_mut(|stream| match stream.frame().now_or_never() {
                 Some(Some(frame)) => frame.map(|_| true).unwrap(),
                 Some(None) => false,
                 None => true,
             });
-            // A task that never yields gets no turn.
+            // Otherwise the queue's tasks would never run.
             tokio::task::yield_now().await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_body_has_longer_for_as_long_as_enough_of_it_comes() {
+    async fn progress_extends_the_body_timeout() {
         const FRAMES: usize = 30;
         let frames = futures::stream::iter(0..FRAMES).then(|_| async {
             sleep(REQUEST_WAIT_MAX / 10).await;
-            Ok::<_, Status>(Frame::data(Bytes::from(vec![0; GOING_ON_BYTES_MIN / 8])))
+            Ok::<_, Status>(Frame::data(Bytes::from(vec![0; PROGRESS_BYTES_MIN / 8])))
         });
         let body = StreamBody::new(frames.chain(futures::stream::pending()).boxed());
-        let mut body = BoundedBody::new(body, Arc::new(ByteBudget::new(FRAMES * GOING_ON_BYTES_MIN)), None);
+        let mut body = BoundedBody::new(body, &Budget::new(FRAMES * PROGRESS_BYTES_MIN), None);
         for _ in 0..FRAMES {
             assert!(body.frame().await.unwrap().is_ok());
         }
@@ -546,7 +535,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_body_that_does_not_end_in_time_fails() {
         let silent = StreamBody::new(futures::stream::pending::<Result<Frame<Bytes>, Status>>());
-        let mut silent = BoundedBody::new(silent, Arc::new(ByteBudget::new(1)), None);
+        let mut silent = BoundedBody::new(silent, &Budget::new(1), None);
         assert_eq!(silent.frame().await.unwrap().unwrap_err().code(), Code::DeadlineExceeded);
     }
 }

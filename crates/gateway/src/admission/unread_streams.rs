@@ -1,9 +1,8 @@
-//! A stream to a client that lasts only while the client reads it.
+//! Drops a response stream that its client has stopped reading.
 //!
-//! A connection asks a stream for more once it has sent what it had. A client that reads nothing prevents
-//! that, and the stream would hold for ever what others need. So the stream is woken now and then. If it is
-//! still asked for nothing, it is dropped with all that it holds, and a client that reads on later finds an
-//! error at the end.
+//! A connection polls a stream once it has sent what it had. If the client reads nothing, the stream is not
+//! polled and would hold its permits forever. So the connection is woken periodically. If it still does not
+//! poll, the stream is dropped, and a client that reads on later finds an error at the end.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -17,43 +16,43 @@ use tonic::Status;
 
 use crate::refusals::Refusal;
 
-/// How often a stream is woken in vain before it is dropped. Once is not enough: a process that was stopped
-/// for a while asks for nothing either.
+/// How many wake-ups may pass without a poll. One is not enough: a process that was paused does not poll
+/// either.
 const WAKES_MAX: u32 = 2;
 
-pub(crate) struct WhileRead<S> {
+pub(crate) struct DropIfUnread<S> {
     held: Arc<Mutex<Held<S>>>,
-    last_word: Option<Refusal>,
+    final_error: Option<Refusal>,
 }
 
 struct Held<S> {
     /// `None` once it has been dropped.
     stream: Option<S>,
     connection: Waker,
-    /// Since the connection last asked for more.
+    /// Since the last poll.
     wakes: u32,
 }
 
-impl<S: Send + 'static> WhileRead<S> {
-    /// `patience` is how long the client may go without reading.
-    pub(crate) fn new(stream: S, patience: Duration) -> Self {
+impl<S: Send + 'static> DropIfUnread<S> {
+    /// `timeout` is how long the client may go without reading.
+    pub(crate) fn new(stream: S, timeout: Duration) -> Self {
         let held = Held { stream: Some(stream), connection: Waker::noop().clone(), wakes: 0 };
         let held = Arc::new(Mutex::new(held));
-        tokio::spawn(watch_over(Arc::downgrade(&held), patience));
-        Self { held, last_word: Some(Refusal::AnswersUntaken { patience }) }
+        tokio::spawn(monitor(Arc::downgrade(&held), timeout));
+        Self { held, final_error: Some(Refusal::ResponsesUnread { timeout }) }
     }
 }
 
-async fn watch_over<S>(held: Weak<Mutex<Held<S>>>, patience: Duration) {
+async fn monitor<S>(held: Weak<Mutex<Held<S>>>, timeout: Duration) {
     loop {
-        sleep(patience / WAKES_MAX).await;
+        sleep(timeout / WAKES_MAX).await;
         let Some(held) = held.upgrade() else { return };
         let mut held = held.lock();
         if held.wakes == WAKES_MAX {
             let unread = held.stream.take();
             drop(held);
             drop(unread);
-            tracing::info!("a stream whose client took no answers for {patience:?} is dropped");
+            tracing::info!("dropping a stream whose client read no responses for {timeout:?}");
             return;
         }
         held.wakes += 1;
@@ -61,7 +60,7 @@ async fn watch_over<S>(held: Weak<Mutex<Held<S>>>, patience: Duration) {
     }
 }
 
-impl<S, T> Stream for WhileRead<S>
+impl<S, T> Stream for DropIfUnread<S>
 where
     S: Stream<Item = Result<T, Status>> + Unpin,
 {
@@ -75,7 +74,7 @@ where
             return stream.poll_next_unpin(cx);
         }
         drop(held);
-        Poll::Ready(self.last_word.take().map(|refusal| Err(refusal.into())))
+        Poll::Ready(self.final_error.take().map(|refusal| Err(refusal.into())))
     }
 }
 
@@ -86,24 +85,24 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// A stream that sends nothing, and a handle that shows whether it still exists.
-    fn silent() -> (WhileRead<impl Stream<Item = Result<(), Status>> + Unpin>, Weak<()>) {
+    fn silent() -> (DropIfUnread<impl Stream<Item = Result<(), Status>> + Unpin>, Weak<()>) {
         let here = Arc::new(());
         let is_here = Arc::downgrade(&here);
         let stream = futures::stream::pending().map(move |item| {
             let _ = &here;
             item
         });
-        (WhileRead::new(stream, PATIENCE), is_here)
+        (DropIfUnread::new(stream, TIMEOUT), is_here)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_answers_is_waited_for() {
+    async fn a_polled_stream_is_kept() {
         let (mut stream, is_here) = silent();
         let reading = tokio::spawn(async move { stream.next().await });
-        sleep(PATIENCE * 10).await;
+        sleep(TIMEOUT * 10).await;
         assert!(is_here.upgrade().is_some());
         reading.abort();
         assert!(reading.await.is_err());
@@ -111,15 +110,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_for_nothing_holds_nothing_and_is_told_why() {
+    async fn an_unread_stream_is_dropped_with_an_error() {
         let (mut stream, is_here) = silent();
         assert!(stream.next().now_or_never().is_none());
-        sleep(PATIENCE - Duration::from_secs(1)).await;
+        sleep(TIMEOUT - Duration::from_secs(1)).await;
         assert!(is_here.upgrade().is_some());
-        sleep(PATIENCE).await;
+        sleep(TIMEOUT).await;
         assert!(is_here.upgrade().is_none());
-        let last_word = stream.next().await.unwrap().unwrap_err();
-        assert_eq!(last_word.code(), Code::ResourceExhausted);
+        let final_error = stream.next().await.unwrap().unwrap_err();
+        assert_eq!(final_error.code(), Code::ResourceExhausted);
         assert!(stream.next().await.is_none());
     }
 }

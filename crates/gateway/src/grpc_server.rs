@@ -1,0 +1,149 @@
+//! The gRPC port: its services, their budgets, and the HTTP/2 settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::middleware::from_fn;
+use evenkeel_protocol::gateway_protocol::gateway_server::GatewayServer;
+use evenkeel_protocol::v1::cluster_server::ClusterServer;
+use evenkeel_protocol::v1::records_server::RecordsServer;
+use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX};
+use evenkeel_server::http::{Connections, MemoryPermit};
+use evenkeel_server::traces::TraceLayer;
+use evenkeel_transport::{GrpcGuard, Security};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Server;
+use tonic::{Request, Status};
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::HealthReporter;
+
+use crate::access;
+use crate::admission::budget::Budget;
+use crate::admission::request_bodies::BodyLimiter;
+use crate::health::{self, HEALTH_NAMES, PublicHealth};
+use crate::http::trace_names;
+use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
+use crate::records::service::RecordsService;
+use crate::topology::service::TopologyService;
+use crate::wiring::Wired;
+
+/// Most reflection streams open at once. The rest of a stream is not read while its client reads no
+/// responses.
+const REFLECTION_STREAMS_MAX: usize = 32;
+/// Rarely what holds a client back: even if half of all streams that may wait to be read are on one
+/// connection, everything else on it goes on.
+const CONNECTION_WINDOW_BYTES: u32 =
+    (WRITE_STREAMS_MAX + REFLECTION_STREAMS_MAX + 32) as u32 * (STREAM_WINDOW_BYTES / 2);
+/// h2 counts up to 256 bytes for each small message that waits to be read, and ends a connection when that
+/// adds up to half of its window. One stream alone must not get there.
+const _: () = assert!(256 * STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES / 2);
+/// A window full of small messages takes 2.5 times its size. No connection may fill the memory alone.
+const _: () = assert!(5 * (CONNECTION_WINDOW_BYTES / 2) < 1 << 30);
+/// Requests and watches that one client connection may have open.
+const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
+/// Most requests that clients cancelled before the gateway accepted them; any more end the connection. After
+/// a pause there are as many as clients sent and cancelled in the meantime.
+const RESET_STREAMS_MAX: usize = 1_024;
+/// Clients that vanished, or stopped in the middle of a header, are noticed within twice this time.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// Longest health or reflection request: both name a service or two, and health needs no credentials.
+const SMALL_REQUEST_BYTES_MAX: usize = 4 << 10;
+
+/// Every service of the port. `stopping` ends topology watches.
+pub(crate) fn routes(
+    wired: &Wired,
+    health: &HealthReporter,
+    message_bytes_max: usize,
+    stopping: &CancellationToken,
+) -> Result<Routes, tonic_reflection::server::Error> {
+    let Wired { records, router, watchers, .. } = wired;
+    let bodies = Budget::new(router.memory.arriving);
+    let topology = || {
+        TopologyService::new(
+            router.topology.clone(),
+            records.responses.clone(),
+            watchers.clone(),
+            stopping.clone(),
+        )
+    };
+    let records = RecordsServer::from_arc(Arc::clone(records))
+        .max_decoding_message_size(message_bytes_max)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
+    Ok(add_reflection(health_routes(health), &bodies)?
+        .add_service(BodyLimiter::new(records, bodies.clone()).guarded(gatekeeper))
+        .add_service(BodyLimiter::new(ClusterServer::new(topology()), bodies.clone()))
+        .add_service(BodyLimiter::new(GatewayServer::new(topology()), bodies)))
+}
+
+/// Serves until `stopping`, and then until the calls in flight have ended.
+pub(crate) async fn serve(
+    routes: Routes,
+    connections: Connections,
+    security: Security,
+    stopping: CancellationToken,
+) -> Result<(), tonic::transport::Error> {
+    Server::builder()
+        .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
+        .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
+        .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
+        .layer(TraceLayer::new(trace_names::grpc))
+        .serve_with_incoming_shutdown(
+            routes.prepare(),
+            connections.http2(security.grpc()),
+            stopping.cancelled_owned(),
+        )
+        .await
+}
+
+/// Health checks are bounded per connection only: anonymous callers could exhaust any budget that they
+/// shared.
+fn health_routes(reporter: &HealthReporter) -> Routes {
+    let service =
+        HealthServer::new(PublicHealth::new(reporter)).max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
+    let service = BodyLimiter::new(service, Budget::new(Semaphore::MAX_PERMITS));
+    let router = Routes::new(InterceptedService::new(service, health::admit)).into_axum_router();
+    Routes::from(router.route_layer(from_fn(health::count_errors)))
+}
+
+fn add_reflection(routes: Routes, bodies: &Budget) -> Result<Routes, tonic_reflection::server::Error> {
+    let v1 = reflection("grpc.reflection.v1.ServerReflection").build_v1()?;
+    let v1 = BodyLimiter::new(v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX), bodies.clone());
+    // What grpcurl and others used before version 1 existed.
+    let v1alpha = reflection("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?;
+    let v1alpha =
+        BodyLimiter::new(v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX), bodies.clone());
+    let streams = Budget::new(REFLECTION_STREAMS_MAX);
+    let admit = move |stream| admit_reflection(&streams, stream);
+    Ok(routes
+        .add_service(InterceptedService::new(v1, admit.clone()))
+        .add_service(InterceptedService::new(v1alpha, admit)))
+}
+
+/// Names only what is served here: the descriptors also hold the services that brokers use among themselves.
+fn reflection(itself: &str) -> tonic_reflection::server::Builder<'static> {
+    let builder = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+    let served =
+        HEALTH_NAMES.into_iter().filter(|name| !name.is_empty()).chain(["grpc.health.v1.Health", itself]);
+    served.fold(builder, |builder, name| builder.with_service_name(name))
+}
+
+/// Gives a stream a permit, which it keeps until it has been read to its end.
+fn admit_reflection(streams: &Budget, mut stream: Request<()>) -> Result<Request<()>, Status> {
+    let permit = streams.try_acquire(1).ok_or_else(|| {
+        Status::resource_exhausted(format!(
+            "{REFLECTION_STREAMS_MAX} reflection streams are open already; retry later"
+        ))
+    })?;
+    stream.extensions_mut().insert::<MemoryPermit>(Arc::new(permit));
+    Ok(stream)
+}

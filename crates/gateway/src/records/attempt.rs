@@ -1,0 +1,105 @@
+//! Interprets a broker's response to one attempt of a write. Pure.
+
+use evenkeel_cluster::topology::SeenLeader;
+use evenkeel_protocol::internal::v1::refused::Reason;
+use evenkeel_protocol::internal::v1::{outcome, write_result};
+use evenkeel_protocol::v1::BatchResponse;
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Position, Revision};
+
+use super::cluster_identity::revision;
+use super::replay::RetryReason;
+use crate::links::write_stream::Completion;
+use crate::refusals::Refusal;
+
+/// What a known outcome means for the caller.
+pub(crate) fn applied(
+    outcome: outcome::Outcome,
+    cluster: Option<ClusterUuid>,
+) -> Result<outcome::Applied, Refusal> {
+    match outcome {
+        outcome::Outcome::Applied(applied) => Ok(applied),
+        outcome::Outcome::PreconditionFailed(failed) => {
+            let outcome::PreconditionFailed { operation, current_version, current_position } = failed;
+            Err(match cluster.filter(|_| current_position > 0) {
+                Some(cluster) => {
+                    let current = Revision { cluster, position: Position(current_position) };
+                    Refusal::RevisionDiffers { operation, current_version, current }
+                }
+                None => Refusal::PreconditionFailed { operation, current_version },
+            })
+        }
+        outcome::Outcome::Superseded(newer) => {
+            Err(Refusal::Superseded { last_sequence: newer.last_sequence })
+        }
+        outcome::Outcome::Malformed(malformed) if malformed.request_id_reused => {
+            Err(Refusal::RequestIdReused)
+        }
+        outcome::Outcome::Malformed(malformed) => Err(Refusal::BrokerMisbehaved { detail: malformed.reason }),
+    }
+}
+
+/// The response to an applied batch of so many operations.
+pub(crate) fn batch_response(
+    partition: PartitionId,
+    operations: usize,
+    outcome::Applied { position, results }: outcome::Applied,
+    cluster: Option<ClusterUuid>,
+) -> Result<BatchResponse, Refusal> {
+    if results.len() != operations {
+        let detail = format!("{} results for {operations} operations", results.len());
+        return Err(Refusal::BrokerMisbehaved { detail });
+    }
+    Ok(BatchResponse { partition_id: partition.0, position, results, revision: revision(cluster, position) })
+}
+
+/// One attempt: who was asked, who led according to the published view, and the result.
+pub(crate) struct Attempted {
+    pub(crate) target: Option<NodeId>,
+    pub(crate) seen: SeenLeader,
+    pub(crate) attempt: Attempt,
+}
+
+/// The result of one attempt.
+pub(crate) enum Attempt {
+    Known(outcome::Outcome),
+    Refused(Refusal),
+    DiskFull(String),
+    Retry(RetryReason),
+}
+
+impl From<Completion> for Attempt {
+    fn from(ended: Completion) -> Self {
+        match ended {
+            Completion::NotSent => Self::Retry(RetryReason::NotSent),
+            Completion::Overdue => Self::Retry(RetryReason::Overloaded),
+            Completion::Unknown => Self::Retry(RetryReason::Disconnected),
+            Completion::Responded(result) => Self::from(result),
+        }
+    }
+}
+
+impl From<write_result::Result> for Attempt {
+    fn from(result: write_result::Result) -> Self {
+        match result {
+            write_result::Result::Outcome(outcome) => match outcome.outcome {
+                Some(outcome) => Self::Known(outcome),
+                None => Self::Retry(RetryReason::UnknownOutcome),
+            },
+            write_result::Result::NotLeader(not) => {
+                Self::Retry(RetryReason::NotLeader { hint: not.leader.map(NodeId), term: not.term })
+            }
+            write_result::Result::Refused(refused) => match refused.reason() {
+                Reason::Overloaded => Self::Retry(RetryReason::Overloaded),
+                Reason::DiskFull => Self::DiskFull(refused.detail),
+                Reason::Stopped | Reason::UnknownPartition => Self::Retry(RetryReason::Stopped),
+                Reason::TooLarge => {
+                    Self::Refused(Refusal::invalid("BATCH_TOO_LARGE", "operations", refused.detail))
+                }
+                Reason::Malformed => Self::Refused(Refusal::BrokerMisbehaved { detail: refused.detail }),
+                Reason::UnknownOutcome | Reason::Storage | Reason::Unspecified => {
+                    Self::Retry(RetryReason::UnknownOutcome)
+                }
+            },
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! What all requests for records share: the topology, the links to brokers, the budgets, and waiting for
+//! leaders.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP};
+use metrics::Gauge;
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::replay::{Replay, RetryReason};
+use super::request_ids::Lanes;
+use crate::admission::budget::{Budget, Permit};
+use crate::admission::large_changes::LargeChanges;
+use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
+use crate::links::broker_link::BrokerLinks;
+use crate::memory::Memory;
+use crate::metric_definitions;
+use crate::options::{Options, bound};
+use crate::refusals::Refusal;
+
+/// If a response takes longer than this, the gateway also watches for a change of leader, which a dead broker
+/// never reports.
+pub(super) const RESPONSE_USUAL_MAX: Duration = Duration::from_millis(50);
+/// For this long after another broker has taken over, the old leader's response may still arrive.
+pub(super) const RESPONSE_GRACE: Duration = Duration::from_millis(20);
+/// Reserved from a caller's deadline for the way back, so that it gets our response and not its own timeout.
+const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
+
+/// Knows each partition's leader and how to reach it. Shared by every request.
+pub(crate) struct Router {
+    /// The sizes of all budgets, including those that others manage.
+    pub(crate) memory: Memory,
+    pub(crate) topology: watch::Receiver<SharedTopology>,
+    pub(crate) links: BrokerLinks,
+    pub(super) lanes: Lanes,
+    /// Commands of calls in flight, parked or not, and of abandoned calls that are still queued for a broker.
+    pub(super) call_bytes: Budget,
+    /// The same for streams.
+    pub(super) stream_bytes: Budget,
+    /// Commands of calls that wait for a leader.
+    pub(super) parked: Budget,
+    /// As much again for those of streams.
+    pub(super) parked_of_streams: Budget,
+    pub(super) parked_count: Gauge,
+    /// Calls in flight.
+    in_flight: Budget,
+    pub(super) streamed: Arc<StreamedWritesPool>,
+    /// Calls that wait for a leader. Smaller than `in_flight`, so that leaderless partitions cannot starve
+    /// others.
+    waiting: Budget,
+    pub(super) large_changes: LargeChanges,
+    pub(super) watch_messages: Budget,
+    pub(super) park_timeout: Duration,
+}
+
+/// As many calls wait for a leader as are allowed to.
+pub(crate) struct TooManyWaiters;
+
+impl Router {
+    pub(crate) fn new(
+        options: &Options,
+        memory: Memory,
+        topology: watch::Receiver<SharedTopology>,
+        links: BrokerLinks,
+    ) -> Self {
+        let in_flight_max = bound(options.routing.in_flight_max);
+        // Whatever is parked is also in flight.
+        let parked_bytes_max = bound(options.routing.parked_bytes_max).min(memory.calls);
+        Self {
+            memory,
+            topology,
+            links,
+            lanes: Lanes::default(),
+            call_bytes: Budget::new(memory.calls),
+            stream_bytes: Budget::new(memory.streams),
+            parked: Budget::new(parked_bytes_max),
+            parked_of_streams: Budget::new(parked_bytes_max),
+            parked_count: metric_definitions::parked(),
+            in_flight: Budget::new(in_flight_max),
+            streamed: StreamedWritesPool::new(in_flight_max),
+            waiting: Budget::new(in_flight_max - in_flight_max / ALWAYS_FREE_SHARE),
+            large_changes: LargeChanges::new(memory.changes),
+            watch_messages: Budget::new(memory.watch_messages),
+            park_timeout: options.routing.park_timeout,
+        }
+    }
+
+    /// A permit for one more call in flight.
+    pub(crate) fn admit(&self) -> Result<Permit, Refusal> {
+        let in_flight_max = self.in_flight.capacity();
+        self.in_flight.try_acquire(1).ok_or(Refusal::TooManyInFlight { in_flight_max })
+    }
+
+    /// `None` until the cluster has one and a broker has reported it.
+    pub(crate) fn cluster_uuid(&self) -> Option<ClusterUuid> {
+        self.topology.borrow().cluster_uuid
+    }
+
+    /// The number of partitions in the cluster. Waits for the first broker if necessary.
+    pub(crate) async fn partitions_count(&self, deadline: Instant) -> Result<u32, Refusal> {
+        let known = self.topology.borrow().partitions_count;
+        if known != 0 {
+            return Ok(known);
+        }
+        let mut topology = self.topology.clone();
+        match timeout_at(deadline, topology.wait_for(|view| view.partitions_count != 0)).await {
+            Ok(Ok(view)) => Ok(view.partitions_count),
+            Ok(Err(_)) | Err(_) => Err(Refusal::NoTopology),
+        }
+    }
+
+    /// The same for a caller that already has a request. While it waits for a broker, the request is kept
+    /// encoded, as it would be sent: decoded it takes many times as much, and holds the message in which it
+    /// came. It counts as parked.
+    pub(crate) async fn partitions_count_for<M: Message + Default>(
+        &self,
+        request: M,
+        deadline: Instant,
+    ) -> Result<(M, u32), Refusal> {
+        let known = self.topology.borrow().partitions_count;
+        if known != 0 {
+            return Ok((request, known));
+        }
+        let kept = Bytes::from(request.encode_to_vec());
+        drop(request);
+        let _permit = self.parked.try_acquire(kept.len()).ok_or(Refusal::NoTopology)?;
+        let partitions = self.partitions_count(deadline).await?;
+        // What was encoded here can be decoded again.
+        let request = M::decode(kept).map_err(|_| Refusal::NoTopology)?;
+        Ok((request, partitions))
+    }
+
+    /// A permit to wait for the partition's leader; `None` if the partition needs none.
+    pub(crate) fn admit_waiter(&self, partition: PartitionId) -> Result<Option<Permit>, TooManyWaiters> {
+        is_bounded(partition).then(|| self.waiting.try_acquire(1).ok_or(TooManyWaiters)).transpose()
+    }
+
+    /// Whom to ask now, and who leads according to the published view.
+    pub(crate) fn target(&self, replay: &Replay, partition: PartitionId) -> (Option<NodeId>, SeenLeader) {
+        let topology = self.topology.borrow();
+        match topology.partition(partition) {
+            Some(view) => {
+                // A broker may be named whose address, as configured here, leads to another cluster.
+                let is_there = |node: &NodeId| topology.broker(*node).is_some_and(|broker| broker.reachable);
+                (replay.target(view).filter(is_there), view.seen())
+            }
+            None => (None, (None, None)),
+        }
+    }
+
+    /// Returns once it is futile to wait for a response from `node`, which was asked while `seen` was the
+    /// leader: another broker has taken over and a moment more has passed, or it is `deadline`.
+    pub(crate) async fn until_futile(
+        &self,
+        partition: PartitionId,
+        (node, seen): (NodeId, SeenLeader),
+        deadline: Instant,
+    ) {
+        sleep_until((Instant::now() + RESPONSE_USUAL_MAX).min(deadline)).await;
+        // Boxed because it is large and rarely needed.
+        Box::pin(async {
+            let mut topology = self.topology.clone();
+            let replaced = async {
+                leader_replaced(&mut topology, partition, node, seen).await;
+                // A broker that was only about to lead has lost, and gets no such grace.
+                if seen.0 == Some(node) {
+                    sleep(RESPONSE_GRACE).await;
+                }
+            };
+            tokio::select! {
+                () = replaced => {}
+                () = sleep_until(deadline) => {}
+            }
+        })
+        .await;
+    }
+
+    /// Returns once the partition's leader differs from `seen`, or after `pause`.
+    pub(crate) async fn wait_for_leader_change(
+        &self,
+        partition: PartitionId,
+        seen: SeenLeader,
+        pause: Duration,
+        deadline: Instant,
+    ) {
+        let mut topology = self.topology.clone();
+        let changed = topology.wait_for(|view| {
+            view.partition(partition).is_some_and(|p| p.leader.is_some() && p.seen() != seen)
+        });
+        let until = (Instant::now() + pause).min(deadline);
+        // A closed topology means that the gateway stops; the pause still bounds the rate of attempts.
+        let stopped = timeout_at(until, changed).await.is_ok_and(|changed| changed.is_err());
+        if stopped {
+            sleep_until(until).await;
+        }
+    }
+}
+
+/// Returns once a broker other than `node` has become leader since `seen`.
+pub(super) async fn leader_replaced(
+    topology: &mut watch::Receiver<SharedTopology>,
+    partition: PartitionId,
+    node: NodeId,
+    seen: SeenLeader,
+) {
+    let is_replaced =
+        |view: &SharedTopology| view.partition(partition).is_some_and(|p| p.is_led_by_other(node, seen));
+    if topology.wait_for(is_replaced).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// How much of a caller's timeout a request may use here, for its response to arrive in time.
+pub(super) fn less_margin(given: Duration) -> Duration {
+    given - DEADLINE_MARGIN_MAX.min(given / 10)
+}
+
+/// Whether budgets apply to this partition. The system group stores little, and is never refused.
+pub(super) fn is_bounded(partition: PartitionId) -> bool {
+    partition != SYSTEM_GROUP
+}
+
+/// Whether a request goes back to its client at once: asking an overloaded broker again from here would keep
+/// it overloaded.
+pub(crate) fn sheds(reason: RetryReason, partition: PartitionId) -> bool {
+    reason == RetryReason::Overloaded && is_bounded(partition)
+}
+
+#[cfg(test)]
+impl Router {
+    /// For tests: a router with unreachable brokers and the given topology.
+    pub(crate) fn unreachable(
+        contacts: &[evenkeel_cluster::topology::Contact],
+        topology: watch::Receiver<SharedTopology>,
+    ) -> Arc<Self> {
+        let (events, _) = tokio::sync::mpsc::channel(1);
+        let links = BrokerLinks::start(contacts, &evenkeel_protocol::Dialer::network(), &events).unwrap();
+        Arc::new(Self::new(&Options::default(), Memory::default(), topology, links))
+    }
+}
