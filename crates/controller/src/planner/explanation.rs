@@ -113,7 +113,7 @@ impl Explanation<'_, '_> {
             Reason::NoCandidate => format!(
                 "broker {node} keeps it: it {load}, but nothing that its replicas allow now makes this more even"
             ),
-            _ => format!("broker {node} already leads it"),
+            _ => format!("broker {node} leads it, as wanted"),
         }
     }
 

@@ -145,13 +145,14 @@ fn unchanged_partition(run: &Run, partition: PartitionId, group: &Unchanged) -> 
 }
 
 /// Stands in for the planner's explanation, which is not stored for unchanged partitions.
+/// The compatibility fixtures compare these sentences with those of earlier releases.
 fn why_unchanged(partition: PartitionId, Unchanged { leader, reason, .. }: &Unchanged) -> String {
     let why = match reason {
         Reason::NoPrimary | Reason::PriorityElectionDisabled => "may lead it, as others may",
         Reason::Drained => "is the next best, since its primary is drained",
         Reason::Capped => "keeps it, since no better broker may lead more",
         Reason::EvenAlready | Reason::NoCandidate => "keeps it: no move would make this more even",
-        _ => "already leads it",
+        _ => "leads it, as wanted",
     };
     format!("partition {partition}: broker {leader} {why}")
 }
