@@ -1,4 +1,4 @@
-//! Why a broker did not start, or stopped, and what helps.
+//! Why a broker failed to start or stopped, with a remedy for each cause.
 
 use std::io::ErrorKind;
 
@@ -34,7 +34,7 @@ pub enum BrokerError {
     #[error("{what}. {remedy}")]
     Unreadable { what: String, remedy: String },
     #[error(
-        "partition {partition} could not be fetched back now: broker {missing} does not say that its replica is whole. Start it, and give this \
+        "partition {partition} could not be recovered now: broker {missing} does not report an intact replica. Start it, and run this \
          command again once `evenkeel probe restart {me}` says that a restart is safe; if it has lost nothing and is just not running, \
          add --others-are-whole"
     )]
@@ -55,8 +55,8 @@ pub enum BrokerError {
     )]
     RefusedByPeer { node: NodeId, address: String, reason: String },
     #[error(
-        "data.directory: this folder {}, but most brokers belong to cluster {theirs}; give this broker its own volume, or \
-         move the folder aside so that it fetches the cluster's records. If this folder is the right one, keep it, and \
+        "data.directory: this directory {}, but most brokers belong to cluster {theirs}; give this broker its own volume, or \
+         move the directory aside so that it fetches the cluster's records. If this directory is the right one, keep it, and \
          correct cluster.brokers or the other brokers' volumes",
         belongs_to(*.ours)
     )]
@@ -65,7 +65,7 @@ pub enum BrokerError {
     WriteIdentity(std::io::Error),
     #[error(
         "data.directory = {directory}: `{missing}` was deleted, moved or unmounted while the broker ran, so nothing more can \
-         be acknowledged; put the folder back and start the broker again. From an empty folder it fetches what other \
+         be acknowledged; put the directory back and start the broker again. From an empty directory it fetches what other \
          replicas hold"
     )]
     Vanished { directory: String, missing: &'static str },
@@ -90,7 +90,7 @@ pub enum BrokerError {
     #[error("metrics: {0}")]
     Metrics(#[from] metrics_exporter_prometheus::BuildError),
     #[error(
-        "the log failed, so nothing more can be acknowledged: {0}; check the disk, then start the broker again"
+        "the WAL failed, so nothing more can be acknowledged: {0}; check the disk, then start the broker again"
     )]
     LogFailed(String),
     #[error(
@@ -98,7 +98,7 @@ pub enum BrokerError {
     )]
     ReplicaStopped { partition: u32, reason: String },
     #[error(
-        "the state database cannot be written, so nothing more can be applied: {0}; nothing is lost, the log has it: check the \
+        "the state database cannot be written, so nothing more can be applied: {0}; nothing is lost, the WAL has it: check the \
          disk and its free space, then start the broker again"
     )]
     StoreFailed(String),
@@ -108,30 +108,29 @@ pub enum BrokerError {
     StoreUnread(String),
     #[error("a listener failed: {0}")]
     Serve(String),
-    #[error("a part of the broker stopped by a bug: {0}; start the broker again, and report this")]
+    #[error("a task of the broker stopped because of a bug: {0}; start the broker again, and report this")]
     Panicked(String),
 }
 
 impl BrokerError {
-    /// Whether a person has to change something, in the configuration or in files, before another start can
-    /// succeed. Trouble that may pass by itself does not count: supervisors retry, and nobody should be
-    /// called to a machine that only had to wait.
+    /// Whether an operator must change the configuration or files before another start can succeed. Transient
+    /// errors do not count: a supervisor retries those, and they should page nobody.
     #[must_use]
     pub fn is_configuration(&self) -> bool {
         use BrokerError as E;
         match self {
             E::Options(OptionsError::Setting(error)) => !may_be_replaced(error.key, &error.value),
-            // A predecessor that cannot exit until its disk answers still holds both port and folder. An
-            // address or its name may only be missing for now, as while a machine starts.
+            // A previous process that is blocked on its disk still holds the port and the directory. An
+            // address or its name may be missing only briefly, as during boot.
             E::Listen { source, .. } => source.kind() == ErrorKind::PermissionDenied,
             E::DataDirectory(error) => !matches!(error, DataDirectoryError::Locked { .. }),
             E::Options(_) | E::Layout(_) | E::Address { .. } | E::RelyOn(_) | E::NotElsewhere { .. } => true,
-            // Another start would find the same.
+            // A restart would fail in the same way.
             E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::RefusedByPeer { .. } => {
                 true
             }
             E::OtherCluster { .. } => true,
-            // Another start would begin on an empty folder, perhaps on the wrong disk.
+            // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,
             E::Log(error) => matches!(error, OpenLogError::NewerFormat { .. }),
             E::Store(error) => matches!(error, OpenStoreError::NewerFormat { .. }),
@@ -147,7 +146,7 @@ fn belongs_to(cluster: Option<ClusterUuid>) -> String {
     }
 }
 
-/// What to do when a broker cannot listen.
+/// The remedy for a failure to listen.
 fn to_listen(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::AddrInUse => "stop what holds the port or set another one",
@@ -165,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_port_that_nobody_may_have_needs_a_person() {
+    fn only_a_privileged_port_is_a_configuration_error() {
         let table = [
             (ErrorKind::AddrInUse, false, "stop what holds the port"),
             (ErrorKind::PermissionDenied, true, "above 1023"),
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_another_broker_holds_may_be_given_back_and_no_other_cures_itself() {
+    fn a_locked_data_directory_is_the_only_transient_one() {
         let path = PathBuf::from("data");
         let locked = DataDirectoryError::Locked { path: path.clone() };
         assert!(!BrokerError::from(locked).is_configuration());
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_there_may_come_to_be_usable_and_a_wrong_setting_does_not() {
+    fn an_unusable_file_is_transient_and_a_bad_setting_is_not() {
         let folder = tempfile::tempdir().unwrap();
         let (half_written, nowhere) = (folder.path().join("tokens"), folder.path().join("nowhere"));
         std::fs::write(&half_written, "ops oper").unwrap();

@@ -1,23 +1,22 @@
-//! Cuts the log when it would fill the disk or the memory.
+//! Trims the logs before they fill the disk or the memory.
 //!
-//! openraft counts entries: it snapshots a partition after a given number, and purges the log of all but the
-//! last of them. With large values, that many may be more than the disk holds. Once the disk is full nothing
-//! is written, so no snapshot would ever come, and the log would stay as it is for good. With many partitions
-//! they may be more than the memory holds, in which the log keeps the place of every entry. So the entries of
-//! all partitions are counted together, in bytes and by number. When there are more than allowed
-//! ([`FreeSpace::log_bytes_max`], [`ENTRIES_MAX`]), partitions that hold more than their share are
-//! snapshotted, and their logs cut down to half of it.
+//! openraft counts entries: it snapshots a partition after a given number and purges all but the last ones.
+//! With large values, that many may not fit on the disk. A full disk accepts no writes, so no snapshot would
+//! ever be triggered. With many partitions, the index of their entries may not fit in memory. So the entries
+//! of all partitions are counted together, by size and by number. Above the limits
+//! ([`FreeSpace::log_bytes_max`], [`ENTRIES_MAX`]), partitions that exceed their share are snapshotted and
+//! trimmed to half of it.
 //!
-//! # What openraft makes of it
-//! openraft purges nothing that a snapshot does not cover. At the start, it takes whatever is applied by then
-//! for a snapshot. Some of that is in memory only, so it is made durable before anything is purged. And
-//! openraft purges only after the next snapshot, which may never come for a partition that takes few entries
-//! between two starts. So the log is purged here once, as after any other snapshot.
+//! # Working with openraft
+//! openraft purges only what a snapshot covers. At startup it treats everything applied as a snapshot. Some
+//! of that is only in memory, so it is flushed before any purge. openraft also purges only after the next
+//! snapshot, which a partition with few writes may never reach between two restarts. So the log is purged
+//! once at startup.
 //!
-//! On a leader, a purge waits for followers that still need the entries; those that need them for long are
-//! given up (`replication/progress.rs`). openraft forgets to go on if the leadership ends meanwhile, and looks
-//! again only when it is asked for more. And no other snapshot may come in between, since openraft would then
-//! schedule less.
+//! On a leader, a purge waits for followers that still need the entries, and [`crate::replication`] gives up
+//! on those that need them for long. If the leadership ends meanwhile, openraft resumes the purge only when
+//! it is asked for a higher index. No other snapshot may be taken in between, because openraft would then
+//! schedule a smaller purge.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -34,16 +33,15 @@ use crate::registry::Registry;
 use crate::replica::{RaftMetrics, Replica};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Partitions that are cut at once. Their snapshots wait for the same table.
+/// Partitions trimmed at once. Their snapshots wait for the same flush.
 const CONCURRENCY: usize = 64;
-/// How long to wait for a snapshot.
-const SNAPSHOT_MS_MAX: u64 = 5_000;
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// All logs together may hold this many entries: each takes some 100 bytes of memory, cached or not.
 const ENTRIES_MAX: u64 = 4_000_000;
-/// No log is cut further: a follower that was away for a moment should need no snapshot.
+/// No log is trimmed below this, so that a brief outage of a follower needs no snapshot.
 const KEPT: Extent = Extent { bytes: 64 << 10, entries: 256 };
-/// A log that holds more than this part of what all may, regardless of how little is to spare, is cut even
-/// while a snapshot of its partition is on its way, which is then in vain.
+/// A log that alone exceeds this fraction of the normal budget is trimmed even while a snapshot of its
+/// partition is in flight, which wastes that snapshot.
 const ALONE_SHARE: u64 = 4;
 
 /// How much one log holds, or several together.
@@ -59,8 +57,8 @@ impl Extent {
         Self { bytes: log.bytes_after(None), entries }
     }
 
-    /// Whether it exceeds `most`, in bytes or by number.
-    fn is_beyond(self, most: Self) -> bool {
+    /// Whether it exceeds `most`, by size or by number.
+    fn exceeds(self, most: Self) -> bool {
         self.bytes > most.bytes || self.entries > most.entries
     }
 
@@ -111,14 +109,14 @@ async fn trim_long_logs(
     }
     // A quarantined replica is stopped, and cannot trim its log.
     let is_long = |replica: &Replica, held: Extent| {
-        held.is_beyond(kept.map(|kept| kept.saturating_mul(2))) && !replica.is_quarantined()
+        held.exceeds(kept.map(|kept| kept.saturating_mul(2))) && !replica.is_quarantined()
     };
     let all = replicas.iter().zip(requested.values_mut()).zip(held);
     let long: Vec<_> = all.filter(|((replica, _), held)| is_long(replica, *held)).collect();
     store.hurry(!long.is_empty());
     futures::stream::iter(long)
         .for_each_concurrent(CONCURRENCY, |((replica, requested), held)| async move {
-            if let Err(error) = cut(replica, kept, held.is_beyond(alone), requested).await {
+            if let Err(error) = trim(replica, kept, held.exceeds(alone), requested).await {
                 tracing::debug!(partition = %replica.partition(), %error, "the log was not trimmed");
             }
         })
@@ -135,8 +133,8 @@ async fn measure(replicas: &[Arc<Replica>], free_space: &FreeSpace) -> (Vec<Exte
     (held, kept)
 }
 
-/// Cuts logs as far as that needs no table. Cutting what was applied again since the start does need one,
-/// which on a full disk may have to wait for the room that this makes.
+/// Trims logs as far as possible without a flush. Entries replayed since the start do need one, which on a
+/// full disk may have to wait for the space that this frees.
 async fn purge_durable(
     registry: &Registry,
     store: &StateStore,
@@ -161,8 +159,8 @@ fn excess(log: &GroupLog, kept: Extent) -> u64 {
     log.last_beyond(kept.bytes).unwrap_or(0).max(beyond_entries)
 }
 
-/// Purges what openraft does not, since it made no snapshot of what is applied at the start. From then on,
-/// all of its snapshots are durable.
+/// Purges what openraft does not, because it took no snapshot of what was applied at startup. All later
+/// snapshots are durable.
 async fn purge_after_start(registry: &Registry, store: &StateStore, log_entries_kept: u64) -> io::Result<()> {
     let replicas = registry.list();
     let applied: Vec<u64> = replicas.iter().map(|replica| *replica.reader().applied().borrow()).collect();
@@ -178,16 +176,16 @@ async fn purge_after_start(registry: &Registry, store: &StateStore, log_entries_
     Ok(())
 }
 
-/// What each log that holds more than twice as much, in bytes or by number, is cut to: as much as possible
-/// while all together hold no more than `most`. Pure.
+/// The size to which logs of more than twice that size are trimmed: the largest that keeps the total within
+/// `most`. Pure.
 fn kept_of_each(held: &[Extent], most: Extent) -> Extent {
     let bytes = share_of_each(held.iter().map(|held| held.bytes).collect(), most.bytes);
     let entries = share_of_each(held.iter().map(|held| held.entries).collect(), most.entries);
     Extent { bytes: bytes.max(KEPT.bytes), entries: entries.max(KEPT.entries) }
 }
 
-/// Half of `most`, shared out: logs that hold little leave their share to the others. Unbounded while all
-/// together hold no more than `most`.
+/// Divides half of `most` among the logs. Short logs leave their share to the others. Unbounded while the
+/// total is within `most`.
 fn share_of_each(mut held: Vec<u64>, most: u64) -> u64 {
     if held.iter().sum::<u64>() <= most {
         return u64::MAX;
@@ -205,11 +203,11 @@ fn share_of_each(mut held: Vec<u64>, most: u64) -> u64 {
     u64::MAX
 }
 
-async fn cut(
+async fn trim(
     replica: &Replica,
     kept: Extent,
     at_any_cost: bool,
-    asked: &mut u64,
+    requested: &mut u64,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let snapshot = |metrics: &RaftMetrics| metrics.snapshot.map_or(0, |id| id.index);
     let metrics = replica.raft_metrics();
@@ -218,11 +216,11 @@ async fn cut(
     if upto <= purged {
         return Ok(());
     }
-    let patience = Some(Duration::from_millis(SNAPSHOT_MS_MAX));
-    // What the last snapshot covers goes first: another one needs room for a table.
+    let patience = Some(SNAPSHOT_TIMEOUT);
+    // First purge what the last snapshot covers: a new one needs space for a table.
     let covered = snapshot(&metrics).min(upto);
     if purged < covered {
-        purge(replica, covered, asked).await?;
+        purge(replica, covered, requested).await?;
         if covered == upto {
             return Ok(());
         }
@@ -234,13 +232,13 @@ async fn cut(
     }
     replica.raft().trigger().snapshot().await?;
     replica.raft().wait(patience).metrics(|metrics| snapshot(metrics) >= upto, "a snapshot").await?;
-    purge(replica, upto, asked).await
+    purge(replica, upto, requested).await
 }
 
-/// Asks for more each time, since openraft may have forgotten what it was asked.
-async fn purge(replica: &Replica, upto: u64, asked: &mut u64) -> Result<(), Box<dyn Error + Send + Sync>> {
-    *asked = upto.max(*asked + 1);
-    Ok(replica.force_purge(*asked).await?)
+/// Requests a higher index each time, because openraft may have dropped the previous request.
+async fn purge(replica: &Replica, upto: u64, requested: &mut u64) -> Result<(), Box<dyn Error + Send + Sync>> {
+    *requested = upto.max(*requested + 1);
+    Ok(replica.force_purge(*requested).await?)
 }
 
 #[cfg(test)]
@@ -250,7 +248,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn logs_are_cut_when_all_together_hold_too_much() {
+    fn logs_are_trimmed_when_their_total_is_too_large() {
         let share =
             |held: &[u64], most| Some(share_of_each(held.to_vec(), most)).filter(|share| *share < u64::MAX);
         assert_eq!(share(&[90 * MIB, 10 * MIB], 100 * MIB), None);

@@ -18,7 +18,7 @@ use crate::clock;
 
 /// The group name on every partition's metrics, as in Zeebe.
 const GROUP_NAME: &str = "raft-partition";
-/// The system group is no partition, and Zeebe's dashboard must not count it as one.
+/// The system group is not a partition, and Zeebe's dashboard must not count it as one.
 const SYSTEM_GROUP_NAME: &str = "system";
 
 const LATENCY_SECONDS: &[f64] =
@@ -56,12 +56,12 @@ fn describe() {
     );
     describe_gauge!(
         "atomix_non_replicated_entries",
-        "Entries that the follower lacks, as its leader sees it."
+        "The follower's lag in entries, as its leader sees it."
     );
     describe_gauge!(
         "evenkeel_non_replicated_bytes",
         Unit::Bytes,
-        "Bytes that the follower lacks, as its leader sees it; +Inf while nobody can tell."
+        "The follower's lag in bytes, as its leader sees it; +Inf if unknown."
     );
     describe_gauge!(
         "atomix_non_committed_entries",
@@ -87,7 +87,7 @@ fn describe() {
     describe_histogram!(
         "atomix_heartbeat_time_in_s",
         Unit::Seconds,
-        "Time between two signs of life of the leader."
+        "Time between two heartbeats or appends from the leader."
     );
     describe_counter!(
         "atomix_heartbeat_miss_count_total",
@@ -103,7 +103,7 @@ fn describe() {
     );
     describe_gauge!(
         "zeebe_health",
-        "Health of the replica: 1 healthy, 0 without leader or a leader that takes no writes, -1 dead."
+        "Health of the replica: 1 healthy, 0 without leader or a leader that accepts no writes, -1 dead."
     );
     describe_gauge!(
         "zeebe_leader_transition_latency",
@@ -112,17 +112,17 @@ fn describe() {
     );
     describe_counter!(
         "evenkeel_read_confirmations_total",
-        "Times this broker asked a majority whether it leads before it answered reads: it could not rely on its lease."
+        "Times this broker confirmed its leadership with a majority before reads, because it had no valid lease."
     );
     describe_gauge!("evenkeel_partition_records", "Records in the partition, as applied here.");
     describe_gauge!(
         "evenkeel_partition_resting",
-        "1 while this broker leads the partition and sends nothing for it, since nothing happens."
+        "1 while this broker leads the partition and the partition is quiesced."
     );
     describe_gauge!("evenkeel_partition_priority", "Priority of this broker's replica.");
     describe_gauge!(
         "evenkeel_replica_rebuilding",
-        "1 while this broker's replica is fetched from its peers and has no vote; absent when it never was."
+        "1 while this broker's replica is recovering from its peers and is not a voter; absent when it never was."
     );
     describe_gauge!(
         "evenkeel_replica_diverged",
@@ -136,12 +136,12 @@ fn describe() {
     describe_counter!("evenkeel_role_changes_total", "Role changes of this broker's replica.");
     describe_counter!(
         "evenkeel_elections_won_total",
-        "Times this broker's replica came to lead, by an election or by a transfer."
+        "Times this broker's replica became leader, by an election or by a transfer."
     );
     describe_gauge!(
         "evenkeel_data_disk_free_bytes",
         Unit::Bytes,
-        "What the broker may still use of the disk with its data folder."
+        "Space available to the broker on the disk of its data directory."
     );
     describe_gauge!(
         "evenkeel_data_disk_full",
@@ -149,7 +149,7 @@ fn describe() {
     );
     describe_gauge!(
         "evenkeel_data_disk_hangs",
-        "1 while the disk has been busy with one piece of work for more than four leases, else 0."
+        "1 while the disk has been busy with one operation for more than four leases, else 0."
     );
     describe_gauge!(
         "evenkeel_data_disk_size_bytes",
@@ -163,7 +163,7 @@ fn describe() {
     describe_histogram!(
         "evenkeel_transfer_frozen_seconds",
         Unit::Seconds,
-        "How long a transfer held writes back."
+        "How long a transfer paused writes."
     );
     describe_histogram!(
         "evenkeel_transfer_phase_seconds",
@@ -172,11 +172,11 @@ fn describe() {
     );
     describe_counter!(
         "evenkeel_leaderships_loaded_total",
-        "Times this broker's replica began what it does only as leader."
+        "Times this broker's replica started its leader-only services."
     );
     describe_counter!(
         "evenkeel_leaderships_unloaded_total",
-        "Times this broker's replica ended what it does only as leader."
+        "Times this broker's replica stopped its leader-only services."
     );
     describe_exporter_metrics();
     // Present from the start, so that a rate over it begins at 0.
@@ -261,8 +261,8 @@ pub struct ReplicaMetrics {
     appends_received: Counter,
     heartbeat_gap: Histogram,
     read_confirmations: Counter,
-    /// When the replica last began to stand; read when it wins.
-    stood_at: Mutex<Option<Instant>>,
+    /// When the replica's last campaign began; read when it wins.
+    campaigned_at: Mutex<Option<Instant>>,
 }
 
 impl ReplicaMetrics {
@@ -272,7 +272,7 @@ impl ReplicaMetrics {
             appends_received: messages_received(partition, "AppendRequest"),
             heartbeat_gap: histogram!("atomix_heartbeat_time_in_s", &partition_labels(partition)),
             read_confirmations: counter!("evenkeel_read_confirmations_total", &partition_labels(partition)),
-            stood_at: Mutex::default(),
+            campaigned_at: Mutex::default(),
         }
     }
 
@@ -289,20 +289,20 @@ impl ReplicaMetrics {
         self.heartbeat_gap.record(gap.as_secs_f64());
     }
 
-    /// A majority has confirmed that this replica leads, so that it may answer reads.
+    /// Counts a read confirmation by a majority.
     pub fn read_confirmed(&self) {
         self.read_confirmations.increment(1);
     }
 
     pub fn election_began(&self) {
-        *self.stood_at.lock() = Some(clock::now());
+        *self.campaigned_at.lock() = Some(clock::now());
     }
 
     pub fn election_won(&self) {
         let labels = partition_labels(self.partition);
         counter!("evenkeel_elections_won_total", &labels).increment(1);
-        if let Some(stood_at) = self.stood_at.lock().take() {
-            let took = clock::now() - stood_at;
+        if let Some(campaigned_at) = self.campaigned_at.lock().take() {
+            let took = clock::now() - campaigned_at;
             gauge!("atomix_election_latency_in_ms", &labels).set(took.as_secs_f64() * 1e3);
         }
     }
@@ -339,9 +339,9 @@ pub fn leadership_loaded(partition: u32) {
     counter!("evenkeel_leaderships_loaded_total", &partition_labels(partition)).increment(1);
 }
 
-/// Whether this broker's replica has forgotten its past and does not count yet.
-pub fn rebuilding(partition: u32, under_way: bool) {
-    gauge!("evenkeel_replica_rebuilding", &partition_labels(partition)).set(f64::from(u8::from(under_way)));
+/// Whether this broker's replica is recovering, and so is not a voter.
+pub fn rebuilding(partition: u32, is_recovering: bool) {
+    gauge!("evenkeel_replica_rebuilding", &partition_labels(partition)).set(f64::from(u8::from(is_recovering)));
 }
 
 pub fn diverged(partition: u32, is_disputed: bool, is_quarantined: bool) {
@@ -376,11 +376,11 @@ fn describe_exporter_metrics() {
         "evenkeel_exporter_lag_entries",
         "Entries applied and not exported yet, on the partition's leader; 0 elsewhere."
     );
-    describe_counter!("evenkeel_exporter_records_total", "Changes that the exporter's receiver has taken.");
-    describe_counter!("evenkeel_exporter_failures_total", "Attempts to export that failed and are repeated.");
+    describe_counter!("evenkeel_exporter_records_total", "Changes that the exporter's receiver has accepted.");
+    describe_counter!("evenkeel_exporter_failures_total", "Attempts to export that failed and are retried.");
     describe_counter!(
         "evenkeel_exporter_lost_positions_total",
-        "Positions that the exporter jumped over because their changes were not kept any more."
+        "Positions that the exporter skipped because their changes were no longer retained."
     );
     describe_gauge!(
         "evenkeel_exporting_paused",
@@ -429,7 +429,7 @@ pub fn set_disk_gauges(space: Option<DiskSpace>) {
     gauge!("evenkeel_data_disk_size_bytes").set(shown(|space| space.size_bytes));
 }
 
-/// 1 while the disk does not answer. A sync that never returns is in no histogram.
+/// 1 while the disk hangs. A sync that never returns is in no histogram.
 pub fn disk_hangs(hangs: bool) {
     gauge!("evenkeel_data_disk_hangs").set(f64::from(u8::from(hangs)));
 }
@@ -450,16 +450,15 @@ pub fn transfer_took(held_back: Duration, phases: [(&'static str, Duration); 4])
     }
 }
 
-/// The gauges of one replica, set from one look at it.
+/// A sample of one replica's gauges.
 pub struct ReplicaGauges {
     pub role: f64,
     pub health: f64,
     pub commit_index: u64,
-    /// It leads and has fallen silent, since there is nothing to say.
+    /// It leads and is quiesced.
     pub resting: bool,
     pub append_index: u64,
-    /// Entries in its log that are not committed yet; only on the leader, since the others learn late what
-    /// is.
+    /// Uncommitted entries in its log. Only on the leader, because followers learn the commit index late.
     pub non_committed: u64,
     pub records: u64,
     pub priority: u32,
@@ -478,7 +477,7 @@ pub fn set_replica_gauges(partition: u32, replica: &ReplicaGauges, others: impl 
     gauge!("evenkeel_partition_priority", &labels).set(f64::from(replica.priority));
     gauge!("atomix_non_committed_entries", &labels).set(replica.non_committed as f64);
     for other in others {
-        // A broker that no longer leads reports nothing outstanding, rather than its last values for ever.
+        // A former leader reports zero, not its last values.
         let lag = replica.followers.iter().find(|f| f.0 == other);
         let [group, part] = labels.clone();
         let labels = [group, part, ("follower", other.to_string())];

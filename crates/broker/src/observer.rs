@@ -1,5 +1,5 @@
-//! A look inside a running broker, for programs that run one in their own process: a simulation checks its
-//! invariants this way.
+//! A view of a running broker's replicas, for programs that embed one. The simulation checks its invariants
+//! with it.
 
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 use evenkeel_raft_storage::PartitionReader;
@@ -13,7 +13,7 @@ use crate::replica::Replica;
 #[derive(Clone)]
 pub struct Observer(Registry);
 
-/// One replica as it is now. Log positions are indexes, 0 for none.
+/// The current state of one replica. Log positions are indexes, 0 for none.
 #[derive(Clone)]
 pub struct Observed {
     pub partition: PartitionId,
@@ -24,7 +24,7 @@ pub struct Observed {
     pub follows: Option<Epoch>,
     /// Why it has failed, if it has.
     pub stopped: Option<String>,
-    /// It differs from the majority, and was stopped for that.
+    /// It diverged from the majority and was stopped.
     pub quarantined: bool,
     /// It differs from another replica, and no majority decides.
     pub disputed: bool,
@@ -58,7 +58,7 @@ fn observe(replica: &Replica) -> Observed {
     let leads = replica.leads();
     let (quarantined, disputed) = (replica.is_quarantined(), replica.is_disputed());
     let metrics = replica.raft().metrics();
-    // Borrowed, not cloned: a simulation looks at every replica a thousand times a second.
+    // Borrowed, not cloned: a simulation polls every replica a thousand times a second.
     let metrics = metrics.borrow_watched();
     let epoch_of = |id: &LogId| {
         let leader = id.committed_leader_id();

@@ -1,4 +1,4 @@
-//! Who stands for election, and when: the scripts of `testdata/election`.
+//! Which replica campaigns, and when: the scripts of `testdata/election`.
 //!
 //! ```text
 //! times lease=500ms stagger=50ms retry=500ms   intervals of the brokers that follow
@@ -6,11 +6,11 @@
 //! 0ms add p1 b0 rank=0 [new]                   b0 has a replica; new: its group had no leader yet
 //! 100ms heard p1 b1 b2                         these heard the leader
 //! 100ms lead p1 b0                             b0 leads; `follow`: no longer
-//! 100ms stood p1 b1                            b1 stood for another reason
-//! 100ms quiet p1 b1 until=300ms                a transfer is under way; until=off: no longer
-//! 100ms yield b0                               b0 stands only where nobody else does; `claim b0`: no longer
-//! 100ms rest p1 b1 on=b0                       b0 leads p1 and is silent about it: b1 trusts it while it hears b0
-//! 100ms beat b0                                the others hear the broker b0; `cut b0`: they lost it
+//! 100ms campaign p1 b1                         b1 campaigned for another reason
+//! 100ms hold p1 b1 until=300ms                 a transfer is running; until=off: no longer
+//! 100ms deprioritize b0                        b0 campaigns last; `restore b0`: no longer
+//! 100ms quiesce p1 b1 on=b0                    b0 has quiesced p1: b1 trusts it while it hears b0
+//! 100ms heartbeat b0                           a node heartbeat of b0; `disconnect b0`: the others lost it
 //! 100ms die b0                                 b0 is gone
 //! 900ms                                        time passes
 //! ```
@@ -68,14 +68,14 @@ impl Cluster {
             self.brokers.remove(*broker);
             return;
         }
-        if let [name @ ("yield" | "claim"), broker] = event {
-            self.brokers.get_mut(*broker).unwrap().set_deprioritized(*name == "yield");
+        if let [name @ ("deprioritize" | "restore"), broker] = event {
+            self.brokers.get_mut(*broker).unwrap().set_deprioritized(*name == "deprioritize");
             return;
         }
-        if let [name @ ("beat" | "cut"), leader] = event {
+        if let [name @ ("heartbeat" | "disconnect"), leader] = event {
             for (_, schedule) in self.brokers.iter_mut().filter(|(broker, _)| *broker != leader) {
                 match *name {
-                    "beat" => schedule.broker_heard(number(leader), now),
+                    "heartbeat" => schedule.broker_heard(number(leader), now),
                     _ => drop(schedule.broker_lost(number(leader))),
                 }
             }
@@ -101,9 +101,9 @@ impl Cluster {
                 }
                 "lead" => schedule.leading(group, true, now),
                 "follow" => schedule.leading(group, false, now),
-                "stood" => schedule.stood(group, now),
-                "rest" => schedule.quiesce(group, number(value("on", options[0])), now),
-                "quiet" => {
+                "campaign" => schedule.stood(group, now),
+                "quiesce" => schedule.quiesce(group, number(value("on", options[0])), now),
+                "hold" => {
                     let until = value("until", options[0]);
                     schedule.quiet(group, (until != "off").then(|| self.start + duration(until)));
                 }
@@ -122,7 +122,7 @@ impl Cluster {
             for (broker, schedule) in &mut self.brokers {
                 for group in schedule.due(at) {
                     let at = at.duration_since(self.start).as_millis();
-                    let _ = writeln!(printed, "{at}ms {broker} stands for p{group}");
+                    let _ = writeln!(printed, "{at}ms {broker} campaigns for p{group}");
                 }
             }
         }
@@ -145,7 +145,7 @@ fn duration(text: &str) -> Duration {
 }
 
 #[test]
-fn replicas_stand_when_the_scripts_say() {
+fn replicas_campaign_as_scripted() {
     evenkeel_test_support::golden::run("election", || {
         let mut cluster = Cluster::new();
         move |line: &str| cluster.command(line)

@@ -1,8 +1,8 @@
-//! Which brokers leaders hand over to: the scripts of `testdata/step_down`.
+//! The choice of transfer targets: the scripts of `testdata/step_down`.
 //!
 //! ```text
 //! policy lag_bytes_max=8388608 priority_election=on
-//! replica 0 priority=3 lag=12/3400             entries and bytes; also lag=unknown, away, drained
+//! replica 0 priority=3 lag=12/3400             entries and bytes; also lag=unknown, down, drained
 //! successor 2                                  broker 2 leads and is about to stop
 //! ```
 //! `replica` replaces what was said before about that broker; `clear` forgets all replicas.
@@ -67,7 +67,7 @@ fn replica(node: u64, facts: &[&str]) -> ReplicaView {
                 let (entries, bytes) = lag.split_once('/').unwrap();
                 (view.lag_entries, view.lag_bytes) = (Some(entries.parse().unwrap()), bytes.parse().ok());
             }
-            None if *fact == "away" => view.reachable = false,
+            None if *fact == "down" => view.reachable = false,
             None if *fact == "drained" => view.deprioritized = true,
             _ => panic!("unknown fact {fact}"),
         }
@@ -79,14 +79,14 @@ fn print(choice: Choice) -> String {
     match choice {
         Ok(nodes) => {
             let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-            format!("hand over to {}\n", nodes.join(", else "))
+            format!("transfer to {}\n", nodes.join(", else "))
         }
         Err((reason, detail)) => format!("{reason:?}: {detail}\n"),
     }
 }
 
 #[test]
-fn leaders_hand_over_to_whom_the_scripts_say() {
+fn targets_are_chosen_as_scripted() {
     evenkeel_test_support::golden::run("step_down", || {
         let policy = Policy { priority_election: true, lag_bytes_max: 8 << 20 };
         let mut partition = Partition { policy, replicas: BTreeMap::new() };

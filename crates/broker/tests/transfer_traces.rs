@@ -1,14 +1,14 @@
-//! How one transfer goes: the scripts of `testdata/transfer`.
+//! The steps of one transfer: the scripts of `testdata/transfer`.
 //!
-//! Broker 0 leads in term 5 and hands over to broker 1.
+//! Broker 0 leads in term 5 and transfers to broker 1.
 //!
 //! ```text
 //! 0ms begin
 //! 1ms probe ready                        or: probe failed REASON
 //! 2ms see leader=0 term=5 last=110 matched=90 bytes=0          also: applied=100; by default all are
 //! 3ms frozen
-//! 4ms stand accepted                     or: stand rejected REASON
-//! 5ms leaving
+//! 4ms timeout-now accepted               or: timeout-now rejected REASON
+//! 5ms stopping
 //! 6ms replica stopped
 //! ```
 
@@ -54,14 +54,14 @@ fn event(command: &str) -> Event {
     match command.split_once(' ') {
         Some(("probe", "ready")) => Event::ProbeReady,
         Some(("probe", failed)) => Event::ProbeFailed(failed.trim_start_matches("failed ").to_owned()),
-        Some(("stand", "accepted")) => Event::TimeoutNowAccepted,
-        Some(("stand", rejected)) => {
+        Some(("timeout-now", "accepted")) => Event::TimeoutNowAccepted,
+        Some(("timeout-now", rejected)) => {
             Event::TimeoutNowRejected(rejected.trim_start_matches("rejected ").to_owned())
         }
         Some(("see", facts)) => Event::Observed(view(facts)),
         Some(("replica", "stopped")) => Event::ReplicaStopped,
         None if command == "frozen" => Event::Frozen,
-        None if command == "leaving" => Event::BrokerStopping,
+        None if command == "stopping" => Event::BrokerStopping,
         _ => panic!("unknown command {command}"),
     }
 }
@@ -88,11 +88,11 @@ fn print(at: &str, effects: &[Effect], transfer: &Transfer) -> String {
         let text = match effect {
             Effect::Probe => "probe broker 1",
             Effect::CloseGate => "close the gate",
-            Effect::SendTimeoutNow => "ask broker 1 to stand",
+            Effect::SendTimeoutNow => "send TimeoutNow to broker 1",
             Effect::OpenGate => "open the gate",
-            Effect::VoidLease => "answer no more reads from the lease",
-            Effect::SuspendScope => "unload",
-            Effect::ResumeScope => "load",
+            Effect::VoidLease => "void the lease",
+            Effect::SuspendScope => "suspend the leader scope",
+            Effect::ResumeScope => "resume the leader scope",
         };
         let _ = writeln!(printed, "{at} {text}");
     }
@@ -103,7 +103,7 @@ fn print(at: &str, effects: &[Effect], transfer: &Transfer) -> String {
         let ms = |duration: Duration| duration.as_millis();
         let _ = writeln!(
             printed,
-            "{at} took: probe {}ms, catch-up {}ms, freeze {}ms, election {}ms; held back {}ms",
+            "{at} took: probe {}ms, catch-up {}ms, freeze {}ms, election {}ms; paused {}ms",
             ms(phases.probe),
             ms(phases.catch_up),
             ms(phases.freeze),

@@ -1,7 +1,6 @@
-//! Whole brokers on slow disks or links, in virtual time: elections and transfers end as on fast ones, only
-//! later. Some brokers are cut off instead.
+//! Whole brokers with slow disks, slow links or network partitions, in virtual time.
 //!
-//! The simulation meets all kinds of faults by chance; each of these stories has one fault at one moment.
+//! The simulation injects faults at random. Each of these tests injects one fault at a chosen moment.
 
 mod check_quorum;
 mod elections;
@@ -50,13 +49,13 @@ const PARTITION: u32 = 1;
 const PIPE_BYTES: usize = 64 << 10;
 /// In a broker's data folder.
 const EXPORTS: &str = "exports";
-/// So that what a broker asks arrives before what it answered at the same moment.
-const ANSWERS_TAKE: Duration = Duration::from_millis(1);
+/// Delays responses, so that a broker's request arrives before a response that it sent at the same moment.
+const RESPONSE_DELAY: Duration = Duration::from_millis(1);
 
-/// Takes the connections to one broker.
-type Door = mpsc::UnboundedSender<io::Result<DuplexStream>>;
+/// Accepts the connections to one broker.
+type Acceptor = mpsc::UnboundedSender<io::Result<DuplexStream>>;
 
-/// Who dials, whom, and the task that carries their bytes.
+/// The client, the server, and the task that forwards their bytes.
 type Wire = (usize, usize, AbortHandle);
 
 /// Whether the first can no longer reach the second.
@@ -68,7 +67,7 @@ struct Network(Arc<Mutex<Connections>>);
 
 #[derive(Default)]
 struct Connections {
-    doors: Vec<Door>,
+    acceptors: Vec<Acceptor>,
     wires: Vec<Wire>,
     cuts: Vec<Cut>,
     /// What a link between brokers carries in a millisecond, if that is bounded.
@@ -86,14 +85,14 @@ impl Network {
         let (other_end, far) = duplex(PIPE_BYTES);
         let bounded = if from == usize::MAX { Arc::default() } else { all.bytes_per_ms.clone() };
         let carried = tokio::spawn(async move {
-            let ((asked, answers), (told, asks)) = (split(this_end), split(other_end));
+            let ((asked, answers), (metric_sum, asks)) = (split(this_end), split(other_end));
             tokio::join!(
                 carry(asked, asks, Duration::ZERO, &bounded),
-                carry(told, answers, ANSWERS_TAKE, &bounded)
+                carry(metric_sum, answers, RESPONSE_DELAY, &bounded)
             )
         });
         all.wires.push((from, to, carried.abort_handle()));
-        all.doors[to].send(Ok(far)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
+        all.acceptors[to].send(Ok(far)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
         Ok(near)
     }
 
@@ -191,7 +190,7 @@ impl Cluster {
         }
     }
 
-    /// Returns once the leader has answered a write.
+    /// Returns the leader's response to a write.
     async fn write(&self, leader: usize) -> write_result::Result {
         self.write_command(leader, &put()).await
     }
@@ -201,8 +200,8 @@ impl Cluster {
             vec![pb::Write { tag: 1, partition_id: PARTITION, command: command.encode_to_vec().into() }];
         let asked = once(ready(pb::WriteFrame { writes })).chain(pending());
         let answers = BrokerClient::new(self.channel(leader)).write(asked).await;
-        let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
-        answer.results.into_iter().next().unwrap().result.unwrap()
+        let response = answers.unwrap().into_inner().message().await.unwrap().unwrap();
+        response.results.into_iter().next().unwrap().result.unwrap()
     }
 
     async fn read(&self, leader: usize) -> Option<Get> {
@@ -210,8 +209,7 @@ impl Cluster {
         BrokerClient::new(self.channel(leader)).get(get).await.unwrap().into_inner().result
     }
 
-    /// From now on each partition that the broker leads gets another such command before it has answered the
-    /// last one.
+    /// Keeps sending this command to each partition that the broker leads, before the previous one completes.
     fn keep_busy(&self, leader: usize, partitions: u32, command: &pb::Command) {
         let command: Bytes = command.encode_to_vec().into();
         let write = move |partition_id| pb::Write { tag: 1, partition_id, command: command.clone() };
@@ -241,15 +239,15 @@ impl Cluster {
                 ask_for(1);
                 sleep(Duration::from_millis(1)).await;
             }
-            while let Ok(Some(answer)) = answers.message().await {
+            while let Ok(Some(response)) = answers.message().await {
                 let is_written =
                     |one: &&pb::WriteResult| matches!(one.result, Some(write_result::Result::Outcome(_)));
-                ask_for(answer.results.iter().filter(is_written).count());
+                ask_for(response.results.iter().filter(is_written).count());
             }
         });
     }
 
-    /// Makes the leader hand over to the first of these that can take over.
+    /// Transfers leadership to the first of these that can take over.
     async fn step_down(&self, leader: usize, to: &[u64]) -> pb::StepDownResponse {
         let request =
             pb::StepDownRequest { partition_id: PARTITION, candidates: to.to_vec(), ..Default::default() };
@@ -269,7 +267,7 @@ impl Cluster {
         self.network.dialer(usize::MAX).channel(endpoint)
     }
 
-    /// From now on nobody reaches the broker, and it reaches nobody.
+    /// Isolates the broker in both directions.
     fn cut_off(&self, node: usize) {
         self.cut(move |from, to| [from, to].contains(&node));
     }
@@ -286,7 +284,7 @@ impl Cluster {
         observer.as_ref()?.replicas().find(|replica| replica.partition.0 == PARTITION)
     }
 
-    /// Stops these brokers as SIGTERM does, and returns how long they stayed.
+    /// Stops these brokers as SIGTERM does, and returns how long that took.
     async fn stop(&self, nodes: std::ops::Range<usize>) -> Duration {
         let began = Instant::now();
         self.brokers[nodes.clone()].iter().for_each(|broker| broker.stop.notify_one());
@@ -296,7 +294,7 @@ impl Cluster {
         began.elapsed()
     }
 
-    /// Waits until a leader that is wanted has committed an entry of its own.
+    /// Waits until a matching leader has committed an entry of its own term.
     async fn leader_of(&self, is_wanted: impl Fn(Epoch) -> bool) -> Epoch {
         let leads = |node| {
             let seen = self.seen_by(node)?;
@@ -315,10 +313,10 @@ impl Cluster {
 }
 
 /// The value of a metric for the partition, summed over all kinds.
-fn told(recorder: &PrometheusRecorder, metric: &str) -> f64 {
-    let told = recorder.handle().render();
-    let told = told.lines().filter(|line| line.starts_with(&format!("{metric}{{")));
-    let of_partition = told.filter(|line| line.contains(&format!("partition=\"{PARTITION}\"")));
+fn metric_sum(recorder: &PrometheusRecorder, metric: &str) -> f64 {
+    let metric_sum = recorder.handle().render();
+    let metric_sum = metric_sum.lines().filter(|line| line.starts_with(&format!("{metric}{{")));
+    let of_partition = metric_sum.filter(|line| line.contains(&format!("partition=\"{PARTITION}\"")));
     let values = of_partition.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap());
     values.reduce(|sum, value| sum + value).unwrap()
 }
@@ -331,8 +329,8 @@ fn command(operation: Operation) -> pb::Command {
     pb::Command { operations: vec![BatchOperation { operation: Some(operation) }], ..Default::default() }
 }
 
-/// With this lease, nobody leads in time what is not handed over.
-fn patient(options: &mut Options) {
+/// With this lease, only a transfer produces a new leader in time.
+fn long_lease(options: &mut Options) {
     options.raft.lease = Duration::from_secs(60);
 }
 
@@ -347,10 +345,10 @@ fn start(node: usize, size: usize, set: impl Fn(&mut Options), network: &Network
     options.data.free_bytes_min = 0;
     set(&mut options);
 
-    let (door, incoming) = mpsc::unbounded_channel();
-    network.0.lock().doors.push(door);
+    let (acceptor, incoming) = mpsc::unbounded_channel();
+    network.0.lock().acceptors.push(acceptor);
     let data = DataDirectory::open(folder.path(), &options.cluster.id, node as u64, 1).unwrap();
-    let (space, told) = watch::channel(DiskSpace { free_bytes: 1 << 40, size_bytes: 1 << 41 });
+    let (space, metric_sum) = watch::channel(DiskSpace { free_bytes: 1 << 40, size_bytes: 1 << 41 });
     let disk = FaultyDisk::new();
     let mut log = LogOptions::new("/log");
     (log.driver, log.node) = (CommitterDriver::Task, Some(node as u64));
@@ -358,7 +356,7 @@ fn start(node: usize, size: usize, set: impl Fn(&mut Options), network: &Network
     let surroundings = Surroundings {
         log: log.clone(),
         store: StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap(),
-        data: Arc::new(data.with_space(told)),
+        data: Arc::new(data.with_space(metric_sum)),
         offload: Offload::InPlace,
         dialer: network.dialer(node),
         incoming: UnboundedReceiverStream::new(incoming),

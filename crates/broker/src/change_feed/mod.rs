@@ -14,24 +14,24 @@ use tokio::sync::Semaphore;
 use self::partition::ChangeFeed;
 pub use self::partition::Subscription;
 
-/// What a change takes besides its key and value, roughly.
+/// The approximate size of a change without its key and value.
 pub const EVENT_BYTES: usize = 128;
-/// Reads of changes at once: how large one is shows only when it has been read.
+/// Maximum concurrent reads of changes. The size of a read is known only afterwards.
 const READING_MAX: usize = 16;
-/// Memory for the newest changes of all partitions; and for those of one, at most and at least.
+/// The cache budget of all partitions, and the bounds for one.
 const NEWEST_BYTES_MAX: usize = 64 << 20;
 const NEWEST_OF_ONE_BYTES_MAX: usize = 1 << 20;
 const NEWEST_OF_ONE_BYTES_MIN: usize = 64 << 10;
 
-/// What all watches share, and exporters with them.
+/// The feeds that watches and exporters share.
 pub struct ChangeFeeds {
-    pub turns: ReadPermits,
-    /// By partition, while somebody watches it.
+    pub permits: ReadPermits,
+    /// By partition, while it has subscribers.
     feeds: Mutex<HashMap<u32, Weak<ChangeFeed>>>,
     newest_bytes_max: usize,
 }
 
-/// Turns to read changes.
+/// Limits concurrent reads of changes.
 #[derive(Clone)]
 pub struct ReadPermits(Arc<Semaphore>);
 
@@ -40,7 +40,7 @@ impl ReadPermits {
         Self(Arc::new(Semaphore::new(READING_MAX)))
     }
 
-    /// Reads when it is the caller's turn; `None` if the broker is stopping.
+    /// Reads with a permit; `None` if the broker is stopping.
     pub async fn read<T: Send + 'static>(
         &self,
         reader: &PartitionReader,
@@ -48,8 +48,8 @@ impl ReadPermits {
     ) -> Option<T> {
         let turn = Arc::clone(&self.0).acquire_owned().await.ok()?;
         let read = move |reader: &PartitionReader| {
-            // Held until it has read, even if nobody waits for that any more.
-            let _turn = turn;
+            // Held until the read ends, even if the caller is cancelled.
+            let _permit = turn;
             read(reader)
         };
         reader.off_runtime(read).await.ok()
@@ -61,7 +61,7 @@ impl ChangeFeeds {
     pub fn new(partitions: usize) -> Self {
         let share = NEWEST_BYTES_MAX / partitions.max(1);
         Self {
-            turns: ReadPermits::new(),
+            permits: ReadPermits::new(),
             feeds: Mutex::default(),
             newest_bytes_max: share.clamp(NEWEST_OF_ONE_BYTES_MIN, NEWEST_OF_ONE_BYTES_MAX),
         }
@@ -72,7 +72,7 @@ impl ChangeFeeds {
         let mut feeds = self.feeds.lock();
         let open = feeds.get(&partition).and_then(Weak::upgrade);
         let feed = open.unwrap_or_else(|| {
-            let feed = ChangeFeed::start(reader, self.turns.clone(), self.newest_bytes_max);
+            let feed = ChangeFeed::start(reader, self.permits.clone(), self.newest_bytes_max);
             feeds.insert(partition, Arc::downgrade(&feed));
             feed
         });
@@ -86,14 +86,13 @@ impl ChangeFeeds {
     }
 }
 
-/// What events take, roughly.
+/// The approximate size of events in memory.
 pub fn size(events: &[v1::WatchEvent]) -> usize {
     let records = events.iter().filter_map(|event| event.record.as_ref());
     records.map(|record| record.key.len() + record.value.len() + EVENT_BYTES).sum()
 }
 
-/// Gives events bytes of their own, so that they do not keep whole rows of many others in memory, of which
-/// they are slices.
+/// Copies the events' bytes. They are slices of large rows, which they would otherwise keep in memory.
 pub fn detach(events: &mut [v1::WatchEvent]) {
     for record in events.iter_mut().filter_map(|event| event.record.as_mut()) {
         let key_bytes = record.key.len();
@@ -112,14 +111,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn few_of_all_who_are_behind_read_at_once() {
+    async fn concurrent_reads_are_limited() {
         let folder = tempfile::tempdir().unwrap();
         let store = StateStore::open(folder.path(), StoreOptions::default()).unwrap();
         let (_machine, reader) = store.partition(1).unwrap();
-        let (turns, reading) = (ReadPermits::new(), Arc::new(AtomicU64::new(0)));
+        let (permits, reading) = (ReadPermits::new(), Arc::new(AtomicU64::new(0)));
         let reads = (0..8 * READING_MAX).map(|_| {
             let reading = Arc::clone(&reading);
-            turns.read(&reader, move |_| {
+            permits.read(&reader, move |_| {
                 let at_once = reading.fetch_add(1, Ordering::SeqCst) + 1;
                 // As a disk would.
                 std::thread::sleep(Duration::from_millis(5));

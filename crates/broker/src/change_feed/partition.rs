@@ -1,8 +1,7 @@
-//! What a partition's watches and exporters are told, worked out once for all of them.
+//! One partition's change feed, read once for all its watches and exporters.
 //!
-//! Whatever is applied wakes those who watch its keys: a write costs the same, however many watch other keys.
-//! The newest changes stay in memory for those who are woken. Watchers that are further behind read for
-//! themselves.
+//! An applied change wakes only the subscribers of its key, so other subscribers add nothing to the cost of a
+//! write. The newest changes are cached for them. Subscribers that lag further read from the state database.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,28 +17,28 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{EVENT_BYTES, ReadPermits, detach, size};
 
-/// The changes of one partition, for as long as somebody watches it.
+/// The changes of one partition, for as long as it has subscribers.
 pub struct ChangeFeed {
     newest: Arc<Mutex<Newest>>,
     _following: AbortOnDropHandle<()>,
 }
 
-/// The newest changes, and who is waiting for more.
+/// The cached changes and their subscribers.
 struct Newest {
-    /// Whatever was applied up to here has been looked at.
+    /// Everything applied up to here has been processed.
     seen: u64,
     /// All changes after `events_after` up to `seen`.
     events: VecDeque<WatchEvent>,
     events_after: u64,
     bytes: usize,
     bytes_max: usize,
-    /// Who is waiting, by length of the prefix, since a key has only one of each length.
+    /// Subscribers by prefix length: a key has only one prefix of each length.
     watched: BTreeMap<usize, BTreeMap<Bytes, Watched>>,
-    /// What had been looked at when everybody was last woken.
+    /// The value of `seen` when all subscribers were last woken.
     all_woken_at: u64,
 }
 
-/// A prefix, and how many watch it.
+/// A prefix and the number of its subscribers.
 #[derive(Default)]
 struct Watched {
     changes: watch::Sender<NewestChanges>,
@@ -55,8 +54,8 @@ struct NewestChanges {
 }
 
 impl NewestChanges {
-    /// Takes in a change that was applied together with the others since `previous`, later ones of which may
-    /// have been taken in already. Returns whether it is the first of them to be taken in.
+    /// Records a change of the batch applied since `previous`. Later changes of that batch may be recorded
+    /// already. Returns whether this is the first one recorded.
     fn take(&mut self, position: u64) -> bool {
         let is_first = position > self.last;
         if is_first {
@@ -78,8 +77,7 @@ impl Newest {
         Self { seen, events, events_after: seen, bytes: 0, bytes_max, watched, all_woken_at: seen }
     }
 
-    /// Takes in what was applied next, and wakes those who watch it. With that, `kept` positions are still
-    /// available.
+    /// Ingests newly applied changes and wakes their subscribers. `kept` positions are still retained.
     fn take(&mut self, read: Changes, kept: u64) {
         self.seen = read.up_to.0;
         // The newest first, so that each is woken once.
@@ -93,11 +91,11 @@ impl Newest {
         if read.events.is_empty()
             && let Some(everything) = self.watched.get(&0)
         {
-            // Exporters show how far they are even if nothing was changed.
+            // Exporters report progress even if nothing changed.
             everything.values().for_each(|watched| watched.changes.send_modify(|_| ()));
         }
         self.keep(read.events);
-        // Those who watch nothing of this must be told a position all the same, while it is still available.
+        // Unaffected subscribers also need a new position while it is still retained.
         if self.seen - self.all_woken_at > kept / 4 {
             self.wake_all(|_| ());
         }
@@ -106,9 +104,9 @@ impl Newest {
     fn keep(&mut self, mut events: Vec<WatchEvent>) {
         let bytes = size(&events);
         if bytes > self.bytes_max {
-            return self.forget();
+            return self.clear();
         }
-        // Once for all of them: a slow reader has them for longer than they are kept here.
+        // Detach once for all subscribers: a slow one holds events for longer than the cache does.
         detach(&mut events);
         self.bytes += bytes;
         self.events.extend(events);
@@ -123,16 +121,16 @@ impl Newest {
         }
     }
 
-    /// Gives back the memory, too.
-    fn forget(&mut self) {
+    /// Clears the cache and frees its memory.
+    fn clear(&mut self) {
         (self.events, self.events_after, self.bytes) = (VecDeque::new(), self.seen, 0);
     }
 
-    /// Makes everybody read for themselves what was applied up to here: it cannot be read for them.
-    fn leave_to_each(&mut self, up_to: u64) {
+    /// Makes each subscriber read for itself up to `up_to`, because the shared read failed.
+    fn skip_to(&mut self, up_to: u64) {
         let first = self.seen + 1;
         self.seen = up_to;
-        self.forget();
+        self.clear();
         self.wake_all(|newest| *newest = NewestChanges { previous: newest.last, first, last: up_to });
     }
 
@@ -157,9 +155,9 @@ impl Newest {
 
 impl ChangeFeed {
     /// Keeps about `bytes_max` of the newest changes in memory.
-    pub fn start(reader: &PartitionReader, turns: ReadPermits, bytes_max: usize) -> Arc<Self> {
+    pub fn start(reader: &PartitionReader, permits: ReadPermits, bytes_max: usize) -> Arc<Self> {
         let newest = Arc::new(Mutex::new(Newest::new(*reader.applied().borrow(), bytes_max)));
-        let following = tokio::spawn(follow(reader.clone(), turns, Arc::clone(&newest)));
+        let following = tokio::spawn(follow(reader.clone(), permits, Arc::clone(&newest)));
         Arc::new(Self { newest, _following: AbortOnDropHandle::new(following) })
     }
 
@@ -175,8 +173,8 @@ impl ChangeFeed {
     }
 }
 
-/// Takes in whatever is applied, for everybody.
-async fn follow(reader: PartitionReader, turns: ReadPermits, newest: Arc<Mutex<Newest>>) {
+/// Ingests changes as they are applied.
+async fn follow(reader: PartitionReader, permits: ReadPermits, newest: Arc<Mutex<Newest>>) {
     let follower = reader.follow();
     let mut applied = reader.applied();
     loop {
@@ -186,7 +184,7 @@ async fn follow(reader: PartitionReader, turns: ReadPermits, newest: Arc<Mutex<N
             (newest.seen, newest.bytes_max)
         };
         let changes = if let Some(changes) = follower.next(Position(after)) {
-            // Whatever is applied meanwhile goes together next time.
+            // Changes applied meanwhile form the next batch.
             tokio::task::yield_now().await;
             Some(changes)
         } else if after < up_to {
@@ -194,7 +192,7 @@ async fn follow(reader: PartitionReader, turns: ReadPermits, newest: Arc<Mutex<N
                 // Half of it is for what events take besides their keys and values.
                 reader.changes(Position(after), b"", bytes_max / 2 / EVENT_BYTES, bytes_max / 2)
             };
-            turns.read(&reader, read).await.and_then(Result::ok)
+            permits.read(&reader, read).await.and_then(Result::ok)
         } else {
             match applied.changed().await {
                 Ok(()) => continue,
@@ -207,17 +205,17 @@ async fn follow(reader: PartitionReader, turns: ReadPermits, newest: Arc<Mutex<N
                 newest.lock().take(changes, kept);
             }
             // Each watcher learns why when it reads.
-            None => newest.lock().leave_to_each(up_to),
+            None => newest.lock().skip_to(up_to),
         }
     }
 }
 
-/// Somebody who watches keys with a prefix.
+/// A subscription to the keys with a prefix.
 pub struct Subscription {
     feed: Arc<ChangeFeed>,
     prefix: Bytes,
     changes: watch::Receiver<NewestChanges>,
-    /// What had been applied by then was looked at for others only.
+    /// Changes applied up to here were processed before it subscribed.
     began_at: u64,
 }
 
@@ -226,8 +224,8 @@ impl Subscription {
         &self.prefix
     }
 
-    /// Changes after a position, or the position after which they have to be read. Whatever comes later wakes
-    /// the subscriber.
+    /// The cached changes after a position, or else the position to read from. Later changes wake the
+    /// subscriber.
     pub fn at_hand(&mut self, after: u64, events_max: usize, bytes_max: usize) -> Result<Changes, u64> {
         let newest = self.feed.newest.lock();
         let changes = *self.changes.borrow_and_update();
@@ -245,13 +243,13 @@ impl Subscription {
         after < self.changes.borrow().last.max(self.began_at)
     }
 
-    /// Up to where it has everything that it watches, if it has that up to `after`.
+    /// The position up to which it has all matching changes, given that it has them up to `after`.
     pub fn complete_up_to(&self, after: u64) -> u64 {
         let newest = self.feed.newest.lock();
         if self.is_behind(after) { after } else { newest.seen.max(after) }
     }
 
-    /// Waits until there may be something to tell.
+    /// Waits until there may be new changes or progress.
     pub async fn woken(&mut self) {
         // Its sender exists for as long as this does.
         let _ = self.changes.changed().await;
@@ -287,14 +285,14 @@ mod tests {
         WatchEvent { record: Some(record), ..Default::default() }
     }
 
-    /// A feed that is told what was applied instead of reading it.
+    /// A feed that the test fills.
     fn feed(seen: u64, bytes_max: usize) -> Arc<ChangeFeed> {
         let newest = Arc::new(Mutex::new(Newest::new(seen, bytes_max)));
         Arc::new(ChangeFeed { newest, _following: AbortOnDropHandle::new(tokio::spawn(async {})) })
     }
 
     #[tokio::test]
-    async fn a_change_wakes_who_watches_its_key_and_nobody_else() {
+    async fn a_change_wakes_only_subscribers_of_its_key() {
         let feed = feed(1_000, usize::MAX);
         let mut watching = KEYS.map(|prefix| Arc::clone(&feed).subscribe(prefix.into()));
         let woken = |watching: &[Subscription]| {
@@ -309,7 +307,7 @@ mod tests {
         }
         assert_eq!(woken(&watching), [""; 0]);
 
-        // Everybody is told a position while that is still available.
+        // Every subscriber gets a position while it is still retained.
         feed.newest.lock().take(Changes { events: Vec::new(), up_to: Position(1_500) }, 1_000);
         assert_eq!(woken(&watching), KEYS);
         drop(watching);
@@ -317,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_changes_nothing_wakes_only_who_watches_everything() {
+    async fn an_empty_change_wakes_only_the_empty_prefix() {
         let feed = feed(1_000, 9_999);
         let mut watching = ["", "a"].map(|prefix| Arc::clone(&feed).subscribe(prefix.into()));
         feed.newest.lock().take(Changes { events: Vec::new(), up_to: Position(1_001) }, 1_000);
@@ -327,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watcher_has_missed_nothing_however_much_was_written_to_other_keys() {
+    async fn writes_to_other_keys_cause_no_gap() {
         let feed = feed(1_000, 9_999);
         let mut watcher = Arc::clone(&feed).subscribe("a".into());
         let others = Changes { events: vec![change(1_001, "b")], up_to: Position(1_200) };
@@ -342,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_change_does_not_keep_the_large_row_that_it_was_in() {
+    fn a_small_change_does_not_retain_its_row() {
         let row = Bytes::from(vec![b'a'; 100_000]);
         let (key, value) = (row.slice(..1), row.slice(1..3));
         let record = Record { key, value, position: 1_001, ..Default::default() };
@@ -353,7 +351,7 @@ mod tests {
         assert!(row.is_unique());
     }
 
-    /// A watcher as the broker runs it: it looks only when it is woken.
+    /// A watcher as the broker runs it: it polls only when woken.
     struct Watcher {
         subscription: Subscription,
         after: u64,
@@ -361,7 +359,7 @@ mod tests {
     }
 
     impl Watcher {
-        fn look(&mut self, all: &[WatchEvent]) {
+        fn poll(&mut self, all: &[WatchEvent]) {
             loop {
                 let (after, prefix) = (self.after, self.subscription.prefix().clone());
                 let changes = self.subscription.at_hand(after, 3, 99).unwrap_or_else(|after| {
@@ -381,7 +379,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whoever_looks_when_woken_is_told_every_change_once_and_in_order(
+        fn subscribers_get_every_change_once_and_in_order(
             keys in prop::collection::vec(0..KEYS.len(), 1..60),
             steps in prop::collection::vec((0..6_usize, 0..KEYS.len(), any::<u8>()), 1..60),
             bytes_max in 0..2_000_usize,
@@ -399,18 +397,18 @@ mod tests {
                         let changes = Changes { events: all[from..applied].to_vec(), up_to: Position(applied as u64) };
                         feed.newest.lock().take(changes, applied as u64);
                     }
-                    // Something that cannot be read for everybody.
-                    3 => feed.newest.lock().leave_to_each(applied as u64),
+                    // The shared read fails.
+                    3 => feed.newest.lock().skip_to(applied as u64),
                     _ => {
                         let after = u64::from(number) % (applied as u64 + 1);
                         let subscription = Arc::clone(&feed).subscribe(KEYS[prefix].into());
                         watchers.push((after, Watcher { subscription, after, told: Vec::new() }));
-                        watchers.last_mut().unwrap().1.look(&all[..applied]);
+                        watchers.last_mut().unwrap().1.poll(&all[..applied]);
                     }
                 }
                 for (_, watcher) in &mut watchers {
                     if watcher.subscription.changes.has_changed().unwrap() {
-                        watcher.look(&all[..applied]);
+                        watcher.poll(&all[..applied]);
                     }
                 }
             }

@@ -1,5 +1,4 @@
-//! What an operator can set about exporters: `[[exporters]]`, each with a name, a kind, and what its kind
-//! needs.
+//! The `[[exporters]]` settings and their validation.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::validate::{self, DURATION_MAX, OptionsError};
 
 const KEY: &str = "exporters";
-/// Smallest file that is rotated: below it there would be a file for every few records.
+/// A smaller limit would create a file for every few records.
 const FILE_BYTES_MIN: u64 = 4_096;
 const FILE_BYTES_MAX: u64 = 1 << 40;
 const BATCH_RECORDS_MAX: usize = 10_000;
@@ -24,32 +23,32 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExporterOptions {
-    /// The name under which the position is remembered.
+    /// The name under which the exporter's position is stored.
     pub name: String,
     /// Where records go.
     pub kind: ExporterKind,
-    /// JSON Lines: the folder of the files.
+    /// JSON Lines: the output directory.
     #[serde(default)]
     pub directory: String,
-    /// JSON Lines: a file that has reached this size is followed by another.
+    /// JSON Lines: a file is rotated at this size.
     #[serde(default = "file_bytes_max_default")]
     pub file_bytes_max: u64,
-    /// JSON Lines: files kept of each partition; 0 keeps all.
+    /// JSON Lines: files kept per partition; 0 keeps all.
     #[serde(default = "files_max_default")]
     pub files_max: u32,
-    /// HTTP: where to post to.
+    /// HTTP: the URL to post to.
     #[serde(default)]
     pub url: String,
-    /// HTTP: PEM file with the authorities that may have issued an https receiver's certificate.
+    /// HTTP: PEM file with the CAs that may have issued an https receiver's certificate.
     #[serde(default)]
     pub ca_file: String,
-    /// HTTP: an answer that takes longer counts as none.
+    /// HTTP: the timeout of one request.
     #[serde(default = "request_timeout_default", with = "humantime_serde")]
     pub request_timeout: Duration,
-    /// Records of one batch.
+    /// Maximum records in a batch.
     #[serde(default = "batch_records_max_default")]
     pub batch_records_max: usize,
-    /// Bytes of keys and values of one batch; a larger record goes alone.
+    /// Maximum bytes of keys and values in a batch. A larger record is sent alone.
     #[serde(default = "batch_bytes_max_default")]
     pub batch_bytes_max: usize,
 }
@@ -68,9 +67,9 @@ impl ExporterOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ExporterKind {
-    /// Files of this broker.
+    /// Local files.
     JsonLines,
-    /// Somebody's HTTP endpoint.
+    /// An HTTP endpoint.
     Http,
 }
 
@@ -94,11 +93,11 @@ fn batch_bytes_max_default() -> usize {
     1 << 20
 }
 
-/// Refuses a file of authorities that cannot be used, before a broker starts with it.
+/// Checks at startup that every `ca_file` is usable.
 pub(crate) fn check_files(exporters: &[ExporterOptions]) -> Result<(), OptionsError> {
     for exporter in exporters.iter().filter(|exporter| exporter.kind == ExporterKind::Http) {
         exporter.dialer().map_err(|error| {
-            let remedy = "name a PEM file with the authority of the receiver's certificate";
+            let remedy = "name a PEM file with the CA of the receiver's certificate";
             let problem = format!("of exporter {:?} cannot be used ({error})", exporter.name);
             refuse(format!("{:?}", exporter.ca_file), problem, remedy)
         })?;
@@ -106,7 +105,7 @@ pub(crate) fn check_files(exporters: &[ExporterOptions]) -> Result<(), OptionsEr
     Ok(())
 }
 
-/// Refuses what cannot work.
+/// Validates the exporters' settings.
 pub(crate) fn check(exporters: &[ExporterOptions]) -> Result<(), OptionsError> {
     if exporters.len() > EXPORTERS_MAX {
         return Err(refuse(
@@ -142,7 +141,7 @@ fn check_one(exporter: &ExporterOptions) -> Result<(), OptionsError> {
     let of = |what: &str| format!("of exporter {:?} {what}", exporter.name);
     match exporter.kind {
         ExporterKind::JsonLines if exporter.directory.is_empty() => {
-            let remedy = "set directory to the folder that the files are to be in";
+            let remedy = "set directory to the directory for its files";
             return Err(refuse("json-lines", of("has no directory"), remedy));
         }
         ExporterKind::JsonLines if !exporter.url.is_empty() => {
@@ -160,9 +159,9 @@ fn check_one(exporter: &ExporterOptions) -> Result<(), OptionsError> {
             let scheme = uri.filter(|uri| uri.host().is_some()).and_then(|uri| uri.scheme().cloned());
             match scheme.as_ref().map(Scheme::as_str) {
                 Some("https") if exporter.ca_file.is_empty() => {
-                    let remedy = "set ca_file to a PEM file with the authority of its certificate, such as \
+                    let remedy = "set ca_file to a PEM file with the CA of its certificate, such as \
                                   /etc/ssl/certs/ca-certificates.crt";
-                    return Err(refuse("https", of("needs to know whom to trust"), remedy));
+                    return Err(refuse("https", of("has no ca_file"), remedy));
                 }
                 Some("http") if !exporter.ca_file.is_empty() => {
                     let remedy = "write https:// in url, or remove ca_file";
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn exporters_are_taken_as_written_and_refused_by_name() {
+    fn invalid_exporters_are_refused_by_name() {
         let files = "[[exporters]]\nname = \"files\"\nkind = \"json-lines\"\ndirectory = \"exports\"\n";
         let hook =
             "[[exporters]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://me:secret@127.0.0.1:8000/in\"\n";
@@ -234,7 +233,7 @@ mod tests {
             ),
             (
                 hook.replace("http:", "https:"),
-                "exporters = https: of exporter \"hook\" needs to know whom to trust; set",
+                "exporters = https: of exporter \"hook\" has no ca_file; set",
             ),
             (hook.replace("http:", "ftp:"), "exporters = http: of exporter \"hook\" has no http URL; write"),
             (

@@ -1,7 +1,7 @@
-//! What an operator can set on a broker, and the check that refuses what cannot work.
+//! A broker's settings and their validation.
 //!
-//! Sizes are bytes, durations are texts such as `"100ms"`. Every key is also a flag and an environment
-//! variable (see `evenkeel-settings`); the texts that explain them are in [`Settings::DOCS`].
+//! Sizes are in bytes, and durations are strings such as `"100ms"`. Every key is also a flag and an
+//! environment variable (see `evenkeel-settings`). The help texts are in [`Settings::DOCS`].
 
 pub mod exporters;
 pub(crate) mod shared;
@@ -17,35 +17,35 @@ use serde::{Deserialize, Serialize};
 use self::exporters::ExporterOptions;
 pub use self::validate::{BrokerAddress, DURATION_MAX, Hosted, OptionsError, Validated};
 
-/// Everything that a broker can be told.
+/// All settings of a broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Options {
-    /// Who belongs to the cluster and which of them this is.
+    /// The cluster's members, and this broker's id.
     pub cluster: ClusterOptions,
     /// Where the broker listens.
     pub network: NetworkOptions,
-    /// Certificates of this broker and of those that it trusts.
+    /// This broker's certificate and the CA that it trusts.
     pub tls: TlsOptions,
-    /// Who may ask at the monitoring port.
+    /// Authentication at the monitoring port.
     pub auth: AuthOptions,
-    /// Where and how it stores.
+    /// Storage.
     pub data: DataOptions,
     /// Elections and the log.
     pub raft: RaftOptions,
-    /// Handing leadership over.
+    /// Leader transfers.
     pub transfer: TransferOptions,
-    /// How much may be under way.
+    /// Concurrency limits.
     pub limits: LimitOptions,
-    /// Which broker holds which replica.
+    /// Replica placement.
     pub partitioning: PartitioningOptions,
-    /// Where committed records are pushed to.
+    /// Destinations of committed records.
     pub exporters: Vec<ExporterOptions>,
-    /// Where spans of traced requests are sent to.
+    /// The destination of trace spans.
     pub traces: TracesOptions,
 }
 
-/// Who belongs to the cluster and which of them this is.
+/// The cluster's members, and this broker's id.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterOptions {
@@ -82,13 +82,13 @@ impl Default for ClusterOptions {
 pub struct NetworkOptions {
     /// Address or name of the interface that both listeners bind to.
     pub host: String,
-    /// Other names of the monitoring port, as browsers show them: those of a proxy.
+    /// Additional host names of the monitoring port, such as a proxy's.
     pub host_names: Vec<String>,
     /// gRPC.
     pub port: u16,
     /// Metrics and health.
     pub monitoring_port: u16,
-    /// Whether others may reach it without TLS or authentication.
+    /// Allows remote access without TLS or authentication.
     pub insecure: bool,
 }
 
@@ -104,19 +104,19 @@ impl Default for NetworkOptions {
     }
 }
 
-/// Where and how a broker stores.
+/// Storage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DataOptions {
-    /// Folder for log and records.
+    /// Directory for the WAL and the state database.
     pub directory: String,
-    /// When a log segment is full.
+    /// Size at which a WAL segment is closed.
     pub segment_bytes_max: u64,
-    /// Memory for log entries that followers may still ask for.
+    /// Memory for log entries that followers may still need.
     pub log_cache_bytes_max: u64,
     /// Changes kept per partition for watchers that resume.
     pub changes_retained_max: u64,
-    /// With less than this free on the disk, writes are refused.
+    /// Writes are refused when less disk space than this is free.
     pub free_bytes_min: u64,
 }
 
@@ -136,20 +136,20 @@ impl Default for DataOptions {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftOptions {
-    /// Whether priorities decide who stands first.
+    /// Whether priorities decide which replica campaigns first.
     pub priority_election: bool,
-    /// How often a leader shows that it is alive.
+    /// How often a leader sends heartbeats.
     #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
     /// How long a silent leader is trusted.
     #[serde(with = "humantime_serde")]
     pub lease: Duration,
-    /// Whether a leader that its followers have answered within the lease serves reads without asking them.
+    /// Whether a leader with a valid lease serves reads without contacting its followers.
     pub lease_reads: bool,
-    /// How much longer each lower rank waits before it stands.
+    /// How much longer each lower rank waits before it campaigns.
     #[serde(with = "humantime_serde")]
     pub stagger: Duration,
-    /// How long a partition must be idle before it rests; zero keeps all awake.
+    /// How long a partition must be idle before it quiesces; zero disables quiescence.
     #[serde(with = "humantime_serde")]
     pub rest_after: Duration,
     /// Applied entries after which a partition is snapshotted.
@@ -179,19 +179,19 @@ impl Default for RaftOptions {
     }
 }
 
-/// Handing leadership over.
+/// Leader transfers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TransferOptions {
-    /// Most bytes that the new leader may lack at the start.
+    /// Maximum lag of the target at the start, in bytes.
     pub lag_bytes_max: u64,
-    /// How long it may take to catch up.
+    /// Timeout for the target to catch up.
     #[serde(with = "humantime_serde")]
     pub catch_up_timeout: Duration,
-    /// How long it may take to answer a probe.
+    /// Timeout for the target to respond to a probe.
     #[serde(with = "humantime_serde")]
     pub probe_timeout: Duration,
-    /// How long it may take to lead once told to.
+    /// Timeout for the target to become leader after TimeoutNow.
     #[serde(with = "humantime_serde")]
     pub leader_wait_timeout: Duration,
 }
@@ -207,15 +207,15 @@ impl Default for TransferOptions {
     }
 }
 
-/// How much may be under way. Gateways decide how large keys, values and batches may be: they refuse before
-/// anything is sent, and a leader with other limits than its predecessor would refuse what the cluster had
-/// accepted.
+/// Concurrency limits. The size limits of keys, values and batches belong to the gateways, which check them
+/// before anything is sent. If brokers had them, a new leader with other limits could refuse what the cluster
+/// had accepted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitOptions {
-    /// Writes under way at once.
+    /// Maximum writes in flight.
     pub in_flight_writes_max: usize,
-    /// Threads that serve; 0: one for each processor.
+    /// Worker threads; 0 means one per processor.
     pub threads: usize,
 }
 
@@ -225,7 +225,7 @@ impl Default for LimitOptions {
     }
 }
 
-/// Which broker holds which replica.
+/// Replica placement.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PartitioningOptions {
@@ -235,7 +235,7 @@ pub struct PartitioningOptions {
     pub fixed: Vec<FixedPartitionOptions>,
 }
 
-/// How replicas find their brokers.
+/// How replicas are assigned to brokers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scheme {
@@ -260,7 +260,7 @@ impl Settings for Options {
     const DOCS: &'static [(&'static str, &'static str)] = &[
         ("cluster.id", "Name of the cluster; data of another cluster is refused"),
         ("cluster.node_id", "Id of this broker, one of those in cluster.brokers"),
-        ("cluster.brokers", "Every broker as NODE_ID=HOST:PORT, the address that peers and gateways dial"),
+        ("cluster.brokers", "Every broker as NODE_ID=HOST:PORT, the address that peers and gateways connect to"),
         ("cluster.partitions", "Number of partitions; fixed once there is data"),
         ("cluster.replication_factor", "Replicas of each partition; at most the number of brokers"),
         (
@@ -276,16 +276,16 @@ impl Settings for Options {
         ("network.monitoring_port", "Port for metrics and health over HTTP"),
         (
             "network.insecure",
-            "Let other machines in without TLS or authentication; only in a network where everybody is trusted",
+            "Allow remote connections without TLS or authentication; only for trusted networks",
         ),
         (
             "tls.certificate_file",
             "PEM file with this process's certificate; with it and the next two, all ports use TLS",
         ),
-        ("tls.key_file", "PEM file with its private key; must not be readable by everybody"),
+        ("tls.key_file", "PEM file with its private key; must not be world-readable"),
         (
             "tls.ca_file",
-            "PEM file with the cluster's authority, which must have issued the certificates of peers and callers",
+            "PEM file with the cluster's CA, which must have issued the certificates of peers and callers",
         ),
         (
             "auth.tokens_file",
@@ -293,50 +293,50 @@ impl Settings for Options {
         ),
         (
             "auth.client_certificates",
-            "Identify callers by certificates issued by the authority in tls.ca_file",
+            "Identify callers by certificates issued by the CA in tls.ca_file",
         ),
         (
             "auth.certificate_roles",
             "NAME=ROLES for certificates that name no role; ROLES are read, write or operate, separated by commas",
         ),
-        ("data.directory", "Folder for log and records; one per broker"),
-        ("data.segment_bytes_max", "Size at which a log segment is closed and the next one begun, in bytes"),
-        ("data.log_cache_bytes_max", "Most memory for recent log entries of all partitions, in bytes"),
+        ("data.directory", "Directory for the WAL and the state database; one per broker"),
+        ("data.segment_bytes_max", "Size at which a WAL segment is closed and the next one started, in bytes"),
+        ("data.log_cache_bytes_max", "Maximum memory for recent log entries of all partitions, in bytes"),
         ("data.changes_retained_max", "Changes kept per partition for watchers that resume"),
         (
             "data.free_bytes_min",
-            "With less free on the disk, in bytes, writes are refused until there is more; 0: no check",
+            "Writes are refused while fewer bytes than this are free on the disk; 0: no check",
         ),
         ("raft.priority_election", "Let replicas with higher priority lead; false makes all replicas equal"),
-        ("raft.heartbeat_interval", "How often a leader shows that it lives; less than half of raft.lease"),
-        ("raft.lease", "How long a silent leader is trusted before the first replica stands for election"),
+        ("raft.heartbeat_interval", "How often a leader sends heartbeats; less than half of raft.lease"),
+        ("raft.lease", "How long a silent leader is trusted before the first replica campaigns"),
         (
             "raft.lease_reads",
-            "Answer reads without asking other brokers while the lease holds; set it to false if machines may be paused",
+            "Serve reads without contacting other brokers while the lease is valid; set it to false if machines may be paused",
         ),
-        ("raft.stagger", "How much longer each replica of lower priority waits than the one above it"),
+        ("raft.stagger", "How much longer each replica of lower priority waits before it campaigns"),
         (
             "raft.rest_after",
-            "How long a partition must be idle before its leader stops sending heartbeats; 0s: it never stops",
+            "How long a partition must be idle before it quiesces and its leader stops sending heartbeats; 0s: never",
         ),
         ("raft.snapshot_after_entries", "Snapshot a partition after this many applied log entries"),
         (
             "raft.log_entries_kept",
-            "Log entries kept after a snapshot, so that short absences need no snapshot",
+            "Log entries kept after a snapshot, so that short outages need no snapshot",
         ),
         (
             "raft.catch_up_bytes_per_s_max",
-            "Most bytes a second that this broker sends to followers that catch up, on top of new writes; 0: no limit",
+            "Maximum bytes per second that this broker sends to followers that catch up, on top of new writes; 0: no limit",
         ),
         ("raft.catch_up_bytes_per_s_min", "A lower raft.catch_up_bytes_per_s_max is raised to this"),
         (
             "transfer.lag_bytes_max",
-            "When this broker stops, it hands leadership to no replica that lacks more bytes than this",
+            "When this broker stops, it transfers leadership only to replicas that lag by at most this many bytes",
         ),
-        ("transfer.catch_up_timeout", "How long a chosen replica may take to catch up before a transfer"),
-        ("transfer.probe_timeout", "How long a chosen replica may take to answer before a transfer"),
-        ("transfer.leader_wait_timeout", "How long a chosen replica may take to lead once it was told to"),
-        ("limits.in_flight_writes_max", "Writes under way at once; more are refused as overload"),
+        ("transfer.catch_up_timeout", "Timeout for the target of a leader transfer to catch up"),
+        ("transfer.probe_timeout", "Timeout for the target of a leader transfer to respond to a probe"),
+        ("transfer.leader_wait_timeout", "Timeout for the target of a leader transfer to become leader after TimeoutNow"),
+        ("limits.in_flight_writes_max", "Maximum writes in flight; more are refused as overload"),
         (
             "limits.threads",
             "Threads that serve requests, in addition to those for storage; 0: one for each processor",

@@ -13,7 +13,7 @@ pub fn of(options: &Options, validated: &Validated) -> Vec<SharedSetting> {
         replicas.extend(set.iter().map(|replica| replica.node.0));
         priorities.extend(set.iter().map(|replica| u64::from(replica.priority.0)));
     }
-    // Only names: URLs may hold passwords, and folders may differ from machine to machine.
+    // Names only: URLs may hold passwords, and directories may differ between machines.
     let mut exporters: Vec<&str> = options.exporters.iter().map(|exporter| exporter.name.as_str()).collect();
     exporters.sort_unstable();
     let duration = |duration| humantime::format_duration(duration).to_string();

@@ -67,7 +67,7 @@ pub struct Validated {
     pub version_max: ClusterVersion,
     /// TLS and authentication.
     pub security: Checked,
-    /// The names by which callers may address the monitoring port.
+    /// The host names that the monitoring port accepts.
     pub names: HostNames,
 }
 
@@ -93,10 +93,10 @@ impl Validated {
 }
 
 impl Options {
-    /// Refuses what cannot work.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// The first setting that cannot work, in one line with key, value and remedy.
+    /// The first invalid setting, in one line with key, value and remedy.
     pub fn validate(&self) -> Result<Validated, OptionsError> {
         self.check_cluster_id()?;
         let brokers = self.broker_addresses()?;
@@ -114,7 +114,7 @@ impl Options {
         security.check_exposure(&self.network.host, self.network.insecure)?;
         let names = HostNames::new(&self.network.host, &self.network.host_names)?;
         if self.data.directory.is_empty() {
-            return Err(refuse("data.directory", "\"\"", "is empty", "name the folder to store in"));
+            return Err(refuse("data.directory", "\"\"", "is empty", "name the data directory"));
         }
         exporters::check(&self.exporters)?;
         evenkeel_server::traces::check_endpoint(&self.traces)?;
@@ -137,7 +137,7 @@ impl Options {
         Ok(version.min(ClusterVersion::NEWEST))
     }
 
-    /// Reads the files of certificates, keys and tokens; `validated` is what these options amount to.
+    /// Reads the certificate, key and token files. `validated` is the result of [`Self::validate`].
     ///
     /// # Errors
     /// The first file that cannot be used.
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_lack_only_two_more_brokers() {
+    fn the_defaults_need_two_more_brokers() {
         assert_eq!(
             Options::default().validate().unwrap_err().to_string(),
             "cluster.replication_factor = 3: the cluster has only 1 broker(s); set at most 1, or add brokers to \
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bad_setting_is_named_with_its_value_and_remedy() {
+    fn errors_name_the_key_value_and_remedy() {
         type Change = fn(&mut Options);
         fn ms(ms: u64) -> Duration {
             Duration::from_millis(ms)
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fixed_distribution_is_taken_as_written() {
+    fn a_fixed_distribution_is_used_as_written() {
         let text = r#"
             [cluster]
             node_id = 1
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn options_survive_being_written_and_read() {
+    fn options_round_trip() {
         let mut options = three_brokers();
         options.partitioning = fixed_for_partition_1(&["0=3"]);
         options.raft.stagger = Duration::from_millis(75);

@@ -1,24 +1,22 @@
-//! Whether there is room on the disk, and what a broker does without any: it serves reads, and leads only
-//! what no other broker can.
+//! Monitors free disk space. A broker that runs out still serves reads, and leads only what no other broker
+//! can.
 //!
-//! | room | client writes | entries from leaders | leads |
+//! | headroom | client writes | entries from leaders | leadership |
 //! | --- | --- | --- | --- |
-//! | enough | taken | taken | as usual |
-//! | low: less than `data.free_bytes_min` free | deletes taken, others refused, typed | taken | hands over to brokers with room |
-//! | none: less than an eighth of that, or the log found none | refused, typed | commands refused: the replica lags | the same |
+//! | enough | accepted | accepted | as usual |
+//! | low: less than `data.free_bytes_min` free | only deletes | accepted | transferred to brokers with space |
+//! | none: less than an eighth of that, or the WAL hit a full disk | refused | commands refused, so the replica lags | the same |
 //!
-//! Space that merges of the state database have taken is free again in a moment, and counts as free until
-//! there is none at all: no write is refused because of it.
+//! Space borrowed by compactions is returned soon. It counts as free until there is no headroom at all, so it
+//! causes no refusals.
 //!
-//! While room is low, snapshots from leaders are received one at a time, and given up before there is none:
-//! what they bring is written beside what they replace, and a database without room could not clean up after
-//! an unfinished one.
+//! While headroom is low, snapshots are received one at a time and aborted before it runs out. A snapshot is
+//! written beside the data that it replaces, and a full database could not clean up an unfinished one.
 //!
-//! So a broker stops growing in good time, and the rest serves votes, purges and snapshots. A part of it is
-//! set aside in a file and given back when there is no room, so that there is some even if other programs
-//! have taken what was left. Should the log meet a full disk all the same, it waits
-//! (`raft-storage/log/committer.rs`). Room counts as back only with an eighth more than was missing, so that
-//! a disk on the edge does not flap.
+//! So a broker stops growing early, and the remaining space serves votes, purges and snapshots. Part of it is
+//! reserved in a file that is released when headroom runs out, in case other programs have used the rest. If
+//! the WAL hits a full disk anyway, it waits. To avoid flapping, a level is left only with an eighth more
+//! than its threshold.
 //!
 //! Cost: one system call every [`POLL_INTERVAL`].
 
@@ -38,32 +36,32 @@ use crate::metric_definitions as metric;
 
 /// At 400 MB/s, 100 MB are written between two polls.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// There is no room if less than this part of `data.free_bytes_min` is free.
+/// Headroom is `None` below this fraction of `data.free_bytes_min`.
 const NONE_SHARE: u64 = 8;
-/// What is set aside: this part of `data.free_bytes_min`…
+/// The reserve file is this fraction of `data.free_bytes_min`…
 const RESERVE_SHARE: u64 = 8;
 /// …up to this much.
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
 
-/// If less than this part of what should be free is free, no snapshot is received.
+/// No snapshot is received below this fraction of `data.free_bytes_min`.
 const SNAPSHOT_SHARE: u64 = 2;
 
-/// The log may take this part of the disk or, without room, this part of what should be free…
+/// The WAL may use this fraction of the disk or, without headroom, of `data.free_bytes_min`…
 const LOG_SHARE: u64 = 4;
 /// …up to this much, since all of it is read when the broker starts.
 const LOG_BYTES_MAX: u64 = 8 << 30;
-/// The log gives way if less is free than a quarter above what should be, or than this much above: cutting it
-/// takes a moment, and some room itself.
-const LOG_SPARES_BYTES_MIN: u64 = 128 << 20;
+/// The WAL is trimmed once free space is within a quarter of `data.free_bytes_min`, or within this much.
+/// Trimming takes time, and some space itself.
+const TRIM_MARGIN_BYTES_MIN: u64 = 128 << 20;
 
-/// How much room there is.
+/// How much disk space is left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Headroom {
     /// Hardly any: nothing may grow.
     Exhausted,
-    /// Little: nothing new is taken.
+    /// Little: new client writes are refused.
     Low,
-    /// As much as was asked for.
+    /// At least `data.free_bytes_min`.
     #[default]
     Enough,
 }
@@ -71,13 +69,13 @@ pub enum Headroom {
 impl Headroom {
     /// Whether this group may grow. Pure.
     pub fn lets_grow(self, group: PartitionId) -> bool {
-        // What the cluster remembers about itself is small, and operators need it most now.
+        // The system group is small, and operators need it most when disks are full.
         self == Self::Enough || self == Self::Low && group == SYSTEM_GROUP
     }
 
     /// Whether a write to this group is accepted. Pure.
     pub fn accepts(self, group: PartitionId, command: &Command) -> bool {
-        // Deletes make room.
+        // Deletes free space.
         self.lets_grow(group) || self == Self::Low && only_deletes(command)
     }
 }
@@ -88,27 +86,27 @@ fn only_deletes(Command(bytes): &Command) -> bool {
     command.is_ok_and(|command| !command.operations.is_empty() && command.operations.iter().all(deletes))
 }
 
-/// How much room there is if `free` bytes are free, `lent` more are only lent to merges, and `least` should
-/// be free; `log_is_full` says that the log found no room. Pure.
-fn judge(before: Headroom, free: u64, lent: u64, least: u64, log_is_full: bool) -> Headroom {
+/// The headroom with `free` bytes free, `borrowed` more held by compactions, and `least` required.
+/// `wal_is_full` says that the WAL hit a full disk. Pure.
+fn judge(before: Headroom, free: u64, borrowed: u64, least: u64, wal_is_full: bool) -> Headroom {
     let more = |bytes: u64, wanted: bool| if wanted { bytes.saturating_add(bytes / 8) } else { bytes };
-    if log_is_full || free < more(least / NONE_SHARE, before == Headroom::Exhausted) {
+    if wal_is_full || free < more(least / NONE_SHARE, before == Headroom::Exhausted) {
         Headroom::Exhausted
-    } else if free.saturating_add(lent) < more(least, before != Headroom::Enough) {
+    } else if free.saturating_add(borrowed) < more(least, before != Headroom::Enough) {
         Headroom::Low
     } else {
         Headroom::Enough
     }
 }
 
-/// How many bytes of entries the log may hold, if it holds `held` now: a part of the disk, and hardly
-/// anything if there is little room. Pure.
-fn log_bytes_max(room: Headroom, space: Option<DiskSpace>, least: u64, held: u64) -> u64 {
+/// The WAL's budget in bytes, given that it holds `held`: a fraction of the disk, or very little without
+/// headroom. Pure.
+fn log_bytes_max(headroom: Headroom, space: Option<DiskSpace>, least: u64, held: u64) -> u64 {
     let hardly_any = (least / LOG_SHARE).min(LOG_BYTES_MAX);
-    match (room, space) {
+    match (headroom, space) {
         (Headroom::Enough, Some(space)) => {
-            // In good time: no write should be refused for the sake of entries that nobody needs.
-            let spared = least.saturating_add((least / 4).max(LOG_SPARES_BYTES_MIN));
+            // Trim early, so that no write is refused because of entries that are no longer needed.
+            let spared = least.saturating_add((least / 4).max(TRIM_MARGIN_BYTES_MIN));
             let left = held.saturating_add(space.free_bytes).saturating_sub(spared);
             (space.size_bytes / LOG_SHARE).min(LOG_BYTES_MAX).min(left.max(hardly_any))
         }
@@ -123,13 +121,13 @@ pub struct FreeSpace {
     data: Arc<DataDirectory>,
     store: StateStore,
     offload: Offload,
-    /// 0 never refuses anything in advance.
+    /// 0 disables the check.
     free_bytes_min: u64,
     node: u64,
-    room: watch::Sender<Headroom>,
-    /// As it was at the last look.
+    headroom: watch::Sender<Headroom>,
+    /// As of the last poll.
     free_bytes: Arc<AtomicU64>,
-    /// Taken by the one snapshot that is received while room is low.
+    /// Held by the one snapshot that may be received while headroom is low.
     snapshot_turn: Arc<Semaphore>,
 }
 
@@ -141,18 +139,17 @@ impl FreeSpace {
         free_bytes_min: u64,
         node: u64,
     ) -> Self {
-        let (room, snapshot_turn) = (watch::Sender::new(Headroom::Enough), Arc::new(Semaphore::new(1)));
+        let (headroom, snapshot_turn) = (watch::Sender::new(Headroom::Enough), Arc::new(Semaphore::new(1)));
         let free_bytes = Arc::new(AtomicU64::new(u64::MAX));
-        Self { data, store, offload, free_bytes_min, node, room, free_bytes, snapshot_turn }
+        Self { data, store, offload, free_bytes_min, node, headroom, free_bytes, snapshot_turn }
     }
 
-    /// How much room there is now.
+    /// The current headroom.
     pub fn headroom(&self) -> Headroom {
-        *self.room.borrow()
+        *self.headroom.borrow()
     }
 
-    /// Whether a snapshot may be received now, for as long as the permit that comes with it is held; if not,
-    /// why not.
+    /// Admits a snapshot for as long as the returned permit is held, or returns the reason to refuse it.
     pub fn admit_snapshot(&self) -> Result<Option<OwnedSemaphorePermit>, String> {
         match (self.headroom(), self.snapshot_refusal()) {
             (_, Some(refusal)) => Err(refusal),
@@ -161,34 +158,34 @@ impl FreeSpace {
         }
     }
 
-    /// Why a snapshot that is being received has to be given up; `None` if it may go on.
+    /// Why an incoming snapshot must be aborted; `None` if it may continue.
     pub fn snapshot_refusal(&self) -> Option<String> {
         let is_short = self.free_bytes.load(Ordering::Relaxed) < self.free_bytes_min / SNAPSHOT_SHARE;
         (is_short || self.headroom() == Headroom::Exhausted).then(|| self.refusal())
     }
 
-    /// How many bytes of entries the log may hold now, if it holds `held`. With `u64::MAX`, it gives way only
-    /// once there is little room already.
+    /// The WAL's budget in bytes, given that it holds `held`. With `u64::MAX`, the budget shrinks only once
+    /// headroom is low.
     pub async fn log_bytes_max(&self, held: u64) -> u64 {
-        let (space, lent) = self.space().await;
+        let (space, borrowed) = self.space().await;
         let space =
-            space.map(|space| DiskSpace { free_bytes: space.free_bytes.saturating_add(lent), ..space });
+            space.map(|space| DiskSpace { free_bytes: space.free_bytes.saturating_add(borrowed), ..space });
         log_bytes_max(self.headroom(), space, self.free_bytes_min, held)
     }
 
-    /// The disk's space, and how much is only lent to merges.
+    /// The disk's space, and how much of it compactions have borrowed.
     async fn space(&self) -> (Option<DiskSpace>, u64) {
         let (data, store) = (Arc::clone(&self.data), self.store.clone());
-        // In this order, so that what is given back in between counts twice rather than as missing.
+        // In this order, so that space returned in between counts twice rather than not at all.
         let space = self.offload.run(move || (data.disk_space().ok(), store.lent_bytes())).await;
         space.unwrap_or_default()
     }
 
-    /// Why nothing is written here, for whoever wanted to.
+    /// The message for a refused write.
     pub fn refusal(&self) -> String {
         format!(
             "broker {}: its disk is full (less than data.free_bytes_min = {} bytes are free for {}); delete \
-             records, make room on it or give it a larger one; it takes writes again by itself",
+             records, free up space or enlarge the disk; writes then resume automatically",
             self.node,
             self.free_bytes_min,
             self.data.path().display()
@@ -198,7 +195,7 @@ impl FreeSpace {
     /// Polls the disk, and passes each sample to `report`. Returns when the WAL is closed.
     pub async fn monitor(
         &self,
-        mut log_is_full: watch::Receiver<bool>,
+        mut wal_is_full: watch::Receiver<bool>,
         report: impl Fn(Option<DiskSpace>, Headroom),
     ) {
         // With little space, the reserve is allocated once there is more.
@@ -206,46 +203,46 @@ impl FreeSpace {
             self.keep_reserve(true).await;
         }
         loop {
-            let is_full = *log_is_full.borrow_and_update();
+            let is_full = *wal_is_full.borrow_and_update();
             self.poll(is_full, &report).await;
-            if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, log_is_full.changed()).await {
+            if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, wal_is_full.changed()).await {
                 return;
             }
         }
     }
 
     pub fn subscribe(&self) -> watch::Receiver<Headroom> {
-        self.room.subscribe()
+        self.headroom.subscribe()
     }
 
-    async fn poll(&self, log_is_full: bool, report: impl Fn(Option<DiskSpace>, Headroom)) {
-        let (space, lent) = self.space().await;
+    async fn poll(&self, wal_is_full: bool, report: impl Fn(Option<DiskSpace>, Headroom)) {
+        let (space, borrowed) = self.space().await;
         // If the system does not report the free space, that is no reason to refuse.
         let free = space.map_or(u64::MAX, |space| space.free_bytes);
         self.free_bytes.store(free, Ordering::Relaxed);
         let before = self.headroom();
-        let room = judge(before, free, lent, self.free_bytes_min, log_is_full);
-        if before != Headroom::Enough && room == Headroom::Enough && !self.store.takes_writes().await {
-            // Something was written for which there was no room. The broker is about to end, and should not
-            // be given leaderships before it does.
+        let headroom = judge(before, free, borrowed, self.free_bytes_min, wal_is_full);
+        if before != Headroom::Enough && headroom == Headroom::Enough && !self.store.takes_writes().await {
+            // A write has hit a full disk. The broker is about to exit, and should get no leaderships until
+            // then.
             return;
         }
-        metric::disk_full(room != Headroom::Enough);
-        report(space, room);
-        if room == before {
+        metric::disk_full(headroom != Headroom::Enough);
+        report(space, headroom);
+        if headroom == before {
             return;
         }
-        self.room.send_replace(room);
-        match room {
-            Headroom::Enough => tracing::info!(free, "the disk has room again: writes are taken"),
+        self.headroom.send_replace(headroom);
+        match headroom {
+            Headroom::Enough => tracing::info!(free, "the disk has space again: writes are accepted"),
             Headroom::Low => {
-                tracing::warn!(free, "the disk is filling: writes are refused, leaderships handed over")
+                tracing::warn!(free, "the disk is filling: writes are refused, and leaderships are transferred")
             }
             Headroom::Exhausted => {
                 tracing::error!(free, "the disk is full: nothing is written but votes and positions")
             }
         }
-        match room {
+        match headroom {
             Headroom::Exhausted => self.keep_reserve(false).await,
             Headroom::Enough => self.keep_reserve(true).await,
             Headroom::Low => {}
@@ -256,7 +253,7 @@ impl FreeSpace {
         let bytes = if keep { (self.free_bytes_min / RESERVE_SHARE).min(RESERVE_BYTES_MAX) } else { 0 };
         let data = Arc::clone(&self.data);
         if let Ok(Err(error)) = self.offload.run(move || data.keep_reserve(bytes)).await {
-            tracing::warn!(%error, "no room could be set aside on the disk");
+            tracing::warn!(%error, "cannot reserve space on the disk");
         }
     }
 }
@@ -269,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_little_room_deletes_are_taken_and_what_the_cluster_remembers_about_itself() {
+    fn low_headroom_accepts_deletes_and_system_writes() {
         let put = || Operation::Put(BatchPut::default());
         let delete = || Operation::Delete(BatchDelete::default());
         let command = |operations: Vec<Operation>| {
@@ -287,14 +284,14 @@ mod tests {
             (Headroom::Exhausted, 1, vec![delete()], false),
             (Headroom::Exhausted, 0, vec![put()], false),
         ];
-        for (room, group, operations, taken) in table {
-            let told = format!("{room:?}, group {group}: {operations:?}");
-            assert_eq!(room.accepts(PartitionId(group), &command(operations)), taken, "{told}");
+        for (headroom, group, operations, taken) in table {
+            let case = format!("{headroom:?}, group {group}: {operations:?}");
+            assert_eq!(headroom.accepts(PartitionId(group), &command(operations)), taken, "{case}");
         }
     }
 
     #[tokio::test]
-    async fn with_little_room_snapshots_are_taken_one_at_a_time() {
+    async fn low_headroom_admits_one_snapshot_at_a_time() {
         let folder = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDirectory::open(folder.path(), "c", 1, 1).unwrap());
         let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
@@ -302,7 +299,7 @@ mod tests {
         let admits = || disk.admit_snapshot().is_ok();
         let _first = disk.admit_snapshot().unwrap();
         assert!(admits());
-        disk.room.send_replace(Headroom::Low);
+        disk.headroom.send_replace(Headroom::Low);
         let second = disk.admit_snapshot().unwrap();
         assert!(!admits());
         drop(second);
@@ -311,12 +308,12 @@ mod tests {
         assert!(!admits() && disk.snapshot_refusal().is_some());
         disk.free_bytes.store(50, Ordering::Relaxed);
         assert!(admits());
-        disk.room.send_replace(Headroom::Exhausted);
+        disk.headroom.send_replace(Headroom::Exhausted);
         assert!(!admits());
     }
 
     #[test]
-    fn room_shrinks_at_once_and_returns_with_some_to_spare() {
+    fn headroom_falls_at_once_and_rises_with_hysteresis() {
         let table = [
             (Headroom::Enough, 1_000, false, Headroom::Enough),
             (Headroom::Enough, 999, false, Headroom::Low),
@@ -330,13 +327,13 @@ mod tests {
             (Headroom::Exhausted, 1_124, false, Headroom::Low),
             (Headroom::Exhausted, 1_125, false, Headroom::Enough),
         ];
-        for (before, free, log_is_full, after) in table {
-            assert_eq!(judge(before, free, 0, 1_000, log_is_full), after, "{before:?}, {free} free");
+        for (before, free, wal_is_full, after) in table {
+            assert_eq!(judge(before, free, 0, 1_000, wal_is_full), after, "{before:?}, {free} free");
         }
     }
 
     #[test]
-    fn merges_make_no_disk_full_that_has_room_beside_them() {
+    fn space_borrowed_by_compactions_counts_as_free() {
         let table = [
             (Headroom::Enough, 700, 400, Headroom::Enough),
             (Headroom::Enough, 599, 400, Headroom::Low),
@@ -344,17 +341,17 @@ mod tests {
             // That much is needed at once.
             (Headroom::Enough, 124, 1_000, Headroom::Exhausted),
         ];
-        for (before, free, lent, after) in table {
+        for (before, free, borrowed, after) in table {
             assert_eq!(
-                judge(before, free, lent, 1_000, false),
+                judge(before, free, borrowed, 1_000, false),
                 after,
-                "{before:?}, {free} free, {lent} lent"
+                "{before:?}, {free} free, {borrowed} borrowed"
             );
         }
     }
 
     #[test]
-    fn the_log_may_take_a_part_of_the_disk_and_gives_way_before_it_is_full() {
+    fn the_wal_budget_shrinks_before_the_disk_is_full() {
         const MIB: u64 = 1 << 20;
         let disk = |free: u64, size: u64| Some(DiskSpace { free_bytes: free * MIB, size_bytes: size * MIB });
         let table = [
@@ -371,14 +368,14 @@ mod tests {
             (Headroom::Low, disk(3_000, 4_000), 400, 900, 100),
             (Headroom::Exhausted, None, 400, 900, 100),
         ];
-        for (room, space, least, held, most) in table {
-            let told = format!("{room:?}, {space:?}, {least} should be free, {held} held");
-            assert_eq!(log_bytes_max(room, space, least * MIB, held * MIB), most * MIB, "{told}");
+        for (headroom, space, least, held, most) in table {
+            let case = format!("{headroom:?}, {space:?}, {least} should be free, {held} held");
+            assert_eq!(log_bytes_max(headroom, space, least * MIB, held * MIB), most * MIB, "{case}");
         }
     }
 
     #[test]
-    fn with_no_bytes_asked_for_only_the_log_says_that_there_is_no_room() {
+    fn without_a_minimum_only_the_wal_reports_a_full_disk() {
         assert_eq!(judge(Headroom::Enough, 0, 0, 0, false), Headroom::Enough);
         assert_eq!(judge(Headroom::Exhausted, 0, 0, 0, false), Headroom::Enough);
         assert_eq!(judge(Headroom::Enough, 0, 0, 0, true), Headroom::Exhausted);

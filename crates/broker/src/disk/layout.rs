@@ -1,16 +1,15 @@
-//! The layout that a data folder was founded with: which brokers there are, and which of them hold which
-//! replica.
+//! The layout that a data directory was bootstrapped with: the brokers, and the placement of replicas.
 //!
-//! Nothing moves replicas once there is data. A broker that came back with another layout would found
-//! partitions again whose records are elsewhere, or count votes of brokers that hold nothing. So the folder
-//! keeps its layout in `layout.json`, and a configuration that differs is refused before anything is touched.
-//! Priorities are not part of it: they only decide who stands first, and may change.
+//! Replicas never move once there is data. A broker restarted with another layout would bootstrap partitions
+//! whose records are elsewhere, or count votes of brokers that hold nothing. So the layout is stored in
+//! `layout.json`, and a different configuration is refused before anything is opened. Priorities are not part
+//! of it: they only order campaigns, and may change.
 //!
-//! Each partition's own log names its replica set as well. That is compared too, and a folder without the
-//! file gets it only once all of them agree.
+//! Each partition's log also names its voters. They are compared too, and a directory without the file gets
+//! it only once all of them match.
 //!
-//! A new folder knows no better. So brokers tell each other which layout they were given, and refuse those
-//! with another one ([`LayoutSeal`]).
+//! A new directory has nothing to compare with. So brokers also send their configured layout with each call,
+//! and refuse callers with another one ([`LayoutFingerprint`]).
 
 use std::fmt::{self, Write as _};
 use std::io;
@@ -27,7 +26,7 @@ use crate::error::LayoutError;
 
 const LAYOUT_FILE: &str = "layout.json";
 
-/// Which brokers there are, and which of them hold which replica.
+/// The brokers, and the placement of replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// Node ids, ascending.
@@ -38,7 +37,7 @@ pub struct Layout {
     replica_sets: Vec<String>,
 }
 
-/// A layout as configured, with what a refusal has to name.
+/// The configured layout, with the settings that an error must name.
 #[derive(Clone, Debug)]
 pub struct ConfiguredLayout {
     layout: Layout,
@@ -57,26 +56,26 @@ impl ConfiguredLayout {
         Self { layout, scheme: options.partitioning.scheme }
     }
 
-    /// Refuses a layout other than the folder's. Returns whether the folder has one.
+    /// Refuses a layout that differs from the stored one. Returns whether one is stored.
     ///
     /// # Errors
-    /// When they differ, and when the folder's cannot be read.
+    /// When they differ, or the stored layout cannot be read.
     pub fn check(&self, data: &DataDirectory) -> Result<bool, LayoutError> {
         let json = match std::fs::read(data.path().join(LAYOUT_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             json => json.map_err(|error| not_accessible(data, &error))?,
         };
-        let founded: Layout = serde_json::from_slice(&json).map_err(|error| {
+        let stored: Layout = serde_json::from_slice(&json).map_err(|error| {
             let path = data.path().display();
             LayoutError(format!(
                 "data.directory = {path}: {LAYOUT_FILE} cannot be read ({error}); restore it from a copy"
             ))
         })?;
-        self.compare(&founded, data)?;
+        self.compare(&stored, data)?;
         Ok(true)
     }
 
-    /// Remembers this layout, durably, in the folder.
+    /// Stores this layout durably.
     ///
     /// # Errors
     /// When the folder cannot be written.
@@ -93,34 +92,34 @@ impl ConfiguredLayout {
         data: &DataDirectory,
         partition: PartitionId,
         given: impl Iterator<Item = NodeId>,
-        founded: impl Iterator<Item = NodeId>,
+        stored: impl Iterator<Item = NodeId>,
     ) -> Result<(), LayoutError> {
-        let (given, founded) = (nodes(given), nodes(founded));
-        if given == founded {
+        let (given, stored) = (nodes(given), nodes(stored));
+        if given == stored {
             return Ok(());
         }
-        Err(self.other_set(data, partition, &given, &founded))
+        Err(self.other_set(data, partition, &given, &stored))
     }
 
-    fn compare(&self, founded: &Layout, data: &DataDirectory) -> Result<(), LayoutError> {
+    fn compare(&self, stored: &Layout, data: &DataDirectory) -> Result<(), LayoutError> {
         let (given, path) = (&self.layout, data.path().display());
-        if given.brokers != founded.brokers {
-            let [given, founded] = [given, founded].map(|layout| nodes(layout.brokers.iter().copied()));
+        if given.brokers != stored.brokers {
+            let [given, stored] = [given, stored].map(|layout| nodes(layout.brokers.iter().copied()));
             return Err(LayoutError(format!(
-                "cluster.brokers = {given}: data folder {path} was founded with brokers {founded}; name exactly these, since \
+                "cluster.brokers = {given}: data directory {path} was bootstrapped with brokers {stored}; name exactly these, since \
                  replicas do not move once there is data (addresses may change)"
             )));
         }
-        if given.replication_factor != founded.replication_factor {
-            let [given, founded] = [given, founded].map(|layout| layout.replication_factor);
+        if given.replication_factor != stored.replication_factor {
+            let [given, stored] = [given, stored].map(|layout| layout.replication_factor);
             return Err(LayoutError(format!(
-                "cluster.replication_factor = {given}: data folder {path} was founded with {founded}; set \
-                 cluster.replication_factor = {founded}, since replicas do not move once there is data"
+                "cluster.replication_factor = {given}: data directory {path} was bootstrapped with {stored}; set \
+                 cluster.replication_factor = {stored}, since replicas do not move once there is data"
             )));
         }
-        let sets = given.replica_sets.iter().zip(&founded.replica_sets);
-        match (1..).map(PartitionId).zip(sets).find(|(_, (given, founded))| given != founded) {
-            Some((partition, (given, founded))) => Err(self.other_set(data, partition, given, founded)),
+        let sets = given.replica_sets.iter().zip(&stored.replica_sets);
+        match (1..).map(PartitionId).zip(sets).find(|(_, (given, stored))| given != stored) {
+            Some((partition, (given, stored))) => Err(self.other_set(data, partition, given, stored)),
             None => Ok(()),
         }
     }
@@ -131,7 +130,7 @@ impl ConfiguredLayout {
         data: &DataDirectory,
         partition: PartitionId,
         given: &str,
-        founded: &str,
+        stored: &str,
     ) -> LayoutError {
         let (key, remedy) = match self.scheme {
             Scheme::Fixed => ("partitioning.fixed", "list those in [[partitioning.fixed]]"),
@@ -146,7 +145,7 @@ impl ConfiguredLayout {
         };
         let path = data.path().display();
         LayoutError(format!(
-            "{key}: puts {partition} on brokers {given}, but data folder {path} was founded with brokers {founded} for it; \
+            "{key}: puts {partition} on brokers {given}, but data directory {path} was bootstrapped with brokers {stored} for it; \
              {remedy}, since replicas do not move once there is data (priorities may change)"
         ))
     }
@@ -159,9 +158,8 @@ fn not_accessible(data: &DataDirectory, error: &io::Error) -> LayoutError {
     ))
 }
 
-/// Distinguishes one cluster's layout from another's: the numbers of brokers, partitions and replicas, and a
-/// checksum of everything that must not differ. It is part of a broker's user agent, so that each call is
-/// refused where it begins, and streams pay nothing.
+/// Identifies a layout by the numbers of brokers, partitions and replicas, and a checksum of everything that
+/// must match. It is part of a broker's user agent, so it is checked once per call and costs streams nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutSeal(Arc<str>);
 
@@ -176,12 +174,12 @@ impl LayoutSeal {
         Self(format!("{size}-{partitions}-{replication_factor}-{checksum:08x}").into())
     }
 
-    /// Refuses a broker that was given another layout. A caller that names none is no broker.
+    /// Refuses a broker with another layout. A caller that sends none is not a broker.
     pub fn check(&self, request: Request<()>) -> Result<Request<()>, Status> {
         match wire_version::product(&request, LAYOUT) {
             Some(theirs) if *theirs != *self.0 => Err(Status::failed_precondition(format!(
                 "the caller was given the layout {theirs}, this broker {} (brokers, partitions, replicas, checksum): give all brokers the \
-                 same [cluster] and [partitioning], those that the cluster was founded with",
+                 same [cluster] and [partitioning], those that the cluster was bootstrapped with",
                 self.0
             ))),
             _ => Ok(request),
@@ -235,13 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn another_layout_is_refused_by_key_value_and_remedy_and_priorities_may_change() {
+    fn a_changed_layout_is_refused_but_priorities_may_change() {
         let folder = tempfile::tempdir().unwrap();
         let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
-        let founded = layout(&options(3, 2));
-        assert!(!founded.check(&data).unwrap(), "nothing is known yet");
-        founded.store(&data).unwrap();
-        assert!(founded.check(&data).unwrap());
+        let stored = layout(&options(3, 2));
+        assert!(!stored.check(&data).unwrap(), "nothing is known yet");
+        stored.store(&data).unwrap();
+        assert!(stored.check(&data).unwrap());
         // Round-robin gives 0, 1 and 1, 2.
         assert!(layout(&fixed([&["0=1", "1=2"], &["2=9", "1=3"]])).check(&data).unwrap(), "only priorities");
         let mut elsewhere = options(3, 2);
@@ -252,18 +250,18 @@ mod tests {
         let table = [
             (
                 options(4, 2),
-                "cluster.brokers = 0, 1, 2, 3: data folder ",
-                "founded with brokers 0, 1, 2; name",
+                "cluster.brokers = 0, 1, 2, 3: data directory ",
+                "bootstrapped with brokers 0, 1, 2; name",
             ),
             (
                 options(3, 3),
-                "cluster.replication_factor = 3: data folder ",
-                "founded with 2; set cluster.replication_factor = 2",
+                "cluster.replication_factor = 3: data directory ",
+                "bootstrapped with 2; set cluster.replication_factor = 2",
             ),
             (
                 fixed([&["0=2", "1=1"], &["0=2", "2=1"]]),
-                "partitioning.fixed: puts partition 2 on brokers 0, 2, but data folder ",
-                "founded with brokers 1, 2 for it; list those",
+                "partitioning.fixed: puts partition 2 on brokers 0, 2, but data directory ",
+                "bootstrapped with brokers 1, 2 for it; list those",
             ),
         ];
         for (options, begins, says) in table {
@@ -271,11 +269,11 @@ mod tests {
             assert!(text.starts_with(begins) && text.contains(says) && text.contains(&path), "{text}");
             assert!(!text.contains('\n'), "{text}");
         }
-        founded.check(&data).unwrap();
+        stored.check(&data).unwrap();
     }
 
     #[test]
-    fn a_round_robin_that_puts_replicas_elsewhere_than_the_folder_names_the_scheme() {
+    fn a_changed_round_robin_placement_names_the_scheme() {
         let folder = tempfile::tempdir().unwrap();
         let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
         layout(&fixed([&["0=2", "1=1"], &["0=2", "2=1"]])).store(&data).unwrap();
@@ -293,18 +291,18 @@ mod tests {
         let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
         let layout = layout(&options(3, 2));
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>().into_iter();
-        let check = |given: &[u64], founded: &[u64]| {
-            layout.check_voters(&data, PartitionId(2), ids(given), ids(founded))
+        let check = |given: &[u64], stored: &[u64]| {
+            layout.check_voters(&data, PartitionId(2), ids(given), ids(stored))
         };
         assert!(check(&[2, 1], &[1, 2]).is_ok(), "their order is that of priorities");
         let text = check(&[1, 2], &[0, 2]).unwrap_err().to_string();
-        assert!(text.contains("partition 2 on brokers 1, 2, but data folder"), "{text}");
+        assert!(text.contains("partition 2 on brokers 1, 2, but data directory"), "{text}");
     }
 
     #[test]
-    fn a_broker_that_was_given_another_layout_is_refused_and_one_that_does_not_tell_is_not() {
-        let seal = |options: &Options| LayoutSeal::new(options, &options.validate().unwrap());
-        let ours = seal(&options(3, 2));
+    fn callers_with_another_layout_are_refused() {
+        let fingerprint = |options: &Options| LayoutSeal::new(options, &options.validate().unwrap());
+        let ours = fingerprint(&options(3, 2));
         let check = |agent: String| {
             let mut request = Request::new(());
             request.metadata_mut().insert("user-agent", agent.parse().unwrap());
@@ -313,21 +311,21 @@ mod tests {
         let mut elsewhere = options(3, 2);
         elsewhere.cluster.brokers[2] = "2=moved:7".into();
         for same in [&options(3, 2), &elsewhere, &fixed([&["0=1", "1=2"], &["2=9", "1=3"]])] {
-            assert!(check(format!("evenkeel-wire/1-1 {} tonic/0.14", seal(same))).is_ok());
+            assert!(check(format!("evenkeel-wire/1-1 {} tonic/0.14", fingerprint(same))).is_ok());
         }
         assert!(check("evenkeel-wire/1-1 tonic/0.14".into()).is_ok());
         let mut other_cluster = options(3, 2);
         other_cluster.cluster.id = "other".into();
         let moved = fixed([&["0=2", "1=1"], &["0=2", "2=1"]]);
         for other in [&options(5, 2), &options(3, 3), &other_cluster, &moved] {
-            let refused = check(seal(other).to_string()).unwrap_err();
+            let refused = check(fingerprint(other).to_string()).unwrap_err();
             assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
             assert!(refused.message().contains(" this broker 3-2-2-"), "{refused}");
         }
     }
 
     #[test]
-    fn a_damaged_layout_is_refused_and_not_written_anew() {
+    fn a_damaged_layout_is_refused_and_kept() {
         let folder = tempfile::tempdir().unwrap();
         let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
         std::fs::write(folder.path().join(LAYOUT_FILE), "{").unwrap();

@@ -7,7 +7,7 @@ use evenkeel_raft_storage::{DataDirectory, Offload, Uncounted};
 
 use crate::error::BrokerError;
 
-/// What a broker's data folder says about replicas that do not count yet.
+/// The stored list of recovering replicas.
 pub struct Marks {
     data: Arc<DataDirectory>,
     offload: Offload,
@@ -15,7 +15,7 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// Reads what the folder says.
+    /// Reads the list from the data directory.
     pub fn read(data: Arc<DataDirectory>, offload: Offload) -> Result<Self, BrokerError> {
         let uncounted = data.rebuilding().map_err(|source| failed(&data, source))?;
         Ok(Self { data, offload, uncounted: tokio::sync::Mutex::new(uncounted) })

@@ -16,9 +16,8 @@ use crate::config::{Hosted, Options, Validated};
 use crate::error::BrokerError;
 use crate::replication::network::APPEND_BYTES_MAX;
 
-/// What the system reports for a sector that the disk cannot read, EIO, and for a damaged file system,
-/// EBADMSG and EUCLEAN. A folder that the broker may not use or write is not among them: fetching replicas
-/// again would not mend that.
+/// EIO for an unreadable sector, and EBADMSG and EUCLEAN for a damaged file system. Permission errors are not
+/// included, because rebuilding replicas would not fix them.
 const UNREADABLE: [i32; 3] = [5, 74, 117];
 
 pub async fn open_storage(
@@ -31,7 +30,7 @@ pub async fn open_storage(
     let hosted = validated.hosted();
     let data = data.clone();
     let open = move || -> Result<_, BrokerError> {
-        // Whatever is applied again may need that space. The broker takes it back once it runs.
+        // Replaying the WAL may need that space. The broker reserves it again once it runs.
         if let Err(error) = data.keep_reserve(0) {
             tracing::debug!(%error, "the reserve on the disk stays");
         }
@@ -71,9 +70,9 @@ pub fn storage_options(options: &Options, data: &DataDirectory) -> (LogOptions, 
     (log_options, store_options)
 }
 
-/// Replicas apply the same writes. With tables of the same size a majority would write theirs at the same
-/// moment, and every disk that could acknowledge a write would be busy: three brokers' logs waited 74 ms for
-/// one sync, all at once. So brokers that are neighbours in the ring write tables of different sizes.
+/// Replicas apply the same writes. With equal memtables a majority would flush at the same moment, and every
+/// disk that could acknowledge a write would be busy (measured: 74 ms for one sync on three brokers at once).
+/// So neighbours in the ring use different sizes.
 fn staggered_memtable_bytes(memtable_bytes: u64, node: u64) -> u64 {
     memtable_bytes - memtable_bytes / 6 * (node % 3)
 }
@@ -97,25 +96,24 @@ fn remedy(affected: &Affected, hosted: &Hosted) -> String {
             "Put the files back as they were: partition {partition} has no other replica to rebuild \
              this one from"
         ),
-        None if *affected == Affected::none() => "Nothing of any partition is lost; write the log anew: \
+        None if *affected == Affected::none() => "Nothing of any partition is lost; rewrite the WAL: \
              `evenkeel broker rebuild --config FILE`, then start the broker again"
             .to_owned(),
         None => format!(
-            "Have what is damaged fetched from the other brokers, which must be running; repair one broker at a time: \
+            "Rebuild the damaged replicas from the other brokers, which must be running; repair one broker at a time: \
              `evenkeel broker rebuild --config FILE {affected}`, then start the broker again"
         ),
     }
 }
 
-/// A partition that cannot be rebuilt, since nobody else has it.
+/// An affected partition that has no other replica to rebuild from.
 pub fn only_replica(affected: &Affected, hosted: &Hosted) -> Option<PartitionId> {
     let alone = hosted.iter().find(|(partition, set)| affected.contains(partition.0) && set.size() == 1);
     alone.map(|(partition, _)| *partition)
 }
 
-/// The state database may have lost its newest writes, which are still in the log, but nothing that the log
-/// no longer has. A log that is empty was lost, and with it the replica's votes. Refuses for all replicas at
-/// once, so that one command mends them.
+/// The state database may have lost writes that are still in the log, but none that were purged. An empty log
+/// was lost, and the replica's vote with it. One error covers all replicas, so that one command repairs them.
 pub fn check_states_reach_log<'a>(
     replicas: impl IntoIterator<Item = (&'a GroupLog, &'a PartitionReader)>,
     hosted: &Hosted,
@@ -175,11 +173,11 @@ mod tests {
             let purged = LogId::new(CommittedLeaderId { term: 1, node_id: 0 }, 7);
             log.group(group).purge(purged).await.unwrap();
         }
-        let told = check().unwrap_err().to_string();
+        let message = check().unwrap_err().to_string();
         for part in
             ["partition 3 is at position 0, and the log begins after 7", "--partition 1 --partition 3`"]
         {
-            assert!(told.contains(part), "{part:?} is missing in: {told}");
+            assert!(message.contains(part), "{part:?} is missing in: {message}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Whether this broker should lead nothing, because an operator has drained it.
 //!
-//! Remembered in the data folder, so that a restarted broker does not take leaderships back before a gateway
-//! can tell it. A drained broker stands for election after everybody else, so it still leads if nobody else
+//! The flag is stored in the data directory, so that a restarted broker does not regain leaderships before a
+//! gateway reaches it. A drained broker is deprioritized: it campaigns last, and leads only if nobody else
 //! can.
 
 use std::io;
@@ -14,8 +14,7 @@ use tokio::sync::watch;
 use super::elector::{Elector, Impediment};
 use crate::status::StatusHub;
 
-/// How long after a failure the folder is written again.
-const RETRY_MS: u64 = 1_000;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Cheap handle.
 #[derive(Clone)]
@@ -26,14 +25,14 @@ struct Inner {
     offload: Offload,
     elector: Elector,
     status: StatusHub,
-    /// What was last asked for.
-    wished: watch::Sender<bool>,
-    /// What the folder says.
-    remembered: watch::Sender<bool>,
+    /// The latest requested value.
+    requested: watch::Sender<bool>,
+    /// The value on disk.
+    stored: watch::Sender<bool>,
 }
 
 impl Drained {
-    /// As it was when the broker last ran.
+    /// Restores the stored value.
     pub fn load(
         data: Arc<DataDirectory>,
         offload: Offload,
@@ -41,28 +40,28 @@ impl Drained {
         status: StatusHub,
     ) -> Result<Self, io::Error> {
         let drained = data.is_drained()?;
-        let (wished, remembered) = (watch::Sender::new(drained), watch::Sender::new(drained));
-        let this = Self(Arc::new(Inner { data, offload, elector, status, wished, remembered }));
+        let (requested, stored) = (watch::Sender::new(drained), watch::Sender::new(drained));
+        let this = Self(Arc::new(Inner { data, offload, elector, status, requested, stored }));
         if drained {
-            tracing::info!("this broker is drained: it stands for election only where nobody else does");
+            tracing::info!("this broker is drained: it leads only if no other broker can");
             this.take_effect(true);
         }
         Ok(this)
     }
 
     /// Takes effect at once, and returns when it is durable. A broker may be drained because its disk is
-    /// slow: neither that, nor a caller that stops waiting, keeps it from taking effect.
+    /// slow, so neither the disk nor a cancelled caller delays the effect.
     pub async fn set(&self, drained: bool) {
-        self.0.wished.send_if_modified(|wished| {
-            if *wished != drained {
-                tracing::info!(drained, "told by a gateway whether to lead nothing");
+        self.0.requested.send_if_modified(|requested| {
+            if *requested != drained {
+                tracing::info!(drained, "a gateway set whether this broker is drained");
                 self.take_effect(drained);
             }
-            std::mem::replace(wished, drained) != drained
+            std::mem::replace(requested, drained) != drained
         });
-        let mut remembered = self.0.remembered.subscribe();
-        // Or whatever has been asked for since. The channel is open for as long as `self` exists.
-        let _ = remembered.wait_for(|remembered| *remembered == *self.0.wished.borrow()).await;
+        let mut stored = self.0.stored.subscribe();
+        // A later request may have replaced the value. The channel is open as long as `self` exists.
+        let _ = stored.wait_for(|stored| *stored == *self.0.requested.borrow()).await;
     }
 
     fn take_effect(&self, drained: bool) {
@@ -72,23 +71,23 @@ impl Drained {
 
     /// Writes each change to the data directory.
     pub async fn persist(self) {
-        let mut wished = self.0.wished.subscribe();
+        let mut requested = self.0.requested.subscribe();
         loop {
-            let drained = *wished.borrow_and_update();
-            if let Err(error) = self.remember(drained).await {
+            let drained = *requested.borrow_and_update();
+            if let Err(error) = self.store(drained).await {
                 tracing::error!(drained, %error, "cannot store in the data directory whether this broker is drained");
-                tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
-            } else if wished.changed().await.is_err() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            } else if requested.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    async fn remember(&self, drained: bool) -> io::Result<()> {
-        if drained != *self.0.remembered.borrow() {
+    async fn store(&self, drained: bool) -> io::Result<()> {
+        if drained != *self.0.stored.borrow() {
             let data = Arc::clone(&self.0.data);
             self.0.offload.run(move || data.set_drained(drained)).await??;
-            self.0.remembered.send_replace(drained);
+            self.0.stored.send_replace(drained);
         }
         Ok(())
     }
@@ -119,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_delays_no_drain_and_gets_it_though_nobody_waits_any_more() {
+    fn a_drain_takes_effect_at_once_and_is_stored_after_cancellation() {
         let folder = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDirectory::open(folder.path(), "c", 1, 12).unwrap());
         let second = Duration::from_secs(1);

@@ -1,25 +1,24 @@
-//! When a replica stands for election. Pure: every event carries its time, and nothing here reads a clock.
+//! When a replica campaigns. Pure: every event carries its time.
 //!
-//! openraft's own election timer is off: this schedule decides who stands, and openraft (with pre-vote)
-//! decides who wins. One schedule per broker watches all its replicas. A replica that has heard nothing for
-//! `lease + rank × stagger` stands. Rank 0 has the highest priority, so a partition's replicas stand one
-//! after another, best first, and each gives the one before it `stagger` to win. A replica that stood and has
-//! heard nothing since stands again after `retry + rank × stagger`, then after twice that retry, and so on. A
-//! group may *rest*: its leader is silent, and is trusted for as long as its broker is heard at all. Once the
-//! broker has been silent for a lease, all groups that rest on it go on as if their leaders had last been
-//! heard when it was. [`Order::Jitter`] replaces `rank × stagger` by a random delay, for clusters with
-//! priority election off.
+//! openraft's election timer is off. This schedule decides who campaigns, and openraft (with pre-vote)
+//! decides who wins. One schedule covers all replicas of a broker. A replica campaigns after `lease + rank ×
+//! stagger` without hearing a leader. Rank 0 has the highest priority, so replicas campaign in order, and
+//! each has `stagger` to win. A campaign without a result is repeated after `retry + rank × stagger`. With
+//! priority election off, [`Order::Jitter`] replaces `rank × stagger` by a random delay.
 //!
-//! Many groups can fall silent at once: all of a dead broker's, or every group when the cluster starts. If
-//! each stood at once, again and again, votes would take longer than candidates wait for them, and nobody
-//! would ever win: 1,500 groups on two cores stood 11,000 times a second for two minutes. So at most
-//! [`STANDING_MAX`] of a broker's candidacies are under way while the others wait for their turn, and a
-//! group's waits double from try to try, up to a lease. The group that has stood least since it heard a
-//! leader goes first. Otherwise groups that nobody can win, say because a voter is being rebuilt, would hold
-//! up for seconds those that can have a leader.
+//! A *quiesced* leader sends nothing, and is trusted as long as its broker's node heartbeats arrive. Once
+//! they stop for a lease, its groups continue as if their leaders had last been heard with the last node
+//! heartbeat.
 //!
-//! Cost: [`heard`](ElectionSchedule::heard), called for each heartbeat, stores an instant. The heap keeps one
-//! live entry per group, which is corrected when it comes up: per group one push and one pop per lease.
+//! Many groups can lose their leaders at once: when a broker dies, or when the cluster starts. If all
+//! campaigned together, votes would arrive after the candidates' timeouts and nobody would win (measured:
+//! 1,500 groups on two cores campaigned 11,000 times a second for two minutes). So a broker runs at most
+//! [`CAMPAIGNS_MAX`] campaigns at a time, and `retry` doubles with each try, up to a lease. The group with
+//! the fewest tries goes first. Otherwise groups that cannot elect a leader, for example during a rebuild,
+//! would delay the others by seconds.
+//!
+//! Cost: [`heard`](ElectionSchedule::heard), called for each heartbeat, stores an instant. The heap has one
+//! live entry per group, which is corrected when it is popped: one push and one pop per group and lease.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -31,17 +30,17 @@ pub type GroupId = u32;
 /// A broker that leads.
 pub type BrokerId = u64;
 
-/// How long each lower rank leaves the first election of a new group to the ranks above: their brokers may
-/// still be starting, and nothing is unavailable that was available before.
+/// The stagger of a new group's first election. It is long because higher ranks may still be starting, and
+/// the wait costs no availability that existed before.
 pub const FIRST_ELECTION_STAGGER: Duration = Duration::from_secs(2);
 
 /// With [`Order::Jitter`], delays are spread over this many staggers.
 pub const JITTER_STAGGERS_MAX: u32 = 10;
 
-/// How many ranks a broker that yields falls back: behind every replica of a partition that does not yield.
-pub const YIELDED_RANKS: u32 = 8;
+/// The ranks that a deprioritized broker adds to its own, which puts it behind all other replicas.
+pub const DEPRIORITIZED_RANKS: u32 = 8;
 
-/// Candidacies of one broker that are under way at once.
+/// Maximum concurrent campaigns of one broker.
 pub const STANDING_MAX: usize = 32;
 
 /// The shortest retry interval; shorter ones are raised to it.
@@ -54,11 +53,11 @@ pub struct ElectionTimes {
     pub lease: Duration,
     /// How much longer each lower rank waits than the one above.
     pub stagger: Duration,
-    /// How long a candidacy may go without a result before the replica stands again, the first time.
+    /// The timeout of the first campaign.
     pub retry: Duration,
 }
 
-/// What keeps the replicas of a group from standing at the same time.
+/// What keeps the replicas of a group from campaigning at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Priority election: the better the rank, the sooner.
@@ -73,14 +72,14 @@ pub enum Order {
 /// What a group waits for, and since when.
 #[derive(Clone, Copy, Debug)]
 enum Waiting {
-    /// For the first leader of a new group, since then.
+    /// For the first leader of a new group.
     ForFirstLeader(Instant),
-    /// For the leader to be heard again, since then.
+    /// For the next message from the leader.
     ForLeader(Instant),
-    /// For its own candidacy, since then.
+    /// For the result of its own campaign.
     ForVotes(Instant),
-    /// For nothing since then, as long as its leader's broker is heard.
-    Resting(BrokerId, Instant),
+    /// For nothing, as long as the node heartbeats of its leader's broker arrive.
+    Quiesced(BrokerId, Instant),
     /// For nothing: it leads.
     Leading,
 }
@@ -89,147 +88,144 @@ enum Waiting {
 struct Group {
     rank: u32,
     waiting: Waiting,
-    /// Somebody else is being elected: do not stand before then.
-    quiet_until: Option<Instant>,
-    /// Its vote is on the way to a candidate, which waits for it until then at most.
+    /// Another replica is being elected: do not campaign before this time.
+    held_until: Option<Instant>,
+    /// Its vote is in flight to a candidate, which waits for it until this time at most.
     votes_until: Option<Instant>,
-    /// How often it has stood; gives each attempt a new jitter.
+    /// All campaigns so far. Gives each one a new jitter.
     attempts: u64,
-    /// How often it has stood since it last heard a leader.
+    /// Campaigns since it last heard a leader.
     tries: u32,
     /// Deadline of the group's live heap entry; never later than the real one.
     queued: Option<Instant>,
 }
 
 impl Group {
-    fn stand(&mut self, now: Instant) {
+    fn campaign(&mut self, now: Instant) {
         self.waiting = Waiting::ForVotes(now);
         self.attempts += 1;
         self.tries = self.tries.saturating_add(1);
     }
 }
 
-/// A broker on which groups rest.
+/// The quiesced groups that one broker leads.
 #[derive(Debug)]
-struct RestingOn {
+struct QuiescedGroups {
     heard: Instant,
     groups: HashSet<GroupId>,
 }
 
-/// Watches a broker's replicas and says which should stand, and when to look again.
+/// Decides which of a broker's replicas should campaign, and when to poll again.
 #[derive(Debug)]
 pub struct ElectionSchedule {
     times: ElectionTimes,
     order: Order,
-    /// Whether this broker stands only where nobody else does.
-    yields: bool,
+    /// Whether this broker campaigns only after all others.
+    is_deprioritized: bool,
     groups: HashMap<GroupId, Group>,
     /// By leader; only those with groups.
-    resting: HashMap<BrokerId, RestingOn>,
+    quiesced: HashMap<BrokerId, QuiescedGroups>,
     heap: BinaryHeap<Reverse<(Instant, GroupId)>>,
-    /// Groups that came due while there was no room, and are no longer in the heap: how often each has stood,
-    /// and its deadline.
+    /// Groups that are due and wait for a campaign slot, with their tries and deadline. They are not in the
+    /// heap.
     waiting: BinaryHeap<Reverse<(u32, Instant, GroupId)>>,
-    /// Groups whose candidacy is under way, each with the time from which it may stand again. At most
-    /// `standing_max`.
-    standing: HashMap<GroupId, Instant>,
-    standing_max: usize,
+    /// Running campaigns, each with its timeout. At most `campaigns_max`.
+    campaigns: HashMap<GroupId, Instant>,
+    campaigns_max: usize,
 }
 
 impl ElectionSchedule {
     /// A schedule without groups.
     #[must_use]
     pub fn new(times: ElectionTimes, order: Order) -> Self {
-        // Without any time between attempts, a group would be due for ever at the same instant.
+        // With a zero interval, a group would be due for ever at the same instant.
         let times = ElectionTimes { retry: times.retry.max(RETRY_MIN), ..times };
-        let (groups, resting, heap, waiting, standing) = Default::default();
-        let standing_max = STANDING_MAX;
-        Self { times, order, yields: false, groups, resting, heap, waiting, standing, standing_max }
+        let (groups, quiesced, heap, waiting, campaigns) = Default::default();
+        let campaigns_max = STANDING_MAX;
+        Self { times, order, is_deprioritized: false, groups, quiesced, heap, waiting, campaigns, campaigns_max }
     }
 
-    /// Sets another bound than [`STANDING_MAX`]; at least 1.
+    /// Overrides [`CAMPAIGNS_MAX`]; at least 1.
     #[must_use]
-    pub fn with_standing_max(self, standing_max: usize) -> Self {
-        Self { standing_max: standing_max.max(1), ..self }
+    pub fn with_standing_max(self, campaigns_max: usize) -> Self {
+        Self { campaigns_max: campaigns_max.max(1), ..self }
     }
 
-    /// Starts to watch a replica of `rank` in `group`. If the group is `new`, as far as this replica's disk
-    /// knows, rank 0 stands at once, and rank r after r × [`FIRST_ELECTION_STAGGER`] if it has heard nothing
-    /// by then.
+    /// Adds a replica of `rank` in `group`. If the group is `new` according to this replica's disk, it
+    /// campaigns after `rank` × [`FIRST_ELECTION_STAGGER`] unless it hears a leader first.
     pub fn add(&mut self, group: GroupId, rank: u32, new: bool, now: Instant) {
         let waiting = if new { Waiting::ForFirstLeader(now) } else { Waiting::ForLeader(now) };
-        let (quiet_until, votes_until, queued) = (None, None, None);
-        let fresh = Group { rank, waiting, quiet_until, votes_until, attempts: 0, tries: 0, queued };
+        let (held_until, votes_until, queued) = (None, None, None);
+        let fresh = Group { rank, waiting, held_until, votes_until, attempts: 0, tries: 0, queued };
         self.groups.insert(group, fresh);
         self.reschedule(group);
     }
 
     /// Forgets a group.
     pub fn remove(&mut self, group: GroupId) {
-        self.standing.remove(&group);
-        if let Some(Waiting::Resting(leader, _)) = self.groups.remove(&group).map(|g| g.waiting) {
+        self.campaigns.remove(&group);
+        if let Some(Waiting::Quiesced(leader, _)) = self.groups.remove(&group).map(|g| g.waiting) {
             self.leave(group, leader);
         }
     }
 
-    /// `leader`, heard just now, will be silent about this group from now on.
+    /// `leader`, heard just now, has quiesced the group.
     pub fn quiesce(&mut self, group: GroupId, leader: BrokerId, now: Instant) {
         self.update(group, |g| {
             if !matches!(g.waiting, Waiting::Leading) {
-                g.waiting = Waiting::Resting(leader, now);
+                g.waiting = Waiting::Quiesced(leader, now);
             }
         });
         if self.rests(group) {
-            let on = self.resting.entry(leader).or_insert(RestingOn { heard: now, groups: HashSet::new() });
+            let on = self.quiesced.entry(leader).or_insert(QuiescedGroups { heard: now, groups: HashSet::new() });
             on.heard = on.heard.max(now);
             on.groups.insert(group);
         }
     }
 
-    /// Whether the group rests, so that its leader must be presumed alive.
+    /// Whether the group is quiesced, so that its leader is presumed alive.
     #[must_use]
     pub fn rests(&self, group: GroupId) -> bool {
-        self.groups.get(&group).is_some_and(|g| matches!(g.waiting, Waiting::Resting(..)))
+        self.groups.get(&group).is_some_and(|g| matches!(g.waiting, Waiting::Quiesced(..)))
     }
 
-    /// Another replica wants to lead. Returns whether the group rests on a leader that is to be trusted
-    /// instead. If that very leader stands, it has been deposed by a replica that did not win: the group
-    /// rests no longer, or nobody would ever win.
+    /// Whether `candidate` must be refused because the group is quiesced under another leader. If that leader
+    /// itself campaigns, it was deposed by a replica that did not win. The group then unquiesces, or nobody
+    /// would ever win.
     pub fn trusts_another_than(&mut self, candidate: BrokerId, group: GroupId, now: Instant) -> bool {
         if self
             .groups
             .get(&group)
-            .is_some_and(|g| matches!(g.waiting, Waiting::Resting(on, _) if on == candidate))
+            .is_some_and(|g| matches!(g.waiting, Waiting::Quiesced(on, _) if on == candidate))
         {
             self.heard(group, now);
         }
         self.rests(group)
     }
 
-    /// A broker was heard, and with it all leaders that rest there.
+    /// Records a node heartbeat, which counts for all quiesced leaders on that broker.
     pub fn broker_heard(&mut self, leader: BrokerId, now: Instant) {
-        if let Some(on) = self.resting.get_mut(&leader) {
+        if let Some(on) = self.quiesced.get_mut(&leader) {
             on.heard = on.heard.max(now);
         }
     }
 
-    /// A broker's connection ended, or it was silent for a lease: the groups that rest on it now have to hear
-    /// from their leaders directly, as if each had last been heard when the broker was. Returns whether there
-    /// are any.
+    /// A broker disconnected or was silent for a lease. Its groups unquiesce, as if each leader had last been
+    /// heard when the broker was. Returns whether there were any.
     pub fn broker_lost(&mut self, leader: BrokerId) -> bool {
-        let Some(RestingOn { heard, groups }) = self.resting.remove(&leader) else { return false };
+        let Some(QuiescedGroups { heard, groups }) = self.quiesced.remove(&leader) else { return false };
         for group in &groups {
             self.update(*group, |g| g.waiting = Waiting::ForLeader(heard));
         }
         !groups.is_empty()
     }
 
-    /// The group no longer rests on that broker.
+    /// Removes the group from that broker's quiesced groups.
     fn leave(&mut self, group: GroupId, leader: BrokerId) {
-        if let Some(on) = self.resting.get_mut(&leader) {
+        if let Some(on) = self.quiesced.get_mut(&leader) {
             on.groups.remove(&group);
             if on.groups.is_empty() {
-                self.resting.remove(&leader);
+                self.quiesced.remove(&leader);
             }
         }
     }
@@ -240,19 +236,18 @@ impl ElectionSchedule {
         self.update(group, |g| match g.waiting {
             Waiting::Leading => {}
             Waiting::ForLeader(since) => g.waiting = Waiting::ForLeader(since.max(now)),
-            Waiting::ForFirstLeader(_) | Waiting::ForVotes(_) | Waiting::Resting(..) => {
+            Waiting::ForFirstLeader(_) | Waiting::ForVotes(_) | Waiting::Quiesced(..) => {
                 g.waiting = Waiting::ForLeader(now);
             }
         })
     }
 
-    /// Whether the group has been resting since `at` or later: then the leader that was heard at `at` has
-    /// fallen silent since.
+    /// Whether the group quiesced at or after `at`, which makes a message from `at` obsolete.
     #[must_use]
     pub fn has_rested_since(&self, group: GroupId, at: Instant) -> bool {
         self.groups
             .get(&group)
-            .is_some_and(|g| matches!(g.waiting, Waiting::Resting(_, since) if since >= at))
+            .is_some_and(|g| matches!(g.waiting, Waiting::Quiesced(_, since) if since >= at))
     }
 
     /// This replica now leads the group, or no longer does.
@@ -264,40 +259,39 @@ impl ElectionSchedule {
         });
     }
 
-    /// This replica stood for election for a reason other than [`due`](Self::due), say as a transfer's
-    /// target.
+    /// Records a campaign that [`due`](Self::due) did not start, such as one after TimeoutNow.
     pub fn stood(&mut self, group: GroupId, now: Instant) {
         self.update(group, |g| {
             if !matches!(g.waiting, Waiting::Leading) {
-                g.stand(now);
+                g.campaign(now);
             }
         });
     }
 
-    /// A group that was due could not stand, say because no majority is within reach. It takes up no room,
-    /// and this does not count as a vain attempt that would lengthen its waits.
+    /// A due group could not campaign, for example because no majority is reachable. This frees its slot and
+    /// does not increase its backoff.
     pub fn did_not_stand(&mut self, group: GroupId) {
         if let Some(g) = self.groups.get_mut(&group) {
             g.tries = g.tries.saturating_sub(1);
-            self.standing.remove(&group);
+            self.campaigns.remove(&group);
             self.reschedule(group);
         }
     }
 
-    /// How often the group has stood since it last heard a leader.
+    /// Campaigns since the group last heard a leader.
     #[must_use]
     pub fn tries(&self, group: GroupId) -> u32 {
         self.groups.get(&group).map_or(0, |g| g.tries)
     }
 
-    /// Somebody else is being elected, and silent until that is done: this replica stands no earlier than
-    /// `until`, or with `None` as usual again. Always bounded, so that a candidate that dies silences nobody.
+    /// Holds back this replica's campaigns until `until`, while another replica is being elected. `None`
+    /// lifts the hold. It always has a deadline, in case the candidate dies.
     pub fn quiet(&mut self, group: GroupId, until: Option<Instant>) {
-        self.update(group, |g| g.quiet_until = until);
+        self.update(group, |g| g.held_until = until);
     }
 
-    /// This replica's vote is on the way to a candidate, which waits for it until then; `None` if it is not
-    /// granted after all. Returns whether [`next_deadline`](Self::next_deadline) may now be earlier.
+    /// This replica's vote is in flight to a candidate, which waits for it until `until`; `None` if it was
+    /// not granted after all. Returns whether [`next_deadline`](Self::next_deadline) may now be earlier.
     pub fn votes(&mut self, group: GroupId, until: Option<Instant>) -> bool {
         self.update(group, |g| g.votes_until = until)
     }
@@ -308,26 +302,25 @@ impl ElectionSchedule {
         self.groups.get(&group)?.votes_until
     }
 
-    /// This broker leaves leadership to others wherever another can take it, or no longer does so.
-    pub fn set_deprioritized(&mut self, yields: bool) {
-        self.yields = yields;
+    /// Sets whether this broker campaigns only after all others.
+    pub fn set_deprioritized(&mut self, is_deprioritized: bool) {
+        self.is_deprioritized = is_deprioritized;
         let groups: Vec<GroupId> = self.groups.keys().copied().collect();
         for group in groups {
             self.reschedule(group);
         }
     }
 
-    /// The groups in which this broker's replica should stand at `now`, those that have stood least first.
-    /// Each counts as having stood, and is due again after the retry interval if nothing is heard. Groups
-    /// beyond the bound stay due.
+    /// The groups that should campaign at `now`, fewest tries first. Each counts as campaigning, and is due
+    /// again after the retry interval if nothing is heard. Groups beyond the limit stay due.
     pub fn due(&mut self, now: Instant) -> Vec<GroupId> {
         let silent =
-            |(leader, on): (&BrokerId, &RestingOn)| (on.heard + self.times.lease <= now).then_some(*leader);
-        let silent: Vec<BrokerId> = self.resting.iter().filter_map(silent).collect();
+            |(leader, on): (&BrokerId, &QuiescedGroups)| (on.heard + self.times.lease <= now).then_some(*leader);
+        let silent: Vec<BrokerId> = self.quiesced.iter().filter_map(silent).collect();
         for leader in silent {
             self.broker_lost(leader);
         }
-        self.standing.retain(|_, until| now < *until);
+        self.campaigns.retain(|_, until| now < *until);
         while self.next_of_heap().is_some_and(|deadline| deadline <= now) {
             let Some(Reverse((deadline, group))) = self.heap.pop() else { break };
             let Some(g) = self.groups.get_mut(&group) else { continue };
@@ -335,31 +328,31 @@ impl ElectionSchedule {
             self.waiting.push(Reverse((g.tries, deadline, group)));
         }
         let mut due = Vec::new();
-        while self.standing.len() < self.standing_max && self.next_waiting().is_some() {
+        while self.campaigns.len() < self.campaigns_max && self.next_waiting().is_some() {
             let Some(Reverse((.., group))) = self.waiting.pop() else { break };
             let Some(g) = self.groups.get_mut(&group) else { continue };
             // A leader has no deadline, so it never comes up.
-            g.stand(now);
+            g.campaign(now);
             due.push(group);
             self.reschedule(group);
             if let Some(until) = self.groups.get(&group).and_then(|g| self.deadline(group, g)) {
-                self.standing.insert(group, until);
+                self.campaigns.insert(group, until);
             }
         }
         due
     }
 
-    /// When [`due`](Self::due) next has something to say, unless an event comes first; `None` if never.
+    /// When to call [`due`](Self::due) next, unless an event comes first; `None` if never.
     pub fn next_deadline(&mut self) -> Option<Instant> {
-        let silent = self.resting.values().map(|on| on.heard + self.times.lease).min();
-        let full = self.standing.len() >= self.standing_max;
-        let turn = if full { self.standing.values().min().copied() } else { None };
+        let silent = self.quiesced.values().map(|on| on.heard + self.times.lease).min();
+        let full = self.campaigns.len() >= self.campaigns_max;
+        let free_at = if full { self.campaigns.values().min().copied() } else { None };
         let next = self.next_waiting().into_iter().chain(self.next_of_heap()).min();
-        let stands = next.map(|deadline| turn.map_or(deadline, |turn| deadline.max(turn)));
-        silent.into_iter().chain(stands).min()
+        let campaign = next.map(|deadline| free_at.map_or(deadline, |free_at| deadline.max(free_at)));
+        silent.into_iter().chain(campaign).min()
     }
 
-    /// The deadline of the group whose turn is next.
+    /// The deadline of the next group that waits for a slot.
     fn next_waiting(&mut self) -> Option<Instant> {
         loop {
             let Reverse((_, deadline, group)) = *self.waiting.peek()?;
@@ -396,8 +389,7 @@ impl ElectionSchedule {
         }
     }
 
-    /// Returns whether the next deadline may now be earlier: the group was queued again, or has made room for
-    /// another one.
+    /// Returns whether the next deadline may now be earlier, because the group was requeued or freed a slot.
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut Group)) -> bool {
         let Some(g) = self.groups.get_mut(&group) else { return false };
         let before = g.waiting;
@@ -406,14 +398,14 @@ impl ElectionSchedule {
         if resolved {
             g.tries = 0;
         }
-        if let (Waiting::Resting(leader, _), now) = (before, g.waiting)
-            && !matches!(now, Waiting::Resting(on, _) if on == leader)
+        if let (Waiting::Quiesced(leader, _), now) = (before, g.waiting)
+            && !matches!(now, Waiting::Quiesced(on, _) if on == leader)
         {
             self.leave(group, leader);
         }
-        let was_full = self.standing.len() >= self.standing_max;
-        let made_room = resolved && self.standing.remove(&group).is_some() && was_full;
-        self.reschedule(group) || made_room
+        let was_full = self.campaigns.len() >= self.campaigns_max;
+        let freed_slot = resolved && self.campaigns.remove(&group).is_some() && was_full;
+        self.reschedule(group) || freed_slot
     }
 
     /// Queues the group if its deadline is earlier than its heap entry; later deadlines are corrected when
@@ -433,38 +425,38 @@ impl ElectionSchedule {
 
     fn deadline(&self, group: GroupId, g: &Group) -> Option<Instant> {
         let deadline = match g.waiting {
-            // By rank in either order: this is no contest, somebody just has to go first.
+            // By rank in either order: some replica has to go first.
             Waiting::ForFirstLeader(since) => since + FIRST_ELECTION_STAGGER * g.rank,
-            Waiting::ForLeader(since) => since + self.times.lease + self.handicap(group, g),
-            Waiting::ForVotes(since) => since + self.patience(g) + self.handicap(group, g),
-            Waiting::Leading | Waiting::Resting(..) => return None,
+            Waiting::ForLeader(since) => since + self.times.lease + self.rank_delay(group, g),
+            Waiting::ForVotes(since) => since + self.campaign_timeout(g) + self.rank_delay(group, g),
+            Waiting::Leading | Waiting::Quiesced(..) => return None,
         };
-        let deadline = g.quiet_until.map_or(deadline, |until| deadline.max(until + self.handicap(group, g)));
-        // At once then, whatever its rank: if votes arrive too late, only the replica that grants them so
-        // late can win, since no candidate has to wait for its own vote to arrive.
+        let deadline = g.held_until.map_or(deadline, |until| deadline.max(until + self.rank_delay(group, g)));
+        // No stagger is added here. If votes arrive too late, only the slow voter itself can win, because a
+        // candidate does not wait for its own vote.
         Some(g.votes_until.map_or(deadline, |until| deadline.max(until)))
     }
 
-    /// How long the current candidacy may go without a result.
-    fn patience(&self, g: &Group) -> Duration {
+    /// The timeout of the current campaign.
+    fn campaign_timeout(&self, g: &Group) -> Duration {
         let doubled = self.times.retry.saturating_mul(1 << g.tries.saturating_sub(1).min(16));
         doubled.min(self.times.lease.max(self.times.retry))
     }
 
-    fn handicap(&self, group: GroupId, g: &Group) -> Duration {
+    fn rank_delay(&self, group: GroupId, g: &Group) -> Duration {
         match self.order {
-            Order::ByRank => self.times.stagger * (g.rank + self.yielded(YIELDED_RANKS)),
+            Order::ByRank => self.times.stagger * (g.rank + self.demotion(DEPRIORITIZED_RANKS)),
             Order::Jitter { seed } => {
                 let steps = u64::from(JITTER_STAGGERS_MAX) * 1000;
                 let step = mix(seed ^ mix(u64::from(group) ^ mix(g.attempts))) % steps;
                 self.times.stagger * step as u32 / 1000
-                    + self.times.stagger * self.yielded(JITTER_STAGGERS_MAX)
+                    + self.times.stagger * self.demotion(JITTER_STAGGERS_MAX)
             }
         }
     }
 
-    fn yielded(&self, ranks: u32) -> u32 {
-        if self.yields { ranks } else { 0 }
+    fn demotion(&self, ranks: u32) -> u32 {
+        if self.is_deprioritized { ranks } else { 0 }
     }
 }
 
@@ -493,33 +485,33 @@ mod tests {
     }
 
     #[test]
-    fn a_resting_leader_is_trusted_until_it_stands_itself() {
+    fn a_quiesced_leader_is_trusted_until_it_campaigns() {
         let start = Instant::now();
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
         schedule.add(5, 1, false, start);
         schedule.quiesce(5, 7, start);
         assert!(schedule.trusts_another_than(8, 5, start + ms(100)));
-        // Somebody deposed it and did not win; its broker is alive, and would be heard for ever.
+        // It was deposed by a replica that did not win. Its node heartbeats would continue for ever.
         assert!(!schedule.trusts_another_than(7, 5, start + ms(200)));
         assert!(!schedule.trusts_another_than(8, 5, start + ms(200)));
         schedule.broker_heard(7, start + ms(600));
-        assert_eq!(schedule.due(start + ms(750)), [5], "it stands itself when nobody wins");
+        assert_eq!(schedule.due(start + ms(750)), [5], "it campaigns when nobody wins");
     }
 
     #[test]
-    fn a_heartbeat_that_was_answered_late_is_older_than_the_rest() {
+    fn a_heartbeat_from_before_quiescing_is_obsolete() {
         let start = Instant::now();
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
         schedule.add(5, 1, false, start);
         assert!(!schedule.has_rested_since(5, start));
         schedule.quiesce(5, 7, start + ms(100));
         assert!(schedule.has_rested_since(5, start + ms(90)));
-        assert!(!schedule.has_rested_since(5, start + ms(110)), "its leader has woken up");
+        assert!(!schedule.has_rested_since(5, start + ms(110)), "its leader has unquiesced");
         assert!(!schedule.has_rested_since(6, start));
     }
 
     #[test]
-    fn the_heap_stays_small_however_many_heartbeats_come() {
+    fn heartbeats_do_not_grow_the_heap() {
         let start = Instant::now();
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
         for group in 1..=100 {
@@ -535,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_sign_of_life_does_not_move_the_deadline_back() {
+    fn an_older_heartbeat_does_not_move_the_deadline_back() {
         let start = Instant::now();
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
         schedule.add(1, 0, false, start);
@@ -545,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_leader_of_a_new_group_makes_the_deadline_earlier_and_later_signs_of_life_do_not() {
+    fn only_the_first_leader_makes_the_deadline_earlier() {
         let start = Instant::now();
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
         schedule.add(1, 2, true, start);
@@ -574,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn with_jitter_the_same_seed_gives_the_same_delays_and_attempts_differ() {
+    fn jitter_depends_on_the_seed_and_the_attempt() {
         let start = Instant::now();
         let delays = |seed: u64| {
             let mut schedule = ElectionSchedule::new(TIMES, Order::Jitter { seed });
@@ -598,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_candidacies_repeat_after_the_retry_interval_plus_the_ranks_stagger() {
+    fn campaigns_repeat_after_retry_plus_stagger() {
         let start = Instant::now();
         for rank in 0..7 {
             let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
@@ -612,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_from_try_to_try_up_to_a_lease_and_start_anew_once_a_leader_was_heard() {
+    fn backoff_doubles_up_to_a_lease_and_resets_with_a_leader() {
         let start = Instant::now();
         let times = ElectionTimes { retry: ms(50), ..TIMES };
         let mut schedule = ElectionSchedule::new(times, Order::ByRank);
@@ -636,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_groups_that_fall_silent_at_once_a_few_stand_at_a_time_and_each_gets_its_turn() {
+    fn concurrent_campaigns_are_limited_and_fair() {
         let start = Instant::now();
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank).with_standing_max(3);
         for group in 1..=10 {
@@ -645,54 +637,54 @@ mod tests {
         }
         let mut now = start + ms(1_000);
         assert_eq!(schedule.due(now), [1, 2, 3]);
-        assert!(schedule.due(now).is_empty(), "there is no room");
+        assert!(schedule.due(now).is_empty(), "no slot is free");
         assert_eq!(
             schedule.next_deadline(),
             Some(now + TIMES.retry),
-            "until then nobody's turn comes by itself"
+            "no slot times out before then"
         );
-        // One wins, and one hears another leader: two places become free at once.
-        assert!(schedule.heard(1, now), "whoever sleeps is to look again");
+        // One wins, and one hears another leader: two slots become free.
+        assert!(schedule.heard(1, now), "the elector must poll again");
         schedule.leading(2, true, now);
         now += ms(1);
         assert!(schedule.next_deadline().unwrap() <= now);
         assert_eq!(schedule.due(now), [4, 5]);
-        // Nobody answers any more. Groups that are waiting come before those that stand again.
-        let mut turns = Vec::new();
-        while turns.len() < 5 {
+        // No more responses arrive. Waiting groups go before those that retry.
+        let mut order = Vec::new();
+        while order.len() < 5 {
             now = schedule.next_deadline().unwrap();
-            turns.extend(schedule.due(now));
-            assert!(schedule.standing.len() <= 3);
+            order.extend(schedule.due(now));
+            assert!(schedule.campaigns.len() <= 3);
         }
-        assert_eq!(turns[..5], [6, 7, 8, 9, 10]);
+        assert_eq!(order[..5], [6, 7, 8, 9, 10]);
     }
 
     #[test]
-    fn groups_that_nobody_can_win_do_not_keep_others_waiting() {
-        const HOPELESS: u32 = 300;
+    fn groups_without_a_quorum_do_not_delay_others() {
+        const WITHOUT_QUORUM: u32 = 300;
         let start = Instant::now();
         let times = ElectionTimes { retry: ms(50), ..TIMES };
         let mut schedule = ElectionSchedule::new(times, Order::ByRank);
-        for group in 0..HOPELESS {
+        for group in 0..WITHOUT_QUORUM {
             schedule.add(group, 0, false, start);
         }
         let silent_since = start + ms(10_000);
         while let Some(next) = schedule.next_deadline().filter(|next| *next < silent_since) {
             schedule.due(next);
         }
-        schedule.add(HOPELESS, 0, false, silent_since);
-        let stands_at = loop {
+        schedule.add(WITHOUT_QUORUM, 0, false, silent_since);
+        let campaigns_at = loop {
             let next = schedule.next_deadline().unwrap();
-            if schedule.due(next).contains(&HOPELESS) {
+            if schedule.due(next).contains(&WITHOUT_QUORUM) {
                 break next;
             }
         };
-        let waited = stands_at - (silent_since + TIMES.lease);
-        assert!(waited < ms(200), "{waited:?} for a place");
+        let waited = campaigns_at - (silent_since + TIMES.lease);
+        assert!(waited < ms(200), "{waited:?} for a slot");
     }
 
     #[test]
-    fn who_cannot_stand_takes_no_room_and_waits_no_longer_for_it() {
+    fn a_skipped_campaign_takes_no_slot_and_adds_no_backoff() {
         let start = Instant::now();
         let times = ElectionTimes { retry: ms(50), ..TIMES };
         let mut schedule = ElectionSchedule::new(times, Order::ByRank).with_standing_max(1);
@@ -715,9 +707,9 @@ mod tests {
     enum Event {
         Heard(u32),
         Leading(u32, bool),
-        Stood(u32),
-        Quiet(u32, Option<u64>),
-        Rest(u32, u64),
+        Campaigned(u32),
+        Hold(u32, Option<u64>),
+        Quiesce(u32, u64),
         BrokerHeard(u64),
         BrokerLost(u64),
         Due,
@@ -727,9 +719,9 @@ mod tests {
         let event = prop_oneof![
             (1u32..=4).prop_map(Event::Heard),
             (1u32..=4, any::<bool>()).prop_map(|(g, leads)| Event::Leading(g, leads)),
-            (1u32..=4).prop_map(Event::Stood),
-            (1u32..=4, proptest::option::of(0u64..2000)).prop_map(|(g, until)| Event::Quiet(g, until)),
-            (1u32..=4, 1u64..=2).prop_map(|(g, leader)| Event::Rest(g, leader)),
+            (1u32..=4).prop_map(Event::Campaigned),
+            (1u32..=4, proptest::option::of(0u64..2000)).prop_map(|(g, until)| Event::Hold(g, until)),
+            (1u32..=4, 1u64..=2).prop_map(|(g, leader)| Event::Quiesce(g, leader)),
             (1u64..=2).prop_map(Event::BrokerHeard),
             (1u64..=2).prop_map(Event::BrokerLost),
             Just(Event::Due),
@@ -737,15 +729,14 @@ mod tests {
         proptest::collection::vec((0u64..400, event), 0..60)
     }
 
-    /// When the group stands or, if `stands` is false, when there is something to look at; worked out without
-    /// the heap.
-    fn scanned(schedule: &ElectionSchedule, id: u32, g: &Group, stands: bool) -> Option<Instant> {
+    /// When the group campaigns or, if `campaigns` is false, needs a poll. Computed without the heap.
+    fn scanned(schedule: &ElectionSchedule, id: u32, g: &Group, campaigns: bool) -> Option<Instant> {
         match g.waiting {
-            Waiting::Resting(leader, _) => {
-                let silent = schedule.resting[&leader].heard + TIMES.lease;
-                let handicap = schedule.handicap(id, g);
-                let stood = g.quiet_until.map_or(silent, |until| silent.max(until)) + handicap;
-                Some(if stands { stood } else { silent })
+            Waiting::Quiesced(leader, _) => {
+                let silent = schedule.quiesced[&leader].heard + TIMES.lease;
+                let rank_delay = schedule.rank_delay(id, g);
+                let due = g.held_until.map_or(silent, |until| silent.max(until)) + rank_delay;
+                Some(if campaigns { due } else { silent })
             }
             _ => schedule.deadline(id, g),
         }
@@ -756,7 +747,7 @@ mod tests {
 
         /// All replicas heard the leader last at the same instant; the dead ones are silent.
         #[test]
-        fn when_everyone_is_silent_the_best_ranked_alive_stands_first_and_alone(
+        fn the_best_ranked_live_replica_campaigns_first_and_alone(
             alive in proptest::collection::btree_set(0u32..7, 1..=7),
         ) {
             let start = Instant::now();
@@ -769,18 +760,18 @@ mod tests {
                 })
                 .collect();
             let first = schedules.iter_mut().map(|(_, s)| s.next_deadline().unwrap()).min().unwrap();
-            let stands = |(rank, schedule): &mut (u32, ElectionSchedule)| {
+            let is_due = |(rank, schedule): &mut (u32, ElectionSchedule)| {
                 (!schedule.due(first).is_empty()).then_some(*rank)
             };
-            let standing: Vec<u32> = schedules.iter_mut().filter_map(stands).collect();
-            prop_assert_eq!(standing, vec![*alive.first().unwrap()]);
+            let campaigns: Vec<u32> = schedules.iter_mut().filter_map(is_due).collect();
+            prop_assert_eq!(campaigns, vec![*alive.first().unwrap()]);
         }
 
         /// The lazily maintained heap gives the same answer as a plain scan of all groups.
         #[test]
-        fn the_heap_agrees_with_a_scan_of_all_groups(events in events(), standing_max in 1usize..=4) {
+        fn the_heap_agrees_with_a_scan_of_all_groups(events in events(), campaigns_max in 1usize..=4) {
             let start = Instant::now();
-            let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank).with_standing_max(standing_max);
+            let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank).with_standing_max(campaigns_max);
             for group in 1..=4 {
                 schedule.add(group, group % 3, group == 4, start);
             }
@@ -792,9 +783,9 @@ mod tests {
                         schedule.heard(g, now);
                     }
                     Event::Leading(g, leads) => schedule.leading(g, leads, now),
-                    Event::Stood(g) => schedule.stood(g, now),
-                    Event::Quiet(g, until) => schedule.quiet(g, until.map(|until| now + ms(until))),
-                    Event::Rest(g, leader) => schedule.quiesce(g, leader, now),
+                    Event::Campaigned(g) => schedule.stood(g, now),
+                    Event::Hold(g, until) => schedule.quiet(g, until.map(|until| now + ms(until))),
+                    Event::Quiesce(g, leader) => schedule.quiesce(g, leader, now),
                     Event::BrokerHeard(leader) => schedule.broker_heard(leader, now),
                     Event::BrokerLost(leader) => {
                         schedule.broker_lost(leader);
@@ -804,11 +795,11 @@ mod tests {
                             scanned(&schedule, *id, g, true).is_some_and(|at| at <= now).then_some(*id)
                         };
                         let expected: Vec<u32> = schedule.groups.iter().filter_map(overdue).collect();
-                        let under_way = schedule.standing.values().filter(|until| **until > now).count();
+                        let running = schedule.campaigns.values().filter(|until| **until > now).count();
                         let due: Vec<u32> = schedule.due(now);
                         prop_assert!(due.iter().all(|id| expected.contains(id)), "{due:?} of {expected:?}");
-                        prop_assert_eq!(due.len(), expected.len().min(standing_max.saturating_sub(under_way)));
-                        prop_assert!(schedule.standing.len() <= standing_max);
+                        prop_assert_eq!(due.len(), expected.len().min(campaigns_max.saturating_sub(running)));
+                        prop_assert!(schedule.campaigns.len() <= campaigns_max);
                     }
                 }
                 // Whatever is past is due now.
@@ -816,10 +807,10 @@ mod tests {
                     schedule.groups.iter().filter_map(|(id, g)| scanned(&schedule, *id, g, false)).min();
                 let earliest = earliest.map(|at| at.max(now));
                 let next = schedule.next_deadline().map(|at| at.max(now));
-                match schedule.standing.values().min() {
-                    // Nobody stands until there is room; groups that rest may still have to be looked at.
-                    Some(room) if schedule.standing.len() >= standing_max => {
-                        prop_assert!(next >= earliest && next <= earliest.map(|at| at.max(*room)));
+                match schedule.campaigns.values().min() {
+                    // No campaign starts until a slot is free, but quiesced groups may need a poll.
+                    Some(free_at) if schedule.campaigns.len() >= campaigns_max => {
+                        prop_assert!(next >= earliest && next <= earliest.map(|at| at.max(*free_at)));
                     }
                     _ => prop_assert_eq!(next, earliest),
                 }

@@ -1,17 +1,17 @@
-//! Exporters: what a partition's leader pushes out of its committed changes, at least once and in order.
-//! [`partition`] does that, for one exporter and one partition.
+//! Exporters push a partition's committed changes from its leader, in order and at least once. [`partition`]
+//! runs one exporter for one partition.
 //!
-//! A leader-side service: it begins and ends with a [`LeaderScope`], so that a leader that hands over no longer
-//! exports when its target stands. The next leader continues after the position that the log names: what was
-//! exported after that was written comes again.
+//! An export lives within a [`LeaderScope`], so an old leader has stopped exporting before its transfer
+//! target campaigns. The next leader resumes at the position in the log, and repeats whatever was exported
+//! after it.
 //!
-//! During a soft pause, exporters go on, but they do not write their positions until they are resumed,
-//! whichever pause follows: what they export meanwhile comes again after the next change of leader. Resuming
-//! writes the positions.
+//! During a soft pause, exporters continue but commit no positions until they are resumed, even if a full
+//! pause follows. What they export meanwhile is repeated after the next change of leader.
 //!
-//! [`LeaderScope`]: crate::replica::leader_scope::Tenure
+//! [`LeaderScope`]: crate::replica::leader_scope::LeaderScope
 
 mod partition;
+mod sink;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,17 +27,17 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
-use self::partition::SharedFiles;
+use self::sink::SharedFiles;
 use super::http::HttpExport;
 use crate::change_feed::ChangeFeeds;
 use crate::config::exporters::ExporterOptions;
 use crate::metric_definitions as metric;
 use crate::replica::Replica;
 
-/// How soon a leadership is noticed that begins without a change of role, after a transfer that was given up.
-const LOOK_INTERVAL_MS: u64 = 200;
-/// How many batches of one exporter are in memory at once, and how many threads wait for its files, of all
-/// partitions. Each exporter has its own, so that a receiver that hangs holds up no other.
+/// How soon a leader scope is noticed that opens without a change of role, after an abandoned transfer.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Limits one exporter's batches in memory and threads blocked on files, over all partitions. Each exporter
+/// has its own permits, so that a hung receiver blocks no other.
 const EXPORTS_MAX: usize = 16;
 
 /// Cheap handle.
@@ -51,28 +51,28 @@ struct Inner {
     offload: Offload,
     watches: Arc<ChangeFeeds>,
     phase: watch::Sender<ExportingPhase>,
-    /// One change at a time, so that what is remembered and what is done agree.
+    /// Serializes changes, so that the stored phase and the effective one agree.
     changing: tokio::sync::Mutex<()>,
     /// By exporter.
-    room: BTreeMap<String, Arc<Semaphore>>,
+    permits: BTreeMap<String, Arc<Semaphore>>,
     files: Mutex<BTreeMap<(PartitionId, String), SharedFiles>>,
     /// By exporter: the client for its receiver. All partitions share it, and so need few connections.
     endpoints: Mutex<BTreeMap<String, HttpExport>>,
-    /// How far the exporters of the partitions led here are.
+    /// The exporters' positions in the partitions led here.
     reached: Mutex<BTreeMap<(PartitionId, String), Position>>,
 }
 
-/// What an operator is told about one replica's exporters.
+/// The reported state of one replica's exporters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exported {
+pub struct ExportReport {
     /// `None` without exporters.
     pub phase: Option<ExporterPhase>,
-    /// By exporter: its position and, if this broker leads, what it lacks.
+    /// By exporter: its position and, if this broker leads, its lag.
     pub exporters: BTreeMap<String, (Option<u64>, Option<u64>)>,
 }
 
 impl Exporting {
-    /// Paused or not, as when the broker last ran.
+    /// Restores the stored phase.
     pub fn load(
         exporters: Vec<ExporterOptions>,
         node: NodeId,
@@ -84,8 +84,8 @@ impl Exporting {
         if phase != ExportingPhase::Exporting && !exporters.is_empty() {
             tracing::info!("exporting is paused: POST /actuator/exporting/resume resumes it");
         }
-        let room = exporters.iter().map(|each| (each.name.clone(), Arc::new(Semaphore::new(EXPORTS_MAX))));
-        let room = room.collect();
+        let permits = exporters.iter().map(|each| (each.name.clone(), Arc::new(Semaphore::new(EXPORTS_MAX))));
+        let permits = permits.collect();
         Ok(Self(Arc::new(Inner {
             exporters,
             node,
@@ -94,7 +94,7 @@ impl Exporting {
             watches,
             phase: watch::Sender::new(phase),
             changing: tokio::sync::Mutex::new(()),
-            room,
+            permits,
             files: Mutex::default(),
             endpoints: Mutex::default(),
             reached: Mutex::default(),
@@ -106,15 +106,15 @@ impl Exporting {
         !self.0.exporters.is_empty()
     }
 
-    /// Pauses or resumes, from now on and durably. Runs to the end even if whoever asked has gone: what is
-    /// remembered must also take effect.
+    /// Pauses or resumes durably. Completes even if the caller is cancelled, because a stored phase must also
+    /// take effect.
     pub async fn set(&self, phase: ExportingPhase) -> io::Result<()> {
         let this = self.clone();
         let changing = async move {
             let _one_at_a_time = this.0.changing.lock().await;
             let data = Arc::clone(&this.0.data);
             this.0.offload.run(move || data.set_exporting(phase)).await??;
-            tracing::info!(?phase, "told whether to export");
+            tracing::info!(?phase, "the exporting phase was set");
             this.0.phase.send_replace(phase);
             Ok(())
         };
@@ -122,7 +122,7 @@ impl Exporting {
     }
 
     /// What `/actuator/partitions` shows of a replica.
-    pub fn shown(&self, replica: &Replica) -> Exported {
+    pub fn report(&self, replica: &Replica) -> ExportReport {
         let leads = replica.leader_scope().is_some();
         let applied = *replica.reader().applied().borrow();
         let reached = self.0.reached.lock();
@@ -141,7 +141,7 @@ impl Exporting {
             (true, true, ExportingPhase::SoftPaused) => Some(ExporterPhase::SoftPaused),
             (true, true, ExportingPhase::Exporting) => Some(ExporterPhase::Exporting),
         };
-        Exported { phase, exporters }
+        ExportReport { phase, exporters }
     }
 
     /// Brings the gauges up to date; called for each scrape.
@@ -151,7 +151,7 @@ impl Exporting {
         }
         metric::set_exporting_paused(*self.0.phase.borrow() != ExportingPhase::Exporting);
         for replica in replicas.filter(|replica| is_exported(replica)) {
-            for (exporter, (position, lag)) in self.shown(&replica).exporters {
+            for (exporter, (position, lag)) in self.report(&replica).exporters {
                 metric::set_exporter_gauges(
                     replica.partition().0,
                     &exporter,
@@ -162,7 +162,7 @@ impl Exporting {
         }
     }
 
-    /// Exports one partition for as long as this broker leads it, again and again, until the replica stops.
+    /// Exports one partition whenever this broker leads it, until the replica stops.
     pub async fn follow(self, replica: Arc<Replica>) {
         if !is_exported(&replica) {
             return;
@@ -171,8 +171,8 @@ impl Exporting {
         loop {
             if let Some(scope) = replica.leader_scope() {
                 let exports = async {
-                    // Before that, this leader may not know how far the previous one got; nor, if a vote is
-                    // on its way to a slow disk, that it has handed over to the next one.
+                    // Until then this leader may not know its predecessor's position. With a vote in flight
+                    // to a slow disk, it may not even know that it has a successor.
                     if replica.confirm_leadership().await.is_ok() {
                         let exporters = self.0.exporters.iter();
                         join_all(exporters.map(|exporter| self.export(&replica, exporter))).await;
@@ -191,9 +191,9 @@ impl Exporting {
                         return;
                     }
                 }
-                // Only a leader that is handing over, or goes on leading, can begin again without such a
-                // change.
-                () = sleep(Duration::from_millis(LOOK_INTERVAL_MS)), if replica.leads().is_some() => {}
+                // Only a leader that is in a transfer, or continues after one, can open a scope without such
+                // a change.
+                () = sleep(POLL_INTERVAL), if replica.leads().is_some() => {}
             }
         }
     }

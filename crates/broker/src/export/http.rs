@@ -1,9 +1,9 @@
 //! Exports to an HTTP endpoint: each batch is one POST of JSON Lines, `application/x-ndjson`.
 //!
-//! Any 2xx means that the receiver now has the batch; after anything else, or no answer in time, the batch
-//! comes again. Redirects are not followed. A receiver recognises a repetition by partition, position and
-//! change. Over https the receiver must have a certificate of an authority in `ca_file`, which is read again
-//! after each failure. A user and password in the URL are sent the way curl sends them.
+//! Any 2xx acknowledges the batch. After another status or a timeout, the batch is sent again. Redirects are
+//! not followed. A receiver detects duplicates by partition, position and change. Over https the receiver
+//! needs a certificate from a CA in `ca_file`, which is reread after each failure. Credentials in the URL are
+//! sent as basic authentication.
 
 use std::time::Duration;
 
@@ -24,32 +24,32 @@ const EXPORTER: &str = "evenkeel-exporter";
 const PARTITION: &str = "evenkeel-partition";
 const FIRST: &str = "evenkeel-first-position";
 const LAST: &str = "evenkeel-last-position";
-/// The limits for reading an answer's body, in size and time: beyond them the connection is closed instead.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
-const ANSWER_END_TIMEOUT: Duration = Duration::from_millis(100);
+/// Limits for reading a response's body. Beyond them the connection is closed.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Why a batch was not taken. Names the receiver as [`shown`] does.
+/// Why a batch was not accepted. Names the receiver as [`redacted`] does.
 #[derive(Debug, thiserror::Error)]
 pub enum PostError {
-    #[error("{receiver} answered {status}")]
+    #[error("{receiver} responded with {status}")]
     Refused { receiver: String, status: StatusCode },
     #[error("{receiver} cannot be reached: {problem}")]
     Unreachable { receiver: String, problem: String },
-    #[error("{receiver} did not answer in {}", humantime::format_duration(*.waited))]
+    #[error("{receiver} did not respond in {}", humantime::format_duration(*.waited))]
     Late { receiver: String, waited: Duration },
     #[error("the request cannot be made: {0}")]
     Malformed(#[from] http::Error),
 }
 
 impl PostError {
-    /// Whether the receiver may well take a smaller batch.
+    /// Whether the receiver may accept a smaller batch.
     pub fn asks_for_less(&self) -> bool {
         matches!(self, Self::Late { .. } | Self::Refused { status: StatusCode::PAYLOAD_TOO_LARGE, .. })
     }
 }
 
-/// Where a URL leads, without the rest: its user, path or query may be all that it takes to post there.
-fn shown(url: &Uri) -> String {
+/// The URL's origin. Its user, path or query may be secret.
+fn redacted(url: &Uri) -> String {
     let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
     format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
 }
@@ -66,7 +66,7 @@ fn authorization(url: &Uri) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// The same place without a user and password: the client logs where its connections lead.
+/// The URL without credentials, because the HTTP client logs it.
 fn without_user(url: Uri) -> Result<Uri, http::Error> {
     let mut parts = url.into_parts();
     if let Some((_, host)) = parts.authority.as_ref().and_then(|named| named.as_str().rsplit_once('@')) {
@@ -97,7 +97,7 @@ pub struct HttpExport {
 }
 
 impl HttpExport {
-    /// Reads which authorities to trust.
+    /// Reads the trusted CAs.
     ///
     /// # Errors
     /// When `ca_file` cannot be used.
@@ -124,17 +124,16 @@ impl HttpExport {
     pub async fn post(&self, batch: &Batch) -> Result<(), PostError> {
         let request = self.request(batch)?;
         let url = request.uri().clone();
-        let receiver = || shown(&url);
+        let receiver = || redacted(&url);
         let response = tokio::time::timeout(self.timeout, self.client.request(request))
             .await
             .map_err(|_| PostError::Late { receiver: receiver(), waited: self.timeout })?
             .map_err(|error| PostError::Unreachable { receiver: receiver(), problem: innermost(&error) })?;
         let status = response.status();
-        // Read to its end, so that the connection can serve the next batch. What the body says matters to
-        // nobody, nor whether it ends: without a length it ends with the connection, which some receivers
-        // leave open.
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect();
-        let _ = tokio::time::timeout(ANSWER_END_TIMEOUT, body).await;
+        // Drain the body so that the connection can be reused. Its content does not matter, nor whether it
+        // ends: without a length it ends with the connection, which some receivers leave open.
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
+        let _ = tokio::time::timeout(RESPONSE_BODY_TIMEOUT, body).await;
         if status.is_success() { Ok(()) } else { Err(PostError::Refused { receiver: receiver(), status }) }
     }
 }
@@ -157,36 +156,36 @@ mod tests {
         Batch { partition: PartitionId(1), first: position, up_to: position, lines, count: 1 }
     }
 
-    /// Answers one batch. Returns what came, and the connection, which is still open.
-    async fn answer(listener: &TcpListener, answer: &str) -> (String, TcpStream) {
+    /// Responds to one batch. Returns the request, and the connection, which is still open.
+    async fn respond(listener: &TcpListener, respond: &str) -> (String, TcpStream) {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = Vec::new();
         while !request.ends_with(b"{}\n") {
             stream.read_buf(&mut request).await.unwrap();
         }
-        stream.write_all(answer.as_bytes()).await.unwrap();
+        stream.write_all(respond.as_bytes()).await.unwrap();
         (String::from_utf8(request).unwrap(), stream)
     }
 
     #[tokio::test]
-    async fn a_batch_is_taken_though_the_answers_body_never_ends() {
+    async fn a_batch_is_accepted_although_the_body_never_ends() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (export, batch) = (export_to(&format!("http://{}", listener.local_addr().unwrap())), batch());
-        let answer = answer(&listener, "HTTP/1.1 200 OK\r\n\r\n");
-        let (posted, _still_open) = tokio::join!(export.post(&batch), answer);
+        let respond = respond(&listener, "HTTP/1.1 200 OK\r\n\r\n");
+        let (posted, _still_open) = tokio::join!(export.post(&batch), respond);
         posted.unwrap();
     }
 
     #[tokio::test]
-    async fn the_user_in_a_url_is_sent_as_browsers_send_it() {
+    async fn url_credentials_are_sent_as_basic_auth() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         for (user, sent) in
             [("me:p%40ss@", Some("Basic bWU6cEBzcw==")), ("me@", Some("Basic bWU6")), ("", None)]
         {
             let (export, batch) = (export_to(&format!("http://{user}{address}/in")), batch());
-            let answer = answer(&listener, "HTTP/1.1 204 No Content\r\n\r\n");
-            let (posted, (request, _)) = tokio::join!(export.post(&batch), answer);
+            let respond = respond(&listener, "HTTP/1.1 204 No Content\r\n\r\n");
+            let (posted, (request, _)) = tokio::join!(export.post(&batch), respond);
             posted.unwrap();
             let authorization = request.lines().find_map(|line| line.strip_prefix("authorization: "));
             assert_eq!(authorization, sent, "{request}");
@@ -195,19 +194,19 @@ mod tests {
     }
 
     #[test]
-    fn what_the_client_may_log_names_no_password() {
+    fn the_request_uri_has_no_password() {
         let request = export_to("http://me:s3cret@localhost:8000/in").request(&batch()).unwrap();
         let logged = format!("{request:?}");
         assert!(logged.contains("http://localhost:8000/in") && !logged.contains("s3cret"), "{logged}");
     }
 
     #[test]
-    fn a_receiver_is_named_without_what_may_be_secret() {
+    fn a_receivers_url_is_redacted() {
         for (url, expected) in [
             ("https://user:secret@hooks.example.net/secret?token=secret", "https://hooks.example.net"),
             ("http://[::1]:8000/secret", "http://[::1]:8000"),
         ] {
-            assert_eq!(shown(&url.parse().unwrap()), expected);
+            assert_eq!(redacted(&url.parse().unwrap()), expected);
         }
     }
 }

@@ -2,10 +2,9 @@
 //! position in it or, if that is higher, for the number after the newest file's: the names show the order in
 //! which the files were written.
 //!
-//! A batch is synced before its position counts as exported. A crash may leave the beginning of a line; it is
-//! cut off before anything is added, and the batch comes again. A full file is followed by another, and
-//! beyond `files_max` the oldest is removed. Others may remove files, too: whatever comes then goes into
-//! another one.
+//! A batch is synced before its position counts as exported. A crash may leave a partial line, which is
+//! truncated before the batch is written again. Full files are rotated, and beyond `files_max` the oldest is
+//! removed. If another program removes the current file, a new one is started.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -35,8 +34,7 @@ impl JsonLines {
     /// Continues the newest file, if there is one that is not full.
     pub fn open(options: &ExporterOptions, node: NodeId, partition: PartitionId) -> io::Result<Self> {
         let directory = Path::new(&options.directory);
-        // Records are nobody's business but the broker's user's. Whoever created the folder may let others
-        // in.
+        // Only the broker's user may read records. An existing directory keeps its permissions.
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let folder = directory.join(format!("broker-{node}")).join(format!("partition-{partition}"));
         std::fs::create_dir_all(&folder)?;
@@ -74,8 +72,7 @@ impl JsonLines {
         // After a jump back to an older position, the new file still comes after those that are there.
         let number = newest.map_or(batch.first.0, |newest| batch.first.0.max(newest.saturating_add(1)));
         let path = self.folder.join(file_name(number));
-        // Others may empty the file: whatever comes then goes to its beginning, not to where the last line
-        // was.
+        // Append mode: if another program truncates the file, writing continues at its new end.
         let file = OpenOptions::new().append(true).create_new(true).open(path)?;
         File::open(&self.folder)?.sync_all()?;
         self.current = Some((file, 0));
@@ -87,7 +84,7 @@ impl JsonLines {
         Ok(())
     }
 
-    /// Oldest first, without what others have put there.
+    /// This exporter's files, oldest first.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&self.folder)? {
@@ -164,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_rotated_by_size_and_the_oldest_go() {
+    fn files_rotate_by_size_and_the_oldest_are_removed() {
         let folder = tempfile::tempdir().unwrap();
         let line = batch(10).lines.len() as u64;
         let mut files =
@@ -178,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_repeated_after_a_jump_back_is_kept_as_the_newest() {
+    fn repeated_batches_go_into_the_newest_file() {
         let folder = tempfile::tempdir().unwrap();
         let options = options(folder.path(), 1, 1);
         for position in [10, 5, 6] {
@@ -189,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_folder_is_its_users_alone_and_an_old_one_stays_as_it_was() {
+    fn a_new_directory_is_private_and_an_existing_one_is_unchanged() {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let (new, old) = (folder.path().join("new"), folder.path().join("old"));
@@ -203,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_others_in_the_folder_are_left_alone() {
+    fn foreign_files_are_left_alone() {
         let folder = tempfile::tempdir().unwrap();
         let options = options(folder.path(), 1, 1);
         let others =
@@ -219,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_after_its_file_was_removed_is_not_taken_until_there_is_another() {
+    fn a_batch_fails_if_its_file_was_removed() {
         let folder = tempfile::tempdir().unwrap();
         let options = options(folder.path(), 1 << 20, 0);
         let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
@@ -231,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_others_emptied_begins_with_what_comes_next() {
+    fn a_truncated_file_continues_at_its_start() {
         let folder = tempfile::tempdir().unwrap();
         let options = options(folder.path(), 1 << 20, 0);
         let file = folder.path().join("broker-0/partition-1/00000000000000000010.jsonl");
@@ -245,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_cut_short_by_a_crash_is_cut_off_before_anything_is_added() {
+    fn a_torn_line_is_truncated_before_appending() {
         let folder = tempfile::tempdir().unwrap();
         let options = options(folder.path(), 1 << 20, 0);
         JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(10)).unwrap();

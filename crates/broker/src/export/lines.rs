@@ -6,11 +6,11 @@
 //! {"type":"gap","partitionId":1,"afterPosition":18,"firstPosition":900}
 //! ```
 //!
-//! All changes of one write have its position, and `change` counts them: without it a receiver would take the
-//! second one for a repetition of the first.
+//! All changes of one write share its position. `change` numbers them, so that a receiver does not mistake
+//! the second for a duplicate of the first.
 //!
-//! Keys and values that are not UTF-8 are in `keyBase64` and `valueBase64`. A *gap* says that changes were
-//! not kept long enough: what lies between is lost to this exporter.
+//! Keys and values that are not UTF-8 are in `keyBase64` and `valueBase64`. A *gap* marks changes that were
+//! no longer retained, and are lost to this exporter.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -45,7 +45,7 @@ pub fn batch(partition: PartitionId, events: &[WatchEvent], up_to: Position) -> 
     Some(Batch { partition, first: Position(first), up_to, lines: lines.freeze(), count: events.len() })
 }
 
-/// The one line that says what was lost.
+/// The line that reports a gap.
 pub fn gap(partition: PartitionId, after: Position, first: Position) -> Batch {
     let mut lines = BytesMut::new();
     let told = json!({
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_one_line_and_a_gap_is_told() {
+    fn each_change_and_each_gap_is_one_line() {
         let events = [event(watch_event::Kind::Put, b"\xff", 7), event(watch_event::Kind::Delete, b"k", 8)];
         let batch = batch(PartitionId(1), &events, Position(9)).unwrap();
         assert_eq!((batch.first, batch.up_to, batch.count), (Position(7), Position(9), 2));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_one_write_can_be_told_apart() {
+    fn changes_of_one_write_are_numbered() {
         use watch_event::Kind::{Delete, Put};
         let events = [event(Put, b"k", 7), event(Delete, b"k", 7), event(Put, b"k", 7), event(Put, b"k", 8)];
         let lines = parsed(&batch(PartitionId(1), &events, Position(8)).unwrap());

@@ -1,7 +1,8 @@
 //! Which cluster this broker belongs to, and at which cluster version.
 //!
-//! [`LocalIdentity`] keeps both in the data folder, names them in every call, and refuses callers from other
-//! clusters. [`rules`] has the decisions, and `crate::membership::handshake` asks the other brokers and acts on them.
+//! [`LocalIdentity`] stores both in the data directory, sends them with every call, and refuses callers from
+//! other clusters. [`rules`] makes the decisions. [`crate::membership::handshake`] contacts the other brokers
+//! and acts on them.
 
 pub mod rules;
 
@@ -89,7 +90,7 @@ impl LocalIdentity {
         change: impl FnOnce(&mut ClusterIdentity) + Send + 'static,
     ) -> io::Result<bool> {
         let this = self.clone();
-        // In a task, so that a caller that gives up cannot leave memory behind the disk.
+        // In a task, so that a cancelled caller cannot leave memory stale after the write.
         let update = async move {
             let _writing = this.0.writing.lock().await;
             let before = this.get().cluster;
@@ -109,7 +110,7 @@ impl LocalIdentity {
         tokio::spawn(update).await.map_err(io::Error::other)?
     }
 
-    /// The other brokers have been asked whether this one belongs to their cluster.
+    /// Records that the first round of handshakes has confirmed the cluster.
     pub fn set_checked(&self) {
         self.0.checked.send_replace(true);
     }
@@ -120,7 +121,7 @@ impl LocalIdentity {
         let _ = self.0.checked.subscribe().wait_for(|checked| *checked).await;
     }
 
-    /// Fills in what a status says about the cluster.
+    /// Fills in the cluster fields of a status.
     pub fn describe(&self, status: &mut pb::BrokerStatus) {
         let member = self.0.member.borrow();
         status.cluster_uuid = ClusterUuid::to_wire(member.cluster.uuid);

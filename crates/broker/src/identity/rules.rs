@@ -1,9 +1,9 @@
-//! Who belongs to the cluster, when it gets its UUID, and when its version rises. Pure.
+//! Which brokers belong to the cluster, when it gets its UUID, and when its version rises. Pure.
 //!
-//! The leader of the system group draws the UUID and commits it there, so there is only one. It spreads by
-//! handshake. A folder with data but no UUID, as release 0.1.0 leaves it, takes one only from a broker that
-//! met this very folder while neither had a UUID. A volume from another cluster was never met, and so stays a
-//! stranger. A folder without data takes the UUID that most brokers have, once those that are down could not
+//! The leader of the system group generates the UUID and commits it there, so there is only one. It spreads
+//! by handshake. A directory with data but no UUID, as release 0.1.0 leaves it, adopts one only from a broker
+//! that met this same directory while neither had a UUID. A volume from another cluster was never met, so it
+//! stays foreign. An empty directory adopts the most common UUID, once the brokers that are down could not
 //! outvote it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use evenkeel_raft_storage::data_directory::ClusterIdentity;
 use tonic::Status;
 use uuid::Uuid;
 
-/// What a broker says about itself in a handshake.
+/// What a broker reports in a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub node: NodeId,
@@ -80,7 +80,7 @@ fn most_common(replies: &Replies) -> Option<(ClusterUuid, usize)> {
     leading.next().filter(|_| leading.next().is_none())
 }
 
-/// Notes a handshake. This must be durable before the other broker learns of it.
+/// Records a handshake. This must be durable before the other broker learns of it.
 pub fn meet(cluster: &mut ClusterIdentity, reply: &Reply) {
     match reply {
         _ if cluster.uuid.is_some() => {}
@@ -97,11 +97,11 @@ pub fn meet(cluster: &mut ClusterIdentity, reply: &Reply) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     None,
-    /// Take the UUID of a broker that knows this folder.
+    /// Adopt the UUID of a broker that knows this directory.
     Adopt(ClusterUuid),
-    /// Take the UUID as a newcomer. Folders that it met before may be of another cluster.
+    /// Adopt the UUID as a new member. Directories that it met before may be of another cluster.
     Join(ClusterUuid),
-    /// A newcomer cannot tell yet which cluster is the right one.
+    /// A new member cannot yet determine the right cluster.
     Wait,
     /// If it leads the system group: commit a new UUID with this version.
     Propose(ClusterVersion),
@@ -113,7 +113,7 @@ pub enum Action {
 /// What `me` knows besides the replies.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
-    /// Its replicas hold no record, and have promised nothing to other replicas.
+    /// Its replicas hold no record and have made no promise to other replicas.
     pub is_blank: bool,
     /// Brokers that are down have had their time to take part in the bootstrap.
     pub has_waited: bool,
@@ -159,7 +159,7 @@ pub fn decide(me: &Member, replies: &Replies, facts: Facts<'_>) -> Action {
     }
 }
 
-/// A newcomer that joined a stranger would help it to a majority.
+/// A new member that joined a foreign cluster would help that cluster to a majority.
 fn cluster_to_join(replies: &Replies, relies_on: &BTreeSet<NodeId>) -> Option<ClusterUuid> {
     let silent = replies.values().filter(|reply| **reply == Reply::Silent).count();
     let identified = members(replies).filter(|member| member.cluster.uuid.is_some()).count();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_uuid_is_drawn_once_no_broker_can_be_of_0_1_0() {
+    fn a_uuid_is_proposed_once_no_broker_can_run_0_1_0() {
         assert_eq!(decided("n", &[]), Action::Propose(NEW));
         assert_eq!(decided("", &["k", "k"]), Action::Propose(NEW));
         assert_eq!(decided("", &["k", "kh"]), Action::Propose(OLD));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_with_data_adopts_only_from_a_broker_that_knows_it() {
+    fn a_directory_with_data_adopts_only_from_a_known_broker() {
         assert_eq!(decided("", &["xk", "down"]), Action::Adopt(X));
         assert_eq!(decided("", &["y", "xk"]), Action::Adopt(X));
         assert_eq!(decided("", &["x", "down"]), Action::None);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_folder_joins_the_most_common_cluster() {
+    fn a_blank_directory_joins_the_most_common_cluster() {
         assert_eq!(decided("nb", &["x", "nb"]), Action::Join(X));
         assert_eq!(decided("nb", &["x", "x", "down"]), Action::Join(X));
         assert_eq!(decided("nbw", &["x", "down"]), Action::Wait);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn meeting_an_older_folder_ends_the_bootstrap() {
+    fn meeting_an_older_directory_ends_the_bootstrap() {
         let after = |letters, reply| {
             let mut cluster = member(0, letters).cluster;
             meet(&mut cluster, &reply);

@@ -1,4 +1,4 @@
-//! Reads a replica's running checksum at an earlier index, and answers other brokers that ask for it.
+//! Reads a replica's running checksum at an earlier index, and serves it to other brokers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub fn point_from_wire(wire: &pb::ReplicaChecksum) -> Option<Point> {
     Some(Point { log_id: decode_log_id(wire.log_id.as_ref()?), sum })
 }
 
-/// Answers other brokers.
+/// Serves other brokers' checksum requests.
 pub struct Checksums {
     registry: Registry,
     process: u64,

@@ -1,4 +1,4 @@
-//! Whether two replicas applied the same entries, and who is wrong if they did not. Pure.
+//! Whether two replicas applied the same entries, and which one diverged if not. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ pub struct Sum {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Point {
     pub log_id: LogId,
-    /// `None` if the entry is too far back to work it out.
+    /// `None` if the entry is too old to compute it.
     pub sum: Option<Sum>,
 }
 

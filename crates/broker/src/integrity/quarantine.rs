@@ -17,7 +17,7 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Stops the replica, and notes that in the data folder.
+    /// Stops the replica, and records that in the data directory.
     pub async fn impose(&self, replica: &Replica, reason: &str) {
         let group = replica.partition().0;
         replica.participation().quarantine();

@@ -1,13 +1,12 @@
-//! Which of a partition's writes go together, and how many are under way.
+//! Batches a partition's writes, and limits how many are in flight.
 //!
-//! A few writes are proposed as they come: nothing is gained by waiting. Once more than a few are under way,
-//! others wait until some are answered, and then go as one proposal. So a partition behind full write streams
-//! costs openraft, the log and the network one message for hundreds of writes, not for a few. Writes that
-//! fill a batch gain nothing by waiting, so several full batches are under way at once.
+//! While few writes are in flight, new ones are proposed at once. Beyond that they wait until some complete,
+//! and are then proposed together. So under load, openraft, the WAL and the network handle one message for
+//! hundreds of writes. A full batch gains nothing by waiting, so several may be in flight.
 //!
-//! A transfer closes the gate and waits until everything proposed before is answered, and clients wait with
-//! it. So before the freeze, batches are small until few writes and few bytes are under way; meanwhile the
-//! partition works on at nearly its usual rate.
+//! A transfer closes the gate and waits for all earlier proposals, which pauses clients. So it first
+//! throttles the batcher until few writes and bytes are in flight. Meanwhile the partition runs at nearly its
+//! usual rate.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,13 +14,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// This many writes under way drain in a moment.
+/// This many writes in flight drain quickly.
 const FEW: usize = 64;
 /// A batch is full with this many writes…
 const BATCH_WRITES_MAX: usize = 512;
 /// …or bytes; the last writes that came together may exceed both.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Full batches under way at once.
+/// Maximum full batches in flight.
 const FULL_BATCHES_MAX: usize = 3;
 
 /// How many writes there are, and how large.
@@ -31,22 +30,22 @@ pub struct Amount {
     bytes: usize,
 }
 
-/// Writes on their way in; each `T` holds some that came together. Whoever adds some, or has finished a
-/// batch, tries to claim the next one.
+/// A queue of writes. Each `T` holds writes that arrived together. A task that adds writes or finishes a
+/// batch tries to claim the next batch.
 pub struct Batcher<T> {
     state: Mutex<State<T>>,
     /// Notified while throttled.
-    few_under_way: Notify,
+    few_in_flight: Notify,
 }
 
 struct State<T> {
     waiting: VecDeque<Waiting<T>>,
     /// How many writes those are.
     waiting_count: usize,
-    under_way: Amount,
-    /// How many writes have ever come.
-    came: u64,
-    /// Whether somebody is taking care of the next batch.
+    in_flight: Amount,
+    /// All writes received so far.
+    received: u64,
+    /// Whether a task has claimed the next batch.
     claimed: bool,
     throttled: bool,
 }
@@ -57,20 +56,20 @@ struct Waiting<T> {
 }
 
 impl<T> State<T> {
-    /// Bytes matter only to a transfer that waits for what is under way: otherwise, the more there are, the
-    /// better disks and network are used.
-    fn takes_more(&self) -> bool {
-        let Amount { count, bytes } = self.under_way;
+    /// Bytes are limited only for a transfer, which waits for them. Otherwise more bytes in flight make
+    /// better use of disks and network.
+    fn accepts_more(&self) -> bool {
+        let Amount { count, bytes } = self.in_flight;
         if self.throttled {
             return count < FEW && bytes < BATCH_BYTES_MAX;
         }
-        let has_place = count <= (FULL_BATCHES_MAX - 1) * BATCH_WRITES_MAX
+        let has_capacity = count <= (FULL_BATCHES_MAX - 1) * BATCH_WRITES_MAX
             && bytes <= (FULL_BATCHES_MAX - 1) * BATCH_BYTES_MAX;
-        count < FEW || self.waiting_count >= BATCH_WRITES_MAX && has_place
+        count < FEW || self.waiting_count >= BATCH_WRITES_MAX && has_capacity
     }
 
     fn are_few(&self) -> bool {
-        self.under_way.count <= FEW && self.under_way.bytes <= BATCH_BYTES_MAX
+        self.in_flight.count <= FEW && self.in_flight.bytes <= BATCH_BYTES_MAX
     }
 }
 
@@ -79,37 +78,36 @@ pub struct Throttle<'a, T>(&'a Batcher<T>);
 
 impl<T> Default for Batcher<T> {
     fn default() -> Self {
-        let (waiting, under_way) = (VecDeque::new(), Amount::default());
-        let state = State { waiting, waiting_count: 0, under_way, came: 0, claimed: false, throttled: false };
-        Self { state: Mutex::new(state), few_under_way: Notify::new() }
+        let (waiting, in_flight) = (VecDeque::new(), Amount::default());
+        let state = State { waiting, waiting_count: 0, in_flight, received: 0, claimed: false, throttled: false };
+        Self { state: Mutex::new(state), few_in_flight: Notify::new() }
     }
 }
 
 impl<T> Batcher<T> {
-    /// Takes in writes that came together, `count` of them.
+    /// Queues `count` writes that arrived together.
     pub fn add(&self, writes: T, count: usize, bytes: usize) {
         let mut state = self.state.lock();
-        state.came += count as u64;
+        state.received += count as u64;
         state.waiting_count += count;
         state.waiting.push_back(Waiting { writes, amount: Amount { count, bytes } });
     }
 
-    /// How many writes have come so far.
+    /// All writes received so far.
     pub fn received(&self) -> u64 {
-        self.state.lock().came
+        self.state.lock().received
     }
 
-    /// Whether another batch may go and nobody is taking care of it yet. If so the caller has to, and calls
-    /// [`Batcher::next`] when its turn has come.
+    /// Claims the next batch if one may be proposed and it is unclaimed. The caller must then call
+    /// [`Batcher::next`] once it has a permit.
     pub fn claim(&self) -> bool {
         let mut state = self.state.lock();
-        let open = !state.claimed && state.takes_more() && !state.waiting.is_empty();
+        let open = !state.claimed && state.accepts_more() && !state.waiting.is_empty();
         state.claimed |= open;
         open
     }
 
-    /// The batch that was claimed, with everything that fits of what has gathered since, and its amount,
-    /// which [`Batcher::answered`] has to be told.
+    /// Takes the claimed batch, with as many queued writes as fit. Pass its amount to [`Batcher::complete`].
     pub fn next(&self) -> (Vec<T>, Amount) {
         let mut state = self.state.lock();
         state.claimed = false;
@@ -124,19 +122,19 @@ impl<T> Batcher<T> {
             batch.push(writes);
         }
         state.waiting_count -= total.count;
-        state.under_way.count += total.count;
-        state.under_way.bytes += total.bytes;
+        state.in_flight.count += total.count;
+        state.in_flight.bytes += total.bytes;
         (batch, total)
     }
 
     /// This much is no longer under way.
-    pub fn answered(&self, batch: Amount) {
+    pub fn complete(&self, batch: Amount) {
         let mut state = self.state.lock();
-        state.under_way.count -= batch.count;
-        state.under_way.bytes -= batch.bytes;
+        state.in_flight.count -= batch.count;
+        state.in_flight.bytes -= batch.bytes;
         if state.throttled && state.are_few() {
             drop(state);
-            self.few_under_way.notify_waiters();
+            self.few_in_flight.notify_waiters();
         }
     }
 
@@ -148,18 +146,18 @@ impl<T> Batcher<T> {
 }
 
 impl<T> Throttle<'_, T> {
-    /// Returns when few writes are under way, or after `patience`.
-    pub async fn few(&self, patience: Duration) {
+    /// Returns when few writes are in flight, or after `timeout`.
+    pub async fn few(&self, timeout: Duration) {
         let few = async {
-            let mut few = std::pin::pin!(self.0.few_under_way.notified());
-            // From here on nothing is missed.
+            let mut few = std::pin::pin!(self.0.few_in_flight.notified());
+            // No notification is missed from here on.
             few.as_mut().enable();
             if !self.0.state.lock().are_few() {
                 few.await;
             }
         };
-        // Whoever closes the gate then finds out how long the rest takes.
-        let _ = tokio::time::timeout(patience, few).await;
+        // Closing the gate has its own timeout for the rest.
+        let _ = tokio::time::timeout(timeout, few).await;
     }
 }
 
@@ -175,115 +173,115 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(500);
+    const TIMEOUT: Duration = Duration::from_millis(500);
 
     /// Adds writes one by one.
-    fn add(inflow: &Batcher<usize>, writes: std::ops::Range<usize>) {
-        writes.for_each(|write| inflow.add(write, 1, 100));
+    fn add(batcher: &Batcher<usize>, writes: std::ops::Range<usize>) {
+        writes.for_each(|write| batcher.add(write, 1, 100));
     }
 
     /// The next batch, if one may go.
-    fn next(inflow: &Batcher<usize>) -> Option<(Vec<usize>, usize)> {
-        inflow.claim().then(|| inflow.next()).map(|(batch, amount)| (batch, amount.count))
+    fn next(batcher: &Batcher<usize>) -> Option<(Vec<usize>, usize)> {
+        batcher.claim().then(|| batcher.next()).map(|(batch, amount)| (batch, amount.count))
     }
 
-    /// Answers `count` writes of the size that [`add`] gives them.
-    fn answered(inflow: &Batcher<usize>, count: usize) {
-        inflow.answered(Amount { count, bytes: count * 100 });
+    /// Completes `count` writes of the size that [`add`] gives them.
+    fn complete(batcher: &Batcher<usize>, count: usize) {
+        batcher.complete(Amount { count, bytes: count * 100 });
     }
 
     #[test]
-    fn few_writes_go_as_they_come_and_others_wait_to_go_together() {
-        let inflow = Batcher::default();
+    fn writes_are_batched_once_more_than_a_few_are_in_flight() {
+        let batcher = Batcher::default();
         for write in 0..FEW {
-            add(&inflow, write..write + 1);
-            assert_eq!(next(&inflow), Some((vec![write], 1)));
+            add(&batcher, write..write + 1);
+            assert_eq!(next(&batcher), Some((vec![write], 1)));
         }
-        add(&inflow, FEW..FEW + 100);
-        assert_eq!(next(&inflow), None);
-        answered(&inflow, 1);
-        assert_eq!(next(&inflow), Some(((FEW..FEW + 100).collect(), 100)));
-        assert_eq!(next(&inflow), None);
-        answered(&inflow, FEW - 1 + 100);
-        assert_eq!((next(&inflow), inflow.state.lock().under_way), (None, Amount::default()));
+        add(&batcher, FEW..FEW + 100);
+        assert_eq!(next(&batcher), None);
+        complete(&batcher, 1);
+        assert_eq!(next(&batcher), Some(((FEW..FEW + 100).collect(), 100)));
+        assert_eq!(next(&batcher), None);
+        complete(&batcher, FEW - 1 + 100);
+        assert_eq!((next(&batcher), batcher.state.lock().in_flight), (None, Amount::default()));
     }
 
     #[test]
-    fn full_batches_wait_for_no_answers_until_some_are_under_way() {
-        let inflow = Batcher::default();
-        add(&inflow, 0..(FULL_BATCHES_MAX + 2) * BATCH_WRITES_MAX - 1);
-        let batches = std::iter::from_fn(|| next(&inflow)).map(|(_, count)| count);
+    fn several_full_batches_may_be_in_flight() {
+        let batcher = Batcher::default();
+        add(&batcher, 0..(FULL_BATCHES_MAX + 2) * BATCH_WRITES_MAX - 1);
+        let batches = std::iter::from_fn(|| next(&batcher)).map(|(_, count)| count);
         assert_eq!(batches.collect::<Vec<_>>(), [BATCH_WRITES_MAX; FULL_BATCHES_MAX]);
-        answered(&inflow, BATCH_WRITES_MAX);
-        assert_eq!(next(&inflow).map(|(_, count)| count), Some(BATCH_WRITES_MAX));
-        answered(&inflow, BATCH_WRITES_MAX);
-        assert_eq!(next(&inflow), None, "what is left may gather more");
+        complete(&batcher, BATCH_WRITES_MAX);
+        assert_eq!(next(&batcher).map(|(_, count)| count), Some(BATCH_WRITES_MAX));
+        complete(&batcher, BATCH_WRITES_MAX);
+        assert_eq!(next(&batcher), None, "the remainder waits for more writes");
     }
 
     #[test]
-    fn what_comes_before_a_batch_has_its_turn_goes_along() {
-        let inflow = Batcher::default();
-        add(&inflow, 0..1);
-        assert!(inflow.claim());
-        add(&inflow, 1..4);
-        assert!(!inflow.claim(), "somebody sees to it already");
-        assert_eq!(inflow.next().0, [0, 1, 2, 3]);
-        assert!(!inflow.claim(), "nothing waits");
+    fn a_claimed_batch_includes_later_writes() {
+        let batcher = Batcher::default();
+        add(&batcher, 0..1);
+        assert!(batcher.claim());
+        add(&batcher, 1..4);
+        assert!(!batcher.claim(), "already claimed");
+        assert_eq!(batcher.next().0, [0, 1, 2, 3]);
+        assert!(!batcher.claim(), "nothing waits");
     }
 
     #[test]
     fn a_batch_is_bounded_by_writes_and_bytes() {
-        let inflow = Batcher::default();
-        add(&inflow, 0..BATCH_WRITES_MAX + 1);
-        assert_eq!(next(&inflow).map(|(_, count)| count), Some(BATCH_WRITES_MAX));
-        answered(&inflow, BATCH_WRITES_MAX);
-        inflow.add(1_000, 1, BATCH_BYTES_MAX);
-        inflow.add(1_001, 1, BATCH_BYTES_MAX);
-        assert_eq!(next(&inflow), Some((vec![BATCH_WRITES_MAX, 1_000], 2)));
-        assert_eq!(next(&inflow), Some((vec![1_001], 1)));
+        let batcher = Batcher::default();
+        add(&batcher, 0..BATCH_WRITES_MAX + 1);
+        assert_eq!(next(&batcher).map(|(_, count)| count), Some(BATCH_WRITES_MAX));
+        complete(&batcher, BATCH_WRITES_MAX);
+        batcher.add(1_000, 1, BATCH_BYTES_MAX);
+        batcher.add(1_001, 1, BATCH_BYTES_MAX);
+        assert_eq!(next(&batcher), Some((vec![BATCH_WRITES_MAX, 1_000], 2)));
+        assert_eq!(next(&batcher), Some((vec![1_001], 1)));
     }
 
     #[tokio::test]
-    async fn while_throttled_batches_are_small_until_few_writes_are_under_way() {
-        let inflow = Batcher::default();
-        add(&inflow, 0..BATCH_WRITES_MAX);
-        assert_eq!(next(&inflow).map(|(_, count)| count), Some(BATCH_WRITES_MAX));
-        add(&inflow, 0..BATCH_WRITES_MAX);
-        let throttle = inflow.throttle();
-        let mut few = std::pin::pin!(throttle.few(PATIENCE));
+    async fn throttling_keeps_batches_small() {
+        let batcher = Batcher::default();
+        add(&batcher, 0..BATCH_WRITES_MAX);
+        assert_eq!(next(&batcher).map(|(_, count)| count), Some(BATCH_WRITES_MAX));
+        add(&batcher, 0..BATCH_WRITES_MAX);
+        let throttle = batcher.throttle();
+        let mut few = std::pin::pin!(throttle.few(TIMEOUT));
         assert!(few.as_mut().now_or_never().is_none());
-        answered(&inflow, BATCH_WRITES_MAX);
-        assert_eq!(next(&inflow).map(|(_, count)| count), Some(FEW));
+        complete(&batcher, BATCH_WRITES_MAX);
+        assert_eq!(next(&batcher).map(|(_, count)| count), Some(FEW));
         assert!(few.as_mut().now_or_never().is_some());
-        answered(&inflow, FEW);
-        assert_eq!(next(&inflow).map(|(_, count)| count), Some(FEW));
+        complete(&batcher, FEW);
+        assert_eq!(next(&batcher).map(|(_, count)| count), Some(FEW));
     }
 
     #[tokio::test]
-    async fn while_throttled_large_writes_go_one_after_the_other() {
-        let inflow = Batcher::default();
-        (0..4).for_each(|write| inflow.add(write, 1, 2 * BATCH_BYTES_MAX));
-        let under_way = [0, 1].map(|_| inflow.claim().then(|| inflow.next().1).unwrap());
-        let throttle = inflow.throttle();
-        let mut few = std::pin::pin!(throttle.few(PATIENCE));
-        for batch in under_way {
-            assert_eq!((next(&inflow), few.as_mut().now_or_never()), (None, None));
-            inflow.answered(batch);
+    async fn throttling_sends_large_writes_one_at_a_time() {
+        let batcher = Batcher::default();
+        (0..4).for_each(|write| batcher.add(write, 1, 2 * BATCH_BYTES_MAX));
+        let in_flight = [0, 1].map(|_| batcher.claim().then(|| batcher.next().1).unwrap());
+        let throttle = batcher.throttle();
+        let mut few = std::pin::pin!(throttle.few(TIMEOUT));
+        for batch in in_flight {
+            assert_eq!((next(&batcher), few.as_mut().now_or_never()), (None, None));
+            batcher.complete(batch);
         }
-        assert_eq!(next(&inflow), Some((vec![2], 1)));
+        assert_eq!(next(&batcher), Some((vec![2], 1)));
         assert!(few.as_mut().now_or_never().is_some(), "there were none for a moment");
-        assert_eq!(next(&inflow), None);
+        assert_eq!(next(&batcher), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_waits_no_longer_than_its_patience() {
-        let inflow = Batcher::default();
-        add(&inflow, 0..2 * FEW);
-        let under_way = next(&inflow);
-        let throttle = inflow.throttle();
+    async fn waiting_for_few_writes_times_out() {
+        let batcher = Batcher::default();
+        add(&batcher, 0..2 * FEW);
+        let in_flight = next(&batcher);
+        let throttle = batcher.throttle();
         let began = tokio::time::Instant::now();
-        throttle.few(PATIENCE).await;
-        assert_eq!(began.elapsed(), PATIENCE);
-        drop((throttle, under_way));
+        throttle.few(TIMEOUT).await;
+        assert_eq!(began.elapsed(), TIMEOUT);
+        drop((throttle, in_flight));
     }
 }

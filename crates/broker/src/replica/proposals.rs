@@ -1,5 +1,4 @@
-//! Writes of gateways on their way through a partition: gathered, proposed together, and each answered to its
-//! gateway.
+//! Proposes gateways' writes in batches, and sends each response to its gateway.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,83 +16,81 @@ use super::writes::unknown_outcome;
 use super::{Replica, WriteResponse, refused};
 use crate::clock;
 
-/// The answer to writes that a leader had to give up.
+/// The error for writes that a stalled leader abandons.
 const ABANDONED: &str =
-    "no majority of the partition's replicas takes what its leader sends; the write may still take effect";
+    "no majority of the partition's replicas accepts entries from its leader; the write may still take effect";
 
 /// Writes of one partition that came in one frame.
 pub struct Writes {
-    /// The tags by which the gateway knows those that are not answered.
+    /// The gateway's tags of the writes that have no response yet.
     pub tags: VecDeque<u64>,
     pub commands: Vec<Command>,
-    /// Where the answers go.
+    /// Receives the responses.
     pub results: mpsc::Sender<pb::WriteResult>,
-    /// Held until all are answered.
+    /// Held until all responses are sent.
     pub permits: Option<[OwnedSemaphorePermit; 2]>,
 }
 
-/// Proposes them as soon as their turn has come.
-pub fn propose(replica: Arc<Replica>, turns: &Arc<ProposalPermits>, arrived: Writes) {
+/// Queues the writes for the partition's next batch.
+pub fn propose(replica: Arc<Replica>, permits: &Arc<ProposalPermits>, arrived: Writes) {
     let bytes = arrived.commands.iter().map(|command| command.0.len()).sum();
     let count = arrived.tags.len();
     replica.batcher.add(arrived, count, bytes);
-    propose_next(replica, turns.clone());
+    propose_next(replica, permits.clone());
 }
 
-/// Takes care of the partition's next batch, if one may go and nobody else does; and once that is answered,
-/// of whatever has gathered.
-fn propose_next(replica: Arc<Replica>, turns: Arc<ProposalPermits>) {
+/// Proposes the partition's next batch if it can be claimed, and repeats when that batch completes.
+fn propose_next(replica: Arc<Replica>, permits: Arc<ProposalPermits>) {
     if !replica.batcher.claim() {
         return;
     }
     let made = clock::now();
     tokio::spawn(async move {
-        turns.began_after(clock::now() - made);
-        // What the cluster remembers about itself is small, and waits for nobody.
+        permits.began_after(clock::now() - made);
+        // The system group's writes are small, and need no permit.
         if replica.partition() == SYSTEM_GROUP {
-            propose_batch(&replica, &turns).await;
+            propose_batch(&replica, &permits).await;
         } else {
-            turns.next().await.take(propose_batch(&replica, &turns)).await;
+            permits.next().await.take(propose_batch(&replica, &permits)).await;
         }
-        propose_next(replica, turns);
+        propose_next(replica, permits);
     });
 }
 
 /// Proposes the batch that was claimed.
-async fn propose_batch(replica: &Arc<Replica>, turns: &Arc<ProposalPermits>) {
+async fn propose_batch(replica: &Arc<Replica>, permits: &Arc<ProposalPermits>) {
     let (mut arrived, batch) = replica.batcher.next();
-    // What did not fit into the batch need not wait until it is answered.
-    propose_next(replica.clone(), turns.clone());
+    // Writes that did not fit need not wait for this batch.
+    propose_next(replica.clone(), permits.clone());
     let mut commands = Vec::with_capacity(batch.count);
     arrived.iter_mut().for_each(|arrived| commands.append(&mut arrived.commands));
     let spans = LeaderSpans::begin(replica.partition().0, &mut commands);
     let mut proposed = Proposed::new(arrived, spans);
     if replica.is_stalled() && !replica.must_step_down() {
-        // Nothing is added to what this leader cannot get rid of.
-        proposed.answer_rest(|| stuck(replica));
+        // Add nothing to a log that this leader cannot commit.
+        proposed.respond_to_rest(|| stuck(replica));
     } else {
         // Boxed: these are kilobytes, which would be copied into each future around them.
-        let write = Box::pin(replica.write(commands, |answer| proposed.answer(answer)));
-        // Given up once it gets nowhere: until a majority takes them, these writes take up the room of all
-        // partitions.
+        let write = Box::pin(replica.write(commands, |response| proposed.respond(response)));
+        // Abandon the writes if the leader stalls. Until they commit, they use the budget of all partitions.
         tokio::select! {
             biased;
             () = write => {}
             () = replica.until_stalled() => {}
         }
-        proposed.answer_rest(|| unknown_outcome(ABANDONED));
+        proposed.respond_to_rest(|| unknown_outcome(ABANDONED));
     }
-    replica.batcher.answered(batch);
+    replica.batcher.complete(batch);
 }
 
-/// The answer of a leader that commits nothing. It blames a full disk only if too few followers have room:
-/// otherwise they catch up, and a write can wait for them as it would for a leader.
+/// The response of a stalled leader. It blames a full disk only if too few followers have space. Otherwise
+/// they are catching up, and the write can wait as it would for a leader.
 fn stuck(replica: &Replica) -> WriteResponse {
     match replica.full_follower() {
         Some(full) => {
             let detail = format!(
-                "no majority of its replicas takes anything, and the disk of broker {full} is full; make room \
-                 on it or give it a larger one"
+                "no majority of its replicas accepts entries, and the disk of broker {full} is full; free up space \
+                 or enlarge the disk"
             );
             WriteResponse::Refused(refused(Reason::DiskFull, detail))
         }
@@ -101,12 +98,12 @@ fn stuck(replica: &Replica) -> WriteResponse {
     }
 }
 
-/// Writes that were proposed together and wait for their answers.
+/// Writes that were proposed together and await their outcomes.
 struct Proposed {
     arrived: VecDeque<Writes>,
-    /// Answers to the first of those, as far as its gateway had no room for them.
+    /// Responses to the first of those that did not fit into its gateway's channel.
     late: Vec<pb::WriteResult>,
-    /// How many writes are answered.
+    /// How many writes have a response.
     number: usize,
     spans: LeaderSpans,
 }
@@ -116,13 +113,13 @@ impl Proposed {
         Self { arrived: arrived.into(), late: Vec::new(), number: 0, spans }
     }
 
-    /// Tells the gateway of the next write its outcome.
-    fn answer(&mut self, answer: WriteResponse) {
+    /// Sends the next write's outcome to its gateway.
+    fn respond(&mut self, response: WriteResponse) {
         let Some(Writes { tags, results, .. }) = self.arrived.front_mut() else { return };
-        self.spans.answered(self.number, &answer);
+        self.spans.end(self.number, &response);
         self.number += 1;
-        let result = tags.pop_front().map(|tag| pb::WriteResult { tag, result: Some(answer) });
-        // A gateway that is gone asks again elsewhere.
+        let result = tags.pop_front().map(|tag| pb::WriteResult { tag, result: Some(response) });
+        // A gateway that has disconnected retries elsewhere.
         if let Some(result) = result
             && let Err(TrySendError::Full(result)) = results.try_send(result)
         {
@@ -132,15 +129,15 @@ impl Proposed {
             && let Some(Writes { results, permits, .. }) = self.arrived.pop_front()
             && !self.late.is_empty()
         {
-            // A gateway that takes no answers holds up nobody else, and its writes keep their room until it
-            // does.
+            // A gateway that reads no responses blocks no other, and its writes keep their permits until it
+            // reads.
             tokio::spawn(deliver_late(std::mem::take(&mut self.late), results, permits));
         }
     }
 
-    fn answer_rest(&mut self, answer: impl Fn() -> WriteResponse) {
+    fn respond_to_rest(&mut self, response: impl Fn() -> WriteResponse) {
         while !self.arrived.is_empty() {
-            self.answer(answer());
+            self.respond(response());
         }
     }
 }
@@ -148,7 +145,7 @@ impl Proposed {
 async fn deliver_late(
     late: Vec<pb::WriteResult>,
     results: mpsc::Sender<pb::WriteResult>,
-    _room: Option<[OwnedSemaphorePermit; 2]>,
+    _permits: Option<[OwnedSemaphorePermit; 2]>,
 ) {
     for result in late {
         if results.send(result).await.is_err() {
@@ -164,8 +161,8 @@ mod tests {
     use super::*;
 
     fn arrived(tags: std::ops::Range<u64>, results_max: usize) -> (Writes, mpsc::Receiver<pb::WriteResult>) {
-        let (results, told) = mpsc::channel(results_max);
-        (Writes { tags: tags.collect(), commands: Vec::new(), results, permits: None }, told)
+        let (results, responses) = mpsc::channel(results_max);
+        (Writes { tags: tags.collect(), commands: Vec::new(), results, permits: None }, responses)
     }
 
     fn proposed(arrived: Vec<Writes>) -> Proposed {
@@ -173,40 +170,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_that_were_given_up_are_answered_and_give_their_room_back() {
-        let room = Arc::new(Semaphore::new(3));
-        let (mut given_up, mut told) = arrived(0..3, 8);
-        let permits = [3, 0].map(|count| room.clone().try_acquire_many_owned(count).unwrap());
-        given_up.permits = Some(permits);
-        let mut proposed = proposed(vec![given_up]);
-        proposed.answer(WriteResponse::Outcome(pb::Outcome::default()));
-        proposed.answer_rest(|| unknown_outcome(ABANDONED));
+    async fn abandoned_writes_get_a_response_and_release_their_permits() {
+        let budget = Arc::new(Semaphore::new(3));
+        let (mut abandoned, mut responses) = arrived(0..3, 8);
+        let permits = [3, 0].map(|count| budget.clone().try_acquire_many_owned(count).unwrap());
+        abandoned.permits = Some(permits);
+        let mut proposed = proposed(vec![abandoned]);
+        proposed.respond(WriteResponse::Outcome(pb::Outcome::default()));
+        proposed.respond_to_rest(|| unknown_outcome(ABANDONED));
         let mut refused = Vec::new();
-        while let Some(result) = told.recv().await {
+        while let Some(result) = responses.recv().await {
             refused.push(match result.result.unwrap() {
                 pb::write_result::Result::Refused(refused) => Some(refused.reason()),
                 _ => None,
             });
         }
         let unknown = Some(pb::refused::Reason::UnknownOutcome);
-        assert_eq!((refused, room.available_permits()), (vec![None, unknown, unknown], 3));
+        assert_eq!((refused, budget.available_permits()), (vec![None, unknown, unknown], 3));
     }
 
     #[tokio::test]
-    async fn a_gateway_that_takes_no_answers_holds_up_nobody_else_and_gets_them_later() {
-        let (stuck, mut told_stuck) = arrived(0..5, 1);
-        let (other, mut told_other) = arrived(5..8, 8);
+    async fn a_slow_gateway_blocks_no_other_and_gets_its_responses_later() {
+        let (stuck, mut stuck_responses) = arrived(0..5, 1);
+        let (other, mut other_responses) = arrived(5..8, 8);
         let mut proposed = proposed(vec![stuck, other]);
-        (0..8).for_each(|_| proposed.answer(WriteResponse::Refused(pb::Refused::default())));
+        (0..8).for_each(|_| proposed.respond(WriteResponse::Refused(pb::Refused::default())));
         assert_eq!((proposed.number, proposed.arrived.len()), (8, 0));
-        let tags = async |told: &mut mpsc::Receiver<pb::WriteResult>| {
+        let tags = async |responses: &mut mpsc::Receiver<pb::WriteResult>| {
             let mut tags = Vec::new();
-            while let Some(result) = told.recv().await {
+            while let Some(result) = responses.recv().await {
                 tags.push(result.tag);
             }
             tags
         };
-        assert_eq!(tags(&mut told_other).await, [5, 6, 7]);
-        assert_eq!(tags(&mut told_stuck).await, [0, 1, 2, 3, 4]);
+        assert_eq!(tags(&mut other_responses).await, [5, 6, 7]);
+        assert_eq!(tags(&mut stuck_responses).await, [0, 1, 2, 3, 4]);
     }
 }

@@ -1,24 +1,24 @@
-//! When a leader with nothing to say falls silent, after CockroachDB's quiescence and TiKV's hibernating
+//! When an idle leader stops sending heartbeats, as in CockroachDB's quiescence and TiKV's hibernating
 //! regions. Pure.
 //!
 //! ```text
-//!           quiet for quiesce_after, settled             every follower agreed
-//! Awake ───────────────────────────────────► Asking ────────────────────────► Resting
-//!   ▲                                          │                                 │
-//!   └──────────────────────────────────────────┴─────────────────────────────────┘
-//!       used, a new entry, another epoch, a broken connection, a follower's broker that does not answer
+//!          idle for quiesce_after, settled                every follower agreed
+//! Active ─────────────────────────────────► Requesting ────────────────────────► Quiesced
+//!   ▲                                           │                                   │
+//!   └───────────────────────────────────────────┴───────────────────────────────────┘
+//!       used, a new entry, another epoch, a broken connection, an unreachable follower
 //! ```
 //!
-//! An awake leader sends a heartbeat each heartbeat interval, unless it has sent its followers new entries
-//! within it. A resting one sends nothing and has no timer: its followers trust it for as long as they hear
-//! its broker ([`crate::election::schedule`]), and it rests for as long as their brokers answer. *Settled*
-//! means that every follower has all entries and knows that they are committed, so a follower that stands
-//! after the leader's broker has died lacks nothing. A resting leader's lease has run out, so a linearizable
-//! read asks a majority first, which wakes the partition.
+//! An active leader sends a heartbeat each tick, unless it has sent new entries since the last one. A
+//! quiesced leader sends nothing and has no timer. Its followers trust it as long as its broker's node
+//! heartbeats arrive ([`crate::election::schedule`]), and it stays quiesced as long as their brokers respond.
+//! *Settled* means that every follower has all entries and knows that they are committed, so any of them can
+//! win if the leader's broker dies. A quiesced leader's lease has expired, so a linearizable read first asks
+//! a majority, which unquiesces the partition.
 //!
-//! A partition that rests, or that another broker leads, costs one read of a flag each interval. Whatever
-//! could end a rest raises that flag, and when a peer comes, goes or stops answering, all partitions are
-//! looked at ([`crate::election::ticker`]).
+//! A partition that is quiesced, or led elsewhere, costs one read of a dirty flag per tick. Anything that
+//! could unquiesce it sets that flag. When a peer connects, disconnects or stops responding, all partitions
+//! are ticked ([`crate::election::ticker`]).
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -33,22 +33,21 @@ pub struct Facts {
     pub last_log_index: u64,
     /// Changes whenever a connection to a follower's broker has been lost and made again.
     pub connections: u64,
-    /// Every follower has answered to the entries up to this one; zero if the broker of one does not answer.
+    /// Every follower has acknowledged the entries up to this index; zero if one of them is unreachable.
     pub replicated: u64,
-    /// Every follower's broker answers, and every follower has all entries and knows that they are committed.
-    /// Each has also answered everything, so that nothing that the leader said before can reach it after the
-    /// question whether it can do without heartbeats.
+    /// Every follower is reachable, has all entries and knows that they are committed. No request is in
+    /// flight, so no earlier message can arrive after the request to quiesce.
     pub settled: bool,
 }
 
 impl Facts {
-    /// Nothing has happened since, except that followers have answered.
+    /// Whether nothing but acknowledgements has happened since `seen`.
     fn continues(&self, seen: &Self) -> bool {
         self.last_log_index == seen.last_log_index && self.same_followers(seen)
     }
 
-    /// Since then all followers have been sent new entries, on connections on which they had answered the
-    /// earlier ones: so they hear from the leader, whether they have answered yet or not.
+    /// Whether all followers were sent new entries since `seen`, on connections on which they acknowledged
+    /// the earlier ones. Those entries replace a heartbeat, acknowledged or not.
     fn wrote_since(&self, seen: &Self) -> bool {
         self.last_log_index > seen.last_log_index
             && self.replicated >= seen.last_log_index
@@ -63,18 +62,18 @@ impl Facts {
 /// What the leader should do now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Show that it still leads.
+    /// Send a heartbeat.
     Heartbeat,
-    /// Instead of a heartbeat, ask its followers to let it fall silent: the leader's nth question.
+    /// Instead of a heartbeat, send the request to quiesce with this sequence number.
     RequestQuiesce(u64),
     None,
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// Since when nothing has happened.
+    /// Idle since this time.
     Active(Instant),
-    /// Who has agreed to the latest question.
+    /// The followers that have agreed to the latest request.
     Requesting(Vec<NodeId>),
     Quiesced,
 }
@@ -83,31 +82,31 @@ enum Phase {
 struct State {
     phase: Phase,
     seen: Option<Facts>,
-    /// When the partition was last woken.
+    /// When the partition was last unquiesced.
     active_since: Instant,
-    /// How many have been asked so far.
+    /// The number of requests so far.
     requests: u64,
 }
 
-/// Whether one replica rests, which only leaders do.
+/// Whether one replica is quiesced. Only leaders quiesce.
 #[derive(Debug)]
 pub struct Quiescence {
     /// Whether something may have changed.
     dirty: AtomicBool,
-    /// Whether something has needed the leader since the last look.
+    /// Whether anything has used the leader since the last tick.
     used: AtomicBool,
     /// Writes that may be about to add entries.
     writes: AtomicUsize,
     state: Mutex<State>,
 }
 
-/// A write under way, until it is dropped.
+/// Marks a write as in flight until it is dropped.
 #[derive(Debug)]
 pub struct WriteGuard<'a>(&'a Quiescence);
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        // Its entries were added before this, so the next look sees them.
+        // Its entries were added before this, so the next tick sees them.
         self.0.writes.fetch_sub(1, Ordering::AcqRel);
         self.0.mark_dirty();
     }
@@ -122,8 +121,8 @@ impl Quiescence {
 
     /// The replica began or ceased to lead, or may have.
     pub fn mark_dirty(&self) {
-        // Stored even if it is already raised: a look that is just taking it down either sees what was done
-        // before, or leaves it up.
+        // Stored even if already set: a concurrent tick either sees the earlier change or leaves the flag
+        // set.
         self.dirty.store(true, Ordering::Release);
     }
 
@@ -134,14 +133,14 @@ impl Quiescence {
         WriteGuard(self)
     }
 
-    /// Whether something may have changed since the last call. Call this before gathering the facts for a
-    /// [`tick`](Self::look): what changes meanwhile is then seen the next time.
+    /// Whether something may have changed since the last call. Call this before collecting the facts for a
+    /// [`tick`](Self::tick), so that the next tick sees any concurrent change.
     pub fn take_dirty(&self) -> bool {
         self.dirty.load(Ordering::Acquire) && self.dirty.swap(false, Ordering::AcqRel)
     }
 
-    /// Followers are about to hear of this partition by something other than new entries, so they will expect
-    /// to keep hearing of it. Costs nothing on the path of a read.
+    /// Followers are about to get a message other than new entries, after which they expect heartbeats. Cheap
+    /// enough for the read path.
     pub fn unquiesce(&self) {
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Release);
@@ -153,13 +152,13 @@ impl Quiescence {
         matches!(self.state.lock().phase, Phase::Quiesced)
     }
 
-    /// Since when followers have been asked for signs of life; `None` while it rests.
+    /// Since when followers have been sent heartbeats; `None` while quiesced.
     pub fn active_since(&self) -> Option<Instant> {
         let state = self.state.lock();
         (!matches!(state.phase, Phase::Quiesced)).then_some(state.active_since)
     }
 
-    /// A follower has agreed to a question.
+    /// Records that a follower agreed to a request.
     pub fn agreed(&self, follower: NodeId, request: u64) {
         let mut state = self.state.lock();
         let newest = state.requests == request;
@@ -171,8 +170,8 @@ impl Quiescence {
         }
     }
 
-    /// Called once each heartbeat interval if something has stirred; returns what to do now. `facts` is
-    /// `None` for a replica that does not lead. A `quiesce_after` of zero keeps the partition awake for good.
+    /// Called each heartbeat interval while dirty. `facts` is `None` for a replica that does not lead. A
+    /// `quiesce_after` of zero disables quiescence.
     pub fn tick(
         &self,
         facts: Option<Facts>,
@@ -206,8 +205,8 @@ impl Quiescence {
         let undisturbed = !used && facts.settled && before.is_some_and(|seen| facts.continues(&seen));
         let wrote = match &before {
             Some(seen) => facts.wrote_since(seen),
-            // A new leader has always written: once settled, its followers have answered the entry that it
-            // began with.
+            // A new leader has always written: once it is settled, its followers have acknowledged its first
+            // entry.
             None => facts.settled,
         };
         let (phase, next) = match &state.phase {
@@ -250,30 +249,30 @@ mod tests {
     }
 
     impl Leader {
-        /// One that has been seen to lead.
+        /// A leader after its first tick.
         fn new() -> Self {
             let now = Instant::now();
             let mut leader = Self { quiescence: Quiescence::new(now), now };
-            assert_eq!(leader.tick(FACTS), Action::None, "its first entry has been answered");
+            assert_eq!(leader.tick(FACTS), Action::None, "its first entry was acknowledged");
             leader
         }
 
-        /// Looks a heartbeat later.
+        /// Ticks one heartbeat interval later.
         fn tick(&mut self, facts: Facts) -> Action {
             self.now += Duration::from_millis(100);
             self.quiescence.tick(Some(facts), &FOLLOWERS, AFTER, self.now)
         }
 
-        /// Looks until the leader asks. Returns how many heartbeats it sent before, and the question.
+        /// Ticks until the leader requests to quiesce. Returns the heartbeats sent before, and the request.
         fn until_it_requests(&mut self) -> (u32, u64) {
             for beats in 0..1_000 {
                 match self.tick(FACTS) {
                     Action::Heartbeat => {}
                     Action::RequestQuiesce(request) => return (beats, request),
-                    Action::None => panic!("it neither beats nor asks"),
+                    Action::None => panic!("neither a heartbeat nor a request"),
                 }
             }
-            panic!("it never asks")
+            panic!("it never requests to quiesce")
         }
 
         fn quiesced() -> Self {
@@ -288,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_leader_rests_once_all_followers_agreed() {
+    fn an_idle_leader_quiesces_once_all_followers_agree() {
         let mut leader = Leader::new();
         assert_eq!(leader.until_it_requests(), (19, 1));
         leader.quiescence.agreed(NodeId(1), 1);
@@ -298,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_agreement_keeps_it_awake_and_it_asks_again_later() {
+    fn a_missing_agreement_repeats_the_request_later() {
         let mut leader = Leader::new();
         leader.until_it_requests();
         leader.quiescence.agreed(NodeId(1), 1);
@@ -316,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_happens_wakes_it() {
+    fn any_change_unquiesces() {
         let elsewhere = Epoch { term: 4, ..FACTS.epoch };
         let changes = [
             (Facts { last_log_index: 8, settled: false, ..FACTS }, Action::None),
@@ -337,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_while_it_asks_wakes_it() {
+    fn a_change_during_the_request_cancels_it() {
         let mut leader = Leader::new();
         let (_, request) = leader.until_it_requests();
         FOLLOWERS.iter().for_each(|follower| leader.quiescence.agreed(*follower, request));
@@ -347,18 +346,18 @@ mod tests {
     }
 
     #[test]
-    fn new_entries_stand_for_a_beat_while_followers_keep_up() {
+    fn new_entries_replace_heartbeats_while_followers_keep_up() {
         let mut leader = Leader::new();
         assert_eq!(leader.tick(Facts { settled: false, ..FACTS }), Action::Heartbeat);
         let wrote = |last_log_index| Facts { last_log_index, replicated: last_log_index, ..FACTS };
         assert_eq!([leader.tick(wrote(8)), leader.tick(wrote(9))], [Action::None; 2]);
-        assert_eq!(leader.tick(wrote(9)), Action::Heartbeat, "nothing since the last look");
+        assert_eq!(leader.tick(wrote(9)), Action::Heartbeat, "nothing since the last tick");
         leader.quiescence.unquiesce();
         assert_eq!(leader.tick(wrote(10)), Action::None, "read, and written");
         let in_flight =
             |last_log_index, replicated| Facts { last_log_index, replicated, settled: false, ..FACTS };
         assert_eq!(leader.tick(in_flight(15, 10)), Action::None, "sent lately");
-        assert_eq!(leader.tick(in_flight(20, 14)), Action::Heartbeat, "one has not answered since");
+        assert_eq!(leader.tick(in_flight(20, 14)), Action::Heartbeat, "one has not responded since");
         assert_eq!(
             leader.tick(Facts { connections: 4, ..wrote(25) }),
             Action::Heartbeat,
@@ -367,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_wrote_once_rests_without_a_beat() {
+    fn a_single_write_needs_no_heartbeat_before_quiescing() {
         let mut leader = Leader::quiesced();
         let quiesce_after = Duration::from_millis(50);
         let mut tick = |settled| {
@@ -383,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_has_no_rest_of_its_own() {
+    fn a_follower_never_quiesces() {
         let mut leader = Leader::quiesced();
         assert_eq!(leader.quiescence.tick(None, &FOLLOWERS, AFTER, leader.now), Action::None);
         assert!(!leader.quiescence.is_quiesced());
@@ -395,10 +394,10 @@ mod tests {
     }
 
     #[test]
-    fn a_resting_partition_is_looked_at_only_when_something_stirs_it() {
+    fn a_quiesced_partition_is_ticked_only_when_dirty() {
         let mut leader = Leader::new();
         leader.until_it_requests();
-        assert!(leader.quiescence.take_dirty(), "it is awake");
+        assert!(leader.quiescence.take_dirty(), "it is active");
         let leader = Leader::quiesced();
         assert!(!leader.quiescence.take_dirty() && !leader.quiescence.take_dirty());
         leader.quiescence.unquiesce();
@@ -408,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_seen_whenever_they_come_during_a_write() {
+    fn a_write_in_flight_keeps_the_partition_dirty() {
         let leader = Leader::quiesced();
         let begin_write = leader.quiescence.begin_write();
         assert!(leader.quiescence.take_dirty());
@@ -416,13 +415,13 @@ mod tests {
         assert_eq!(leader.quiescence.tick(Some(FACTS), &FOLLOWERS, AFTER, leader.now), Action::None);
         assert!(leader.quiescence.take_dirty(), "it may come at any time");
         drop(begin_write);
-        assert!(leader.quiescence.take_dirty(), "and may have come since the last look");
+        assert!(leader.quiescence.take_dirty(), "and may have come since the last tick");
         assert_eq!(leader.quiescence.tick(Some(FACTS), &FOLLOWERS, AFTER, leader.now), Action::None);
         assert!(!leader.quiescence.take_dirty());
     }
 
     #[test]
-    fn resting_can_be_switched_off() {
+    fn quiescence_can_be_disabled() {
         let mut leader = Leader::new();
         for _ in 0..100 {
             leader.now += Duration::from_secs(1);

@@ -1,6 +1,5 @@
-//! Spans of sampled writes: on the leader from the proposal to the outcome, on a follower from the arrival of
-//! the append until the entry is durable. Commands say themselves whether they are sampled, see
-//! `evenkeel-traces`.
+//! Spans of sampled writes: on the leader from the proposal to the outcome, and on a follower from the
+//! append's arrival until the entry is durable. A sampled command carries its trace context.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,15 +17,15 @@ use crate::replica::WriteResponse;
 pub struct LeaderSpans(Vec<(usize, Span)>);
 
 impl LeaderSpans {
-    /// Begins them, and names them in the commands, so that followers' spans are below them.
+    /// Begins the spans and writes them into the commands, so that followers' spans become their children.
     pub fn begin(partition: u32, commands: &mut [Command]) -> Self {
         let mut spans = Vec::new();
         if !is_on() {
             return Self(spans);
         }
         for (i, Command(bytes)) in commands.iter_mut().enumerate() {
-            let Some(above) = trace_of(bytes) else { continue };
-            let mut span = begin(|| "lead".to_owned(), Kind::Server, Some(above));
+            let Some(parent) = trace_of(bytes) else { continue };
+            let mut span = begin(|| "lead".to_owned(), Kind::Server, Some(parent));
             if let Some(here) = span.context() {
                 span.set("evenkeel.partition", partition);
                 *bytes = with_span(bytes, here).into();
@@ -37,10 +36,10 @@ impl LeaderSpans {
     }
 
     /// Ends the span of the command at `i`.
-    pub fn answered(&mut self, i: usize, answer: &WriteResponse) {
+    pub fn end(&mut self, i: usize, response: &WriteResponse) {
         let Some(at) = self.0.iter().position(|(of, _)| *of == i) else { return };
         let (_, mut span) = self.0.swap_remove(at);
-        match answer {
+        match response {
             WriteResponse::Outcome(_) => {}
             WriteResponse::NotLeader(_) => span.fail(|| "does not lead".to_owned()),
             WriteResponse::Refused(refused) => span.fail(|| refused.detail.clone()),
@@ -53,22 +52,22 @@ impl LeaderSpans {
 pub struct FollowerSpans(Arc<Mutex<VecDeque<(u64, Span)>>>);
 
 impl FollowerSpans {
-    /// Begins the spans of a request's sampled entries. A stream has as many entries under way as requests
-    /// allow.
+    /// Begins the spans of a request's sampled entries. Their number is bounded by the stream's entries in
+    /// flight.
     pub fn arrived(&self, partition: u32, request: &AppendEntriesRequest<TypeConfig>) {
         if !is_on() {
             return;
         }
         for entry in &request.entries {
             let EntryPayload::Normal(Command(bytes)) = &entry.payload else { continue };
-            let Some(above) = trace_of(bytes) else { continue };
-            let mut span = begin(|| "follow".to_owned(), Kind::Server, Some(above));
+            let Some(parent) = trace_of(bytes) else { continue };
+            let mut span = begin(|| "follow".to_owned(), Kind::Server, Some(parent));
             span.set("evenkeel.partition", partition);
             self.0.lock().push_back((entry.log_id.index, span));
         }
     }
 
-    /// Ends the spans up to the last entry that is durable; all of them if the stream goes no further.
+    /// Ends the spans up to the last durable entry, or all of them if the stream has ended.
     pub fn durable(&self, up_to: Option<u64>) {
         if !is_on() {
             return;

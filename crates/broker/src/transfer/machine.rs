@@ -1,4 +1,4 @@
-//! Handing one partition's leadership to one chosen replica: the decisions, without I/O.
+//! The state machine of one leader transfer to one target. Pure.
 //!
 //! ```text
 //! Probing ─► CatchingUp ─► Freezing ─► Draining ─► Electing ─► Watching ─► done
@@ -6,29 +6,27 @@
 //! ```
 //!
 //! Writes wait at the gate until this replica has voted for the target, which ends its leadership whether or
-//! not the target wins. Then they go on to the target and wait there, so that it can take them as soon as it
-//! has won. They count as held back until somebody has.
+//! not the target wins. They then move to the target and wait there, so that it can accept them as soon as it
+//! wins. They count as paused until there is a leader.
 //!
-//! openraft has a transfer of its own, but it stops the leader's writes and heartbeats for good: if the
-//! target does not win, the partition has no leader until the lease runs out (0.7–1.7 s in our measurements).
-//! Here the leader closes its own gate, waits until the target has every entry, and then asks the target to
-//! stand. If the target does not lead in time, the gate opens and the old leader goes on. The target's
-//! election is openraft's: votes of a leadership transfer set the lease aside.
+//! openraft's own transfer stops the leader's writes and heartbeats for good. If the target does not win, the
+//! partition has no leader until the lease expires (measured: 0.7–1.7 s). Here the leader closes its gate,
+//! waits until the target has every entry, and sends TimeoutNow. If the target does not lead in time, the
+//! gate opens and the old leader continues. The election is openraft's, whose voters ignore the lease for a
+//! transfer.
 //!
-//! A target that is slow to win may be too late: what is written once the gate is open again makes its log
-//! too old to get the others' votes, but its term has ended the old leadership all the same. Then the old
-//! leader stands again ([`crate::election::deposed`]), so that nobody has to wait for its lease to run out.
+//! A slow target may be too late. Writes after the gate reopens make its log too old to win, but its term has
+//! already deposed the old leader. The old leader then campaigns again (`election::deposed`), so that the
+//! partition need not wait for a lease.
 //!
-//! How long the gate will be closed is known beforehand: the target catches up in rounds, as new servers do
-//! in Raft's thesis (4.2.1). A round is over when the target has everything that the log held when the round
-//! began, and the writes in it are answered. After one short round the next will be short, too, and that one
-//! takes place behind the closed gate. Counting entries or bytes would tell less: even a few small ones take
-//! long on a slow disk.
+//! The pause is predictable because the target catches up in rounds, as in the Raft thesis (4.2.1). A round
+//! ends when the target has everything that the log held at its start, and those writes have completed. After
+//! a short round the next will be short too, and that one runs behind the closed gate. Counting entries or
+//! bytes would predict less: on a slow disk even a few small entries take long.
 //!
-//! A step-down may try several targets. They share the time for which the gate may be closed ([`Attempts`]),
-//! so bad targets cost a partition [`FREEZE_MS_MAX`] of writes, however many there are. If a leader has to go
-//! and finds no target that keeps up, it holds writes back for longer rather than leave the partition without
-//! a leader: [`STOPPING_FREEZE_MS`].
+//! A step-down may try several targets. They share one pause budget ([`Attempts`]), so bad targets pause a
+//! partition for at most [`FREEZE_MS_MAX`] in total. A stopping leader that finds no target that keeps up
+//! pauses writes for longer ([`STOPPING_FREEZE`]) rather than leave the partition without a leader.
 
 use std::ops::AddAssign;
 use std::time::{Duration, Instant};
@@ -37,20 +35,18 @@ pub use evenkeel_cluster::FREEZE_MS_MAX;
 use evenkeel_cluster::{LagVerdict, freeze_left, judge_lag};
 use evenkeel_protocol::NodeId;
 
-/// A target that was told to stand and has not done so by then never will: the request was lost, or came too
-/// late.
-pub const CAMPAIGN_MS_MAX: u64 = 1_000;
-/// A target that has caught up this often, and too slowly each time, is no longer waited for: it keeps up,
-/// and will get no faster.
+/// A target that has not campaigned this long after TimeoutNow never will: the request was lost or late.
+const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A target is abandoned after this many slow rounds: it keeps up, but will get no faster.
 pub const LONG_ROUNDS_MAX: u32 = 20;
-/// How long a leader that has to go waits for one target to catch up: another one may be ready already, and
-/// other partitions wait for their turn.
-pub const STOPPING_CATCH_UP_MS: u64 = 1_000;
-/// How long it may hold writes back for the last target that it can try. Whatever it still leads when it
-/// stops has no leader for longer than that.
-pub const STOPPING_FREEZE_MS: u64 = 500;
+/// How long a stopping leader waits for one target to catch up. Another target may be ready, and other
+/// partitions are waiting.
+pub const STOPPING_CATCH_UP: Duration = Duration::from_secs(1);
+/// How long a stopping leader may pause writes for its last target. A partition that it still leads when it
+/// exits is unavailable for longer than that.
+pub const STOPPING_FREEZE: Duration = Duration::from_millis(500);
 
-/// How long each part may take, and how far behind a target may be at the start.
+/// The timeout of each phase, and the target's maximum lag at the start.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub probe: Duration,
@@ -69,11 +65,11 @@ pub struct View {
     /// Who leads in it, as far as known.
     pub leader: Option<NodeId>,
     pub last_index: u64,
-    /// Writes up to here are answered.
+    /// Writes up to this index have completed.
     pub applied: u64,
     /// Last entry known to be on the target's disk.
     pub target_matched: Option<u64>,
-    /// What it lacks; `None` if the log no longer holds all of it.
+    /// The target's lag; `None` if part of it has been purged from the log.
     pub lag_bytes: Option<u64>,
 }
 
@@ -83,14 +79,14 @@ pub enum Event {
     Observed(View),
     ProbeReady,
     ProbeFailed(String),
-    /// The gate is closed and everything proposed is answered.
+    /// The gate is closed and all proposals have completed.
     Frozen,
-    /// The target agreed to stand, or refused.
+    /// The target agreed to campaign.
     TimeoutNowAccepted,
     TimeoutNowRejected(String),
     /// This broker is about to stop.
     BrokerStopping,
-    /// This broker's replica no longer takes part.
+    /// This broker's replica has stopped.
     ReplicaStopped,
 }
 
@@ -99,13 +95,13 @@ pub enum Event {
 pub enum Effect {
     Probe,
     CloseGate,
-    /// End what this broker does only as leader: the target is about to begin it.
+    /// End the leader scope, because the target is about to open its own.
     SuspendScope,
     SendTimeoutNow,
     OpenGate,
-    /// The target may still win: answer no more reads from the lease.
+    /// The target may still win: serve no more lease reads.
     VoidLease,
-    /// Go on leading, with everything that belongs to it.
+    /// Continue as leader, with a new leader scope.
     ResumeScope,
 }
 
@@ -113,14 +109,14 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Transferred,
-    /// The target has never answered this leader.
+    /// The target has never responded to this leader.
     NotReplicating,
     LagTooHigh {
         entries: u64,
         bytes: Option<u64>,
     },
     Unreachable(String),
-    /// Writes that had been proposed before were not answered in time.
+    /// Writes in flight did not complete in time.
     PauseFailed,
     ReplicationTimedOut,
     TimeoutNowExhausted(String),
@@ -142,13 +138,13 @@ enum Phase {
 /// Where the time of a transfer went.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Phases {
-    /// Until the target answered, or was given up.
+    /// Until the target responded or timed out.
     pub probe: Duration,
     /// Until the target was close enough; writes were served.
     pub catch_up: Duration,
     /// Closing the gate and draining: until the target had every entry.
     pub freeze: Duration,
-    /// From the request to stand until somebody led, or was no longer waited for.
+    /// From TimeoutNow until there was a leader, or the wait timed out.
     pub election: Duration,
 }
 
@@ -156,7 +152,7 @@ pub struct Phases {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Spent {
     pub phases: Phases,
-    /// How long writes were held back, here and then at the candidate.
+    /// How long writes were paused, here and then at the candidate.
     pub held_back: Duration,
 }
 
@@ -170,7 +166,7 @@ impl AddAssign for Spent {
     }
 }
 
-/// The attempts of one step-down, and what they may still cost.
+/// The attempts of one step-down, and their remaining pause budget.
 #[derive(Debug)]
 pub struct Attempts {
     limits: Limits,
@@ -182,14 +178,13 @@ impl Attempts {
         Self { limits, spent: Spent::default() }
     }
 
-    /// The limits of the next attempt; `None` if writes have been held back for too long to try another
-    /// target.
+    /// The limits of the next attempt; `None` if the pause budget is spent.
     pub fn next_limits(&self) -> Option<Limits> {
         let freeze = freeze_left(self.limits.freeze, self.spent.held_back)?;
         Some(Limits { freeze, ..self.limits })
     }
 
-    /// From now on, all attempts together may hold writes back for this long.
+    /// Sets the pause budget of all attempts together.
     pub fn freeze_for(&mut self, freeze: Duration) {
         self.limits.freeze = freeze;
     }
@@ -204,12 +199,12 @@ impl Attempts {
     }
 }
 
-/// One attempt. The scripts in `testdata/transfer` show how it goes.
+/// One attempt. The scripts in `testdata/transfer` show examples.
 #[derive(Debug)]
 pub struct Transfer {
     pub me: NodeId,
     pub target: NodeId,
-    /// Term of the leadership that is handed over.
+    /// Term of the leadership that is transferred.
     pub term: u64,
     limits: Limits,
     phase: Phase,
@@ -220,10 +215,10 @@ pub struct Transfer {
     /// Rounds that took longer than writes may wait.
     long_rounds: u32,
     gate_is_closed: bool,
-    /// Since when nobody has served writes; the budget counts from here.
+    /// When writes were paused. The budget counts from here.
     frozen_at: Option<Instant>,
-    /// The target was asked to stand, so leader-side services have ended here.
-    unloaded: bool,
+    /// TimeoutNow was sent, so the leader scope is suspended.
+    is_scope_suspended: bool,
     spent: Spent,
     outcome: Option<Outcome>,
 }
@@ -241,7 +236,7 @@ impl Transfer {
             round: None,
             long_rounds: 0,
             frozen_at: None,
-            unloaded: false,
+            is_scope_suspended: false,
             gate_is_closed: false,
             spent: Spent::default(),
             outcome: None,
@@ -258,7 +253,7 @@ impl Transfer {
         self.outcome.as_ref()
     }
 
-    /// What the phases that are over have cost; everything once there is an outcome.
+    /// The cost of the completed phases; the total once there is an outcome.
     pub fn spent(&self) -> Spent {
         self.spent
     }
@@ -286,7 +281,7 @@ impl Transfer {
             }
             (Phase::Probing, Event::ProbeFailed(reason)) => self.finish(Outcome::Unreachable(reason), now),
             (Phase::Probing | Phase::CatchingUp, Event::BrokerStopping) => {
-                self.limits.catch_up = self.limits.catch_up.min(Duration::from_millis(STOPPING_CATCH_UP_MS));
+                self.limits.catch_up = self.limits.catch_up.min(STOPPING_CATCH_UP);
                 if self.phase == Phase::CatchingUp {
                     self.deadline = self.deadline.min(now + self.limits.catch_up);
                 }
@@ -297,15 +292,15 @@ impl Transfer {
                 vec![]
             }
             (Phase::Electing, Event::TimeoutNowRejected(reason)) => {
-                // It will not stand, so there is nothing to wait for.
+                // It will not campaign, so there is nothing to wait for.
                 self.finish(Outcome::TimeoutNowExhausted(reason), now)
             }
-            (_, Event::Observed(view)) => self.seen(view, now),
+            (_, Event::Observed(view)) => self.observe(view, now),
             _ => vec![],
         }
     }
 
-    fn seen(&mut self, view: View, now: Instant) -> Vec<Effect> {
+    fn observe(&mut self, view: View, now: Instant) -> Vec<Effect> {
         if let Some(effects) = self.leadership_over(view, now) {
             return effects;
         }
@@ -314,7 +309,7 @@ impl Transfer {
         match self.phase {
             Phase::Probing if late => {
                 let ms = self.limits.probe.as_millis();
-                self.finish(Outcome::Unreachable(format!("no answer to the probe within {ms} ms")), now)
+                self.finish(Outcome::Unreachable(format!("no response to the probe within {ms} ms")), now)
             }
             Phase::Probing => {
                 // The first round runs beside the probe, if there is any lag to measure it by.
@@ -329,24 +324,23 @@ impl Transfer {
             Phase::Draining if still_mine && lag(view) == Some(0) => {
                 let frozen_at = self.frozen_at.unwrap_or(now);
                 self.enter(Phase::Electing, frozen_at + self.limits.freeze, now);
-                self.unloaded = true;
+                self.is_scope_suspended = true;
                 vec![Effect::SuspendScope, Effect::SendTimeoutNow]
             }
             Phase::Electing if late => {
-                let stands = Duration::from_millis(CAMPAIGN_MS_MAX);
-                self.enter(Phase::Watching, now + stands.min(self.limits.leader_wait), now);
+                self.enter(Phase::Watching, now + CAMPAIGN_TIMEOUT.min(self.limits.leader_wait), now);
                 let mut effects = vec![Effect::VoidLease];
-                // Once this replica has voted for the target it no longer leads, and writes wait for whoever
-                // wins.
+                // Once this replica has voted for the target it no longer leads, and writes wait for the
+                // winner.
                 if view.term == self.term {
-                    effects.extend(self.lead_on(now));
+                    effects.extend(self.keep_leading(now));
                 }
                 effects
             }
             Phase::Watching if late => {
                 let lead_by = self.phase_since + self.limits.leader_wait;
                 if now < lead_by && !still_mine {
-                    // The target does stand, and may take longer to win.
+                    // The target is campaigning, and may take longer to win.
                     self.deadline = lead_by;
                     return vec![];
                 }
@@ -436,7 +430,7 @@ impl Transfer {
     fn finish(&mut self, outcome: Outcome, now: Instant) -> Vec<Effect> {
         self.enter(Phase::Done, self.deadline, now);
         self.outcome = Some(outcome);
-        self.lead_on(now)
+        self.keep_leading(now)
     }
 
     fn open_gate(&mut self) -> Option<Effect> {
@@ -445,14 +439,14 @@ impl Transfer {
 
     /// Opens the gate and resumes what was ended, if it was. A replica that no longer leads has nothing to
     /// resume.
-    fn lead_on(&mut self, now: Instant) -> Vec<Effect> {
+    fn keep_leading(&mut self, now: Instant) -> Vec<Effect> {
         let mut effects = Vec::new();
         if let Some(closed_at) = self.frozen_at.take() {
             self.spent.held_back += now.saturating_duration_since(closed_at);
             effects.extend(self.open_gate());
         }
         let over = matches!(self.outcome, Some(Outcome::Transferred | Outcome::LeaderChanged(_)));
-        if std::mem::take(&mut self.unloaded) && !over {
+        if std::mem::take(&mut self.is_scope_suspended) && !over {
             effects.push(Effect::ResumeScope);
         }
         effects

@@ -1,4 +1,4 @@
-//! What holds for every transfer, whatever its targets do and in whatever order events come.
+//! Properties of every transfer, for any behaviour of the targets and any order of events.
 
 use proptest::prelude::*;
 
@@ -6,8 +6,8 @@ use super::*;
 
 const ME: NodeId = NodeId(0);
 const TERM: u64 = 5;
-/// The least time that a target has left to win when it is asked to stand.
-const STAND_MS_MIN: u64 = 15;
+/// The minimum time that a target has left to win when it is sent TimeoutNow.
+const ELECTION_MS_MIN: u64 = 15;
 
 fn limits() -> Limits {
     Limits {
@@ -51,13 +51,13 @@ fn events() -> impl Strategy<Value = Vec<(u64, Event)>> {
     proptest::collection::vec((pause, event), 0..40)
 }
 
-/// A driver that does its part: it carries out effects at once and looks again at every deadline.
+/// A correct driver: it applies effects at once and polls at every deadline.
 struct Driver {
     now: Instant,
     closed_at: Option<Instant>,
     closed: Duration,
-    loaded: bool,
-    asked: bool,
+    has_scope: bool,
+    sent_timeout_now: bool,
 }
 
 impl Driver {
@@ -67,14 +67,14 @@ impl Driver {
                 Effect::Probe | Effect::VoidLease => {}
                 Effect::CloseGate => assert_eq!(self.closed_at.replace(self.now), None, "closed twice"),
                 Effect::OpenGate => self.closed += self.now - self.closed_at.take().expect("it was closed"),
-                Effect::SuspendScope => assert!(std::mem::replace(&mut self.loaded, false), "unloaded twice"),
-                Effect::ResumeScope => assert!(!std::mem::replace(&mut self.loaded, true), "loaded twice"),
+                Effect::SuspendScope => assert!(std::mem::replace(&mut self.has_scope, false), "unloaded twice"),
+                Effect::ResumeScope => assert!(!std::mem::replace(&mut self.has_scope, true), "loaded twice"),
                 Effect::SendTimeoutNow => {
-                    let closed = self.now - self.closed_at.expect("writes wait while the target stands");
-                    assert!(!self.loaded, "the old owner unloads first");
-                    let spent = self.closed + closed + Duration::from_millis(STAND_MS_MIN);
+                    let closed = self.now - self.closed_at.expect("writes wait while the target campaigns");
+                    assert!(!self.has_scope, "the leader scope is suspended first");
+                    let spent = self.closed + closed + Duration::from_millis(ELECTION_MS_MIN);
                     assert!(spent <= limits().freeze, "too late to ask: {spent:?}");
-                    self.asked = true;
+                    self.sent_timeout_now = true;
                 }
             }
         }
@@ -84,7 +84,7 @@ impl Driver {
     fn attempt(&mut self, target: NodeId, limits: Limits, script: Vec<(u64, Event)>) -> Transfer {
         let (mut transfer, effects) = Transfer::new(ME, target, TERM, limits, self.now);
         let started = self.now;
-        self.asked = false;
+        self.sent_timeout_now = false;
         self.carry_out(&effects);
         let nothing_new = View {
             term: TERM,
@@ -120,24 +120,24 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn a_step_down_never_closes_the_gate_for_longer_than_its_budget(
+    fn a_step_down_keeps_to_its_pause_budget(
         scripts in proptest::collection::vec(events(), 1..5),
     ) {
         let mut attempts = Attempts::new(limits());
         let now = Instant::now();
-        let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, loaded: true, asked: false };
+        let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
         for (target, script) in (1..).map(NodeId).zip(scripts) {
             let Some(limits) = attempts.next_limits() else { break };
             let transfer = driver.attempt(target, limits, script);
             attempts.add(transfer.spent());
             prop_assert_eq!(driver.closed_at, None, "the gate is open at the end");
             let held_back = attempts.spent().held_back;
-            prop_assert!(driver.closed <= held_back, "what is reported is what was, and the wait for who won");
+            prop_assert!(driver.closed <= held_back, "the reported pause includes the wait for the winner");
             prop_assert!(driver.closed <= Duration::from_millis(FREEZE_MS_MAX));
             let over = matches!(transfer.outcome(), Some(Outcome::Transferred | Outcome::LeaderChanged(_)));
-            prop_assert!(driver.loaded || (over && driver.asked), "who leads on is loaded");
+            prop_assert!(driver.has_scope || (over && driver.sent_timeout_now), "a leader that continues has its scope");
             if transfer.outcome() == Some(&Outcome::Transferred) {
-                prop_assert!(driver.asked);
+                prop_assert!(driver.sent_timeout_now);
             }
             if over {
                 break;
@@ -147,9 +147,9 @@ proptest! {
 }
 
 #[test]
-fn an_attempt_that_stalls_leaves_half_of_the_freeze_for_others_until_that_is_too_little() {
+fn a_stalled_attempt_leaves_half_of_the_budget() {
     let now = Instant::now();
-    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, loaded: true, asked: false };
+    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
     let mut attempts = Attempts::new(limits());
     let caught_up = View {
         term: TERM,
@@ -159,7 +159,7 @@ fn an_attempt_that_stalls_leaves_half_of_the_freeze_for_others_until_that_is_too
         target_matched: Some(9),
         lag_bytes: Some(0),
     };
-    // Writes stay unanswered, so the gate never closes completely.
+    // Writes never complete, so the gate never closes completely.
     let stuck = vec![(1, Event::ProbeReady), (1, Event::Observed(caught_up))];
     let mut stalled = Vec::new();
     while let Some(limits) = attempts.next_limits() {
@@ -172,10 +172,10 @@ fn an_attempt_that_stalls_leaves_half_of_the_freeze_for_others_until_that_is_too
 }
 
 #[test]
-fn a_target_that_keeps_up_too_slowly_costs_no_writes_and_is_not_waited_for_long() {
+fn a_slow_target_pauses_no_writes_and_is_abandoned() {
     let now = Instant::now();
-    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, loaded: true, asked: false };
-    // Each time it has what there was the time before.
+    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+    // It is always one round behind.
     let behind = |written: u64| View {
         term: TERM,
         leader: Some(ME),
@@ -194,9 +194,9 @@ fn a_target_that_keeps_up_too_slowly_costs_no_writes_and_is_not_waited_for_long(
 }
 
 #[test]
-fn targets_that_cost_no_writes_leave_the_whole_freeze_to_the_next() {
+fn attempts_without_a_pause_leave_the_whole_budget() {
     let now = Instant::now();
-    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, loaded: true, asked: false };
+    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
     let mut attempts = Attempts::new(limits());
     for target in 1..4 {
         let limits = attempts.next_limits().expect("no writes have waited");

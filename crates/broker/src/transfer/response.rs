@@ -24,7 +24,7 @@ pub fn message(replica: &Replica, target: NodeId, outcome: &Outcome) -> String {
     match outcome {
         Outcome::Transferred => format!("partition {partition} moved from broker {me} to broker {target}"),
         Outcome::LagTooHigh { entries, bytes } => format!(
-            "partition {partition} stays on broker {me}: broker {target} lacks {entries} entries ({} bytes); \
+            "partition {partition} stays on broker {me}: broker {target} lags by {entries} entries ({} bytes); \
              rebalance again when its non-replicated records are near 0",
             bytes.map_or_else(|| "unknown".to_owned(), |bytes| bytes.to_string())
         ),
@@ -32,22 +32,19 @@ pub fn message(replica: &Replica, target: NodeId, outcome: &Outcome) -> String {
             format!("partition {partition} stays on broker {me}: broker {target} is not reachable ({reason})")
         }
         Outcome::NotReplicating => format!(
-            "partition {partition} stays on broker {me}: broker {target} has not answered this leader yet; rebalance \
-             again when it takes entries"
+            "partition {partition} stays on broker {me}: broker {target} has not responded to this leader yet; rebalance \
+             again when it accepts entries"
         ),
         Outcome::PauseFailed => format!(
-            "partition {partition} stays on broker {me}: writes under way were not answered in time to hold back new \
-             ones; rebalance again under less load, or when more replicas answer"
+            "partition {partition} stays on broker {me}: writes in flight did not complete in time to pause new \
+             ones; rebalance again under less load, or when more replicas respond"
         ),
         Outcome::ReplicationTimedOut => format!(
             "partition {partition} stays on broker {me}: broker {target} did not catch up in time; rebalance again \
              under less load"
         ),
         Outcome::TimeoutNowExhausted(reason) => {
-            let reads = match replica.has_void_lease() {
-                true => "; until the leader changes, reads ask a majority first",
-                false => "",
-            };
+let reads = if replica.has_void_lease() { "; until the leader changes, reads ask a majority first" } else { "" };
             format!(
                 "partition {partition} stays on broker {me}: broker {target} was asked to lead, but {reason}{reads}"
             )

@@ -17,32 +17,31 @@ pub struct ReplicaView {
     pub node: NodeId,
     /// From the distribution.
     pub priority: Priority,
-    /// Whether it answers.
+    /// Whether it responds.
     pub reachable: bool,
     /// Whether it should lead only if nobody else can: its broker is drained, or has a full or damaged disk.
     pub deprioritized: bool,
-    /// Log entries that it lacks; `None` if it has not answered this leader yet.
+    /// Its lag in entries; `None` if it has not responded to this leader yet.
     pub lag_entries: Option<u64>,
-    /// Bytes that it lacks; `None` while unknown, or if the log no longer holds all of them.
+    /// Its lag in bytes; `None` if unknown, or if part of it has been purged from the log.
     pub lag_bytes: Option<u64>,
 }
 
-/// The rules that a hand-over follows.
+/// The rules for choosing a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Whether priorities decide who leads.
     pub priority_election: bool,
-    /// Most bytes that a new leader may lack before it catches up.
+    /// Maximum lag of a target before it catches up, in bytes.
     pub lag_bytes_max: u64,
 }
 
-/// Whom a leader should hand over to, best first and never empty. Or why nobody can take over: for the caller
-/// to branch on, and as a sentence for a person with the partition, what is wrong with each broker, and the
-/// remedy.
+/// The candidates, best first and never empty. Otherwise a code for the caller, and a message that names the
+/// partition, each broker's problem and the remedy.
 pub type Choice = Result<Vec<NodeId>, (Code, String)>;
 
-/// Which replicas `me`, the leader of `partition`, can hand over to before it stops. With priority election
-/// off, the replica that lacks least comes first.
+/// The candidates to succeed `me`, the stopping leader of `partition`. With priority election off, the
+/// replica with the least lag comes first.
 pub fn successor(partition: PartitionId, me: NodeId, replicas: &[ReplicaView], policy: &Policy) -> Choice {
     let others: Vec<&ReplicaView> = replicas.iter().filter(|r| r.node != me).collect();
     if others.is_empty() {
@@ -55,8 +54,7 @@ pub fn successor(partition: PartitionId, me: NodeId, replicas: &[ReplicaView], p
     candidates(partition, &others, policy)
 }
 
-/// Which replicas the leader can hand over to if somebody else has made the plan: those of `planned` that can
-/// take over, in that order.
+/// The replicas of `planned` that can take over, in that order.
 pub fn among(
     partition: PartitionId,
     planned: &[NodeId],
@@ -65,7 +63,7 @@ pub fn among(
 ) -> Choice {
     let find = |node: &NodeId| replicas.iter().find(|r| r.node == *node);
     let ordered: Vec<&ReplicaView> = planned.iter().filter_map(find).collect();
-    fit(partition, &ordered, policy)
+    eligible(partition, &ordered, policy)
 }
 
 /// Why a replica cannot take over now.
@@ -81,12 +79,12 @@ fn candidates(partition: PartitionId, wanted: &[&ReplicaView], policy: &Policy) 
         let priority = if policy.priority_election { r.priority } else { Priority(0) };
         (r.deprioritized, std::cmp::Reverse(priority), r.lag_entries.unwrap_or(u64::MAX), r.node)
     });
-    fit(partition, &ordered, policy)
+    eligible(partition, &ordered, policy)
 }
 
-fn fit(partition: PartitionId, ordered: &[&ReplicaView], policy: &Policy) -> Choice {
-    let fit: Vec<NodeId> = ordered.iter().filter(|r| obstacle(r, policy).is_none()).map(|r| r.node).collect();
-    if fit.is_empty() { Err(refuse(partition, ordered, policy)) } else { Ok(fit) }
+fn eligible(partition: PartitionId, ordered: &[&ReplicaView], policy: &Policy) -> Choice {
+    let eligible: Vec<NodeId> = ordered.iter().filter(|r| obstacle(r, policy).is_none()).map(|r| r.node).collect();
+    if eligible.is_empty() { Err(refuse(partition, ordered, policy)) } else { Ok(eligible) }
 }
 
 fn obstacle(replica: &ReplicaView, policy: &Policy) -> Option<Obstacle> {
@@ -114,13 +112,13 @@ fn refuse(partition: PartitionId, ordered: &[&ReplicaView], policy: &Policy) -> 
                 let number =
                     |known: Option<u64>| known.map_or_else(|| "unknown".to_owned(), |n| n.to_string());
                 let (entries, bytes) = (number(entries), number(bytes));
-                write!(detail, "lacks {entries} entries, {bytes} bytes (at most {})", policy.lag_bytes_max)
+                write!(detail, "lags by {entries} entries, {bytes} bytes (at most {})", policy.lag_bytes_max)
             }
             Some(Obstacle::Unknown) => {
                 not_replicating = true;
-                write!(detail, "has not answered this leader yet")
+                write!(detail, "has not responded to this leader yet")
             }
-            Some(Obstacle::Unreachable) | None => write!(detail, "does not answer"),
+            Some(Obstacle::Unreachable) | None => write!(detail, "is unreachable"),
         };
     }
     let (reason, remedy) = if lagging {
@@ -128,9 +126,9 @@ fn refuse(partition: PartitionId, ordered: &[&ReplicaView], policy: &Policy) -> 
                       rebalance, transfer.lag_bytes_max of a broker that stops";
         (Code::LagTooHigh, remedy)
     } else if not_replicating {
-        (Code::NotReplicating, "wait until it takes entries from the leader, then ask again")
+        (Code::NotReplicating, "wait until it accepts entries from the leader, then retry")
     } else {
-        (Code::Unreachable, "start it or restore its connection, then ask again")
+        (Code::Unreachable, "start it or restore its connection, then retry")
     };
     let _ = write!(detail, "; {remedy}");
     (reason, detail)

@@ -1,11 +1,11 @@
-//! Leaders whose disk or followers let them do little: which make way, and which go on.
+//! Which stalled leaders step down, and which continue.
 
 use evenkeel_protocol::v1::{BatchDelete, Health, Role};
 
 use super::*;
 
 /// Returns once broker 0 reports that it leads, but takes no writes.
-async fn reports_that_it_takes_no_writes(cluster: &Cluster) {
+async fn await_stalled_report(cluster: &Cluster) {
     let ask = pb::WatchStatusRequest::default();
     let mut told = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
     let refuses = |replica: &pb::ReplicaStatus| {
@@ -17,7 +17,7 @@ async fn reports_that_it_takes_no_writes(cluster: &Cluster) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broker_whose_disk_hangs_makes_way_for_drained_ones_where_there_are_no_others() {
+async fn a_leader_with_a_hung_disk_steps_down_even_for_drained_brokers() {
     let cluster = Cluster::start(3).await;
     for node in [1, 2] {
         let drained = pb::SetDrainedRequest { drained: true };
@@ -29,12 +29,12 @@ async fn a_broker_whose_disk_hangs_makes_way_for_drained_ones_where_there_are_no
     let ask = pb::WatchStatusRequest::default();
     let mut told = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
     let hangs = async { while !told.message().await.unwrap().unwrap().disk_hangs {} };
-    assert!(timeout(Duration::from_secs(2), hangs).await.is_ok(), "whoever asks for its state is told");
+    assert!(timeout(Duration::from_secs(2), hangs).await.is_ok(), "its status reports the hung disk");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_serves_reads_on_and_takes_no_writes_while_too_few_disks_answer_to_save_them() {
-    // Within five seconds the partition comes to rest.
+async fn a_leader_without_a_quorum_of_disks_serves_only_reads() {
+    // The partition quiesces within five seconds.
     for (hanging, pause_ms) in [([0, 1], 100), ([0, 1], 5_000), ([1, 2], 100), ([1, 2], 5_000)] {
         let pause = Duration::from_millis(pause_ms);
         let cluster = Cluster::start(3).await;
@@ -49,17 +49,17 @@ async fn a_leader_serves_reads_on_and_takes_no_writes_while_too_few_disks_answer
             let after = began.elapsed();
             assert!(matches!(read, Some(Get::Found(_))), "{read:?} after {after:?}, {hanging:?} hang");
             if after > Duration::from_secs(3) {
-                // Writes that it took would hold up the heartbeats that reads rely on, or their answers.
+                // Accepted writes would block the heartbeats that reads rely on, or their responses.
                 let write = cluster.write(0).await;
                 assert!(matches!(write, write_result::Result::NotLeader(_)), "{write:?}, {hanging:?} hang");
             }
         }
-        reports_that_it_takes_no_writes(&cluster).await;
+        await_stalled_report(&cluster).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_is_no_reason_to_hold_deletes_back_for_a_slow_successor() {
+async fn a_full_leader_does_not_pause_deletes_for_a_slow_target() {
     let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
     let before = cluster.leader_of(|_| true).await;
     cluster.slow_disks([1, 2], Duration::from_millis(60));
@@ -68,11 +68,11 @@ async fn a_full_disk_is_no_reason_to_hold_deletes_back_for_a_slow_successor() {
     sleep(Duration::from_millis(200)).await;
     cluster.brokers[0].space.send_modify(|space| space.free_bytes = 1 << 19);
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(cluster.leader_of(|_| true).await, before, "it gets rid of what is deleted, and leads on");
+    assert_eq!(cluster.leader_of(|_| true).await, before, "it applies deletes and keeps leading");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_can_commit_nothing_goes_on_only_where_nobody_else_could() {
+async fn a_stalled_leader_continues_only_if_no_other_could_commit() {
     for others_are_dead in [false, true] {
         let cluster = Cluster::with(5, |options| options.data.free_bytes_min = 1 << 20).await;
         let before = cluster.leader_of(|_| true).await;
@@ -86,7 +86,7 @@ async fn a_leader_that_can_commit_nothing_goes_on_only_where_nobody_else_could()
             sleep(Duration::from_secs(60)).await;
             assert_eq!(cluster.seen_by(0).unwrap().leads, Some(before));
             assert!(matches!(cluster.read(0).await, Some(Get::Found(_))));
-            reports_that_it_takes_no_writes(&cluster).await;
+            await_stalled_report(&cluster).await;
         } else {
             cluster.leader_of(|epoch| epoch.node != before.node).await;
         }
@@ -94,7 +94,7 @@ async fn a_leader_that_can_commit_nothing_goes_on_only_where_nobody_else_could()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_can_commit_nothing_makes_way_for_a_follower_that_could_with_its_help() {
+async fn a_stalled_leader_steps_down_for_a_follower_that_could_commit() {
     let cluster = Cluster::with(4, |options| options.data.free_bytes_min = 1 << 20).await;
     cluster.brokers[1].space.send_modify(|space| space.free_bytes = 0);
     cluster.cut(|from, to| from.min(to) == 0 && from.max(to) == 3);

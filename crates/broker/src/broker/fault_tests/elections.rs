@@ -1,4 +1,4 @@
-//! Who is elected, and who is believed to lead, when votes and signs of life are slow or do not come.
+//! Elections when votes and heartbeats are slow or lost.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,29 +11,29 @@ use super::*;
 use crate::config::{FixedPartitionOptions, Scheme};
 
 #[tokio::test(start_paused = true)]
-async fn gateways_hear_of_a_dead_leaders_successor_soon_after_the_lease() {
-    // At rest, and awake.
-    for rest_after in [Options::default().raft.rest_after, Duration::ZERO] {
-        let cluster = Cluster::with(3, |options| options.raft.rest_after = rest_after).await;
+async fn gateways_learn_of_a_new_leader_soon_after_the_lease() {
+    // Quiesced, and active.
+    for quiesce_after in [Options::default().raft.quiesce_after, Duration::ZERO] {
+        let cluster = Cluster::with(3, |options| options.raft.quiesce_after = quiesce_after).await;
         let ask = pb::WatchStatusRequest::default();
-        let mut told = BrokerClient::new(cluster.channel(1)).watch_status(ask).await.unwrap().into_inner();
+        let mut metric_sum = BrokerClient::new(cluster.channel(1)).watch_status(ask).await.unwrap().into_inner();
         let leads =
             |replica: &pb::ReplicaStatus| replica.partition_id == PARTITION && replica.role() == Role::Leader;
         cluster.cut_off(0);
-        let led = async { while !told.message().await.unwrap().unwrap().replicas.iter().any(leads) {} };
-        // The lease is half a second. What a broker does not push it tells once a second.
+        let led = async { while !metric_sum.message().await.unwrap().unwrap().replicas.iter().any(leads) {} };
+        // The lease is half a second. Without a push, a broker reports only once a second.
         let soon = timeout(Duration::from_millis(800), led).await;
-        assert!(soon.is_ok(), "partitions that rest after {rest_after:?}");
+        assert!(soon.is_ok(), "partitions that quiesce after {quiesce_after:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_asked_for_a_vote_does_not_stand_while_it_is_on_its_way_to_a_slow_disk() {
+async fn a_voter_does_not_campaign_while_its_vote_awaits_fsync() {
     for sync_ms in [100, 200, 400] {
         let cluster = Cluster::start(3).await;
         let before = cluster.leader_of(|_| true).await;
         cluster.slow_disks([2], Duration::from_millis(sync_ms));
-        // So that it cannot say yet that it has won when the other one has voted.
+        // So that it cannot announce its win yet when the other one has voted.
         cluster.slow_disks([1], Duration::from_millis(sync_ms + 20));
         cluster.cut_off(0);
         let after = cluster.leader_of(|epoch| epoch.term > before.term).await;
@@ -42,7 +42,7 @@ async fn who_is_asked_for_a_vote_does_not_stand_while_it_is_on_its_way_to_a_slow
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_elected_where_every_sync_takes_longer_than_a_lease_goes_on_leading() {
+async fn a_leader_survives_syncs_longer_than_a_lease() {
     for sync_ms in [600, 1_000, 1_900] {
         let cluster = Cluster::start(3).await;
         let before = cluster.leader_of(|_| true).await;
@@ -52,10 +52,10 @@ async fn who_is_elected_where_every_sync_takes_longer_than_a_lease_goes_on_leadi
         assert_eq!(after, Epoch { term: before.term + 1, node: NodeId(1) }, "syncs of {sync_ms} ms");
         // Until the system group has its leader, too.
         sleep(Duration::from_secs(10)).await;
-        // The answer of the only follower takes longer than it trusts a silent leader.
-        let answer = cluster.write(1).await;
-        // A leader that nobody has answered for four leases gives up its writes.
-        assert!(sync_ms > 1_000 || matches!(answer, write_result::Result::Outcome(_)), "{answer:?}");
+        // The only follower takes longer than a lease to respond.
+        let response = cluster.write(1).await;
+        // A leader without a response for four leases abandons its writes.
+        assert!(sync_ms > 1_000 || matches!(response, write_result::Result::Outcome(_)), "{answer:?}");
         sleep(Duration::from_secs(10)).await;
         let still = cluster.leader_of(|epoch| epoch.term > before.term).await;
         assert_eq!(still, after, "syncs of {sync_ms} ms");
@@ -63,7 +63,7 @@ async fn who_is_elected_where_every_sync_takes_longer_than_a_lease_goes_on_leadi
 }
 
 #[tokio::test(start_paused = true)]
-async fn somebody_is_elected_although_the_votes_that_it_takes_come_after_a_lease() {
+async fn an_election_succeeds_with_votes_slower_than_a_lease() {
     let cluster = Cluster::start(5).await;
     let before = cluster.leader_of(|_| true).await;
     cluster.slow_disks([3, 4], Duration::from_millis(600));
@@ -72,9 +72,9 @@ async fn somebody_is_elected_although_the_votes_that_it_takes_come_after_a_lease
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_rests_on_a_leader_whose_broker_has_begun_anew() {
+async fn a_restart_of_the_leaders_broker_unquiesces_followers() {
     let cluster = Cluster::start(3).await;
-    // Like a broker that has lost its disk: it gives signs of life, and leads nothing.
+    // Like a broker that has lost its disk: it sends node heartbeats, and leads nothing.
     let anew = |node| {
         let pulses = unfold((), |()| async {
             sleep(Duration::from_millis(50)).await;
@@ -95,13 +95,13 @@ async fn nobody_rests_on_a_leader_whose_broker_has_begun_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn followers_hear_nothing_of_a_partition_that_rests() {
+async fn a_quiesced_partition_sends_nothing() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _told = metrics::set_default_local_recorder(&recorder);
-    let heard = || told(&recorder, "atomix_raft_messages_received_total");
+    let heard = || metric_sum(&recorder, "atomix_raft_messages_received_total");
     let cluster = Cluster::start(3).await;
     cluster.write(0).await;
-    // Until it rests.
+    // Until it quiesces.
     sleep(Duration::from_secs(5)).await;
     let before = heard();
     sleep(Duration::from_secs(60)).await;
@@ -111,26 +111,26 @@ async fn followers_hear_nothing_of_a_partition_that_rests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn how_long_an_election_took_says_nothing_of_one_that_was_lost_before() {
+async fn election_latency_excludes_earlier_lost_campaigns() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _told = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start(3).await;
     let is_cut = Arc::new(AtomicBool::new(true));
     let cut = is_cut.clone();
     cluster.cut(move |from, to| cut.load(Ordering::Relaxed) && matches!((from, to), (0, 1) | (1, 0)));
-    // Broker 1 hears no leader, and stands in vain.
+    // Broker 1 hears no leader, and campaigns without success.
     sleep(Duration::from_secs(5)).await;
     is_cut.store(false, Ordering::Relaxed);
     sleep(Duration::from_secs(60)).await;
-    let answer = cluster.step_down(0, &[1]).await;
-    assert_eq!(answer.result(), StepDown::Transferred, "{answer:?}");
+    let response = cluster.step_down(0, &[1]).await;
+    assert_eq!(response.result(), StepDown::Transferred, "{answer:?}");
     cluster.leader_of(|epoch| epoch.node == NodeId(1)).await;
-    let took_ms = told(&recorder, "atomix_election_latency_in_ms");
+    let took_ms = metric_sum(&recorder, "atomix_election_latency_in_ms");
     assert!(took_ms < 1_000.0, "{took_ms} ms");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_tells_of_each_partition_by_itself_whether_a_follower_could_take_it_over() {
+async fn a_leader_reports_possible_successors_per_partition() {
     let cluster = Cluster::with(6, |options| {
         (options.cluster.partitions, options.cluster.replication_factor) = (2, 4);
         options.partitioning.scheme = Scheme::Fixed;
@@ -144,10 +144,10 @@ async fn a_leader_tells_of_each_partition_by_itself_whether_a_follower_could_tak
     cluster.cut(|from, to| from == 1 && [2, 3].contains(&to));
     sleep(Duration::from_millis(100)).await;
     let ask = pb::WatchStatusRequest { probe_ms: 200, partial: false };
-    let mut answer = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
+    let mut response = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
     let begun = Instant::now();
-    let status = answer.message().await.unwrap().unwrap();
-    assert!(Instant::now() > begun, "who hangs is to be told from who waits for others");
+    let status = response.message().await.unwrap().unwrap();
+    assert!(Instant::now() > begun, "a hung broker must differ from one that waits for others");
     let silent = |replica: &pb::ReplicaStatus| {
         let silent = replica.followers.iter().filter(|follower| follower.silent);
         silent.map(|follower| follower.node_id).collect::<Vec<_>>()
@@ -156,15 +156,15 @@ async fn a_leader_tells_of_each_partition_by_itself_whether_a_follower_could_tak
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_is_believed_to_live_while_a_large_write_goes_to_its_followers_over_slow_links() {
+async fn a_large_write_over_slow_links_causes_no_election() {
     let cluster = Cluster::start(3).await;
     let before = cluster.leader_of(|_| true).await;
     // At 32 Mbit/s this takes a second: two leases.
     cluster.network.0.lock().bytes_per_ms.set(4_000).unwrap();
     let large = BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None };
     for _ in 0..3 {
-        let answer = cluster.write_command(0, &command(Operation::Put(large.clone()))).await;
-        assert!(matches!(answer, write_result::Result::Outcome(_)), "{answer:?}");
+        let response = cluster.write_command(0, &command(Operation::Put(large.clone()))).await;
+        assert!(matches!(response, write_result::Result::Outcome(_)), "{answer:?}");
     }
     assert_eq!(cluster.leader_of(|_| true).await, before);
 }

@@ -10,8 +10,8 @@ use super::*;
 use crate::service::admission::READS_MAX;
 
 #[tokio::test(start_paused = true)]
-async fn large_writes_that_come_together_do_not_wait_for_each_others_answers() {
-    let cluster = Cluster::with(3, patient).await;
+async fn concurrent_large_writes_are_pipelined() {
+    let cluster = Cluster::with(3, long_lease).await;
     let sync = Duration::from_millis(100);
     cluster.slow_disks(0..3, sync);
     let put = BatchPut { key: "k".into(), value: vec![0; 1 << 20].into(), precondition: None };
@@ -29,7 +29,7 @@ async fn large_writes_that_come_together_do_not_wait_for_each_others_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_is_answered_that_a_follower_took_before_its_disk_was_full() {
+async fn a_write_completes_if_a_follower_accepted_it_before_filling_up() {
     let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
     cluster.cut_off(2);
     cluster.slow_disks([1], Duration::from_secs(1));
@@ -42,13 +42,13 @@ async fn a_write_is_answered_that_a_follower_took_before_its_disk_was_full() {
         std::future::pending().await
     };
     tokio::select! {
-        answer = first => assert!(matches!(answer, Ok(write_result::Result::Outcome(_))), "{answer:?}"),
+        response = first => assert!(matches!(response, Ok(write_result::Result::Outcome(_))), "{response:?}"),
         () = refused => unreachable!("it goes on for as long as it is awaited"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_wait_for_the_last_follower_to_catch_up_and_no_disk_is_blamed() {
+async fn writes_wait_for_a_lagging_follower_without_blaming_a_disk() {
     for other_is_full in [false, true] {
         let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
         let is_away = Arc::new(AtomicBool::new(true));
@@ -77,7 +77,7 @@ async fn writes_wait_for_the_last_follower_to_catch_up_and_no_disk_is_blamed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_can_commit_nothing_since_a_followers_disk_is_full_says_whose() {
+async fn a_stalled_leader_names_the_full_follower() {
     let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
     cluster.cut_off(2);
     cluster.brokers[1].space.send_modify(|space| space.free_bytes = 0);
@@ -90,12 +90,12 @@ async fn who_can_commit_nothing_since_a_followers_disk_is_full_says_whose() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_reads_while_no_follower_answers_only_if_it_may_rely_on_its_lease() {
+async fn only_lease_reads_succeed_while_no_follower_responds() {
     for lease_reads in [true, false] {
         let cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads).await;
         cluster.write(0).await;
         assert!(matches!(cluster.read(0).await, Some(Get::Found(_))));
-        // They answer nothing until they have saved the next write.
+        // They do not respond until they have synced the next write.
         cluster.slow_disks([1, 2], Duration::from_secs(5));
         let read = async {
             sleep(Duration::from_millis(10)).await;
@@ -103,16 +103,16 @@ async fn a_leader_reads_while_no_follower_answers_only_if_it_may_rely_on_its_lea
         };
         tokio::select! {
             read = read => assert_eq!(matches!(read, Ok(Some(Get::Found(_)))), lease_reads, "{read:?}"),
-            answer = cluster.write(0) => unreachable!("nobody else has saved it: {answer:?}"),
+            response = cluster.write(0) => unreachable!("nobody else has saved it: {response:?}"),
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn watches_that_wait_for_their_leader_to_be_confirmed_take_no_room_from_reads() {
+async fn unconfirmed_watches_take_no_read_permits() {
     let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
     cluster.write(0).await;
-    // They answer nothing until they have saved the next write.
+    // They do not respond until they have synced the next write.
     cluster.slow_disks([1, 2], Duration::from_secs(5));
     let read = async {
         sleep(Duration::from_millis(10)).await;
@@ -128,15 +128,15 @@ async fn watches_that_wait_for_their_leader_to_be_confirmed_take_no_room_from_re
     };
     tokio::select! {
         read = read => assert!(matches!(read, Some(Get::Found(_))), "{read:?}"),
-        answer = cluster.write(0) => unreachable!("nobody else has saved it: {answer:?}"),
+        response = cluster.write(0) => unreachable!("nobody else has saved it: {response:?}"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_in_memory_are_read_although_other_reads_take_all_room() {
+async fn cached_records_are_read_without_a_permit() {
     let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
     cluster.write(0).await;
-    // They answer nothing until they have saved the next write.
+    // They do not respond until they have synced the next write.
     cluster.slow_disks([1, 2], Duration::from_secs(5));
     let read = async {
         sleep(Duration::from_millis(10)).await;
@@ -147,19 +147,19 @@ async fn records_in_memory_are_read_although_other_reads_take_all_room() {
         };
         let frames = [vec![get(false); READS_MAX], vec![get(true)]].map(|gets| pb::GetFrame { gets });
         let answers = BrokerClient::new(cluster.channel(0)).gets(iter(frames).chain(pending())).await;
-        let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
-        answer.responses.into_iter().map(|told| (told.tag, told.response.unwrap().result)).next()
+        let response = answers.unwrap().into_inner().message().await.unwrap().unwrap();
+        response.responses.into_iter().map(|told| (told.tag, told.response.unwrap().result)).next()
     };
     tokio::select! {
         read = read => assert!(matches!(read, Some((1, Some(Get::Found(_))))), "{read:?}"),
-        answer = cluster.write(0) => unreachable!("nobody else has saved it: {answer:?}"),
+        response = cluster.write(0) => unreachable!("nobody else has saved it: {response:?}"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_reaches_no_majority_any_more_ends_its_watches() {
+async fn a_leader_without_a_quorum_ends_its_watches() {
     let cluster = Cluster::start(3).await;
-    // If few changes are kept, all watchers are told the position after each.
+    // With few retained changes, all watchers get a position after each.
     for _ in 0..20 {
         cluster.write(0).await;
     }
@@ -186,7 +186,7 @@ async fn a_leader_that_reaches_no_majority_any_more_ends_its_watches() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_that_ask_a_majority_wait_for_its_disks() {
+async fn quorum_reads_wait_for_the_followers_disks() {
     let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
     cluster.slow_disks([1, 2], Duration::from_millis(400));
     cluster.keep_busy(0, 1, &put());

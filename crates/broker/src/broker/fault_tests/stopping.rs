@@ -1,4 +1,4 @@
-//! Brokers that stop: they stay until others lead what they led, and no longer.
+//! A stopping broker waits until its partitions have new leaders, and no longer.
 
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::config::{FixedPartitionOptions, Scheme};
 
 #[tokio::test(start_paused = true)]
-async fn a_stopping_broker_stays_until_what_it_led_is_led_again() {
+async fn a_stopping_broker_waits_for_new_leaders() {
     let cluster = Cluster::start(5).await;
     let before = cluster.leader_of(|_| true).await;
     // It takes the leadership away, and hangs before it has won.
@@ -26,7 +26,7 @@ async fn a_stopping_broker_stays_until_what_it_led_is_led_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaderships_that_wait_for_a_stopping_brokers_disk_wait_together() {
+async fn transfers_wait_for_a_slow_disk_concurrently() {
     let cluster = Cluster::with_partitions(3, 90).await;
     cluster.slow_disks([0], Duration::from_secs(1));
     let took = cluster.stop(0..1).await;
@@ -34,10 +34,10 @@ async fn leaderships_that_wait_for_a_stopping_brokers_disk_wait_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopping_broker_hands_over_what_is_written_to_all_the_time_although_every_disk_is_slow() {
+async fn a_stopping_broker_transfers_busy_partitions_on_slow_disks() {
     const PARTITIONS: u32 = 48;
     let cluster = Cluster::with(3, |options| {
-        patient(options);
+        long_lease(options);
         options.cluster.partitions = PARTITIONS;
         options.partitioning.scheme = Scheme::Fixed;
         let nodes = ["0=3", "1=2", "2=1"].map(str::to_owned).to_vec();
@@ -58,8 +58,8 @@ async fn a_stopping_broker_hands_over_what_is_written_to_all_the_time_although_e
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopping_broker_waits_for_successors_whose_disks_stall_for_a_moment() {
-    let cluster = Cluster::with(3, patient).await;
+async fn a_stopping_broker_waits_for_briefly_stalled_targets() {
+    let cluster = Cluster::with(3, long_lease).await;
     cluster.slow_disks([1, 2], Duration::from_secs(1));
     for node in [1, 2] {
         let log = cluster.brokers[node].log.group(PARTITION);
@@ -72,13 +72,13 @@ async fn a_stopping_broker_waits_for_successors_whose_disks_stall_for_a_moment()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopping_broker_hands_over_although_its_followers_lack_all_that_is_under_way() {
+async fn a_stopping_broker_transfers_despite_a_large_backlog() {
     let sync = Duration::from_millis(60);
     let put = BatchPut { key: "k".into(), value: vec![0; 64 << 10].into(), precondition: None };
     let put = command(Operation::Put(put));
     for stall in [sync, Duration::from_secs(2)] {
         let cluster = Cluster::with(3, |options| {
-            patient(options);
+            long_lease(options);
             // Less than is under way now, and more than is under way before a transfer.
             options.transfer.lag_bytes_max = 5 << 19;
         })

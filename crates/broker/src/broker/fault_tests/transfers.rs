@@ -1,4 +1,4 @@
-//! Leaders that are asked to hand over: to whom they do, what waits meanwhile, and who leads afterwards.
+//! Leader transfers under faults: the target, the pause, and the resulting leader.
 
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -6,15 +6,15 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn leadership_stays_where_it_was_handed_although_the_disk_there_is_slow() {
+async fn a_target_with_a_slow_disk_keeps_the_leadership() {
     let cluster = Cluster::start(3).await;
     let before = cluster.leader_of(|_| true).await;
     cluster.slow_disks([1], Duration::from_millis(200));
-    let answer = cluster.step_down(0, &[1]).await;
-    assert_eq!((answer.result(), answer.to), (StepDown::Transferred, Some(1)), "{answer:?}");
+    let response = cluster.step_down(0, &[1]).await;
+    assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(1)), "{response:?}");
     assert!(
-        answer.frozen_us > 150_000 && answer.idle,
-        "writes would have waited until it had won: {answer:?}"
+        response.frozen_us > 150_000 && response.idle,
+        "writes would have waited until it had won: {response:?}"
     );
     sleep(Duration::from_secs(1)).await;
     let after = cluster.leader_of(|_| true).await;
@@ -22,13 +22,13 @@ async fn leadership_stays_where_it_was_handed_although_the_disk_there_is_slow() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deposed_leader_does_not_stand_against_whom_it_is_voting_for() {
+async fn a_deposed_leader_does_not_campaign_against_its_own_vote() {
     let cluster = Cluster::start(3).await;
     let before = cluster.leader_of(|_| true).await;
     cluster.slow_disks([0, 1], Duration::from_millis(700));
     // So that the old leader's vote decides.
     cluster.slow_disks([2], Duration::from_millis(1_500));
-    // The target stands once more by itself: its first candidacy does not wait for a vote that takes so long.
+    // The target campaigns again: its first campaign times out before this vote arrives.
     cluster.step_down(0, &[1]).await;
     sleep(Duration::from_secs(10)).await;
     let after = cluster.leader_of(|_| true).await;
@@ -36,7 +36,7 @@ async fn a_deposed_leader_does_not_stand_against_whom_it_is_voting_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_busy_partition_waits_for_a_target_that_takes_what_is_written_in_a_moment() {
+async fn a_busy_partition_waits_for_a_target_to_catch_up() {
     let cluster = Cluster::start(3).await;
     // Unquiesces the partition, so that the next write is in the log before the probe returns.
     cluster.write(0).await;
@@ -46,28 +46,28 @@ async fn a_busy_partition_waits_for_a_target_that_takes_what_is_written_in_a_mom
     };
     for (sync_ms, expected) in [(80, StepDown::ReplicationTimedOut), (5, StepDown::Transferred)] {
         cluster.slow_disks([1], Duration::from_millis(sync_ms));
-        let answer = tokio::select! {
-            answer = cluster.step_down(0, &[1]) => answer,
+        let response = tokio::select! {
+            response = cluster.step_down(0, &[1]) => response,
             () = busy() => unreachable!("it goes on for as long as it is awaited"),
         };
-        assert_eq!(answer.result(), expected, "{answer:?}");
-        assert_eq!(answer.frozen_us == 0, expected == StepDown::ReplicationTimedOut, "{answer:?}");
-        assert!(!answer.idle, "{answer:?}");
+        assert_eq!(response.result(), expected, "{response:?}");
+        assert_eq!(response.frozen_us == 0, expected == StepDown::ReplicationTimedOut, "{response:?}");
+        assert!(!response.idle, "{response:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_handed_to_a_broker_whose_disk_hangs_although_it_lacks_nothing() {
+async fn a_target_with_a_hung_disk_is_refused() {
     let cluster = Cluster::start(3).await;
     cluster.slow_disks([1], Duration::from_secs(10));
     cluster.busy_disks([1]);
     sleep(Duration::from_secs(1)).await;
-    let answer = cluster.step_down(0, &[1]).await;
-    assert_eq!((answer.result(), answer.frozen_us), (StepDown::Unreachable, 0), "{answer:?}");
+    let response = cluster.step_down(0, &[1]).await;
+    assert_eq!((response.result(), response.frozen_us), (StepDown::Unreachable, 0), "{response:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_handed_over_exports_no_more_although_its_slow_disk_keeps_it_from_knowing_who_leads() {
+async fn an_old_leader_stops_exporting_before_it_learns_of_its_successor() {
     let cluster = Cluster::with(3, |options| {
         let directory = format!("{}/{EXPORTS}", options.data.directory);
         let files = format!("name = \"files\"\nkind = \"json-lines\"\ndirectory = {directory:?}");
@@ -80,44 +80,44 @@ async fn who_has_handed_over_exports_no_more_although_its_slow_disk_keeps_it_fro
             sleep(Duration::from_millis(1)).await;
         }
     };
-    // Only of the first one does the partition's log say that it was exported.
+    // Only the first one's position is committed.
     export(1).await;
     cluster.slow_disks([0], Duration::from_millis(300));
     export(2).await;
-    let answer = cluster.step_down(0, &[1]).await;
-    assert_eq!(answer.result(), StepDown::Transferred, "{answer:?}");
+    let response = cluster.step_down(0, &[1]).await;
+    assert_eq!(response.result(), StepDown::Transferred, "{response:?}");
     sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.exported_by(0), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_handed_to_a_broker_that_reaches_no_other() {
+async fn an_isolated_target_is_refused() {
     let cluster = Cluster::start(3).await;
     let before = cluster.leader_of(|_| true).await;
     cluster.cut(|from, _| from == 1);
     sleep(Duration::from_millis(100)).await;
-    let answer = cluster.step_down(0, &[1]).await;
-    assert_eq!((answer.result(), answer.frozen_us), (StepDown::Unreachable, 0), "{answer:?}");
+    let response = cluster.step_down(0, &[1]).await;
+    assert_eq!((response.result(), response.frozen_us), (StepDown::Unreachable, 0), "{response:?}");
     assert_eq!(cluster.leader_of(|_| true).await, before);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_handed_to_a_broker_that_would_win_and_commit_nothing() {
+async fn a_target_that_could_not_commit_is_refused() {
     let cluster = Cluster::with(5, |options| options.data.free_bytes_min = 1 << 20).await;
     let before = cluster.leader_of(|_| true).await;
     cluster.brokers[2].space.send_modify(|space| space.free_bytes = 0);
     cluster.cut(|from, to| from.min(to) == 1 && [3, 4].contains(&from.max(to)));
     sleep(Duration::from_secs(1)).await;
-    let answer = cluster.step_down(0, &[1]).await;
-    assert_eq!((answer.result(), answer.frozen_us), (StepDown::Unreachable, 0), "{answer:?}");
+    let response = cluster.step_down(0, &[1]).await;
+    assert_eq!((response.result(), response.frozen_us), (StepDown::Unreachable, 0), "{response:?}");
     assert_eq!(cluster.leader_of(|_| true).await, before);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_hears_nothing_of_the_target_that_it_asked_to_lead_tells_that_reads_ask_a_majority() {
+async fn an_abandoned_transfer_reports_the_void_lease() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _told = metrics::set_default_local_recorder(&recorder);
-    let confirmations = || told(&recorder, "evenkeel_read_confirmations_total") as u64;
+    let confirmations = || metric_sum(&recorder, "evenkeel_read_confirmations_total") as u64;
     let cluster = Cluster::start(3).await;
     // Broker 1 has each write before a majority does.
     cluster.slow_disks([0, 2], Duration::from_millis(20));
@@ -128,8 +128,7 @@ async fn who_hears_nothing_of_the_target_that_it_asked_to_lead_tells_that_reads_
     assert_eq!(confirmations(), before);
 
     let lost = async {
-        // With that vote the old leader begins to hold writes back, and then waits for those that are under
-        // way.
+        // With that vote the old leader pauses writes, and waits for those in flight.
         let log = cluster.brokers[0].log.group(PARTITION);
         while log.vote().is_some_and(|vote| vote.leader_id.node_id != 1) {
             sleep(Duration::from_millis(1)).await;
@@ -138,16 +137,16 @@ async fn who_hears_nothing_of_the_target_that_it_asked_to_lead_tells_that_reads_
         cluster.cut_off(1);
     };
     let transfer = async { tokio::join!(cluster.step_down(0, &[1]), lost).0 };
-    let answer = timeout(Duration::from_secs(60), transfer).await.expect("writes are held back");
-    assert_eq!(answer.result(), StepDown::TimeoutNowExhausted, "{answer:?}");
-    assert!(answer.detail.ends_with("until the leader changes, reads ask a majority first"), "{answer:?}");
+    let response = timeout(Duration::from_secs(60), transfer).await.expect("writes are held back");
+    assert_eq!(response.result(), StepDown::TimeoutNowExhausted, "{response:?}");
+    assert!(response.detail.ends_with("until the leader changes, reads ask a majority first"), "{response:?}");
     let before = confirmations();
     cluster.read(0).await;
     assert_eq!(confirmations(), before + 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_target_that_won_nothing_is_tried_again_at_once_unless_writes_waited_for_it() {
+async fn a_failed_target_is_retried_at_once_unless_it_paused_writes() {
     // An automatic round leaves the partition alone for ten minutes.
     for (is_written, again_after_s, second) in [(false, 10, 1), (true, 601, 2)] {
         let cluster = Cluster::start(3).await;
@@ -160,32 +159,32 @@ async fn a_target_that_won_nothing_is_tried_again_at_once_unless_writes_waited_f
                 cluster.write(0).await;
             }
         };
-        let (answer, ()) = tokio::join!(cluster.step_down(0, &both), write);
-        assert_eq!((answer.result(), answer.to), (StepDown::TimeoutNowExhausted, Some(1)), "{answer:?}");
-        assert_eq!(answer.idle, !is_written);
+        let (response, ()) = tokio::join!(cluster.step_down(0, &both), write);
+        assert_eq!((response.result(), response.to), (StepDown::TimeoutNowExhausted, Some(1)), "{response:?}");
+        assert_eq!(response.idle, !is_written);
         cluster.slow_disks([1], Duration::ZERO);
         sleep(Duration::from_secs(again_after_s)).await;
         assert_eq!(cluster.leader_of(|_| true).await.node, NodeId(0));
         // As the next transfer will see it.
         let ask = pb::WatchStatusRequest::default();
-        let mut told = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
-        let status = told.message().await.unwrap().unwrap();
+        let mut metric_sum = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
+        let status = metric_sum.message().await.unwrap().unwrap();
         let led = status.replicas.iter().find(|replica| replica.partition_id == PARTITION).unwrap();
-        let set_back: Vec<(u64, u32)> = led.setbacks.iter().map(|told| (told.node_id, told.count)).collect();
+        let set_back: Vec<(u64, u32)> = led.setbacks.iter().map(|metric_sum| (metric_sum.node_id, metric_sum.count)).collect();
         assert_eq!(set_back, if is_written { vec![(1, 1)] } else { vec![] });
-        let answer = cluster.step_down(0, &both).await;
-        assert_eq!((answer.result(), answer.to), (StepDown::Transferred, Some(second)), "{answer:?}");
+        let response = cluster.step_down(0, &both).await;
+        assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(second)), "{response:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_target_that_failed_is_the_first_choice_again_once_it_has_led_or_when_its_leader_stops_later() {
+async fn a_penalty_ends_when_the_target_leads_or_the_leader_stops() {
     for stops in [false, true] {
         let cluster = Cluster::start(3).await;
         for _ in 0..2 {
             cluster.slow_disks([1], Duration::from_secs(5));
-            let answer = cluster.step_down(0, &[1]).await;
-            assert_eq!(answer.result(), StepDown::TimeoutNowExhausted, "{answer:?}");
+            let response = cluster.step_down(0, &[1]).await;
+            assert_eq!(response.result(), StepDown::TimeoutNowExhausted, "{response:?}");
             cluster.slow_disks([1], Duration::ZERO);
             sleep(Duration::from_secs(10)).await;
         }
@@ -196,8 +195,8 @@ async fn a_target_that_failed_is_the_first_choice_again_once_it_has_led_or_when_
         }
         let moves: [(usize, &[u64]); 3] = [(0, &[1]), (1, &[0]), (0, &[1, 2])];
         for (leader, to) in moves {
-            let answer = cluster.step_down(leader, to).await;
-            assert_eq!((answer.result(), answer.to), (StepDown::Transferred, Some(to[0])), "{answer:?}");
+            let response = cluster.step_down(leader, to).await;
+            assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(to[0])), "{response:?}");
             cluster.leader_of(|epoch| epoch.node.0 == to[0]).await;
         }
     }
