@@ -16,19 +16,19 @@ use super::{
 
 /// Longest cluster id.
 const CLUSTER_ID_BYTES_MAX: usize = 64;
-/// Smallest log segment: below it the segment's own header and rotation would dominate.
+/// Smallest WAL segment. Below it, headers and rotation would dominate.
 const SEGMENT_BYTES_MIN: u64 = 4096;
-/// Largest log segment: the log reads each as a whole when it starts.
+/// Largest WAL segment. Each one is read whole at startup.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Most entries between two snapshots, and most kept after one. All partitions of a broker together keep no
-/// more either (`log_trimming`).
+/// Maximum entries between two snapshots, and kept after one. `log_trimming` applies the same limit to all
+/// partitions together.
 const LOG_ENTRIES_MAX: u64 = 4_000_000;
 /// Most partitions of one cluster.
 const PARTITIONS_MAX: u32 = 100_000;
 /// Longest interval or time-out that makes sense in a cluster that fails over in milliseconds.
 pub const DURATION_MAX: Duration = Duration::from_secs(600);
 
-/// A setting that cannot work.
+/// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     /// One key.

@@ -11,7 +11,7 @@
 //! 3. It becomes a voter once it durably holds all that its leader held at some time after the fence.
 //!
 //! If most replicas are lost for good, an operator names the survivors with `--rely-on`. They replace the quorum
-//! and get this replica's vote. `docs/internals/leadership.md` argues why this loses nothing.
+//! and get this replica's vote. `docs/internals/storage.md` argues why this loses nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -387,7 +387,7 @@ impl Transfer {
         vec![]
     }
 
-    /// The end that matters: somebody leads in a newer epoch.
+    /// Ends the transfer once a newer epoch has a leader.
     fn leadership_over(&mut self, view: View, now: Instant) -> Option<Vec<Effect>> {
         if self.phase == Phase::Done || view.term <= self.term {
             return None;
@@ -400,8 +400,8 @@ impl Transfer {
                 Some(self.finish(Outcome::TimeoutNowExhausted(reason), now))
             }
             Some(leader) => Some(self.finish(Outcome::LeaderChanged(Some(leader)), now)),
-            // An election is under way; if we asked for it, wait for its result. Writes do so at the
-            // candidate, even if they were served again before.
+            // An election is running. If this transfer started it, wait for its result. Writes wait at the
+            // candidate, even if they had resumed before.
             None if asked => {
                 self.frozen_at.get_or_insert(now);
                 self.open_gate().map(|open| vec![open])
@@ -437,8 +437,7 @@ impl Transfer {
         std::mem::take(&mut self.gate_is_closed).then_some(Effect::OpenGate)
     }
 
-    /// Opens the gate and resumes what was ended, if it was. A replica that no longer leads has nothing to
-    /// resume.
+    /// Opens the gate, and resumes the leader scope if it was suspended and this replica still leads.
     fn keep_leading(&mut self, now: Instant) -> Vec<Effect> {
         let mut effects = Vec::new();
         if let Some(closed_at) = self.frozen_at.take() {
@@ -453,7 +452,7 @@ impl Transfer {
     }
 }
 
-/// Entries that the target lacks; `None` if it has not answered this leader.
+/// The target's lag in entries; `None` if it has not responded to this leader.
 fn lag(view: View) -> Option<u64> {
     Some(view.last_index.saturating_sub(view.target_matched?))
 }

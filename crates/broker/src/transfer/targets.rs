@@ -1,8 +1,8 @@
-//! Which replica a leader should hand its partition to, if any. Pure.
+//! Chooses the targets of a leader transfer. Pure.
 //!
-//! [`among`] follows somebody else's plan: its candidates are taken in their order. [`successor`] is for a
-//! shutdown: the leader goes in any case, so it takes the best of all others, and a drained one only if no
-//! other can lead. Targets for which writes have just waited in vain come last ([`Setbacks`]).
+//! [`among`] keeps the order of the controller's plan. [`successor`] is for a shutdown: the leader leaves in
+//! any case, so it takes the best of all others, and a drained one only if no other can lead. The caller
+//! moves penalized targets to the end (`replica::penalties`).
 
 use std::fmt::Write as _;
 
