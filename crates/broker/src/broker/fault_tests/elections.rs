@@ -13,8 +13,8 @@ use crate::config::{FixedPartitionOptions, Scheme};
 #[tokio::test(start_paused = true)]
 async fn gateways_learn_of_a_new_leader_soon_after_the_lease() {
     // Quiesced, and active.
-    for quiesce_after in [Options::default().raft.quiesce_after, Duration::ZERO] {
-        let cluster = Cluster::with(3, |options| options.raft.quiesce_after = quiesce_after).await;
+    for quiesce_after in [Options::default().raft.rest_after, Duration::ZERO] {
+        let cluster = Cluster::with(3, |options| options.raft.rest_after = quiesce_after).await;
         let ask = pb::WatchStatusRequest::default();
         let mut metric_sum = BrokerClient::new(cluster.channel(1)).watch_status(ask).await.unwrap().into_inner();
         let leads =
@@ -55,7 +55,7 @@ async fn a_leader_survives_syncs_longer_than_a_lease() {
         // The only follower takes longer than a lease to respond.
         let response = cluster.write(1).await;
         // A leader without a response for four leases abandons its writes.
-        assert!(sync_ms > 1_000 || matches!(response, write_result::Result::Outcome(_)), "{answer:?}");
+        assert!(sync_ms > 1_000 || matches!(response, write_result::Result::Outcome(_)), "{response:?}");
         sleep(Duration::from_secs(10)).await;
         let still = cluster.leader_of(|epoch| epoch.term > before.term).await;
         assert_eq!(still, after, "syncs of {sync_ms} ms");
@@ -123,7 +123,7 @@ async fn election_latency_excludes_earlier_lost_campaigns() {
     is_cut.store(false, Ordering::Relaxed);
     sleep(Duration::from_secs(60)).await;
     let response = cluster.step_down(0, &[1]).await;
-    assert_eq!(response.result(), StepDown::Transferred, "{answer:?}");
+    assert_eq!(response.result(), StepDown::Transferred, "{response:?}");
     cluster.leader_of(|epoch| epoch.node == NodeId(1)).await;
     let took_ms = metric_sum(&recorder, "atomix_election_latency_in_ms");
     assert!(took_ms < 1_000.0, "{took_ms} ms");
@@ -164,7 +164,7 @@ async fn a_large_write_over_slow_links_causes_no_election() {
     let large = BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None };
     for _ in 0..3 {
         let response = cluster.write_command(0, &command(Operation::Put(large.clone()))).await;
-        assert!(matches!(response, write_result::Result::Outcome(_)), "{answer:?}");
+        assert!(matches!(response, write_result::Result::Outcome(_)), "{response:?}");
     }
     assert_eq!(cluster.leader_of(|_| true).await, before);
 }
