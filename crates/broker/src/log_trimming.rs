@@ -216,7 +216,7 @@ async fn trim(
     if upto <= purged {
         return Ok(());
     }
-    let patience = Some(SNAPSHOT_TIMEOUT);
+    let timeout = Some(SNAPSHOT_TIMEOUT);
     // First purge what the last snapshot covers: a new one needs space for a table.
     let covered = snapshot(&metrics).min(upto);
     if purged < covered {
@@ -225,13 +225,13 @@ async fn trim(
             return Ok(());
         }
         let is_purged = |metrics: &RaftMetrics| metrics.purged.is_some_and(|id| id.index >= covered);
-        replica.raft().wait(patience).metrics(is_purged, "a purge").await?;
+        replica.raft().wait(timeout).metrics(is_purged, "a purge").await?;
     }
     if at_any_cost {
         replica.reader().want_snapshot();
     }
     replica.raft().trigger().snapshot().await?;
-    replica.raft().wait(patience).metrics(|metrics| snapshot(metrics) >= upto, "a snapshot").await?;
+    replica.raft().wait(timeout).metrics(|metrics| snapshot(metrics) >= upto, "a snapshot").await?;
     purge(replica, upto, requested).await
 }
 
@@ -269,8 +269,8 @@ mod tests {
             ("large entries", extent(2 * MIB, 10), extent(MIB / 2, u64::MAX)),
             ("small entries", extent(MIB, 4_001), extent(u64::MAX, 2_000)),
         ];
-        for (told, held, kept) in table {
-            assert_eq!(kept_of_each(&[held; 1_000], most), kept, "{told}");
+        for (case, held, kept) in table {
+            assert_eq!(kept_of_each(&[held; 1_000], most), kept, "{case}");
         }
         assert_eq!(kept_of_each(&[extent(1, 1); 2], extent(0, 0)), KEPT);
     }

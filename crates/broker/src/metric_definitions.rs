@@ -154,7 +154,7 @@ fn describe() {
     describe_gauge!(
         "evenkeel_data_disk_size_bytes",
         Unit::Bytes,
-        "Size of the disk with the broker's data folder."
+        "Size of the disk with the broker's data directory."
     );
     describe_counter!(
         "evenkeel_transfers_total",

@@ -85,10 +85,10 @@ impl Network {
         let (other_end, far) = duplex(PIPE_BYTES);
         let bounded = if from == usize::MAX { Arc::default() } else { all.bytes_per_ms.clone() };
         let carried = tokio::spawn(async move {
-            let ((asked, answers), (metric_sum, asks)) = (split(this_end), split(other_end));
+            let ((asked, responses), (replies, asks)) = (split(this_end), split(other_end));
             tokio::join!(
                 carry(asked, asks, Duration::ZERO, &bounded),
-                carry(metric_sum, answers, RESPONSE_DELAY, &bounded)
+                carry(replies, responses, RESPONSE_DELAY, &bounded)
             )
         });
         all.wires.push((from, to, carried.abort_handle()));
@@ -199,8 +199,8 @@ impl Cluster {
         let writes =
             vec![pb::Write { tag: 1, partition_id: PARTITION, command: command.encode_to_vec().into() }];
         let asked = once(ready(pb::WriteFrame { writes })).chain(pending());
-        let answers = BrokerClient::new(self.channel(leader)).write(asked).await;
-        let response = answers.unwrap().into_inner().message().await.unwrap().unwrap();
+        let responses = BrokerClient::new(self.channel(leader)).write(asked).await;
+        let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
         response.results.into_iter().next().unwrap().result.unwrap()
     }
 
@@ -220,8 +220,8 @@ impl Cluster {
         });
         let mut broker = BrokerClient::new(self.channel(leader));
         tokio::spawn(async move {
-            let mut answers = broker.write(asked).await.unwrap().into_inner();
-            while let Ok(Some(_)) = answers.message().await {}
+            let mut responses = broker.write(asked).await.unwrap().into_inner();
+            while let Ok(Some(_)) = responses.message().await {}
         });
     }
 
@@ -233,13 +233,13 @@ impl Cluster {
         let ask_for = move |count| (0..count).for_each(|_| drop(ask.send(frame.clone())));
         let mut broker = BrokerClient::new(self.channel(leader));
         tokio::spawn(async move {
-            let mut answers = broker.write(UnboundedReceiverStream::new(asked)).await.unwrap().into_inner();
+            let mut responses = broker.write(UnboundedReceiverStream::new(asked)).await.unwrap().into_inner();
             // One after another, so that none waits for a batch.
             for _ in 0..count {
                 ask_for(1);
                 sleep(Duration::from_millis(1)).await;
             }
-            while let Ok(Some(response)) = answers.message().await {
+            while let Ok(Some(response)) = responses.message().await {
                 let is_written =
                     |one: &&pb::WriteResult| matches!(one.result, Some(write_result::Result::Outcome(_)));
                 ask_for(response.results.iter().filter(is_written).count());

@@ -46,10 +46,10 @@ impl ReadPermits {
         reader: &PartitionReader,
         read: impl FnOnce(&PartitionReader) -> T + Send + 'static,
     ) -> Option<T> {
-        let turn = Arc::clone(&self.0).acquire_owned().await.ok()?;
+        let permit = Arc::clone(&self.0).acquire_owned().await.ok()?;
         let read = move |reader: &PartitionReader| {
             // Held until the read ends, even if the caller is cancelled.
-            let _permit = turn;
+            let _held = permit;
             read(reader)
         };
         reader.off_runtime(read).await.ok()

@@ -355,7 +355,7 @@ mod tests {
     struct Watcher {
         subscription: Subscription,
         after: u64,
-        told: Vec<u64>,
+        received: Vec<u64>,
     }
 
     impl Watcher {
@@ -368,7 +368,7 @@ mod tests {
                     let _ = all.iter().all(|event| page.add(Cow::Borrowed(event)));
                     page.end()
                 });
-                self.told.extend(changes.events.iter().map(|event| event.record.as_ref().unwrap().position));
+                self.received.extend(changes.events.iter().map(|event| event.record.as_ref().unwrap().position));
                 self.after = changes.up_to.0;
                 if !self.subscription.is_behind(self.after) {
                     return;
@@ -402,7 +402,7 @@ mod tests {
                     _ => {
                         let after = u64::from(number) % (applied as u64 + 1);
                         let subscription = Arc::clone(&feed).subscribe(KEYS[prefix].into());
-                        watchers.push((after, Watcher { subscription, after, told: Vec::new() }));
+                        watchers.push((after, Watcher { subscription, after, received: Vec::new() }));
                         watchers.last_mut().unwrap().1.poll(&all[..applied]);
                     }
                 }
@@ -416,7 +416,7 @@ mod tests {
                 let prefix = watcher.subscription.prefix();
                 let due = all.iter().filter_map(|event| event.record.as_ref());
                 let due = due.filter(|record| record.position > after && record.key.starts_with(prefix));
-                prop_assert_eq!(watcher.told, due.map(|record| record.position).collect::<Vec<_>>());
+                prop_assert_eq!(watcher.received, due.map(|record| record.position).collect::<Vec<_>>());
             }
         }
     }

@@ -128,7 +128,7 @@ pub(crate) fn check(exporters: &[ExporterOptions]) -> Result<(), OptionsError> {
         check_one(exporter)?;
         // Files there are named for partitions and positions, not for exporters.
         if exporter.kind == ExporterKind::JsonLines
-            && std::path::absolute(&exporter.directory).is_ok_and(|folder| !directories.insert(folder))
+            && std::path::absolute(&exporter.directory).is_ok_and(|directory| !directories.insert(directory))
         {
             let directory = format!("{:?}", exporter.directory);
             return Err(refuse(directory, "is the directory of two exporters", "give each its own"));

@@ -23,7 +23,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 /// The files of one partition.
 #[derive(Debug)]
 pub struct JsonLines {
-    folder: PathBuf,
+    directory: PathBuf,
     file_bytes_max: u64,
     files_max: usize,
     /// The newest file, and its size.
@@ -36,11 +36,11 @@ impl JsonLines {
         let directory = Path::new(&options.directory);
         // Only the broker's user may read records. An existing directory keeps its permissions.
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        let folder = directory.join(format!("broker-{node}")).join(format!("partition-{partition}"));
-        std::fs::create_dir_all(&folder)?;
+        let directory = directory.join(format!("broker-{node}")).join(format!("partition-{partition}"));
+        std::fs::create_dir_all(&directory)?;
         let files_max = usize::try_from(options.files_max).unwrap_or(usize::MAX);
         let file_bytes_max = options.file_bytes_max;
-        let mut this = Self { folder, file_bytes_max, files_max, current: None };
+        let mut this = Self { directory, file_bytes_max, files_max, current: None };
         if let Some(newest) = this.files()?.pop() {
             let mut file = OpenOptions::new().read(true).append(true).open(newest)?;
             let whole = end_of_last_line(&mut file)?;
@@ -71,10 +71,10 @@ impl JsonLines {
         let newest = self.files()?.pop().and_then(|path| number_of(&path));
         // After a jump back to an older position, the new file still comes after those that are there.
         let number = newest.map_or(batch.first.0, |newest| batch.first.0.max(newest.saturating_add(1)));
-        let path = self.folder.join(file_name(number));
+        let path = self.directory.join(file_name(number));
         // Append mode: if another program truncates the file, writing continues at its new end.
         let file = OpenOptions::new().append(true).create_new(true).open(path)?;
-        File::open(&self.folder)?.sync_all()?;
+        File::open(&self.directory)?.sync_all()?;
         self.current = Some((file, 0));
         let files = self.files()?;
         let surplus = if self.files_max == 0 { 0 } else { files.len().saturating_sub(self.files_max) };
@@ -87,7 +87,7 @@ impl JsonLines {
     /// This exporter's files, oldest first.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
-        for entry in std::fs::read_dir(&self.folder)? {
+        for entry in std::fs::read_dir(&self.directory)? {
             let path = entry?.path();
             if number_of(&path).is_some() {
                 files.push(path);
@@ -132,10 +132,10 @@ mod tests {
 
     use super::*;
 
-    fn options(folder: &Path, file_bytes_max: u64, files_max: u32) -> ExporterOptions {
+    fn options(directory: &Path, file_bytes_max: u64, files_max: u32) -> ExporterOptions {
         let text = format!(
             "name = \"a\"\nkind = \"json-lines\"\ndirectory = {:?}\nfile_bytes_max = {file_bytes_max}\nfiles_max = {files_max}",
-            folder.display().to_string()
+            directory.display().to_string()
         );
         toml::from_str(&text).unwrap()
     }
@@ -151,8 +151,8 @@ mod tests {
         }
     }
 
-    fn read(folder: &Path) -> Vec<String> {
-        let mut files: Vec<_> = std::fs::read_dir(folder.join("broker-0/partition-1"))
+    fn read(directory: &Path) -> Vec<String> {
+        let mut files: Vec<_> = std::fs::read_dir(directory.join("broker-0/partition-1"))
             .unwrap()
             .map(|e| e.unwrap().path())
             .collect();
@@ -162,34 +162,34 @@ mod tests {
 
     #[test]
     fn files_rotate_by_size_and_the_oldest_are_removed() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let line = batch(10).lines.len() as u64;
         let mut files =
-            JsonLines::open(&options(folder.path(), 2 * line, 2), NodeId(0), PartitionId(1)).unwrap();
+            JsonLines::open(&options(directory.path(), 2 * line, 2), NodeId(0), PartitionId(1)).unwrap();
         for position in 10..16 {
             files.add(&batch(position)).unwrap();
         }
-        let kept = read(folder.path());
+        let kept = read(directory.path());
         assert_eq!(kept.len(), 2);
         assert_eq!(kept.concat(), (12..16).map(|p| format!("{{\"position\":{p}}}\n")).collect::<String>());
     }
 
     #[test]
     fn repeated_batches_go_into_the_newest_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let options = options(folder.path(), 1, 1);
+        let directory = tempfile::tempdir().unwrap();
+        let options = options(directory.path(), 1, 1);
         for position in [10, 5, 6] {
             let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
             files.add(&batch(position)).unwrap();
-            assert_eq!(read(folder.path()), [format!("{{\"position\":{position}}}\n")]);
+            assert_eq!(read(directory.path()), [format!("{{\"position\":{position}}}\n")]);
         }
     }
 
     #[test]
     fn a_new_directory_is_private_and_an_existing_one_is_unchanged() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let (new, old) = (folder.path().join("new"), folder.path().join("old"));
+        let directory = tempfile::tempdir().unwrap();
+        let (new, old) = (directory.path().join("new"), directory.path().join("old"));
         std::fs::create_dir(&old).unwrap();
         std::fs::set_permissions(&old, PermissionsExt::from_mode(0o750)).unwrap();
         for (path, expected) in [(new, 0o700), (old, 0o750)] {
@@ -201,54 +201,54 @@ mod tests {
 
     #[test]
     fn foreign_files_are_left_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let options = options(folder.path(), 1, 1);
+        let directory = tempfile::tempdir().unwrap();
+        let options = options(directory.path(), 1, 1);
         let others =
-            ["all.jsonl", "2026.jsonl"].map(|name| folder.path().join("broker-0/partition-1").join(name));
+            ["all.jsonl", "2026.jsonl"].map(|name| directory.path().join("broker-0/partition-1").join(name));
         std::fs::create_dir_all(others[0].parent().unwrap()).unwrap();
         for other in &others {
             std::fs::write(other, "theirs").unwrap();
         }
         for _ in 0..2 {
             JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(5)).unwrap();
-            assert_eq!(read(folder.path()), ["{\"position\":5}\n", "theirs", "theirs"]);
+            assert_eq!(read(directory.path()), ["{\"position\":5}\n", "theirs", "theirs"]);
         }
     }
 
     #[test]
     fn a_batch_fails_if_its_file_was_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let options = options(folder.path(), 1 << 20, 0);
+        let directory = tempfile::tempdir().unwrap();
+        let options = options(directory.path(), 1 << 20, 0);
         let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
         files.add(&batch(10)).unwrap();
-        std::fs::remove_file(folder.path().join("broker-0/partition-1/00000000000000000010.jsonl")).unwrap();
+        std::fs::remove_file(directory.path().join("broker-0/partition-1/00000000000000000010.jsonl")).unwrap();
         files.add(&batch(11)).unwrap_err();
         JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(11)).unwrap();
-        assert_eq!(read(folder.path()), ["{\"position\":11}\n"]);
+        assert_eq!(read(directory.path()), ["{\"position\":11}\n"]);
     }
 
     #[test]
     fn a_truncated_file_continues_at_its_start() {
-        let folder = tempfile::tempdir().unwrap();
-        let options = options(folder.path(), 1 << 20, 0);
-        let file = folder.path().join("broker-0/partition-1/00000000000000000010.jsonl");
+        let directory = tempfile::tempdir().unwrap();
+        let options = options(directory.path(), 1 << 20, 0);
+        let file = directory.path().join("broker-0/partition-1/00000000000000000010.jsonl");
         for _ in 0..2 {
             let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
             files.add(&batch(10)).unwrap();
             OpenOptions::new().write(true).open(&file).unwrap().set_len(0).unwrap();
             files.add(&batch(11)).unwrap();
-            assert_eq!(read(folder.path()), ["{\"position\":11}\n"]);
+            assert_eq!(read(directory.path()), ["{\"position\":11}\n"]);
         }
     }
 
     #[test]
     fn a_torn_line_is_truncated_before_appending() {
-        let folder = tempfile::tempdir().unwrap();
-        let options = options(folder.path(), 1 << 20, 0);
+        let directory = tempfile::tempdir().unwrap();
+        let options = options(directory.path(), 1 << 20, 0);
         JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(10)).unwrap();
-        let file = folder.path().join("broker-0/partition-1/00000000000000000010.jsonl");
+        let file = directory.path().join("broker-0/partition-1/00000000000000000010.jsonl");
         OpenOptions::new().append(true).open(&file).unwrap().write_all(b"{\"posi").unwrap();
         JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(11)).unwrap();
-        assert_eq!(read(folder.path()), ["{\"position\":10}\n{\"position\":11}\n"]);
+        assert_eq!(read(directory.path()), ["{\"position\":10}\n{\"position\":11}\n"]);
     }
 }

@@ -48,10 +48,10 @@ pub fn batch(partition: PartitionId, events: &[WatchEvent], up_to: Position) -> 
 /// The line that reports a gap.
 pub fn gap(partition: PartitionId, after: Position, first: Position) -> Batch {
     let mut lines = BytesMut::new();
-    let told = json!({
+    let gap = json!({
         "type": "gap", "partitionId": partition.0, "afterPosition": after.0, "firstPosition": first.0,
     });
-    put_line(&mut lines, &told);
+    put_line(&mut lines, &gap);
     let up_to = Position(first.0.saturating_sub(1));
     Batch { partition, first: Position(after.0 + 1), up_to, lines: lines.freeze(), count: 1 }
 }

@@ -74,7 +74,7 @@ impl Checksums {
 
     pub async fn answer(&self, request: pb::ChecksumsRequest) -> pb::ChecksumsResponse {
         let mut replicas = Vec::new();
-        for (group, index) in request.applied.into_iter().map(|asked| (asked.group, asked.index)) {
+        for (group, index) in request.applied.into_iter().map(|requested| (requested.group, requested.index)) {
             let Some(replica) = self.registry.get(group).filter(|r| r.is_voter()) else {
                 continue;
             };
@@ -115,9 +115,9 @@ mod tests {
         log.blocking_append((0..=9).map(entry)).await.unwrap();
         log.purge(id(1, 2)).await.unwrap();
         let now = Checksum { applied: Some(id(1, 7)), since: 0, value: Some(sum_up_to(7)) };
-        for (asked, answered) in [(9, 7), (7, 7), (4, 4), (2, 2)] {
-            let sum = Some(Sum { since: 0, value: Some(sum_up_to(answered)) });
-            assert_eq!(point_at(&log, now, asked).await, Some(Point { log_id: id(1, answered), sum }));
+        for (requested, returned) in [(9, 7), (7, 7), (4, 4), (2, 2)] {
+            let sum = Some(Sum { since: 0, value: Some(sum_up_to(returned)) });
+            assert_eq!(point_at(&log, now, requested).await, Some(Point { log_id: id(1, returned), sum }));
         }
         assert_eq!(point_at(&log, now, 1).await, None);
         assert_eq!(point_at(&log, Checksum { since: 5, ..now }, 4).await.unwrap().sum, None);

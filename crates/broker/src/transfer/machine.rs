@@ -362,8 +362,8 @@ impl Transfer {
         // The last entries take a round trip and a sync, and so does the election.
         let half = self.limits.freeze / 2;
         let (last_index, began) = *self.round.get_or_insert((view.last_index, now));
-        let is_answered = view.applied >= last_index;
-        let is_over = is_answered && view.target_matched >= Some(last_index);
+        let is_applied = view.applied >= last_index;
+        let is_over = is_applied && view.target_matched >= Some(last_index);
         let is_idle = lag == 0 && view.applied == view.last_index;
         let took = now.saturating_duration_since(began);
         if is_idle || is_over && took <= half {
@@ -380,7 +380,7 @@ impl Transfer {
             self.long_rounds += 1;
         }
         if late || self.long_rounds == LONG_ROUNDS_MAX {
-            let waits_for_others = lag == 0 && !is_answered;
+            let waits_for_others = lag == 0 && !is_applied;
             let outcome = if waits_for_others { Outcome::PauseFailed } else { Outcome::ReplicationTimedOut };
             return self.finish(outcome, now);
         }

@@ -7,12 +7,12 @@ use super::*;
 /// Returns once broker 0 reports that it leads, but takes no writes.
 async fn await_stalled_report(cluster: &Cluster) {
     let ask = pb::WatchStatusRequest::default();
-    let mut told = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
+    let mut statuses = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
     let refuses = |replica: &pb::ReplicaStatus| {
         let state = (replica.partition_id, replica.role(), replica.health());
         state == (PARTITION, Role::Leader, Health::Unhealthy)
     };
-    let reports = async { while !told.message().await.unwrap().unwrap().replicas.iter().any(refuses) {} };
+    let reports = async { while !statuses.message().await.unwrap().unwrap().replicas.iter().any(refuses) {} };
     assert!(timeout(Duration::from_secs(2), reports).await.is_ok());
 }
 
@@ -27,8 +27,8 @@ async fn a_leader_with_a_hung_disk_steps_down_even_for_drained_brokers() {
     cluster.write(0).await;
     cluster.leader_of(|epoch| epoch.node != NodeId(0)).await;
     let ask = pb::WatchStatusRequest::default();
-    let mut told = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
-    let hangs = async { while !told.message().await.unwrap().unwrap().disk_hangs {} };
+    let mut statuses = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
+    let hangs = async { while !statuses.message().await.unwrap().unwrap().disk_hangs {} };
     assert!(timeout(Duration::from_secs(2), hangs).await.is_ok(), "its status reports the hung disk");
 }
 

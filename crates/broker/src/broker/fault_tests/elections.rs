@@ -76,16 +76,16 @@ async fn a_restart_of_the_leaders_broker_unquiesces_followers() {
     let cluster = Cluster::start(3).await;
     // Like a broker that has lost its disk: it sends node heartbeats, and leads nothing.
     let anew = |node| {
-        let pulses = unfold((), |()| async {
+        let heartbeats = unfold((), |()| async {
             sleep(Duration::from_millis(50)).await;
             let pulse = Some(pb::Pulse { node_id: 0, ..Default::default() });
             Some((pb::AppendFrame { requests: Vec::new(), pulse }, ()))
         });
         let mut follower = RaftClient::new(cluster.channel(node));
         async move {
-            let mut answers = follower.exchange(pulses).await.unwrap().into_inner();
-            answers.message().await.unwrap().unwrap();
-            answers
+            let mut responses = follower.exchange(heartbeats).await.unwrap().into_inner();
+            responses.message().await.unwrap().unwrap();
+            responses
         }
     };
     let _alive = tokio::join!(anew(1), anew(2));

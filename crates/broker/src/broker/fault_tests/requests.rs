@@ -20,10 +20,10 @@ async fn concurrent_large_writes_are_pipelined() {
         writes: vec![pb::Write { tag, partition_id: PARTITION, command: command.clone() }],
     };
     let asked = iter((1..=8).map(frame).collect::<Vec<_>>()).chain(pending());
-    let mut answers = BrokerClient::new(cluster.channel(0)).write(asked).await.unwrap().into_inner();
-    let (began, mut answered) = (Instant::now(), 0);
-    while answered < 8 {
-        answered += answers.message().await.unwrap().unwrap().results.len();
+    let mut responses = BrokerClient::new(cluster.channel(0)).write(asked).await.unwrap().into_inner();
+    let (began, mut completed) = (Instant::now(), 0);
+    while completed < 8 {
+        completed += responses.message().await.unwrap().unwrap().results.len();
     }
     assert!(began.elapsed() < sync * 4, "{:?} for what two syncs write", began.elapsed());
 }
@@ -51,16 +51,16 @@ async fn a_write_completes_if_a_follower_accepted_it_before_filling_up() {
 async fn writes_wait_for_a_lagging_follower_without_blaming_a_disk() {
     for other_is_full in [false, true] {
         let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
-        let is_away = Arc::new(AtomicBool::new(true));
-        let away = is_away.clone();
-        cluster.cut(move |from, to| away.load(Ordering::Relaxed) && [from, to].contains(&1));
+        let is_down = Arc::new(AtomicBool::new(true));
+        let down = is_down.clone();
+        cluster.cut(move |from, to| down.load(Ordering::Relaxed) && [from, to].contains(&1));
         let large = BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None };
         for _ in 0..13 {
             cluster.write_command(0, &command(Operation::Put(large.clone()))).await;
         }
         // Sending them takes 27 s.
         cluster.network.0.lock().bytes_per_ms.set(2_000).unwrap();
-        is_away.store(false, Ordering::Relaxed);
+        is_down.store(false, Ordering::Relaxed);
         if other_is_full {
             cluster.brokers[2].space.send_modify(|space| space.free_bytes = 0);
             sleep(Duration::from_secs(1)).await;
@@ -146,9 +146,9 @@ async fn cached_records_are_read_without_a_permit() {
             wait_ms: 10_000,
         };
         let frames = [vec![get(false); READS_MAX], vec![get(true)]].map(|gets| pb::GetFrame { gets });
-        let answers = BrokerClient::new(cluster.channel(0)).gets(iter(frames).chain(pending())).await;
-        let response = answers.unwrap().into_inner().message().await.unwrap().unwrap();
-        response.responses.into_iter().map(|told| (told.tag, told.response.unwrap().result)).next()
+        let responses = BrokerClient::new(cluster.channel(0)).gets(iter(frames).chain(pending())).await;
+        let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
+        response.responses.into_iter().map(|get| (get.tag, get.response.unwrap().result)).next()
     };
     tokio::select! {
         read = read => assert!(matches!(read, Some((1, Some(Get::Found(_))))), "{read:?}"),
@@ -168,21 +168,21 @@ async fn a_leader_without_a_quorum_ends_its_watches() {
     let mut changes = BrokerClient::new(cluster.channel(0)).watch(watch).await.unwrap().into_inner();
     let mut next = async || changes.message().await.unwrap().unwrap().result.unwrap();
     let Watch::Changes(first) = next().await else { panic!("it leads") };
-    let mut told = first.position;
+    let mut position = first.position;
     cluster.write(0).await;
     // Its watchers still reach it.
     cluster.cut(|from, to| from.min(to) == 0 && from.max(to) < 3);
     let end = async {
         loop {
             match next().await {
-                Watch::Changes(changes) => told = changes.position,
+                Watch::Changes(changes) => position = changes.position,
                 end => break end,
             }
         }
     };
     let end = timeout(Duration::from_secs(60), end).await.expect("the watch ends");
     assert!(matches!(end, Watch::NotLeader(pb::NotLeader { leader: None, .. })), "{end:?}");
-    assert!(told > first.position, "the next leader may not keep what was written since");
+    assert!(position > first.position, "the next leader may not keep what was written since");
 }
 
 #[tokio::test(start_paused = true)]

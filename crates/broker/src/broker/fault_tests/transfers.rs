@@ -137,7 +137,7 @@ async fn an_abandoned_transfer_reports_the_void_lease() {
         cluster.cut_off(1);
     };
     let transfer = async { tokio::join!(cluster.step_down(0, &[1]), lost).0 };
-    let response = timeout(Duration::from_secs(60), transfer).await.expect("writes are held back");
+    let response = timeout(Duration::from_secs(60), transfer).await.expect("writes are paused");
     assert_eq!(response.result(), StepDown::TimeoutNowExhausted, "{response:?}");
     assert!(response.detail.ends_with("until the leader changes, reads ask a majority first"), "{response:?}");
     let before = confirmations();
@@ -170,8 +170,8 @@ async fn a_failed_target_is_retried_at_once_unless_it_paused_writes() {
         let mut metric_sum = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
         let status = metric_sum.message().await.unwrap().unwrap();
         let led = status.replicas.iter().find(|replica| replica.partition_id == PARTITION).unwrap();
-        let set_back: Vec<(u64, u32)> = led.setbacks.iter().map(|metric_sum| (metric_sum.node_id, metric_sum.count)).collect();
-        assert_eq!(set_back, if is_written { vec![(1, 1)] } else { vec![] });
+        let penalties: Vec<(u64, u32)> = led.setbacks.iter().map(|penalty| (penalty.node_id, penalty.count)).collect();
+        assert_eq!(penalties, if is_written { vec![(1, 1)] } else { vec![] });
         let response = cluster.step_down(0, &both).await;
         assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(second)), "{response:?}");
     }

@@ -255,8 +255,8 @@ let delivered = sink.deliver(self.all, self.exporter, &batch, permit).await;
         let position = pb::ExportedPosition { exporter: self.exporter.name.clone(), position: self.after.0 };
         let command = pb::Command { exported: vec![position], ..Default::default() };
         let mut known = false;
-        let write = self.replica.write(vec![Command(command.encode_to_vec().into())], |answer| {
-            known = matches!(answer, WriteResponse::Outcome(_));
+        let write = self.replica.write(vec![Command(command.encode_to_vec().into())], |response| {
+            known = matches!(response, WriteResponse::Outcome(_));
         });
         write.await;
         self.committed_at = Some(Instant::now());
@@ -349,7 +349,7 @@ use super::super::{EXPORTS_MAX, is_exported};
         async fn write(&self, command: pb::Command) {
             let command = Command(command.encode_to_vec().into());
             self.replica
-                .write(vec![command], |answer| assert!(matches!(answer, WriteResponse::Outcome(_))))
+                .write(vec![command], |response| assert!(matches!(response, WriteResponse::Outcome(_))))
                 .await;
         }
 
@@ -544,7 +544,7 @@ let closed = Sink::closed();
         assert!(matches!(export.step(&files).await, Err(ExportError::Unconfirmed)));
     }
 
-    /// How many connections the partitions open to a receiver that answers each batch with `status`.
+    /// How many connections the partitions open to a receiver that responds to each batch with `status`.
     async fn connections_to_receiver(status: &'static str, is_taken: bool) -> usize {
         let fixture = Fixture::new().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -555,12 +555,12 @@ let closed = Sink::closed();
             while let Ok((mut stream, _)) = listener.accept().await {
                 counted.fetch_add(1, Ordering::Relaxed);
                 tokio::spawn(async move {
-                    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n");
+                    let response = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n");
                     let mut request = Vec::new();
                     while stream.read_buf(&mut request).await.unwrap() > 0 {
                         if request.ends_with(b"}\n") {
                             request.clear();
-                            stream.write_all(answer.as_bytes()).await.unwrap();
+                            stream.write_all(response.as_bytes()).await.unwrap();
                         }
                     }
                 });
