@@ -7,7 +7,7 @@ mod wiring;
 use std::sync::Arc;
 
 use evenkeel_protocol::Dialer;
-use evenkeel_raft_storage::{DataDirectory, Offload, SharedLog, StateStore};
+use evenkeel_raft_storage::{DataDirectory, Offload, StateStore, Wal};
 use evenkeel_server::http::{Connections, bind, listen};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
@@ -30,7 +30,7 @@ const CONNECTIONS_MAX: usize = 4_096;
 
 /// What a broker runs on: a disk and a network, either this machine's or simulated ones.
 pub struct Surroundings<I> {
-    pub log: SharedLog,
+    pub log: Wal,
     pub store: StateStore,
     pub data: Arc<DataDirectory>,
     pub offload: Offload,
@@ -144,7 +144,7 @@ where
     let grpc = tokio::spawn(grpc::serve(
         incoming,
         security.peer_guard(),
-        broker.seal(),
+        broker.fingerprint(),
         broker.services(),
         broker.stop_signal(),
     ));

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use evenkeel_protocol::{ClusterUuid, NodeId};
 use evenkeel_raft_storage::{
-    DataDirectoryError, OpenLogError, OpenPartitionError, OpenStoreError, RebuildError, TypeConfig,
+    DataDirectoryError, OpenPartitionError, OpenStoreError, OpenWalError, RebuildError, TypeConfig,
 };
 use evenkeel_transport::may_be_replaced;
 use openraft::errors::Fatal;
@@ -72,7 +72,7 @@ pub enum BrokerError {
     #[error(transparent)]
     Layout(#[from] LayoutError),
     #[error(transparent)]
-    Log(#[from] OpenLogError),
+    Log(#[from] OpenWalError),
     #[error(transparent)]
     Store(#[from] OpenStoreError),
     #[error(transparent)]
@@ -132,7 +132,7 @@ impl BrokerError {
             E::OtherCluster { .. } => true,
             // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,
-            E::Log(error) => matches!(error, OpenLogError::NewerFormat { .. }),
+            E::Log(error) => matches!(error, OpenWalError::NewerFormat { .. }),
             E::Store(error) => matches!(error, OpenStoreError::NewerFormat { .. }),
             _ => false,
         }

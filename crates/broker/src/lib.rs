@@ -39,6 +39,6 @@ pub mod transfer;
 pub use broker::{Surroundings, run, run_on};
 pub use config::{Options, OptionsError, Validated};
 pub use error::BrokerError;
-pub use evenkeel_raft_storage::{Affected, Forgotten};
+pub use evenkeel_raft_storage::{Affected, Wiped};
 pub use membership::rebuild::{Others, rebuild};
 pub use observer::{Observed, Observer};

@@ -236,7 +236,11 @@ async fn trim(
 }
 
 /// Requests a higher index each time, because openraft may have dropped the previous request.
-async fn purge(replica: &Replica, upto: u64, requested: &mut u64) -> Result<(), Box<dyn Error + Send + Sync>> {
+async fn purge(
+    replica: &Replica,
+    upto: u64,
+    requested: &mut u64,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     *requested = upto.max(*requested + 1);
     Ok(replica.force_purge(*requested).await?)
 }

@@ -54,10 +54,7 @@ fn describe() {
         "atomix_role",
         "Role of this broker's replica: 0 inactive, 1 follower, 2 candidate, 3 leader."
     );
-    describe_gauge!(
-        "atomix_non_replicated_entries",
-        "The follower's lag in entries, as its leader sees it."
-    );
+    describe_gauge!("atomix_non_replicated_entries", "The follower's lag in entries, as its leader sees it.");
     describe_gauge!(
         "evenkeel_non_replicated_bytes",
         Unit::Bytes,
@@ -335,13 +332,14 @@ pub fn committed(partition: u32, entries: u64) {
     counter!("atomix_commit_entries_rate_total", &partition_labels(partition)).increment(entries);
 }
 
-pub fn leadership_loaded(partition: u32) {
+pub fn leader_scope_opened(partition: u32) {
     counter!("evenkeel_leaderships_loaded_total", &partition_labels(partition)).increment(1);
 }
 
 /// Whether this broker's replica is recovering, and so is not a voter.
 pub fn rebuilding(partition: u32, is_recovering: bool) {
-    gauge!("evenkeel_replica_rebuilding", &partition_labels(partition)).set(f64::from(u8::from(is_recovering)));
+    gauge!("evenkeel_replica_rebuilding", &partition_labels(partition))
+        .set(f64::from(u8::from(is_recovering)));
 }
 
 pub fn diverged(partition: u32, is_disputed: bool, is_quarantined: bool) {
@@ -363,7 +361,7 @@ pub fn cluster_version(version: ClusterVersion) {
     gauge!("evenkeel_cluster_version").set(version.to_wire());
 }
 
-pub fn leadership_unloaded(partition: u32) {
+pub fn leader_scope_closed(partition: u32) {
     counter!("evenkeel_leaderships_unloaded_total", &partition_labels(partition)).increment(1);
 }
 
@@ -376,7 +374,10 @@ fn describe_exporter_metrics() {
         "evenkeel_exporter_lag_entries",
         "Entries applied and not exported yet, on the partition's leader; 0 elsewhere."
     );
-    describe_counter!("evenkeel_exporter_records_total", "Changes that the exporter's receiver has accepted.");
+    describe_counter!(
+        "evenkeel_exporter_records_total",
+        "Changes that the exporter's receiver has accepted."
+    );
     describe_counter!("evenkeel_exporter_failures_total", "Attempts to export that failed and are retried.");
     describe_counter!(
         "evenkeel_exporter_lost_positions_total",
@@ -421,7 +422,7 @@ pub fn export_lost(partition: u32, exporter: &str, positions: u64) {
         .increment(positions);
 }
 
-/// Gauges of the disk with the data folder. What the system does not report is shown as unknown, not as its
+/// Gauges of the disk with the data directory. What the system does not report is shown as unknown, not as its
 /// last value.
 pub fn set_disk_gauges(space: Option<DiskSpace>) {
     let shown = |bytes: fn(&DiskSpace) -> u64| space.as_ref().map_or(f64::NAN, |space| bytes(space) as f64);
@@ -443,8 +444,8 @@ pub fn transfer_ended(result: &'static str) {
     counter!("evenkeel_transfers_total", "result" => result).increment(1);
 }
 
-pub fn transfer_took(held_back: Duration, phases: [(&'static str, Duration); 4]) {
-    histogram!("evenkeel_transfer_frozen_seconds").record(held_back.as_secs_f64());
+pub fn transfer_took(paused: Duration, phases: [(&'static str, Duration); 4]) {
+    histogram!("evenkeel_transfer_frozen_seconds").record(paused.as_secs_f64());
     for (phase, took) in phases.into_iter().filter(|(_, took)| !took.is_zero()) {
         histogram!("evenkeel_transfer_phase_seconds", "phase" => phase).record(took.as_secs_f64());
     }
@@ -456,7 +457,7 @@ pub struct ReplicaGauges {
     pub health: f64,
     pub commit_index: u64,
     /// It leads and is quiesced.
-    pub resting: bool,
+    pub quiesced: bool,
     pub append_index: u64,
     /// Uncommitted entries in its log. Only on the leader, because followers learn the commit index late.
     pub non_committed: u64,
@@ -472,7 +473,7 @@ pub fn set_replica_gauges(partition: u32, replica: &ReplicaGauges, others: impl 
     gauge!("zeebe_health", &labels).set(replica.health);
     gauge!("atomix_partition_raft_commit_index", &labels).set(replica.commit_index as f64);
     gauge!("atomix_partition_raft_append_index", &labels).set(replica.append_index as f64);
-    gauge!("evenkeel_partition_resting", &labels).set(f64::from(u8::from(replica.resting)));
+    gauge!("evenkeel_partition_resting", &labels).set(f64::from(u8::from(replica.quiesced)));
     gauge!("evenkeel_partition_records", &labels).set(replica.records as f64);
     gauge!("evenkeel_partition_priority", &labels).set(f64::from(replica.priority));
     gauge!("atomix_non_committed_entries", &labels).set(replica.non_committed as f64);

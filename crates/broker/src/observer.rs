@@ -3,7 +3,7 @@
 
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 use evenkeel_raft_storage::PartitionReader;
-use evenkeel_raft_storage::types::raft::LogId;
+use evenkeel_raft_storage::type_config::raft::LogId;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::registry::Registry;

@@ -110,8 +110,9 @@ impl Registry {
 mod tests {
     use evenkeel_cluster::{Member, ReplicaSet};
     use evenkeel_protocol::{NodeId, Priority};
-    use evenkeel_raft_storage::faulty_disk::FaultyDisk;
-    use evenkeel_raft_storage::{LogOptions, SharedLog, SimulatedState, StateStore, StoreOptions};
+    use evenkeel_raft_storage::testing::SimulatedState;
+    use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
+    use evenkeel_raft_storage::{StateStore, StoreOptions, Wal, WalOptions};
     use openraft::ServerState;
 
     use super::*;
@@ -120,7 +121,7 @@ mod tests {
 
     #[tokio::test]
     async fn replicas_start_and_stop_while_others_run() {
-        let log = SharedLog::open(Arc::new(FaultyDisk::new()), LogOptions::new("/log")).unwrap();
+        let log = Wal::open(Arc::new(FaultyDisk::new()), WalOptions::new("/log")).unwrap();
         let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
         let host = Host::new(&Options::default(), log, store, Peers::default());
         let registry = Registry::default();

@@ -1,12 +1,12 @@
 //! `GET /actuator/restart-risk`: what a restart of this broker would cost now, judging by what all brokers
 //! report about themselves.
 //!
-//! All other brokers are asked at once; one that does not answer in time counts as away. One that answers
-//! with a refusal leaves the question open: it may be well, but nobody can tell what it holds.
+//! All other brokers are asked at once, and one that times out counts as down. A refusal makes the risk
+//! unknown: that broker may be healthy, but its replicas cannot be seen.
 
 use std::time::Duration;
 
-use evenkeel_cluster::{RestartRisk, group_standings, restart_risk};
+use evenkeel_cluster::{RestartRisk, health_of_groups, restart_risk};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::{BrokerStatus, WatchStatusRequest};
 use futures::StreamExt;
@@ -16,30 +16,29 @@ use crate::replication::peer::{Peer, Peers};
 use crate::status::StatusHub;
 
 /// How long the other brokers may take to report their status.
-const ANSWER_MS_MAX: u64 = 1_000;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a broker checks while it waits until the others can do without it.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How many checks in a row must find it safe. During a rolling restart a single one may do so too, in the
-/// moment before the next broker is stopped. They also take longer than a damaged broker needs to stop
-/// ([`may_leave`]).
-const SAFE_LOOKS: usize = 30;
-/// How many statuses a broker sends in answer: the one that it published last, and then the current one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How many consecutive checks must find it safe. During a rolling restart a single one may, just before the
+/// next broker is stopped. Together they also outlast a damaged broker's shutdown ([`may_leave`]).
+const SAFE_CHECKS: usize = 30;
+/// A broker responds with its last published status, and then the current one.
 const STATUSES_ASKED: usize = 2;
 
 /// Why the risk is not known.
 #[derive(Debug, thiserror::Error)]
-#[error("broker {node} does not tell how it is: {detail}; see its log, and ask again")]
-pub struct NotKnown {
+#[error("broker {node} does not report its status: {detail}; see its log, and retry")]
+pub struct RiskUnknown {
     node: NodeId,
     detail: String,
 }
 
-/// Judges a restart of this broker. A replica that lacks more than `lag_bytes_max` has not caught up.
+/// Judges a restart of this broker. A replica that lags by more than `lag_bytes_max` has not caught up.
 pub async fn own_restart_risk(
     status: &StatusHub,
     peers: &Peers,
     lag_bytes_max: u64,
-) -> Result<RestartRisk, NotKnown> {
+) -> Result<RestartRisk, RiskUnknown> {
     let own = status.now();
     let others = ask_others(&own, peers).await?;
     Ok(judge(own, others, lag_bytes_max))
@@ -47,29 +46,29 @@ pub async fn own_restart_risk(
 
 /// Returns once the others can do without this broker, which has already reported that it is damaged.
 pub async fn until_safe(status: &StatusHub, lag_bytes_max: u64) {
-    let mut looks_left = SAFE_LOOKS;
-    while looks_left > 0 {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+    let mut checks_left = SAFE_CHECKS;
+    while checks_left > 0 {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let own = status.now();
         let others = ask_others(&own, status.peers()).await;
-        looks_left =
-            looks_left_after(looks_left, others.is_ok_and(|others| may_leave(own, others, lag_bytes_max)));
+        checks_left =
+            checks_left_after(checks_left, others.is_ok_and(|others| may_leave(own, others, lag_bytes_max)));
     }
 }
 
 /// How many safe checks are still needed after one more. Pure.
-fn looks_left_after(before: usize, is_safe: bool) -> usize {
-    if is_safe { before.saturating_sub(1) } else { SAFE_LOOKS }
+fn checks_left_after(before: usize, is_safe: bool) -> usize {
+    if is_safe { before.saturating_sub(1) } else { SAFE_CHECKS }
 }
 
 /// Whether the others can do without this damaged broker even if all damaged ones with lower ids stop at the
-/// same moment. So of two that are needed, only the lower one may leave. The higher one may not have known of
-/// the other's damage when it decided to leave, but then it is gone before the other has made
-/// [`SAFE_LOOKS`]. Pure.
+/// same moment. So of two that are needed, only the lower one may leave. The higher one may have decided to
+/// leave before it knew of the other's damage, but then it is gone before the other completes [`SAFE_CHECKS`].
+/// Pure.
 fn may_leave(own: BrokerStatus, mut others: Vec<BrokerStatus>, lag_bytes_max: u64) -> bool {
     for other in &mut others {
         other.draining |= other.state_damaged && other.node_id < own.node_id;
-        // The damaged ones with higher ids stay until this one is mended.
+        // Damaged brokers with higher ids stay until this one is repaired.
         other.state_damaged = false;
     }
     judge(own, others, lag_bytes_max).safe
@@ -78,20 +77,20 @@ fn may_leave(own: BrokerStatus, mut others: Vec<BrokerStatus>, lag_bytes_max: u6
 fn judge(own: BrokerStatus, mut statuses: Vec<BrokerStatus>, lag_bytes_max: u64) -> RestartRisk {
     let node = NodeId(own.node_id);
     statuses.push(own);
-    restart_risk(node, &group_standings(&statuses, lag_bytes_max))
+    restart_risk(node, &health_of_groups(&statuses, lag_bytes_max))
 }
 
-/// The statuses of the other brokers that answer.
-async fn ask_others(own: &BrokerStatus, peers: &Peers) -> Result<Vec<BrokerStatus>, NotKnown> {
-    let asked = peers.iter().map(|peer| ask(peer, Duration::from_millis(ANSWER_MS_MAX)));
-    let answers: Result<Vec<Option<BrokerStatus>>, NotKnown> =
+/// The statuses of the other brokers that respond.
+async fn ask_others(own: &BrokerStatus, peers: &Peers) -> Result<Vec<BrokerStatus>, RiskUnknown> {
+    let asked = peers.iter().map(|peer| ask(peer, STATUS_TIMEOUT));
+    let responses: Result<Vec<Option<BrokerStatus>>, RiskUnknown> =
         futures::future::join_all(asked).await.into_iter().collect();
-    // A broker of another cluster that answers at a peer's address is not that peer.
-    Ok(answers?.into_iter().flatten().filter(|told| told.cluster_id == own.cluster_id).collect())
+    // A broker of another cluster that responds at a peer's address is not that peer.
+    Ok(responses?.into_iter().flatten().filter(|status| status.cluster_id == own.cluster_id).collect())
 }
 
-/// The status of a broker; `None` if it does not answer.
-pub async fn ask(peer: &Peer, patience: Duration) -> Result<Option<BrokerStatus>, NotKnown> {
+/// The status of a broker; `None` if it does not respond.
+pub async fn ask(peer: &Peer, timeout: Duration) -> Result<Option<BrokerStatus>, RiskUnknown> {
     let mut latest = None;
     let asking = async {
         let mut client = peer.broker_client();
@@ -102,17 +101,17 @@ pub async fn ask(peer: &Peer, patience: Duration) -> Result<Option<BrokerStatus>
         }
         Ok(())
     };
-    let asked: Result<Result<(), tonic::Status>, _> = tokio::time::timeout(patience, asking).await;
+    let asked: Result<Result<(), tonic::Status>, _> = tokio::time::timeout(timeout, asking).await;
     match asked {
-        Ok(Err(refused)) if !is_away(refused.code()) => {
-            Err(NotKnown { node: peer.node, detail: refused.message().to_owned() })
+        Ok(Err(refused)) if !is_down(refused.code()) => {
+            Err(RiskUnknown { node: peer.node, detail: refused.message().to_owned() })
         }
         _ => Ok(latest),
     }
 }
 
 /// What a broken or missing connection looks like.
-fn is_away(code: Code) -> bool {
+fn is_down(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown)
 }
 
@@ -124,12 +123,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_looks_safe_for_a_moment_is_not() {
-        let looks =
-            |looks: &[bool]| looks.iter().fold(SAFE_LOOKS, |left, safe| looks_left_after(left, *safe));
-        assert_eq!(looks(&[true; SAFE_LOOKS - 1]), 1);
-        assert_eq!(looks(&[true; SAFE_LOOKS]), 0);
-        assert_eq!(looks(&[[true; SAFE_LOOKS - 1].as_slice(), &[false, true]].concat()), SAFE_LOOKS - 1);
+    fn safety_needs_consecutive_checks() {
+        let checks =
+            |checks: &[bool]| checks.iter().fold(SAFE_CHECKS, |left, safe| checks_left_after(left, *safe));
+        assert_eq!(checks(&[true; SAFE_CHECKS - 1]), 1);
+        assert_eq!(checks(&[true; SAFE_CHECKS]), 0);
+        assert_eq!(checks(&[[true; SAFE_CHECKS - 1].as_slice(), &[false, true]].concat()), SAFE_CHECKS - 1);
     }
 
     /// A broker with a replica of partition 1, which brokers 0 to 2 hold and broker 2 leads.
@@ -148,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_damaged_brokers_the_second_may_only_leave_once_the_first_is_mended() {
+    fn the_second_damaged_broker_waits_for_the_firsts_repair() {
         let may_leave = |own, other| may_leave(own, vec![other, broker(2, false)], 0);
         assert!(may_leave(broker(0, true), broker(1, true)));
         assert!(!may_leave(broker(1, true), broker(0, true)));
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_well_relies_on_no_damaged_broker_since_that_may_leave_at_the_same_moment() {
+    fn a_healthy_broker_relies_on_no_damaged_one() {
         let is_safe = |damaged| judge(broker(1, false), vec![broker(0, damaged), broker(2, false)], 0).safe;
         assert!(is_safe(false) && !is_safe(true));
     }

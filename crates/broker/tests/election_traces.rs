@@ -101,11 +101,11 @@ impl Cluster {
                 }
                 "lead" => schedule.leading(group, true, now),
                 "follow" => schedule.leading(group, false, now),
-                "campaign" => schedule.stood(group, now),
+                "campaign" => schedule.campaigned(group, now),
                 "quiesce" => schedule.quiesce(group, number(value("on", options[0])), now),
                 "hold" => {
                     let until = value("until", options[0]);
-                    schedule.quiet(group, (until != "off").then(|| self.start + duration(until)));
+                    schedule.hold(group, (until != "off").then(|| self.start + duration(until)));
                 }
                 other => panic!("unknown event {other}"),
             }

@@ -108,7 +108,7 @@ fn print(at: &str, effects: &[Effect], transfer: &Transfer) -> String {
             ms(phases.catch_up),
             ms(phases.freeze),
             ms(phases.election),
-            ms(spent.held_back)
+            ms(spent.paused)
         );
     }
     printed

@@ -22,11 +22,10 @@ use evenkeel_protocol::internal::v1::write_result;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut};
 use evenkeel_protocol::{Dialer, Epoch, NodeId};
-use evenkeel_raft_storage::faulty_disk::FaultyDisk;
-use evenkeel_raft_storage::log::CommitterDriver;
-use evenkeel_raft_storage::{
-    DataDirectory, DiskSpace, LogOptions, Offload, SharedLog, SimulatedState, StateStore, StoreOptions,
-};
+use evenkeel_raft_storage::testing::SimulatedState;
+use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
+use evenkeel_raft_storage::wal::CommitterDriver;
+use evenkeel_raft_storage::{DataDirectory, DiskSpace, Offload, StateStore, StoreOptions, Wal, WalOptions};
 use futures::StreamExt;
 use futures::stream::{once, pending, unfold};
 use hyper_util::rt::TokioIo;
@@ -47,7 +46,7 @@ use crate::observer::{Observed, Observer};
 
 const PARTITION: u32 = 1;
 const PIPE_BYTES: usize = 64 << 10;
-/// In a broker's data folder.
+/// In a broker's data directory.
 const EXPORTS: &str = "exports";
 /// Delays responses, so that a broker's request arrives before a response that it sent at the same moment.
 const RESPONSE_DELAY: Duration = Duration::from_millis(1);
@@ -146,7 +145,7 @@ struct Broker {
     folder: tempfile::TempDir,
     disk: FaultyDisk,
     space: watch::Sender<DiskSpace>,
-    log: SharedLog,
+    log: Wal,
     observer: Arc<Mutex<Option<Observer>>>,
     stop: Arc<Notify>,
 }
@@ -225,7 +224,7 @@ impl Cluster {
         });
     }
 
-    /// From now on `count` such commands are under way to the partition, until another broker leads it.
+    /// From now on `count` such commands are in flight to the partition, until another broker leads it.
     fn keep_full(&self, leader: usize, count: usize, command: &pb::Command) {
         let write = pb::Write { tag: 1, partition_id: PARTITION, command: command.encode_to_vec().into() };
         let frame = pb::WriteFrame { writes: vec![write] };
@@ -350,9 +349,9 @@ fn start(node: usize, size: usize, set: impl Fn(&mut Options), network: &Network
     let data = DataDirectory::open(folder.path(), &options.cluster.id, node as u64, 1).unwrap();
     let (space, metric_sum) = watch::channel(DiskSpace { free_bytes: 1 << 40, size_bytes: 1 << 41 });
     let disk = FaultyDisk::new();
-    let mut log = LogOptions::new("/log");
+    let mut log = WalOptions::new("/log");
     (log.driver, log.node) = (CommitterDriver::Task, Some(node as u64));
-    let log = SharedLog::open(Arc::new(disk.clone()), log).unwrap();
+    let log = Wal::open(Arc::new(disk.clone()), log).unwrap();
     let surroundings = Surroundings {
         log: log.clone(),
         store: StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap(),

@@ -4,10 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::{Dialer, NodeId};
-use evenkeel_raft_storage::data_directory::Presence;
-use evenkeel_raft_storage::{
-    Affected, Damage, DataDirectory, DataDirectoryError, Offload, SharedLog, StateStore,
-};
+use evenkeel_raft_storage::data_dir::Presence;
+use evenkeel_raft_storage::{Affected, Damage, DataDirectory, DataDirectoryError, Offload, StateStore, Wal};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
 use tokio::sync::{mpsc, watch};
@@ -16,7 +14,7 @@ use tokio::task::{JoinError, JoinSet};
 use crate::change_feed::ChangeFeeds;
 use crate::config::{self, Options, Validated};
 use crate::disk::free_space::{FreeSpace, Headroom};
-use crate::disk::layout::{ConfiguredLayout, LayoutSeal};
+use crate::disk::layout::{ConfiguredLayout, LayoutFingerprint};
 use crate::disk::marks::Marks;
 use crate::disk::{open, vanished};
 use crate::election::drained::Drained;
@@ -54,7 +52,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a broker stores, already open.
 pub struct Storage {
-    pub log: SharedLog,
+    pub log: Wal,
     pub store: StateStore,
     pub data: Arc<DataDirectory>,
     pub offload: Offload,
@@ -111,12 +109,12 @@ impl Broker {
         let validated = options.validate()?;
         let (data, offload) = (&storage.data, storage.offload);
         let marks = Arc::new(Marks::read(data.clone(), offload)?);
-        let seal = LayoutSeal::new(&options, &validated);
+        let fingerprint = LayoutFingerprint::new(&options, &validated);
         let identity = LocalIdentity::new(data.clone(), offload, validated.version_max);
         let presence = (offload == Offload::Threads).then(|| Presence::of(data)).transpose();
         let presence =
             presence.map_err(|source| DataDirectoryError::Io { path: data.path().into(), source })?;
-        let peers = connect_peers(&validated, &seal, identity.prefix(), dialer)?.with_catch_up_limit(
+        let peers = connect_peers(&validated, &fingerprint, identity.prefix(), dialer)?.with_catch_up_limit(
             options.raft.catch_up_bytes_per_s_max,
             options.raft.catch_up_bytes_per_s_min,
         );
@@ -130,9 +128,9 @@ impl Broker {
         quarantine.resume().await;
         let handshake = Arc::new(Handshake {
             identity: identity.clone(),
-            layout: seal.to_string(),
+            layout: fingerprint.to_string(),
             settings: config::shared::of(&options, &validated),
-            relies_on: marks.uncounted().await.relies_on.iter().map(|(_, node)| NodeId(*node)).collect(),
+            relies_on: marks.recovering().await.relies_on.iter().map(|(_, node)| NodeId(*node)).collect(),
             registry: registry.clone(),
             peers: peers.clone(),
             store: storage.store.clone(),
@@ -213,7 +211,7 @@ impl Broker {
             quarantine: parts.quarantine.clone(),
         };
         tasks.spawn(checker.run());
-        tasks.running.spawn(parts.security.clone().keep_fresh());
+        tasks.running.spawn(parts.security.clone().watch_files());
         tasks.spawn(parts.manage_free_space());
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
@@ -283,8 +281,8 @@ impl Broker {
         }
     }
 
-    pub fn seal(&self) -> LayoutSeal {
-        LayoutSeal::new(&self.parts.options, &self.parts.validated)
+    pub fn fingerprint(&self) -> LayoutFingerprint {
+        LayoutFingerprint::new(&self.parts.options, &self.parts.validated)
     }
 
     pub fn stop_signal(&self) -> Stop {

@@ -175,7 +175,7 @@ impl ChangeFeed {
 
 /// Ingests changes as they are applied.
 async fn follow(reader: PartitionReader, permits: ReadPermits, newest: Arc<Mutex<Newest>>) {
-    let follower = reader.follow();
+    let tail = reader.tail_changes();
     let mut applied = reader.applied();
     loop {
         let up_to = *applied.borrow_and_update();
@@ -183,7 +183,7 @@ async fn follow(reader: PartitionReader, permits: ReadPermits, newest: Arc<Mutex
             let newest = newest.lock();
             (newest.seen, newest.bytes_max)
         };
-        let changes = if let Some(changes) = follower.next(Position(after)) {
+        let changes = if let Some(changes) = tail.next(Position(after)) {
             // Changes applied meanwhile form the next batch.
             tokio::task::yield_now().await;
             Some(changes)
@@ -226,7 +226,7 @@ impl Subscription {
 
     /// The cached changes after a position, or else the position to read from. Later changes wake the
     /// subscriber.
-    pub fn at_hand(&mut self, after: u64, events_max: usize, bytes_max: usize) -> Result<Changes, u64> {
+    pub fn cached(&mut self, after: u64, events_max: usize, bytes_max: usize) -> Result<Changes, u64> {
         let newest = self.feed.newest.lock();
         let changes = *self.changes.borrow_and_update();
         if !self.is_behind(after) {
@@ -303,7 +303,7 @@ mod tests {
         feed.newest.lock().take(changes, 1_000);
         assert_eq!(woken(&watching), ["", "a", "a/b"]);
         for one in &mut watching {
-            assert_eq!(one.at_hand(1_000, 9, 999).unwrap().up_to, Position(1_002));
+            assert_eq!(one.cached(1_000, 9, 999).unwrap().up_to, Position(1_002));
         }
         assert_eq!(woken(&watching), [""; 0]);
 
@@ -321,7 +321,7 @@ mod tests {
         feed.newest.lock().take(Changes { events: Vec::new(), up_to: Position(1_001) }, 1_000);
         let woken = watching.each_ref().map(|one| one.changes.has_changed().unwrap());
         assert_eq!(woken, [true, false]);
-        assert_eq!(watching[0].at_hand(1_000, 9, 999).unwrap().up_to, Position(1_001));
+        assert_eq!(watching[0].cached(1_000, 9, 999).unwrap().up_to, Position(1_001));
     }
 
     #[tokio::test]
@@ -335,7 +335,7 @@ mod tests {
         let large = (0..10_000).map(|number| change(1_300, if number == 9 { "a" } else { "b" }));
         feed.newest.lock().take(Changes { events: large.collect(), up_to: Position(1_300) }, 1);
         assert_eq!(watcher.complete_up_to(1_000), 1_000);
-        assert_eq!(watcher.at_hand(1_000, 9, 999), Err(1_299));
+        assert_eq!(watcher.cached(1_000, 9, 999), Err(1_299));
         assert_eq!(feed.newest.lock().events.capacity(), 0);
     }
 
@@ -362,13 +362,14 @@ mod tests {
         fn poll(&mut self, all: &[WatchEvent]) {
             loop {
                 let (after, prefix) = (self.after, self.subscription.prefix().clone());
-                let changes = self.subscription.at_hand(after, 3, 99).unwrap_or_else(|after| {
+                let changes = self.subscription.cached(after, 3, 99).unwrap_or_else(|after| {
                     let mut page =
                         ChangesPage::new(Position(after), Position(all.len() as u64), &prefix, 3, 99);
                     let _ = all.iter().all(|event| page.add(Cow::Borrowed(event)));
                     page.end()
                 });
-                self.received.extend(changes.events.iter().map(|event| event.record.as_ref().unwrap().position));
+                self.received
+                    .extend(changes.events.iter().map(|event| event.record.as_ref().unwrap().position));
                 self.after = changes.up_to.0;
                 if !self.subscription.is_behind(self.after) {
                     return;

@@ -231,10 +231,7 @@ mod tests {
                 format!("{files}url = \"http://h\""),
                 "exporters = json-lines: of exporter \"files\" has a url; remove",
             ),
-            (
-                hook.replace("http:", "https:"),
-                "exporters = https: of exporter \"hook\" has no ca_file; set",
-            ),
+            (hook.replace("http:", "https:"), "exporters = https: of exporter \"hook\" has no ca_file; set"),
             (hook.replace("http:", "ftp:"), "exporters = http: of exporter \"hook\" has no http URL; write"),
             (
                 format!("{hook}ca_file = \"ca.crt\""),

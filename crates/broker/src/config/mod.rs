@@ -260,7 +260,10 @@ impl Settings for Options {
     const DOCS: &'static [(&'static str, &'static str)] = &[
         ("cluster.id", "Name of the cluster; data of another cluster is refused"),
         ("cluster.node_id", "Id of this broker, one of those in cluster.brokers"),
-        ("cluster.brokers", "Every broker as NODE_ID=HOST:PORT, the address that peers and gateways connect to"),
+        (
+            "cluster.brokers",
+            "Every broker as NODE_ID=HOST:PORT, the address that peers and gateways connect to",
+        ),
         ("cluster.partitions", "Number of partitions; fixed once there is data"),
         ("cluster.replication_factor", "Replicas of each partition; at most the number of brokers"),
         (
@@ -291,16 +294,16 @@ impl Settings for Options {
             "auth.tokens_file",
             "File with one line per bearer token, NAME ROLES sha256:HASH, as evenkeel token prints it",
         ),
-        (
-            "auth.client_certificates",
-            "Identify callers by certificates issued by the CA in tls.ca_file",
-        ),
+        ("auth.client_certificates", "Identify callers by certificates issued by the CA in tls.ca_file"),
         (
             "auth.certificate_roles",
             "NAME=ROLES for certificates that name no role; ROLES are read, write or operate, separated by commas",
         ),
         ("data.directory", "Directory for the WAL and the state database; one per broker"),
-        ("data.segment_bytes_max", "Size at which a WAL segment is closed and the next one started, in bytes"),
+        (
+            "data.segment_bytes_max",
+            "Size at which a WAL segment is closed and the next one started, in bytes",
+        ),
         ("data.log_cache_bytes_max", "Maximum memory for recent log entries of all partitions, in bytes"),
         ("data.changes_retained_max", "Changes kept per partition for watchers that resume"),
         (
@@ -335,7 +338,10 @@ impl Settings for Options {
         ),
         ("transfer.catch_up_timeout", "Timeout for the target of a leader transfer to catch up"),
         ("transfer.probe_timeout", "Timeout for the target of a leader transfer to respond to a probe"),
-        ("transfer.leader_wait_timeout", "Timeout for the target of a leader transfer to become leader after TimeoutNow"),
+        (
+            "transfer.leader_wait_timeout",
+            "Timeout for the target of a leader transfer to become leader after TimeoutNow",
+        ),
         ("limits.in_flight_writes_max", "Maximum writes in flight; more are refused as overload"),
         (
             "limits.threads",

@@ -109,7 +109,7 @@ impl Options {
         self.check_network()?;
         let mut security = evenkeel_transport::check(&self.tls, &self.auth)?;
         if brokers.len() > 1 {
-            security = security.dialled_at(&brokers[&node].host);
+            security = security.with_advertised_host(&brokers[&node].host);
         }
         security.check_exposure(&self.network.host, self.network.insecure)?;
         let names = HostNames::new(&self.network.host, &self.network.host_names)?;

@@ -177,7 +177,7 @@ impl FreeSpace {
     async fn space(&self) -> (Option<DiskSpace>, u64) {
         let (data, store) = (Arc::clone(&self.data), self.store.clone());
         // In this order, so that space returned in between counts twice rather than not at all.
-        let space = self.offload.run(move || (data.disk_space().ok(), store.lent_bytes())).await;
+        let space = self.offload.run(move || (data.disk_space().ok(), store.borrowed_bytes())).await;
         space.unwrap_or_default()
     }
 
@@ -236,7 +236,10 @@ impl FreeSpace {
         match headroom {
             Headroom::Enough => tracing::info!(free, "the disk has space again: writes are accepted"),
             Headroom::Low => {
-                tracing::warn!(free, "the disk is filling: writes are refused, and leaderships are transferred")
+                tracing::warn!(
+                    free,
+                    "the disk is filling: writes are refused, and leaderships are transferred"
+                )
             }
             Headroom::Exhausted => {
                 tracing::error!(free, "the disk is full: nothing is written but votes and positions")
@@ -261,7 +264,8 @@ impl FreeSpace {
 #[cfg(test)]
 mod tests {
     use evenkeel_protocol::v1::{BatchDelete, BatchPut};
-    use evenkeel_raft_storage::{SimulatedState, StoreOptions};
+    use evenkeel_raft_storage::StoreOptions;
+    use evenkeel_raft_storage::testing::SimulatedState;
 
     use super::*;
 

@@ -78,7 +78,7 @@ impl ConfiguredLayout {
     /// Stores this layout durably.
     ///
     /// # Errors
-    /// When the folder cannot be written.
+    /// When the directory cannot be written.
     pub fn store(&self, data: &DataDirectory) -> Result<(), LayoutError> {
         data.write_file(LAYOUT_FILE, &self.layout).map_err(|error| not_accessible(data, &error))
     }
@@ -161,9 +161,9 @@ fn not_accessible(data: &DataDirectory, error: &io::Error) -> LayoutError {
 /// Identifies a layout by the numbers of brokers, partitions and replicas, and a checksum of everything that
 /// must match. It is part of a broker's user agent, so it is checked once per call and costs streams nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LayoutSeal(Arc<str>);
+pub struct LayoutFingerprint(Arc<str>);
 
-impl LayoutSeal {
+impl LayoutFingerprint {
     pub fn new(options: &Options, validated: &Validated) -> Self {
         let Layout { brokers, replication_factor, replica_sets } =
             ConfiguredLayout::new(options, validated).layout;
@@ -187,7 +187,7 @@ impl LayoutSeal {
     }
 }
 
-impl fmt::Display for LayoutSeal {
+impl fmt::Display for LayoutFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{LAYOUT}{}", self.0)
     }
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn callers_with_another_layout_are_refused() {
-        let fingerprint = |options: &Options| LayoutSeal::new(options, &options.validate().unwrap());
+        let fingerprint = |options: &Options| LayoutFingerprint::new(options, &options.validate().unwrap());
         let ours = fingerprint(&options(3, 2));
         let check = |agent: String| {
             let mut request = Request::new(());

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use evenkeel_raft_storage::{DataDirectory, Offload, Uncounted};
+use evenkeel_raft_storage::{DataDirectory, Offload, RecoveringReplicas};
 
 use crate::error::BrokerError;
 
@@ -11,23 +11,23 @@ use crate::error::BrokerError;
 pub struct Marks {
     data: Arc<DataDirectory>,
     offload: Offload,
-    uncounted: tokio::sync::Mutex<Uncounted>,
+    recovering: tokio::sync::Mutex<RecoveringReplicas>,
 }
 
 impl Marks {
     /// Reads the list from the data directory.
     pub fn read(data: Arc<DataDirectory>, offload: Offload) -> Result<Self, BrokerError> {
-        let uncounted = data.rebuilding().map_err(|source| failed(&data, source))?;
-        Ok(Self { data, offload, uncounted: tokio::sync::Mutex::new(uncounted) })
+        let recovering = data.rebuilding().map_err(|source| failed(&data, source))?;
+        Ok(Self { data, offload, recovering: tokio::sync::Mutex::new(recovering) })
     }
 
-    pub async fn uncounted(&self) -> Uncounted {
-        self.uncounted.lock().await.clone()
+    pub async fn recovering(&self) -> RecoveringReplicas {
+        self.recovering.lock().await.clone()
     }
 
     /// Makes a change durably.
-    pub async fn change(&self, change: impl FnOnce(&mut Uncounted)) -> Result<(), BrokerError> {
-        let mut known = self.uncounted.lock().await;
+    pub async fn change(&self, change: impl FnOnce(&mut RecoveringReplicas)) -> Result<(), BrokerError> {
+        let mut known = self.recovering.lock().await;
         let mut changed = known.clone();
         change(&mut changed);
         if changed != *known {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use evenkeel_protocol::PartitionId;
 use evenkeel_raft_storage::disk::RealDisk;
-use evenkeel_raft_storage::log::affected_groups;
+use evenkeel_raft_storage::wal::affected_groups;
 use evenkeel_raft_storage::{
-    Affected, DataDirectory, GroupLog, LogOptions, OpenLogError, OpenStoreError, PartitionReader, SharedLog,
-    StateStore, StoreOptions,
+    Affected, DataDirectory, GroupLog, OpenStoreError, OpenWalError, PartitionReader, StateStore,
+    StoreOptions, Wal, WalOptions,
 };
 
 use crate::config::{Hosted, Options, Validated};
@@ -24,7 +24,7 @@ pub async fn open_storage(
     options: &Options,
     validated: &Validated,
     data: &Arc<DataDirectory>,
-) -> Result<(SharedLog, StateStore), BrokerError> {
+) -> Result<(Wal, StateStore), BrokerError> {
     let (log_options, store_options) = storage_options(options, data);
     let (log_directory, state_directory) = (data.log_directory(), data.state_directory());
     let hosted = validated.hosted();
@@ -34,13 +34,13 @@ pub async fn open_storage(
         if let Err(error) = data.keep_reserve(0) {
             tracing::debug!(%error, "the reserve on the disk stays");
         }
-        let log = SharedLog::open_on_disk(log_options).map_err(|error| match &error {
+        let log = Wal::open_on_disk(log_options).map_err(|error| match &error {
             _ if error.is_damage() => {
                 // If even that cannot be read, the damage may concern anything.
                 let affected = affected_groups(&RealDisk, &log_directory).unwrap_or(Affected::All);
                 damaged(&error, &affected, &hosted)
             }
-            OpenLogError::Io { source, .. } if is_unreadable(source) => unreadable(&error, &hosted),
+            OpenWalError::Io { source, .. } if is_unreadable(source) => unreadable(&error, &hosted),
             _ => error.into(),
         })?;
         let store = StateStore::open(state_directory, store_options).map_err(|error| match &error {
@@ -54,8 +54,8 @@ pub async fn open_storage(
     tokio::task::spawn_blocking(open).await.map_err(|e| BrokerError::Serve(e.to_string()))?
 }
 
-pub fn storage_options(options: &Options, data: &DataDirectory) -> (LogOptions, StoreOptions) {
-    let mut log_options = LogOptions::new(data.log_directory());
+pub fn storage_options(options: &Options, data: &DataDirectory) -> (WalOptions, StoreOptions) {
+    let mut log_options = WalOptions::new(data.log_directory());
     log_options.node = Some(options.cluster.node_id);
     log_options.segment_bytes_max = options.data.segment_bytes_max;
     log_options.cache_bytes_max = options.data.log_cache_bytes_max;
@@ -151,16 +151,16 @@ mod tests {
 
     use evenkeel_cluster::{Member, ReplicaSet};
     use evenkeel_protocol::{NodeId, Priority};
-    use evenkeel_raft_storage::SimulatedState;
-    use evenkeel_raft_storage::faulty_disk::FaultyDisk;
-    use evenkeel_raft_storage::types::raft::{CommittedLeaderId, LogId};
+    use evenkeel_raft_storage::testing::SimulatedState;
+    use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
+    use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, LogId};
     use openraft::storage::RaftLogStorage;
 
     use super::*;
 
     #[tokio::test]
     async fn one_error_names_all_partitions_with_a_gap() {
-        let log = SharedLog::open(Arc::new(FaultyDisk::new()), LogOptions::new("/log")).unwrap();
+        let log = Wal::open(Arc::new(FaultyDisk::new()), WalOptions::new("/log")).unwrap();
         let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
         let replicas: Vec<_> =
             (1..=3).map(|group| (log.group(group), store.partition(group).unwrap().1)).collect();

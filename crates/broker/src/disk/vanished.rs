@@ -1,14 +1,14 @@
-//! Stops a broker whose data folder has disappeared.
+//! Stops a broker whose data directory has disappeared.
 
 use std::time::Duration;
 
-use evenkeel_raft_storage::data_directory::Presence;
+use evenkeel_raft_storage::data_dir::Presence;
 
 use crate::error::BrokerError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns once part of the folder is gone; never without a `presence`, as on a simulated disk.
+/// Returns once part of the directory is gone; never without a `presence`, as on a simulated disk.
 pub async fn watch(presence: Option<Presence>, directory: &str) -> BrokerError {
     let Some(presence) = presence else { return std::future::pending().await };
     loop {

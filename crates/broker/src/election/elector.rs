@@ -1,7 +1,6 @@
-//! Supplies the election schedule with the time and with events, and carries out what it decides.
+//! Drives the election schedule: feeds it time and events, and starts the campaigns that are due.
 //!
-//! One timer serves all replicas of the broker. [`crate::election::schedule`] says which replica stands
-//! when.
+//! One timer serves all replicas of the broker. [`crate::election::schedule`] makes the decisions.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,22 +22,22 @@ use crate::replication::network::VOTE_TIMEOUT;
 /// The lease must have expired at every voter when a replica campaigns, and voters receive the same heartbeat
 /// some milliseconds apart.
 const LEASE_MARGIN: Duration = Duration::from_millis(15);
-/// The schedule looks again at least this often, so that a lost wake-up costs little.
-const LOOK_AGAIN_MS: u64 = 1_000;
+/// The schedule is polled at least this often, so that a lost wake-up costs little.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a broker leaves leadership to others wherever another can take it.
+/// Why a broker is deprioritized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Impediment {
     Drained,
     DiskFull,
-    /// Its state database is damaged: it could not send a replica what it cannot read.
+    /// Its state database is damaged, so it may be unable to send a snapshot.
     Damaged,
     DiskHangs,
     /// No other broker connects to it.
     Unreachable,
 }
 
-/// Why a broker could not lead at all, rather than should not.
+/// The impediments that make a broker ineligible, not just deprioritized.
 pub const INELIGIBLE: [Impediment; 2] = [Impediment::DiskHangs, Impediment::Unreachable];
 
 /// Cheap handle.
@@ -55,13 +54,13 @@ struct State {
     schedule: ElectionSchedule,
     /// When each partition's leader was last heard, for the heartbeat metric.
     heard: HashMap<PartitionId, Instant>,
-    /// When each replica last stood.
-    stood: HashMap<PartitionId, Instant>,
+    /// When each replica last campaigned.
+    campaigned_at: HashMap<PartitionId, Instant>,
     /// When each replica voted for a candidate that has not been heard since.
     voted: HashMap<PartitionId, Instant>,
-    /// Why this broker stands only where nobody else does.
-    yields: HashSet<Impediment>,
-    /// A stopping broker no longer stands.
+    /// Why this broker is deprioritized.
+    impediments: HashSet<Impediment>,
+    /// A stopping broker no longer campaigns.
     is_stopping: bool,
     /// When another broker was last heard on a connection of its own.
     broker_heard_at: Option<Instant>,
@@ -81,9 +80,9 @@ impl Elector {
         let state = State {
             schedule,
             heard: HashMap::new(),
-            stood: HashMap::new(),
+            campaigned_at: HashMap::new(),
             voted: HashMap::new(),
-            yields: HashSet::new(),
+            impediments: HashSet::new(),
             is_stopping: false,
             broker_heard_at: None,
         };
@@ -101,18 +100,18 @@ impl Elector {
         self.note_heard(&mut self.0.state.lock(), partition)
     }
 
-    /// The same for a leader whose request came at `arrived`. The request may be answered after the leader
-    /// was allowed to fall silent, and must not make this replica expect another one.
+    /// The same for a leader whose request arrived at `arrived`. The request may complete after the partition
+    /// has quiesced, and must not unquiesce it.
     pub fn heard_with(&self, partition: PartitionId, arrived: Instant) -> Option<Duration> {
         let mut state = self.0.state.lock();
-        if state.schedule.has_rested_since(partition.0, arrived) {
+        if state.schedule.has_quiesced_since(partition.0, arrived) {
             return None;
         }
-        // A leader that is heard has won, and is no longer waited for. What came before the vote is from
-        // another one.
+        // A leader that is heard has won, so the hold ends. A request from before the vote is another
+        // leader's.
         if state.voted.get(&partition).is_some_and(|voted_at| *voted_at <= arrived) {
             state.voted.remove(&partition);
-            state.schedule.quiet(partition.0, None);
+            state.schedule.hold(partition.0, None);
             self.0.wake.notify_one();
         }
         self.note_heard(&mut state, partition)
@@ -126,7 +125,7 @@ impl Elector {
         state.heard.insert(partition, now).map(|before| now - before)
     }
 
-    /// `leader` falls silent about a partition: from now on, its broker's signs of life count as its own.
+    /// `leader` has quiesced the partition. From now on its broker's node heartbeats count as its own.
     pub fn quiesce(&self, partition: PartitionId, leader: NodeId) {
         let mut state = self.0.state.lock();
         state.schedule.quiesce(partition.0, leader.0, clock::now());
@@ -134,21 +133,20 @@ impl Elector {
         state.heard.remove(&partition);
     }
 
-    /// Whether a partition's leader is trusted because its broker is heard, although `candidate` wants to
-    /// lead.
+    /// Whether `candidate` must be refused because the partition is quiesced under another leader.
     pub fn trusts_another_than(&self, candidate: NodeId, partition: PartitionId) -> bool {
         self.0.state.lock().schedule.trusts_another_than(candidate.0, partition.0, clock::now())
     }
 
-    /// This broker's replica stands because its leader asked it to. If it does not win, it goes on as if
-    /// nobody had been heard.
-    pub fn stood(&self, partition: PartitionId) {
+    /// Records a campaign after TimeoutNow. If the replica does not win, it retries as if it had heard no
+    /// leader.
+    pub fn campaigned(&self, partition: PartitionId) {
         let now = clock::now();
         {
             let mut state = self.0.state.lock();
-            state.schedule.stood(partition.0, now);
-            // Standing again would void the votes that are already on their way.
-            state.stood.insert(partition, now);
+            state.schedule.campaigned(partition.0, now);
+            // Another campaign would void the votes in flight.
+            state.campaigned_at.insert(partition, now);
         }
         self.0.wake.notify_one();
     }
@@ -160,8 +158,7 @@ impl Elector {
         state.schedule.broker_heard(broker.0, now);
     }
 
-    /// The connection on which a broker was heard has ended, or the broker says that it is no longer to be
-    /// trusted.
+    /// The broker's connection has ended, or it has reported that it is no longer to be trusted.
     pub fn broker_lost(&self, broker: NodeId) {
         let mut state = self.0.state.lock();
         state.broker_heard_at = Some(clock::now());
@@ -175,34 +172,34 @@ impl Elector {
         self.0.state.lock().broker_heard_at.is_some_and(|at| clock::now() - at < self.0.times.lease)
     }
 
-    /// A candidate got our promise of a vote, so standing now would only split the votes. Under load, the
-    /// stagger between ranks alone does not keep candidates apart.
+    /// This replica granted a pre-vote, so campaigning now would only split the vote. Under load, the stagger
+    /// alone does not keep candidates apart.
     pub fn promised(&self, partition: PartitionId) {
         let until = clock::now() + self.0.times.stagger;
-        self.0.state.lock().schedule.quiet(partition.0, Some(until));
+        self.0.state.lock().schedule.hold(partition.0, Some(until));
     }
 
-    /// A candidate asks for our vote, and gets it once the vote is on disk. Standing before that would depose
-    /// the replica that is being elected. Returns the time until which it is left alone at least; if the disk
-    /// takes longer, `put_off` deals with that.
+    /// A candidate requested this replica's vote, which is granted once it is durable. Campaigning before
+    /// that would depose the winner. Returns the end of the hold. If the disk takes longer, [`Self::postpone`]
+    /// takes over.
     pub fn votes(&self, partition: PartitionId) -> Instant {
         let until = clock::now() + self.0.times.lease;
         self.0.state.lock().schedule.votes(partition.0, Some(until));
         until
     }
 
-    /// This replica has voted, and needed `took` for it. The winner may wait as long for its own disk before
-    /// it leads, and is left alone until it is heard.
+    /// This replica's vote took `took` to become durable. The winner's disk may be as slow, so campaigns are
+    /// held for that long, or until it is heard.
     pub fn voted(&self, partition: PartitionId, took: Duration) {
         let now = clock::now();
         let mut state = self.0.state.lock();
         self.note_heard(&mut state, partition);
         state.voted.insert(partition, now);
         // A vote that took longer came too late.
-        state.schedule.quiet(partition.0, Some(now + took.min(VOTE_TIMEOUT)));
+        state.schedule.hold(partition.0, Some(now + took.min(VOTE_TIMEOUT)));
     }
 
-    /// The vote for which a candidate waits until then is not granted: somebody else has to win.
+    /// The vote that was awaited until `until` is not granted, so another replica has to win.
     pub fn refused(&self, partition: PartitionId, until: Instant) {
         let mut state = self.0.state.lock();
         // Unless another candidate has asked since.
@@ -222,32 +219,32 @@ impl Elector {
         self.0.wake.notify_one();
     }
 
-    /// From now on this broker stands only where nobody else does, or as usual again.
-    pub fn set_impediment(&self, why: Impediment, yields: bool) {
+    /// Sets or clears one reason to deprioritize this broker.
+    pub fn set_impediment(&self, why: Impediment, is_set: bool) {
         {
             let mut state = self.0.state.lock();
-            let changed = if yields { state.yields.insert(why) } else { state.yields.remove(&why) };
+            let changed = if is_set { state.impediments.insert(why) } else { state.impediments.remove(&why) };
             if !changed {
                 return;
             }
-            let yields = !state.yields.is_empty();
-            state.schedule.set_deprioritized(yields);
+            let is_deprioritized = !state.impediments.is_empty();
+            state.schedule.set_deprioritized(is_deprioritized);
         }
         self.0.wake.notify_one();
     }
 
     /// Whether leadership should come here only if nobody else can take it.
     pub fn is_deprioritized(&self) -> bool {
-        !self.0.state.lock().yields.is_empty()
+        !self.0.state.lock().impediments.is_empty()
     }
 
     /// Whether this broker could not lead, even if nobody else can.
     pub fn is_ineligible(&self) -> bool {
         let state = self.0.state.lock();
-        state.is_stopping || INELIGIBLE.iter().any(|why| state.yields.contains(why))
+        state.is_stopping || INELIGIBLE.iter().any(|why| state.impediments.contains(why))
     }
 
-    /// From now on this broker stands for nothing.
+    /// From now on this broker starts no campaigns.
     pub fn begin_stopping(&self) {
         self.0.state.lock().is_stopping = true;
     }
@@ -256,10 +253,10 @@ impl Elector {
         self.0.state.lock().is_stopping
     }
 
-    /// The groups that should stand now, each with how often it has stood in vain, and when to look again.
+    /// The groups that should campaign now, each with its number of failed campaigns, and when to poll again.
     fn due(&self) -> (Vec<(GroupId, u32)>, Instant) {
         let now = clock::now();
-        let latest = now + Duration::from_millis(LOOK_AGAIN_MS);
+        let latest = now + POLL_INTERVAL;
         let mut state = self.0.state.lock();
         if state.is_stopping {
             return (Vec::new(), latest);
@@ -271,24 +268,23 @@ impl Elector {
         (due, next)
     }
 
-    /// Pre-votes are requested again and again: the first ones may reach a voter whose lease has a few
-    /// milliseconds to go. But a vote that is under way must be allowed to finish, however slow the disks
-    /// are.
-    fn may_stand(&self, replica: &Replica) -> bool {
+    /// Pre-votes are repeated, because the first may reach a voter whose lease has a few milliseconds left.
+    /// But a vote in flight must be allowed to finish, however slow the disks are.
+    fn may_campaign(&self, replica: &Replica) -> bool {
         let now = clock::now();
         let voting = replica.raft_metrics().state == ServerState::Candidate;
         let mut state = self.0.state.lock();
-        let stood = state.stood.get(&replica.partition());
-        if voting && stood.is_some_and(|at| now - *at < self.0.times.lease) {
+        let last = state.campaigned_at.get(&replica.partition());
+        if voting && last.is_some_and(|at| now - *at < self.0.times.lease) {
             return false;
         }
-        state.stood.insert(replica.partition(), now);
+        state.campaigned_at.insert(replica.partition(), now);
         true
     }
 
-    /// A replica that was due waits for its disk. So does its leader, if it has one: the leader gets answers
-    /// only once they are durable.
-    fn put_off(&self, replica: &Replica) {
+    /// Postpones the campaign of a replica that waits for its disk. Its leader, if any, is waiting too,
+    /// because responses are sent only once they are durable.
+    fn postpone(&self, replica: &Replica) {
         let group = replica.partition().0;
         let hears_leader = replica.hears_leader();
         {
@@ -296,7 +292,7 @@ impl Elector {
             if hears_leader {
                 state.schedule.heard(group, clock::now());
             } else {
-                state.schedule.did_not_stand(group);
+                state.schedule.skip_campaign(group);
             }
         }
         self.0.wake.notify_one();
@@ -306,17 +302,17 @@ impl Elector {
     pub async fn run(self, registry: Registry) {
         loop {
             let (due, next) = self.due();
-            for (group, in_vain) in due {
+            for (group, failures) in due {
                 let Some(replica) = &registry.get(group) else { continue };
-                // Without a majority within reach nobody can win, and asking would only keep everyone busy.
+                // Without a reachable majority the campaign cannot win, and would only add load.
                 if !replica.reaches_quorum() || replica.is_quarantined() {
-                    self.0.state.lock().schedule.did_not_stand(group);
-                    // Its place is free for the next one.
+                    self.0.state.lock().schedule.skip_campaign(group);
+                    // Its slot is free for the next group.
                     self.0.wake.notify_one();
                 } else if replica.awaits_disk() {
-                    self.put_off(replica);
-                } else if self.may_stand(replica) {
-                    tokio::spawn(stand(replica.clone(), in_vain));
+                    self.postpone(replica);
+                } else if self.may_campaign(replica) {
+                    tokio::spawn(campaign(replica.clone(), failures));
                 }
             }
             tokio::select! {
@@ -327,12 +323,13 @@ impl Elector {
     }
 }
 
-async fn stand(replica: Arc<Replica>, in_vain: u32) {
+async fn campaign(replica: Arc<Replica>, failures: u32) {
     let partition = replica.partition();
     heartbeat_missed(partition.0);
-    match in_vain {
-        0 => tracing::info!(%partition, "no leader heard: standing for election"),
-        _ => tracing::debug!(%partition, in_vain, "standing for election again"),
+    if failures == 0 {
+        tracing::info!(%partition, "no leader heard: campaigning");
+    } else {
+        tracing::debug!(%partition, failures, "campaigning again");
     }
     replica.campaign().await;
 }
@@ -358,37 +355,37 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_votes_does_not_stand_until_the_vote_is_refused_or_the_candidate_waits_no_longer() {
+    async fn a_voter_campaigns_only_after_a_refusal_or_timeout() {
         let elector = overdue().await;
         let until = elector.votes(PARTITION);
         elector.promised(PARTITION);
         tokio::time::advance(LEASE - Duration::from_millis(1)).await;
-        assert_eq!(due(&elector), 0, "another candidate's question makes it no shorter");
+        assert_eq!(due(&elector), 0, "a pre-vote does not shorten the hold");
         elector.refused(PARTITION, until);
         assert_eq!(due(&elector), 1);
 
         let elector = overdue().await;
         elector.votes(PARTITION);
         tokio::time::advance(LEASE + Duration::from_millis(50)).await;
-        assert_eq!(due(&elector), 1, "the answer came too late");
+        assert_eq!(due(&elector), 1, "the response came too late");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_votes_too_late_again_and_again_stands_itself_even_if_it_yields() {
+    async fn a_slow_voter_campaigns_even_if_deprioritized() {
         let elector = overdue().await;
         elector.set_impediment(Impediment::Drained, true);
-        let mut stood = 0;
+        let mut campaigns = 0;
         for _ in 0..10 {
             elector.promised(PARTITION);
             elector.votes(PARTITION);
             tokio::time::advance(LEASE + Duration::from_millis(50)).await;
-            stood += due(&elector);
+            campaigns += due(&elector);
         }
-        assert!(stood > 0, "nobody else can win");
+        assert!(campaigns > 0, "nobody else can win");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whose_vote_took_long_gives_the_winner_as_long_to_lead() {
+    async fn a_slow_vote_gives_the_winner_as_long_to_lead() {
         let elector = overdue().await;
         elector.voted(PARTITION, LEASE * 3);
         tokio::time::advance(LEASE * 3).await;
@@ -398,14 +395,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_winner_is_left_alone_until_it_is_heard_or_whoever_asked_for_votes_waits_no_longer() {
+    async fn the_hold_ends_when_the_winner_is_heard_or_votes_time_out() {
         let elector = overdue().await;
         let before = clock::now();
         tokio::time::advance(Duration::from_millis(1)).await;
         elector.voted(PARTITION, LEASE * 8);
         elector.heard_with(PARTITION, before);
         tokio::time::advance(LEASE + Duration::from_millis(50)).await;
-        assert_eq!(due(&elector), 0, "what was answered is an older leader's");
+        assert_eq!(due(&elector), 0, "that request was an older leader's");
         elector.heard_with(PARTITION, clock::now());
         tokio::time::advance(LEASE + Duration::from_millis(50)).await;
         assert_eq!(due(&elector), 1);
@@ -418,7 +415,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_that_a_replica_led_is_none_between_two_heartbeats() {
+    async fn time_as_leader_is_not_a_heartbeat_gap() {
         let elector = overdue().await;
         elector.heard(PARTITION);
         elector.leading(PARTITION, true);
@@ -430,7 +427,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_refuses_one_candidate_may_still_vote_for_the_next() {
+    async fn refusing_one_candidate_keeps_the_hold_for_the_next() {
         let elector = overdue().await;
         let first = elector.votes(PARTITION);
         tokio::time::advance(Duration::from_millis(1)).await;

@@ -41,7 +41,7 @@ pub const JITTER_STAGGERS_MAX: u32 = 10;
 pub const DEPRIORITIZED_RANKS: u32 = 8;
 
 /// Maximum concurrent campaigns of one broker.
-pub const STANDING_MAX: usize = 32;
+pub const CAMPAIGNS_MAX: usize = 32;
 
 /// The shortest retry interval; shorter ones are raised to it.
 pub const RETRY_MIN: Duration = Duration::from_millis(1);
@@ -141,13 +141,23 @@ impl ElectionSchedule {
         // With a zero interval, a group would be due for ever at the same instant.
         let times = ElectionTimes { retry: times.retry.max(RETRY_MIN), ..times };
         let (groups, quiesced, heap, waiting, campaigns) = Default::default();
-        let campaigns_max = STANDING_MAX;
-        Self { times, order, is_deprioritized: false, groups, quiesced, heap, waiting, campaigns, campaigns_max }
+        let campaigns_max = CAMPAIGNS_MAX;
+        Self {
+            times,
+            order,
+            is_deprioritized: false,
+            groups,
+            quiesced,
+            heap,
+            waiting,
+            campaigns,
+            campaigns_max,
+        }
     }
 
     /// Overrides [`CAMPAIGNS_MAX`]; at least 1.
     #[must_use]
-    pub fn with_standing_max(self, campaigns_max: usize) -> Self {
+    pub fn with_campaigns_max(self, campaigns_max: usize) -> Self {
         Self { campaigns_max: campaigns_max.max(1), ..self }
     }
 
@@ -176,8 +186,9 @@ impl ElectionSchedule {
                 g.waiting = Waiting::Quiesced(leader, now);
             }
         });
-        if self.rests(group) {
-            let on = self.quiesced.entry(leader).or_insert(QuiescedGroups { heard: now, groups: HashSet::new() });
+        if self.is_quiesced(group) {
+            let on =
+                self.quiesced.entry(leader).or_insert(QuiescedGroups { heard: now, groups: HashSet::new() });
             on.heard = on.heard.max(now);
             on.groups.insert(group);
         }
@@ -185,7 +196,7 @@ impl ElectionSchedule {
 
     /// Whether the group is quiesced, so that its leader is presumed alive.
     #[must_use]
-    pub fn rests(&self, group: GroupId) -> bool {
+    pub fn is_quiesced(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|g| matches!(g.waiting, Waiting::Quiesced(..)))
     }
 
@@ -200,7 +211,7 @@ impl ElectionSchedule {
         {
             self.heard(group, now);
         }
-        self.rests(group)
+        self.is_quiesced(group)
     }
 
     /// Records a node heartbeat, which counts for all quiesced leaders on that broker.
@@ -244,7 +255,7 @@ impl ElectionSchedule {
 
     /// Whether the group quiesced at or after `at`, which makes a message from `at` obsolete.
     #[must_use]
-    pub fn has_rested_since(&self, group: GroupId, at: Instant) -> bool {
+    pub fn has_quiesced_since(&self, group: GroupId, at: Instant) -> bool {
         self.groups
             .get(&group)
             .is_some_and(|g| matches!(g.waiting, Waiting::Quiesced(_, since) if since >= at))
@@ -260,7 +271,7 @@ impl ElectionSchedule {
     }
 
     /// Records a campaign that [`due`](Self::due) did not start, such as one after TimeoutNow.
-    pub fn stood(&mut self, group: GroupId, now: Instant) {
+    pub fn campaigned(&mut self, group: GroupId, now: Instant) {
         self.update(group, |g| {
             if !matches!(g.waiting, Waiting::Leading) {
                 g.campaign(now);
@@ -270,7 +281,7 @@ impl ElectionSchedule {
 
     /// A due group could not campaign, for example because no majority is reachable. This frees its slot and
     /// does not increase its backoff.
-    pub fn did_not_stand(&mut self, group: GroupId) {
+    pub fn skip_campaign(&mut self, group: GroupId) {
         if let Some(g) = self.groups.get_mut(&group) {
             g.tries = g.tries.saturating_sub(1);
             self.campaigns.remove(&group);
@@ -286,7 +297,7 @@ impl ElectionSchedule {
 
     /// Holds back this replica's campaigns until `until`, while another replica is being elected. `None`
     /// lifts the hold. It always has a deadline, in case the candidate dies.
-    pub fn quiet(&mut self, group: GroupId, until: Option<Instant>) {
+    pub fn hold(&mut self, group: GroupId, until: Option<Instant>) {
         self.update(group, |g| g.held_until = until);
     }
 
@@ -314,8 +325,9 @@ impl ElectionSchedule {
     /// The groups that should campaign at `now`, fewest tries first. Each counts as campaigning, and is due
     /// again after the retry interval if nothing is heard. Groups beyond the limit stay due.
     pub fn due(&mut self, now: Instant) -> Vec<GroupId> {
-        let silent =
-            |(leader, on): (&BrokerId, &QuiescedGroups)| (on.heard + self.times.lease <= now).then_some(*leader);
+        let silent = |(leader, on): (&BrokerId, &QuiescedGroups)| {
+            (on.heard + self.times.lease <= now).then_some(*leader)
+        };
         let silent: Vec<BrokerId> = self.quiesced.iter().filter_map(silent).collect();
         for leader in silent {
             self.broker_lost(leader);
@@ -503,11 +515,11 @@ mod tests {
         let start = Instant::now();
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
         schedule.add(5, 1, false, start);
-        assert!(!schedule.has_rested_since(5, start));
+        assert!(!schedule.has_quiesced_since(5, start));
         schedule.quiesce(5, 7, start + ms(100));
-        assert!(schedule.has_rested_since(5, start + ms(90)));
-        assert!(!schedule.has_rested_since(5, start + ms(110)), "its leader has unquiesced");
-        assert!(!schedule.has_rested_since(6, start));
+        assert!(schedule.has_quiesced_since(5, start + ms(90)));
+        assert!(!schedule.has_quiesced_since(5, start + ms(110)), "its leader has unquiesced");
+        assert!(!schedule.has_quiesced_since(6, start));
     }
 
     #[test]
@@ -561,7 +573,7 @@ mod tests {
         let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank);
         schedule.heard(5, start);
         schedule.leading(5, false, start);
-        schedule.stood(5, start);
+        schedule.campaigned(5, start);
         assert_eq!(schedule.next_deadline(), None);
     }
 
@@ -630,7 +642,7 @@ mod tests {
     #[test]
     fn concurrent_campaigns_are_limited_and_fair() {
         let start = Instant::now();
-        let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank).with_standing_max(3);
+        let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank).with_campaigns_max(3);
         for group in 1..=10 {
             // In this order.
             schedule.add(group, 0, false, start + ms(u64::from(group)));
@@ -638,11 +650,7 @@ mod tests {
         let mut now = start + ms(1_000);
         assert_eq!(schedule.due(now), [1, 2, 3]);
         assert!(schedule.due(now).is_empty(), "no slot is free");
-        assert_eq!(
-            schedule.next_deadline(),
-            Some(now + TIMES.retry),
-            "no slot times out before then"
-        );
+        assert_eq!(schedule.next_deadline(), Some(now + TIMES.retry), "no slot times out before then");
         // One wins, and one hears another leader: two slots become free.
         assert!(schedule.heard(1, now), "the elector must poll again");
         schedule.leading(2, true, now);
@@ -687,14 +695,14 @@ mod tests {
     fn a_skipped_campaign_takes_no_slot_and_adds_no_backoff() {
         let start = Instant::now();
         let times = ElectionTimes { retry: ms(50), ..TIMES };
-        let mut schedule = ElectionSchedule::new(times, Order::ByRank).with_standing_max(1);
+        let mut schedule = ElectionSchedule::new(times, Order::ByRank).with_campaigns_max(1);
         schedule.add(1, 0, false, start);
         schedule.add(2, 0, false, start + ms(1));
         let mut now = start + ms(1_000);
         for _ in 0..6 {
             for group in [1, 2] {
                 assert_eq!(schedule.due(now), [group]);
-                schedule.did_not_stand(group);
+                schedule.skip_campaign(group);
             }
             assert!(schedule.due(now).is_empty());
             assert_eq!(schedule.next_deadline(), Some(now + times.retry));
@@ -771,7 +779,7 @@ mod tests {
         #[test]
         fn the_heap_agrees_with_a_scan_of_all_groups(events in events(), campaigns_max in 1usize..=4) {
             let start = Instant::now();
-            let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank).with_standing_max(campaigns_max);
+            let mut schedule = ElectionSchedule::new(TIMES, Order::ByRank).with_campaigns_max(campaigns_max);
             for group in 1..=4 {
                 schedule.add(group, group % 3, group == 4, start);
             }
@@ -783,8 +791,8 @@ mod tests {
                         schedule.heard(g, now);
                     }
                     Event::Leading(g, leads) => schedule.leading(g, leads, now),
-                    Event::Campaigned(g) => schedule.stood(g, now),
-                    Event::Hold(g, until) => schedule.quiet(g, until.map(|until| now + ms(until))),
+                    Event::Campaigned(g) => schedule.campaigned(g, now),
+                    Event::Hold(g, until) => schedule.hold(g, until.map(|until| now + ms(until))),
                     Event::Quiesce(g, leader) => schedule.quiesce(g, leader, now),
                     Event::BrokerHeard(leader) => schedule.broker_heard(leader, now),
                     Event::BrokerLost(leader) => {

@@ -212,7 +212,7 @@ impl Ticker {
         let wants_elections =
             self.ineligible.is_some() && is_another_eligible() || self.registry.quarantined_within(lease * 2);
         // Active leaders stop their heartbeats while the WAL's queue is full. This does the same for quiesced ones.
-        let blocked_since = self.registry.any().and_then(|replica| replica.log().room_wanted_since());
+        let blocked_since = self.registry.any().and_then(|replica| replica.log().queue_full_since());
         let is_stuck = wants_elections || blocked_since.is_some_and(|since| since.elapsed() > lease);
         let has_recovered = std::mem::replace(&mut self.was_stuck, is_stuck) && !is_stuck;
         if wants_elections || has_recovered {

@@ -221,7 +221,8 @@ mod tests {
         let options = options(directory.path(), 1 << 20, 0);
         let mut files = JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap();
         files.add(&batch(10)).unwrap();
-        std::fs::remove_file(directory.path().join("broker-0/partition-1/00000000000000000010.jsonl")).unwrap();
+        std::fs::remove_file(directory.path().join("broker-0/partition-1/00000000000000000010.jsonl"))
+            .unwrap();
         files.add(&batch(11)).unwrap_err();
         JsonLines::open(&options, NodeId(0), PartitionId(1)).unwrap().add(&batch(11)).unwrap();
         assert_eq!(read(directory.path()), ["{\"position\":11}\n"]);

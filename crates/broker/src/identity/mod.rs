@@ -12,14 +12,14 @@ use std::sync::Arc;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::wire_version::{self, CLUSTER, FOLDER};
 use evenkeel_protocol::{AgentPrefix, ClusterUuid, ClusterVersion};
-use evenkeel_raft_storage::data_directory::ClusterIdentity;
+use evenkeel_raft_storage::data_dir::ClusterIdentity;
 use evenkeel_raft_storage::{DataDirectory, Offload};
 use tokio::sync::{Mutex, watch};
 use tonic::{Request, Status};
 
 use self::rules::{Caller, Member};
 
-/// The user agent prefix of a broker with this data folder.
+/// The user agent prefix of a broker with this data directory.
 pub fn agent_prefix(data: &DataDirectory) -> AgentPrefix {
     let prefix = AgentPrefix::default();
     prefix.set(&products(data, &data.cluster_identity()));
@@ -134,7 +134,7 @@ impl LocalIdentity {
         let product = |name| wire_version::product(&request, name);
         let caller = match (product(CLUSTER), product(FOLDER)) {
             (Some(uuid), _) => Caller::OfCluster(parse(uuid)?),
-            (None, Some(folder)) => Caller::WithFolder(parse(folder)?),
+            (None, Some(folder)) => Caller::WithDataDir(parse(folder)?),
             (None, None) if product(wire_version::LAYOUT).is_some() => Caller::Legacy,
             // Not a broker.
             (None, None) => return Ok(request),

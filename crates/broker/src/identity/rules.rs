@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::Quorum;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
-use evenkeel_raft_storage::data_directory::ClusterIdentity;
+use evenkeel_raft_storage::data_dir::ClusterIdentity;
 use tonic::Status;
 use uuid::Uuid;
 
@@ -30,7 +30,7 @@ impl Member {
     }
 
     /// Whether the two may not exchange log entries, now or once both have a UUID.
-    pub fn is_stranger_to(&self, other: &Self) -> bool {
+    pub fn is_foreign_to(&self, other: &Self) -> bool {
         match (self.cluster.uuid, other.cluster.uuid) {
             (Some(ours), Some(theirs)) => ours != theirs,
             (Some(_), None) => !self.knows(other),
@@ -144,7 +144,7 @@ pub fn decide(me: &Member, replies: &Replies, facts: Facts<'_>) -> Action {
         if facts.is_blank {
             return cluster_to_join(replies, facts.relies_on).map_or(Action::Wait, Action::Join);
         }
-        // A broker that is down may know this folder. So may one that has yet to take the UUID.
+        // A broker that is down may know this directory. So may one that has yet to take the UUID.
         let is_unknown = have_all_replied(replies) && !members(replies).any(|member| member.knows(me));
         return majority.filter(|_| is_unknown).map_or(Action::None, Action::Leave);
     }
@@ -176,7 +176,7 @@ fn cluster_to_join(replies: &Replies, relies_on: &BTreeSet<NodeId>) -> Option<Cl
 pub enum Caller {
     OfCluster(ClusterUuid),
     /// It has no cluster UUID yet.
-    WithFolder(Uuid),
+    WithDataDir(Uuid),
     /// It runs release 0.1.0.
     Legacy,
 }
@@ -192,7 +192,7 @@ pub fn admit(me: &Member, caller: Caller) -> Result<(), Status> {
         (Some(ours), Caller::OfCluster(theirs)) => {
             Err(Status::failed_precondition(other_cluster(me.node, ours, theirs)))
         }
-        (None, Caller::WithFolder(folder)) if known_folders.values().any(|known| *known == folder) => Ok(()),
+        (None, Caller::WithDataDir(folder)) if known_folders.values().any(|known| *known == folder) => Ok(()),
         (_, Caller::Legacy) if *version == ClusterVersion::V0_1 => Ok(()),
         (_, Caller::Legacy) => Err(Status::failed_precondition(format!(
             "the cluster version is {version}, and the caller runs release 0.1.0; run {version}.0 or later there"
@@ -221,7 +221,7 @@ mod tests {
     const NEW: ClusterVersion = ClusterVersion::V0_2;
 
     /// Letters: `x`, `y` its cluster; `2` version 0.2 is active; `h` holds the version back; `n` a new
-    /// folder; `k` knows the folder of broker 0.
+    /// directory; `k` knows the directory of broker 0.
     fn member(node: u64, letters: &str) -> Member {
         let has = |letter| letters.contains(letter);
         let known_folders = has('k').then_some((NodeId(0), Uuid::from_u128(0))).into_iter().collect();
@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn calls_are_admitted_within_one_cluster_only() {
         let (known, unknown) =
-            (Caller::WithFolder(Uuid::from_u128(0)), Caller::WithFolder(Uuid::from_u128(9)));
+            (Caller::WithDataDir(Uuid::from_u128(0)), Caller::WithDataDir(Uuid::from_u128(9)));
         let table = [
             ("x", Caller::OfCluster(X), None),
             ("x", Caller::OfCluster(Y), Some(Code::FailedPrecondition)),

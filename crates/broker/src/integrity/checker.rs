@@ -151,8 +151,8 @@ impl PeerState {
             let mut client = self.peer.integrity_client();
             let request = client.checksums(pb::ChecksumsRequest { applied: applied.to_vec() });
             let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, request).await else { break };
-            let pb::ChecksumsResponse { replicas: answers, process } = response.into_inner();
-            for theirs in answers {
+            let pb::ChecksumsResponse { replicas: reported, process } = response.into_inner();
+            for theirs in reported {
                 let Some(replica) = registry.get(theirs.group) else { continue };
                 self.check_durable(process, &theirs);
                 results.insert(theirs.group, self.compare_one(&replica, &theirs).await);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::types::{decode_log_id, encode_log_id};
+use evenkeel_raft_storage::type_config::{decode_log_id, encode_log_id};
 use evenkeel_raft_storage::{Checksum, GroupLog, entry_checksum};
 use openraft::RaftLogReader;
 
@@ -72,9 +72,10 @@ impl Checksums {
         Self { registry, process: rand::random(), last_indexes_at_start }
     }
 
-    pub async fn answer(&self, request: pb::ChecksumsRequest) -> pb::ChecksumsResponse {
+    pub async fn respond(&self, request: pb::ChecksumsRequest) -> pb::ChecksumsResponse {
         let mut replicas = Vec::new();
-        for (group, index) in request.applied.into_iter().map(|requested| (requested.group, requested.index)) {
+        for (group, index) in request.applied.into_iter().map(|requested| (requested.group, requested.index))
+        {
             let Some(replica) = self.registry.get(group).filter(|r| r.is_voter()) else {
                 continue;
             };
@@ -96,9 +97,9 @@ impl Checksums {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_raft_storage::faulty_disk::FaultyDisk;
-    use evenkeel_raft_storage::types::raft::{CommittedLeaderId, Entry, LogId};
-    use evenkeel_raft_storage::{Command, LogOptions, SharedLog};
+    use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
+    use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId};
+    use evenkeel_raft_storage::{Command, Wal, WalOptions};
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
     use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -111,7 +112,7 @@ mod tests {
         let entry = |index| Entry::new(id(1, index), EntryPayload::Normal(Command(vec![index as u8].into())));
         let sum_up_to =
             |last| (0..=last).map(|index| entry_checksum(&entry(index))).fold(0, u64::wrapping_add);
-        let mut log = SharedLog::open(Arc::new(FaultyDisk::new()), LogOptions::new("/log")).unwrap().group(1);
+        let mut log = Wal::open(Arc::new(FaultyDisk::new()), WalOptions::new("/log")).unwrap().group(1);
         log.blocking_append((0..=9).map(entry)).await.unwrap();
         log.purge(id(1, 2)).await.unwrap();
         let now = Checksum { applied: Some(id(1, 7)), since: 0, value: Some(sum_up_to(7)) };

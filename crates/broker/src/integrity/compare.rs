@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::Quorum;
 use evenkeel_protocol::NodeId;
-use evenkeel_raft_storage::types::raft::LogId;
+use evenkeel_raft_storage::type_config::raft::LogId;
 
 /// The running checksum at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ pub fn judge(quorum: &Quorum, me: NodeId, comparisons: &BTreeMap<NodeId, Compari
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_raft_storage::types::raft::CommittedLeaderId;
+    use evenkeel_raft_storage::type_config::raft::CommittedLeaderId;
 
     use super::Comparison::{Differs, NeedsRestart, Same, Unknown};
     use super::*;

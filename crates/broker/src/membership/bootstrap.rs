@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use evenkeel_cluster::{Quorum, ReplicaSet};
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::{NodeId, nobody_is_there};
-use evenkeel_raft_storage::Uncounted;
+use evenkeel_protocol::{NodeId, is_not_listening};
+use evenkeel_raft_storage::RecoveringReplicas;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -70,7 +70,7 @@ impl Report {
         let now = match self {
             Self::HardState(_) => return false,
             _ if failure.code() == Code::FailedPrecondition => Self::Refuses,
-            Self::Unknown | Self::Down if nobody_is_there(failure) => Self::Down,
+            Self::Unknown | Self::Down if is_not_listening(failure) => Self::Down,
             _ => Self::Starting,
         };
         let before = std::mem::replace(self, now);
@@ -206,7 +206,7 @@ impl Bootstrap {
         };
         let (new, lost) = (take(Origin::New), take(Origin::LostData));
         // This must be durable before any of them votes.
-        let unmark = |marks: &mut Uncounted| {
+        let unmark = |marks: &mut RecoveringReplicas| {
             for replica in &new {
                 marks.groups.remove(&replica.partition().0);
             }

@@ -1,5 +1,5 @@
-//! Asks the other brokers who they are, in rounds, and carries out what [`rules`] decides: draws or adopts
-//! the cluster's UUID, raises the cluster version, and cuts strangers off.
+//! Exchanges identities with the other brokers in rounds, and applies what [`rules`] decides: generates or
+//! adopts the cluster's UUID, raises the cluster version, and disconnects foreign brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use evenkeel_cluster::Quorum;
 use evenkeel_protocol::internal::v1::{self as pb, handshake_server};
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, Precondition, batch_operation, precondition};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP};
-use evenkeel_raft_storage::data_directory::ClusterIdentity;
+use evenkeel_raft_storage::data_dir::ClusterIdentity;
 use evenkeel_raft_storage::{Command, StateStore};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -36,7 +36,7 @@ use crate::status::StatusHub;
 const RECORD_KEY: &str = "cluster/identity";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between rounds, unless a broker's call or the system group brings news.
+/// The interval between rounds, unless a call or the system group triggers one.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The same while the cluster has no UUID.
 const ROUND_INTERVAL_WITHOUT_UUID: Duration = Duration::from_millis(500);
@@ -52,7 +52,7 @@ struct Record {
 /// Both ends of the handshake.
 pub struct Handshake {
     pub identity: LocalIdentity,
-    /// The layout's seal.
+    /// The layout's fingerprint.
     pub layout: String,
     pub settings: Vec<pb::SharedSetting>,
     /// The brokers that an operator named with `--rely-on`.
@@ -66,10 +66,10 @@ pub struct Handshake {
 
 #[derive(Default)]
 pub struct HandshakeState {
-    /// What each broker said last, in a call or in a reply.
+    /// What each broker last reported, in a request or a response.
     last_seen: Mutex<BTreeMap<NodeId, pb::BrokerIdentity>>,
     news: Notify,
-    /// Shared with the readiness probe: a round has ended, and no UUID is about to be drawn.
+    /// Shared with the readiness probe: a round has ended, and no UUID is about to be generated.
     pub settled: Arc<AtomicBool>,
 }
 
@@ -183,15 +183,15 @@ impl Handshake {
         }
     }
 
-    /// Takes in what another broker says about itself.
+    /// Records what another broker reports about itself.
     fn read(&self, theirs: pb::BrokerIdentity) -> Reply {
         let Some(other) = member_from_wire(&theirs) else { return Reply::Silent };
         let Some(peer) = self.peers.get(other.node) else { return Reply::OtherLayout };
         let me = self.identity.get();
         let same_layout = theirs.layout == self.layout;
-        let is_stranger = same_layout && me.is_stranger_to(&other);
-        if is_stranger {
-            // The exchange may be older than either UUID.
+        let is_foreign = same_layout && me.is_foreign_to(&other);
+        if is_foreign {
+            // The peer stream may be older than either UUID.
             peer.disconnect();
         }
         let differences = shared::differences(&self.settings, &theirs.settings);
@@ -204,24 +204,24 @@ impl Handshake {
                     "broker {node} has other settings: {differences}; give all brokers the same values"
                 );
             }
-            if is_stranger {
-                self.report_stranger(&me, &other);
+            if is_foreign {
+                self.report_foreign(&me, &other);
             }
         }
         if same_layout { Reply::Member(other) } else { Reply::OtherLayout }
     }
 
-    fn report_stranger(&self, me: &Member, other: &Member) {
+    fn report_foreign(&self, me: &Member, other: &Member) {
         match (me.cluster.uuid, other.cluster.uuid) {
             (Some(ours), Some(theirs)) => {
                 tracing::error!("{}", rules::other_cluster(other.node, theirs, ours))
             }
             (None, Some(theirs)) if !self.is_blank() => tracing::error!(
-                "broker {} belongs to cluster {theirs} and has never met this data folder, which has data but no cluster \
-                 UUID; unless another broker knows the folder, give this broker its own volume or an empty data.directory",
+                "broker {} belongs to cluster {theirs} and has never met this data directory, which has data but no cluster \
+                 UUID; unless another broker knows the directory, give this broker its own volume or an empty data.directory",
                 other.node
             ),
-            // A new folder, which is about to join.
+            // A new directory, which is about to join.
             _ => {}
         }
     }
@@ -278,7 +278,7 @@ impl Handshake {
         let _ = timeout(PROPOSAL_TIMEOUT, system.write(vec![command], drop)).await;
     }
 
-    /// The record in this broker's replica of the system group, for as long as the folder has no UUID.
+    /// The record in this broker's replica of the system group, for as long as the directory has no UUID.
     async fn committed_record(&self) -> Option<Record> {
         let system = self.registry.get(SYSTEM_GROUP.0).filter(|_| self.identity.uuid().is_none())?;
         let read = system.reader().off_runtime(|reader| reader.get(RECORD_KEY.as_bytes()));
@@ -309,11 +309,11 @@ fn warn_undecided(replies: &Replies) {
         Reply::Member(Member { cluster: ClusterIdentity { uuid: Some(uuid), .. }, .. }) => {
             Some(format!("broker {node} belongs to cluster {uuid}"))
         }
-        Reply::Silent => Some(format!("broker {node} does not answer")),
+        Reply::Silent => Some(format!("broker {node} does not respond")),
         _ => None,
     };
     tracing::warn!(
-        "this data folder is empty, and it is not certain which cluster to join: {}; start the brokers that are down, with an \
+        "this data directory is empty, and it is not certain which cluster to join: {}; start the brokers that are down, with an \
          empty data.directory if their disks are lost",
         replies.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
     );
@@ -349,7 +349,7 @@ impl handshake_server::Handshake for Handshake {
     ) -> Result<Response<pb::BrokerIdentity>, Status> {
         let caller = self.read(request.into_inner());
         let met = self.meet(&caller).await;
-        met.map_err(|error| Status::unavailable(format!("the data folder cannot be written: {error}")))?;
+        met.map_err(|error| Status::unavailable(format!("the data directory cannot be written: {error}")))?;
         Ok(Response::new(self.own()))
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use evenkeel_protocol::{AgentPrefix, Dialer, NodeId};
-use evenkeel_raft_storage::Uncounted;
+use evenkeel_raft_storage::RecoveringReplicas;
 
 use crate::config::{BrokerAddress, Hosted, Validated};
-use crate::disk::layout::LayoutSeal;
+use crate::disk::layout::LayoutFingerprint;
 use crate::disk::marks::Marks;
 use crate::disk::open::check_states_reach_log;
 use crate::error::BrokerError;
@@ -18,7 +18,7 @@ use crate::replication::peer::{Peer, Peers};
 /// Prepares the connections to the other brokers.
 pub fn connect_peers(
     validated: &Validated,
-    layout: &LayoutSeal,
+    layout: &LayoutFingerprint,
     prefix: &AgentPrefix,
     dialer: &Dialer,
 ) -> Result<Peers, BrokerError> {
@@ -36,7 +36,7 @@ pub async fn start_replicas(host: &Host, hosted: &Hosted, marks: &Marks) -> Resu
     let stored = stored.collect::<Result<Vec<Stored>, _>>()?;
     check_states_reach_log(stored.iter().map(|stored| (&stored.log, &stored.reader)), hosted)?;
     mark_empty(marks, &stored).await?;
-    let marks = marks.uncounted().await;
+    let marks = marks.recovering().await;
     let registry = Registry::default();
     for stored in stored {
         let stage = initial_stage(&stored, host.node(), &marks);
@@ -50,14 +50,14 @@ pub async fn start_replicas(host: &Host, hosted: &Hosted, marks: &Marks) -> Resu
 async fn mark_empty(marks: &Marks, replicas: &[Stored]) -> Result<(), BrokerError> {
     let empty = replicas.iter().filter(|stored| stored.replica_set.size() > 1 && stored.is_empty());
     let empty: BTreeSet<u32> = empty.map(|stored| stored.partition().0).collect();
-    let mark = |marks: &mut Uncounted| {
+    let mark = |marks: &mut RecoveringReplicas| {
         marks.may_be_new.extend(empty.difference(&marks.groups));
         marks.groups.extend(empty);
     };
     marks.change(mark).await
 }
 
-fn initial_stage(stored: &Stored, node: NodeId, marks: &Uncounted) -> Stage {
+fn initial_stage(stored: &Stored, node: NodeId, marks: &RecoveringReplicas) -> Stage {
     let group = stored.partition().0;
     if marks.quarantined.contains(&group) {
         Stage::Quarantined

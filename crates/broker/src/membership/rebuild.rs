@@ -6,12 +6,12 @@ use std::time::Duration;
 use evenkeel_cluster::{Quorum, ReplicaSet};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Dialer, NodeId, PartitionId};
-use evenkeel_raft_storage::{Affected, DataDirectory, Forgotten, Rebuild};
+use evenkeel_raft_storage::{Affected, DataDirectory, Rebuild, Wiped};
 use evenkeel_transport::{ClusterRole, Security};
 
 use super::hosted::connect_peers;
 use crate::config::{Options, OptionsError, Validated};
-use crate::disk::layout::{ConfiguredLayout, LayoutSeal, nodes};
+use crate::disk::layout::{ConfiguredLayout, LayoutFingerprint, nodes};
 use crate::disk::open::{only_replica, storage_options};
 use crate::error::BrokerError;
 use crate::identity::agent_prefix;
@@ -21,24 +21,24 @@ use crate::restart_risk;
 /// How long the other brokers may take to report their replicas.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is known about the other replicas of what is to be rebuilt.
+/// What is known about the other replicas of the partitions to rebuild.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Others {
     /// Their brokers are asked.
     Asked,
-    /// They have everything, though their brokers may not run.
+    /// They are intact, although their brokers may be down.
     Whole,
     /// They are lost, except those on these brokers.
     LostBut(BTreeSet<NodeId>),
 }
 
-/// Makes this broker's replicas in `named` forget everything or, if none are named, those that are damaged.
-/// The broker must not be running. When it starts again, it fetches them from their peers.
+/// Wipes this broker's replicas in `named` or, if none are named, the damaged ones. The broker must be
+/// stopped. At its next start, it recovers them from their peers.
 ///
 /// # Errors
-/// When the broker runs, more is damaged than was named, too few other replicas have everything, or the disk
+/// When the broker is running, more is damaged than was named, too few other replicas are intact, or the disk
 /// fails.
-pub async fn rebuild(options: Options, named: Affected, others: Others) -> Result<Forgotten, BrokerError> {
+pub async fn rebuild(options: Options, named: Affected, others: Others) -> Result<Wiped, BrokerError> {
     let validated = options.validate()?;
     let cluster = &options.cluster;
     let data = DataDirectory::open_for_rebuild(
@@ -61,49 +61,55 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
     }
     let forgetting: Vec<_> = hosted.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
     if others != Others::Whole && !forgetting.is_empty() {
-        check_others(&forgetting, validated.node, &others, &remembered(&options, &validated, &data).await?)?;
+        check_others(
+            &forgetting,
+            validated.node,
+            &others,
+            &intact_replicas(&options, &validated, &data).await?,
+        )?;
     }
     let relies_on: Vec<u64> = match others {
         Others::LostBut(left) => left.into_iter().map(|node| node.0).collect(),
         Others::Asked | Others::Whole => Vec::new(),
     };
-    Ok(rebuild.forget(&plan, &relies_on).await?)
+    Ok(rebuild.wipe(&plan, &relies_on).await?)
 }
 
-/// For each broker that answers, the groups of which its replica remembers everything.
-type Remembered = BTreeMap<NodeId, BTreeSet<u32>>;
+/// For each broker that responds, the groups whose replicas are intact.
+type IntactReplicas = BTreeMap<NodeId, BTreeSet<u32>>;
 
-async fn remembered(
+async fn intact_replicas(
     options: &Options,
     validated: &Validated,
     data: &DataDirectory,
-) -> Result<Remembered, BrokerError> {
+) -> Result<IntactReplicas, BrokerError> {
     let security =
         Security::load(validated.security.clone(), ClusterRole::Broker).map_err(OptionsError::from)?;
     let secured = security.dialer();
     let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint));
-    let peers = connect_peers(validated, &LayoutSeal::new(options, validated), &agent_prefix(data), &dialer)?;
+    let peers =
+        connect_peers(validated, &LayoutFingerprint::new(options, validated), &agent_prefix(data), &dialer)?;
     let asked = peers.iter().map(|peer| async {
-        let told = restart_risk::ask(peer, STATUS_TIMEOUT).await.ok()??;
-        let is_meant = told.cluster_id == options.cluster.id && told.node_id == peer.node.0;
-        let counting = told.replicas.iter().filter(|replica| is_meant && replica.role() != Role::Inactive);
+        let status = restart_risk::ask(peer, STATUS_TIMEOUT).await.ok()??;
+        let is_meant = status.cluster_id == options.cluster.id && status.node_id == peer.node.0;
+        let counting = status.replicas.iter().filter(|replica| is_meant && replica.role() != Role::Inactive);
         let groups: BTreeSet<u32> = counting.map(|replica| replica.partition_id).collect();
         Some((peer.node, groups))
     });
     Ok(futures::future::join_all(asked).await.into_iter().flatten().collect())
 }
 
-/// A replica that has forgotten counts again only with the help of those that remember. If too few do, nobody
-/// could ever lead the partition again.
+/// A wiped replica becomes a voter again only with the help of intact ones. With too few of those, the
+/// partition could never elect a leader again.
 fn check_others(
     forgetting: &[&(PartitionId, ReplicaSet)],
     me: NodeId,
     others: &Others,
-    remembered: &Remembered,
+    intact_replicas: &IntactReplicas,
 ) -> Result<(), BrokerError> {
     for (partition, members) in forgetting {
         let remembers =
-            |node: &NodeId| remembered.get(node).is_some_and(|groups| groups.contains(&partition.0));
+            |node: &NodeId| intact_replicas.get(node).is_some_and(|groups| groups.contains(&partition.0));
         let of_others = members.nodes().filter(|node| *node != me);
         let (whole, missing): (Vec<_>, Vec<_>) = of_others.partition(remembers);
         let Others::LostBut(left) = others else {
@@ -118,8 +124,8 @@ fn check_others(
                 format!("broker {node} has no other replica of partition {partition}; name one that has");
             return Err(BrokerError::RelyOn(problem));
         }
-        // No more of the lost replicas may come back and vote for those that are left than a majority takes:
-        // otherwise one that lacks what another has could be elected without it.
+        // Only as many lost replicas may return and vote as a majority needs. Otherwise a survivor that lags
+        // could be elected without the one that is ahead.
         let votes_needed = |left: usize| Quorum::majority_of(members.size()).saturating_sub(left);
         if let Some(node) = whole.iter().find(|node| !left.contains(node)) {
             let remedy =
@@ -139,7 +145,7 @@ fn check_others(
         if left.len() > 1 && !lost.contains(&me) {
             let problem = format!(
                 "for partition {partition}, run this command on broker {}, on another machine if its own is gone; this broker \
-                 then fetches the partition from there by itself",
+                 then fetches the partition from there automatically",
                 nodes(lost.into_iter())
             );
             return Err(BrokerError::RelyOn(problem));
@@ -160,19 +166,13 @@ mod tests {
         let set = |nodes: &[u64]| {
             ReplicaSet::new(nodes.iter().map(|node| Member { node: NodeId(*node), priority: Priority(1) }))
         };
-        let remembered: Remembered = [(NodeId(1), [7].into()), (NodeId(2), [7, 8, 9].into())].into();
+        let intact_replicas: IntactReplicas = [(NodeId(1), [7].into()), (NodeId(2), [7, 8, 9].into())].into();
         let left = |nodes: &[u64]| Others::LostBut(nodes.iter().copied().map(NodeId).collect());
         let table = [
             ("all others have it", 7, set(&[0, 1, 2]), Others::Asked, None),
-            (
-                "the second one has forgotten it",
-                8,
-                set(&[0, 1, 2]),
-                Others::Asked,
-                Some("broker 1 does not say"),
-            ),
+            ("the second one was wiped", 8, set(&[0, 1, 2]), Others::Asked, Some("broker 1 does not report")),
             ("of two the other one is enough", 9, set(&[0, 2]), Others::Asked, None),
-            ("it does not run", 9, set(&[0, 3]), Others::Asked, Some("broker 3 does not say")),
+            ("it does not run", 9, set(&[0, 3]), Others::Asked, Some("broker 3 does not report")),
             ("the second one is lost", 8, set(&[0, 1, 2]), left(&[2]), None),
             ("it is not", 7, set(&[0, 1, 2]), left(&[2]), Some("broker 1 has partition 7, too; leave")),
             ("nor is a majority", 9, set(&[0, 1, 2]), left(&[1, 2]), Some("most replicas of partition 9")),
@@ -181,7 +181,7 @@ mod tests {
         ];
         for (name, partition, members, others, refusal) in table {
             let checked =
-                check_others(&[&(PartitionId(partition), members)], NodeId(0), &others, &remembered);
+                check_others(&[&(PartitionId(partition), members)], NodeId(0), &others, &intact_replicas);
             match (checked, refusal) {
                 (Ok(()), None) => {}
                 (Err(error), Some(part)) if error.to_string().contains(part) => {}
@@ -190,7 +190,7 @@ mod tests {
         }
         // One vote besides theirs is enough, so that they need each other's.
         let five = (PartitionId(9), set(&[0, 1, 2, 3, 4]));
-        let second = check_others(&[&five], NodeId(3), &left(&[1, 2]), &remembered).unwrap_err();
+        let second = check_others(&[&five], NodeId(3), &left(&[1, 2]), &intact_replicas).unwrap_err();
         assert!(second.to_string().contains("run this command on broker 0"), "{second}");
     }
 }

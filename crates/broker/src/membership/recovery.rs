@@ -9,7 +9,7 @@ use std::time::Duration;
 use evenkeel_cluster::ReplicaSet;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::types::raft::{LogId, Vote};
+use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};

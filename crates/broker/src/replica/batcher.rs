@@ -73,13 +73,14 @@ impl<T> State<T> {
     }
 }
 
-/// Keeps few writes under way until it is dropped.
+/// Keeps few writes in flight until it is dropped.
 pub struct Throttle<'a, T>(&'a Batcher<T>);
 
 impl<T> Default for Batcher<T> {
     fn default() -> Self {
         let (waiting, in_flight) = (VecDeque::new(), Amount::default());
-        let state = State { waiting, waiting_count: 0, in_flight, received: 0, claimed: false, throttled: false };
+        let state =
+            State { waiting, waiting_count: 0, in_flight, received: 0, claimed: false, throttled: false };
         Self { state: Mutex::new(state), few_in_flight: Notify::new() }
     }
 }
@@ -127,7 +128,7 @@ impl<T> Batcher<T> {
         (batch, total)
     }
 
-    /// This much is no longer under way.
+    /// This much is no longer in flight.
     pub fn complete(&self, batch: Amount) {
         let mut state = self.state.lock();
         state.in_flight.count -= batch.count;

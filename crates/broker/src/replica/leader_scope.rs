@@ -120,14 +120,14 @@ impl Leadership {
     fn open(&self, state: &mut State, epoch: Epoch) {
         assert!(state.scope().is_none(), "partition {} would have two leader scopes", self.partition);
         *state = State::Open(LeaderScope { epoch, since: clock::now(), ended: CancellationToken::new() });
-        metric::leadership_loaded(self.partition.0);
+        metric::leader_scope_opened(self.partition.0);
         tracing::info!(partition = %self.partition, %epoch, "loaded");
     }
 
     fn close(&self, state: &mut State, next: State) {
         if let State::Open(LeaderScope { epoch, ended, .. }) = std::mem::replace(state, next) {
             ended.cancel();
-            metric::leadership_unloaded(self.partition.0);
+            metric::leader_scope_closed(self.partition.0);
             tracing::info!(partition = %self.partition, %epoch, "unloaded");
         }
     }

@@ -34,7 +34,7 @@ use evenkeel_cluster::ReplicaSet;
 use evenkeel_protocol::internal::v1::{NotLeader, Refused, refused::Reason};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId, Priority};
-use evenkeel_raft_storage::types::raft::{LogId, Vote};
+use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, TypeConfig};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::ReplicaSet;
 use evenkeel_protocol::{NodeId, PartitionId};
-use evenkeel_raft_storage::types::raft::Vote;
+use evenkeel_raft_storage::type_config::raft::Vote;
 use parking_lot::Mutex;
 
 /// Whether the other replicas for which `is_intact` holds suffice for the one on `node` to recover. Of two

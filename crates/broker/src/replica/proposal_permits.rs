@@ -57,7 +57,11 @@ impl ProposalPermits {
     /// Records a task's scheduling delay.
     pub fn began_after(&self, delay: Duration) {
         let mut limit = self.limit.lock();
-limit.wanted = if delay > LATE { (limit.wanted * DECREASE).max(limit.min) } else { (limit.wanted + INCREASE).min(PERMITS_MAX as f64) };
+        limit.wanted = if delay > LATE {
+            (limit.wanted * DECREASE).max(limit.min)
+        } else {
+            (limit.wanted + INCREASE).min(PERMITS_MAX as f64)
+        };
         let more = (limit.wanted as usize).saturating_sub(limit.issued);
         limit.issued += more;
         self.permits.add_permits(more);

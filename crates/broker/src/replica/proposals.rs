@@ -17,8 +17,7 @@ use super::{Replica, WriteResponse, refused};
 use crate::clock;
 
 /// The error for writes that a stalled leader abandons.
-const ABANDONED: &str =
-    "no majority of the partition's replicas accepts entries from its leader; the write may still take effect";
+const ABANDONED: &str = "no majority of the partition's replicas accepts entries from its leader; the write may still take effect";
 
 /// Writes of one partition that came in one frame.
 pub struct Writes {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use evenkeel_cluster::ReplicaSet;
 use evenkeel_protocol::{NodeId, PartitionId};
-use evenkeel_raft_storage::types::raft::{CommittedLeaderId, Entry, LogId};
-use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, SharedLog, StateStore};
+use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId};
+use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, StateStore, Wal};
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{EntryPayload, Membership, RaftLogReader, SnapshotPolicy};
@@ -39,7 +39,7 @@ pub struct Host {
     config: Arc<openraft::Config>,
     lease: Duration,
     lease_reads: bool,
-    log: SharedLog,
+    log: Wal,
     store: StateStore,
     peers: Peers,
     snapshot_permits: SnapshotPermits,
@@ -65,7 +65,7 @@ impl Stored {
 }
 
 impl Host {
-    pub fn new(options: &Options, log: SharedLog, store: StateStore, peers: Peers) -> Self {
+    pub fn new(options: &Options, log: Wal, store: StateStore, peers: Peers) -> Self {
         Self {
             node: NodeId(options.cluster.node_id),
             config: raft_config(options),
@@ -204,14 +204,15 @@ async fn purge_replaced(log: &mut GroupLog, state: &mut PartitionStateMachine) -
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_raft_storage::faulty_disk::FaultyDisk;
-    use evenkeel_raft_storage::{LogOptions, SimulatedState, StoreOptions};
+    use evenkeel_raft_storage::testing::SimulatedState;
+    use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
+    use evenkeel_raft_storage::{StoreOptions, WalOptions};
 
     use super::*;
 
     #[tokio::test]
     async fn a_log_behind_the_state_continues_after_it() {
-        let mut log = SharedLog::open(Arc::new(FaultyDisk::new()), LogOptions::new("/log")).unwrap().group(1);
+        let mut log = Wal::open(Arc::new(FaultyDisk::new()), WalOptions::new("/log")).unwrap().group(1);
         let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
         let (mut state, _) = store.partition(1).unwrap();
         let entry = |term, index| {

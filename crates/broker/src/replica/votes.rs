@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use evenkeel_cluster::FREEZE_MS_MAX;
-use evenkeel_raft_storage::types::raft::Vote;
+use evenkeel_raft_storage::type_config::raft::Vote;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 

@@ -10,54 +10,52 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::registry::Registry;
 use crate::replica::{ReadRefusal, Replica, refused};
 
-/// Bytes of commands that are proposed and not answered yet.
+/// Maximum bytes of commands in flight.
 pub const WRITES_BYTES_MAX: usize = 256 << 20;
-/// Gets and lists that are reading at once, or waiting for a thread to.
+/// Maximum gets and lists that are reading or waiting for a thread.
 pub const READS_MAX: usize = 4_096;
-/// This many more gets of records in memory: the others may all be waiting for a disk.
-const READS_AT_HAND_MAX: usize = 1_024;
+/// Additional gets of cached records, because the others may all be waiting for the disk.
+const CACHED_READS_MAX: usize = 1_024;
 
-/// What may be under way at once; more is refused. What the cluster remembers about itself takes no room: it
-/// is small, and operators need it most when there is none.
+/// Limits on requests in flight. The system group is exempt: it is small, and operators need it most under
+/// overload.
 #[derive(Clone)]
 pub struct InFlightLimits {
     writes: Arc<Semaphore>,
     /// A permit for each byte.
     write_bytes: Arc<Semaphore>,
     reads: Arc<Semaphore>,
-    reads_at_hand: Arc<Semaphore>,
+    cached_reads: Arc<Semaphore>,
 }
 
 impl InFlightLimits {
-    /// For `writes_max` writes that are proposed and not answered.
+    /// Allows `writes_max` writes in flight.
     pub fn new(writes_max: usize) -> Self {
         Self {
             writes: Arc::new(Semaphore::new(writes_max)),
             write_bytes: Arc::new(Semaphore::new(WRITES_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(READS_MAX)),
-            reads_at_hand: Arc::new(Semaphore::new(READS_AT_HAND_MAX)),
+            cached_reads: Arc::new(Semaphore::new(CACHED_READS_MAX)),
         }
     }
 
-    /// Room for `count` reads of a partition, until it is dropped. If none is left, there still is some for
-    /// records in memory.
+    /// A permit for `count` reads of a partition. Cached records have a separate budget to fall back on.
     pub fn for_reads(
         &self,
         partition: u32,
         count: usize,
-        are_at_hand: impl FnOnce() -> bool,
+        are_cached: impl FnOnce() -> bool,
     ) -> Result<Option<OwnedSemaphorePermit>, pb::Refused> {
         if partition == SYSTEM_GROUP.0 {
             return Ok(None);
         }
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let take = |room: &Arc<Semaphore>| Arc::clone(room).try_acquire_many_owned(count).ok();
-        let room = take(&self.reads).or_else(|| take(&self.reads_at_hand).filter(|_| are_at_hand()));
-        room.map(Some).ok_or_else(too_many_reads)
+        let take = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_many_owned(count).ok();
+        let permit = take(&self.reads).or_else(|| take(&self.cached_reads).filter(|_| are_cached()));
+        permit.map(Some).ok_or_else(too_many_reads)
     }
 
-    /// Room for the first of these writes to a partition, as many as fit, until it is dropped; and how many
-    /// those are.
+    /// Permits for as many of these writes as fit, from the first on, and their number.
     pub fn for_writes(
         &self,
         partition: PartitionId,
@@ -66,8 +64,8 @@ impl InFlightLimits {
         if partition == SYSTEM_GROUP {
             return (commands.len(), None);
         }
-        let take = |room: &Arc<Semaphore>, count: usize| {
-            Arc::clone(room).try_acquire_many_owned(u32::try_from(count).unwrap_or(u32::MAX)).ok()
+        let take = |semaphore: &Arc<Semaphore>, count: usize| {
+            Arc::clone(semaphore).try_acquire_many_owned(u32::try_from(count).unwrap_or(u32::MAX)).ok()
         };
         let mut bytes: usize = commands.iter().map(|command| command.0.len()).sum();
         for count in (1..=commands.len()).rev() {
@@ -83,14 +81,14 @@ impl InFlightLimits {
 }
 
 pub fn too_many_reads() -> pb::Refused {
-    refused(Reason::Overloaded, format!("{READS_MAX} reads are under way already; retry later"))
+    refused(Reason::Overloaded, format!("{READS_MAX} reads are in flight already; retry later"))
 }
 
 pub fn unknown_partition(partition: u32) -> pb::Refused {
     refused(Reason::UnknownPartition, format!("partition {partition} has no replica on this broker"))
 }
 
-/// The replica to read from, once it may answer.
+/// The replica to read from, once it may serve the read.
 pub async fn readable(registry: &Registry, partition: u32, stale: bool) -> Result<Arc<Replica>, ReadRefusal> {
     let replica = registry.get(partition);
     let replica = replica.ok_or_else(|| ReadRefusal::Refused(unknown_partition(partition)))?;
@@ -112,30 +110,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_writes_get_in_as_fit_by_number_and_by_size() {
+    fn writes_are_limited_by_number_and_size() {
         let commands = [1, 2, 3, 4].map(|bytes| Command(vec![0; bytes << 20].into()));
         for (writes_max, mib_taken, fit) in [(9, 0, 4), (3, 0, 3), (9, 247, 3), (9, 252, 2), (0, 0, 0)] {
-            let room = InFlightLimits::new(writes_max);
-            let _taken = room.write_bytes.try_acquire_many(mib_taken << 20).unwrap();
-            let (admitted, taken) = room.for_writes(PartitionId(1), &commands);
+            let limits = InFlightLimits::new(writes_max);
+            let _taken = limits.write_bytes.try_acquire_many(mib_taken << 20).unwrap();
+            let (admitted, taken) = limits.for_writes(PartitionId(1), &commands);
             assert_eq!(admitted, fit);
-            assert_eq!(room.writes.available_permits(), writes_max - fit);
+            assert_eq!(limits.writes.available_permits(), writes_max - fit);
             drop(taken);
-            assert_eq!(room.writes.available_permits(), writes_max);
+            assert_eq!(limits.writes.available_permits(), writes_max);
         }
     }
 
     #[test]
-    fn what_the_cluster_remembers_about_itself_gets_in_when_nothing_else_does() {
-        let room = InFlightLimits::new(1);
+    fn the_system_group_is_exempt() {
+        let limits = InFlightLimits::new(1);
         let commands = [Command(vec![1; 10].into()), Command(vec![2; 10].into())];
-        let (admitted, _taken) = room.for_writes(PartitionId(1), &commands);
+        let (admitted, _taken) = limits.for_writes(PartitionId(1), &commands);
         assert_eq!(admitted, 1);
-        assert_eq!(room.for_writes(PartitionId(2), &commands).0, 0);
-        assert_eq!(room.for_writes(SYSTEM_GROUP, &commands).0, 2);
+        assert_eq!(limits.for_writes(PartitionId(2), &commands).0, 0);
+        assert_eq!(limits.for_writes(SYSTEM_GROUP, &commands).0, 2);
 
-        let _taken = room.for_reads(1, READS_MAX, || false).unwrap();
-        assert_eq!(room.for_reads(2, 1, || false).unwrap_err().reason(), Reason::Overloaded);
-        assert!(room.for_reads(SYSTEM_GROUP.0, 1, || false).is_ok());
+        let _taken = limits.for_reads(1, READS_MAX, || false).unwrap();
+        assert_eq!(limits.for_reads(2, 1, || false).unwrap_err().reason(), Reason::Overloaded);
+        assert!(limits.for_reads(SYSTEM_GROUP.0, 1, || false).is_ok());
     }
 }

@@ -1,12 +1,11 @@
-//! The receiving end of an exchange ([`crate::replication`]): hands openraft the entries and heartbeats that
-//! another broker sends, and sends back its answers.
+//! The receiving end of a peer stream ([`crate::replication`]). Passes another broker's entries and
+//! heartbeats to openraft, and returns the responses.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use evenkeel_protocol::NodeId;
@@ -17,12 +16,11 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::raft::StreamAppendResult;
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 
 use super::append_budget::{Admitted, AppendBudget, Request as AppendRequest};
+use super::newest_streams::{NewestStreams, Replaced, StreamKind, StreamNumber};
 use super::raft::{RaftService, not_hosted};
 use crate::clock;
 use crate::disk::free_space::{FreeSpace, Headroom};
@@ -37,30 +35,29 @@ use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
 use crate::replication::peer::Peers;
 use crate::replication::wire;
 
-/// Results waiting for the connection. A full queue slows down the reading of requests, which is the bound.
+/// Results waiting for the connection. A full queue slows the reading of requests.
 const RESULTS_MAX: usize = 16_384;
 const FRAME_RESULTS_MAX: usize = 1_024;
-/// Answers to pulses waiting for the connection; one that finds no room is lost, and whoever waits for it
-/// asks again.
-const PULSES_MAX: usize = 4;
+/// Responses to node heartbeats waiting for the connection. Further ones are dropped, and the sender retries.
+const NODE_HEARTBEATS_MAX: usize = 4;
 
-/// Receives what comes on a stream that another broker has begun, and yields the answers.
+/// Serves a stream that another broker has opened, and yields the responses.
 pub fn receive(
     service: &RaftService,
     address: Option<IpAddr>,
     inbound: Streaming<pb::AppendFrame>,
 ) -> BoxStream<'static, Result<pb::AppendResultFrame, Status>> {
     let (results, results_rx) = mpsc::channel(RESULTS_MAX);
-    let (pulses, pulses_rx) = mpsc::channel(PULSES_MAX);
+    let (node_heartbeats, node_heartbeats_rx) = mpsc::channel(NODE_HEARTBEATS_MAX);
     let receiver = Receiver {
         registry: service.registry.clone(),
         elector: service.elector.clone(),
         peers: service.peers.clone(),
         free_space: service.free_space.clone(),
         results,
-        pulses,
+        node_heartbeats,
         newest: service.inbound.newest.clone(),
-        nth: service.inbound.newest.begin(),
+        number: service.inbound.newest.begin(),
         append_budget: service.inbound.budget.clone(),
         address,
         heard: None,
@@ -68,94 +65,37 @@ pub fn receive(
         streams: HashMap::new(),
     };
     tokio::spawn(receiver.run(inbound));
-    result_frames(results_rx, pulses_rx)
+    result_frames(results_rx, node_heartbeats_rx)
 }
 
 /// What the inbound streams of all peers share.
 #[derive(Default)]
 pub struct Inbound {
-    newest: NewestExchanges,
+    newest: NewestStreams,
     budget: AppendBudget,
 }
 
-/// The newest stream of each kind that each broker exchanges with this one. That a stream was cut may show
-/// long after the next one has begun, so the next one ends it.
-#[derive(Clone, Default)]
-struct NewestExchanges {
-    begun: Arc<AtomicU64>,
-    newest: Arc<Mutex<HashMap<(NodeId, Carries), Newest>>>,
-}
-
-struct Newest {
-    nth: Nth,
-    /// Dropped when another one takes its place.
-    _replaced: DropGuard,
-}
-
-/// Streams in the order in which they began. What was sent on a dead one can arrive after the first message
-/// of the next one.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Nth(u64);
-
-/// What a stream of an exchange is for.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Carries {
-    Entries,
-    SignsOfLife,
-}
-
-/// Is cancelled when the other broker has begun another stream for the same purpose.
-struct Replaced(CancellationToken);
-
-impl NewestExchanges {
-    fn begin(&self) -> Nth {
-        Nth(self.begun.fetch_add(1, Ordering::Relaxed))
-    }
-
-    /// The stream has shown who sends on it, and what.
-    fn known(&self, nth: Nth, broker: NodeId, carries: Carries) -> Replaced {
-        let replaced = CancellationToken::new();
-        let _replaced = replaced.clone().drop_guard();
-        let mut newest = self.newest.lock();
-        if newest.get(&(broker, carries)).is_none_or(|newest| newest.nth < nth) {
-            newest.insert((broker, carries), Newest { nth, _replaced });
-        }
-        Replaced(replaced)
-    }
-}
-
-impl Replaced {
-    fn is_newest(&self) -> bool {
-        !self.0.is_cancelled()
-    }
-
-    async fn wait(&self) {
-        self.0.cancelled().await;
-    }
-}
-
-/// A replication stream that a leader has opened. Dropping it ends it: nobody awaits its answers any more.
+/// A replication stream that a leader has opened. Dropping it cancels it.
 struct OpenStream {
-    /// Where its requests go, and where to say why one was refused. After that there is neither, since
-    /// whatever follows would leave a gap.
-    takes: Option<(mpsc::Sender<Box<AppendRequest>>, oneshot::Sender<String>)>,
-    _awaits_answers: oneshot::Sender<Infallible>,
+    /// The queue of its requests, and the channel for the reason of a refusal. `None` after a refusal,
+    /// because later requests would leave a gap.
+    inlet: Option<(mpsc::Sender<Box<AppendRequest>>, oneshot::Sender<String>)>,
+    _cancel_on_drop: oneshot::Sender<Infallible>,
     spans: FollowerSpans,
 }
 
-/// A heartbeat, and when it came.
+/// A heartbeat and its arrival time.
 type Heartbeat = (pb::AppendRequest, Instant);
 
-/// The groups whose heartbeats openraft has yet to answer, each with the newest one that has come meanwhile.
-/// openraft answers once the entries before are durable. A leader does not wait for that and sends the next
-/// one, so while the disk hangs they would pile up.
+/// The groups with a heartbeat in flight to openraft, each with the newest one that has arrived since.
+/// openraft responds only once earlier entries are durable, and leaders do not wait for that. So heartbeats
+/// would otherwise pile up while the disk hangs.
 #[derive(Default)]
-struct UnansweredHeartbeats(HashMap<u32, Option<Heartbeat>>);
+struct PendingHeartbeats(HashMap<u32, Option<Heartbeat>>);
 
-impl UnansweredHeartbeats {
-    /// Returns the heartbeat if openraft should have it now. Otherwise it replaces an older one, whose answer
-    /// nobody awaits any more.
-    fn came(&mut self, heartbeat: Heartbeat) -> Option<Heartbeat> {
+impl PendingHeartbeats {
+    /// Returns the heartbeat if openraft should get it now. Otherwise it replaces an older, obsolete one.
+    fn push(&mut self, heartbeat: Heartbeat) -> Option<Heartbeat> {
         match self.0.entry(heartbeat.0.group) {
             Entry::Vacant(group) => {
                 group.insert(None);
@@ -168,8 +108,8 @@ impl UnansweredHeartbeats {
         }
     }
 
-    /// The group's next heartbeat, if another one has come.
-    fn answered(&mut self, group: u32) -> Option<Heartbeat> {
+    /// Completes the group's heartbeat, and returns the next one if it has arrived.
+    fn complete(&mut self, group: u32) -> Option<Heartbeat> {
         let next = self.0.get_mut(&group).and_then(Option::take);
         if next.is_none() {
             self.0.remove(&group);
@@ -178,20 +118,20 @@ impl UnansweredHeartbeats {
     }
 }
 
-/// One stream of a peer's exchange, as it arrives.
+/// The state of one inbound peer stream.
 struct Receiver {
     registry: Registry,
     elector: Elector,
     peers: Peers,
     free_space: FreeSpace,
     results: mpsc::Sender<pb::AppendResult>,
-    pulses: mpsc::Sender<pb::PulseAnswer>,
-    newest: NewestExchanges,
-    nth: Nth,
+    node_heartbeats: mpsc::Sender<pb::PulseAnswer>,
+    newest: NewestStreams,
+    number: StreamNumber,
     append_budget: AppendBudget,
     /// Where the stream comes from.
     address: Option<IpAddr>,
-    /// The broker at the other end, once it has sent a pulse.
+    /// The broker at the other end, once it has sent a node heartbeat.
     heard: Option<(NodeId, Replaced)>,
     /// Set once it has sent entries.
     sent_entries: Option<Replaced>,
@@ -201,7 +141,7 @@ struct Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        // Partitions that rested on this connection have to hear from their leaders directly again.
+        // The partitions that this peer has quiesced must hear from their leaders directly again.
         if let Some((broker, replaced)) = &self.heard
             && replaced.is_newest()
         {
@@ -213,44 +153,29 @@ impl Drop for Receiver {
 impl Receiver {
     async fn run(mut self, mut inbound: Streaming<pb::AppendFrame>) {
         let mut heartbeats = FuturesUnordered::<BoxFuture<'static, pb::AppendResult>>::new();
-        let mut unanswered = UnansweredHeartbeats::default();
+        let mut pending = PendingHeartbeats::default();
         let (registry, elector) = (self.registry.clone(), self.elector.clone());
-        let answer =
+        let serve_heartbeat =
             |(request, arrived)| heartbeat(registry.clone(), elector.clone(), request, arrived).boxed();
         loop {
             tokio::select! {
                 Some(result) = heartbeats.next(), if !heartbeats.is_empty() => {
-                    heartbeats.extend(unanswered.answered(result.group).map(answer));
+                    heartbeats.extend(pending.complete(result.group).map(serve_heartbeat));
                     if self.results.send(result).await.is_err() {
                         return;
                     }
                 }
                 () = self.replaced() => return,
                 frame = inbound.message() => {
-                    // The peer's death or our own: either way its streams end with this receiver.
+                    // The connection has failed. Its replication streams end with this receiver.
                     let Ok(Some(frame)) = frame else { return };
                     let arrived = clock::now();
                     if let Some(pulse) = frame.pulse {
-                        let broker = NodeId(pulse.node_id);
-                        if self.heard.is_none() {
-                            let newest = self.newest.known(self.nth, broker, Carries::SignsOfLife);
-                            if newest.is_newest() {
-                                // It may have been restarted before the end of its last stream showed, and
-                                // without its disk it does not know what it led. Whoever leads is heard soon.
-                                self.elector.broker_heard(broker);
-                                self.elector.broker_lost(broker);
-                            }
-                            self.heard = Some((broker, newest));
-                            let process = Process { id: pulse.process, address: self.address };
-                            self.peers.get(broker).inspect(|peer| peer.on_inbound_connection(process));
-                        }
-                        let (full, takers) = (self.free_space.headroom() == Headroom::Exhausted, self.peers.writable());
-                        let answer = ticker::respond(&self.registry, &self.elector, pulse);
-                        let _ = self.pulses.try_send(pb::PulseAnswer { full, takers, ..answer });
+                        self.on_node_heartbeat(pulse);
                     }
                     for request in frame.requests {
                         if request.heartbeat {
-                            heartbeats.extend(unanswered.came((request, arrived)).map(answer));
+                            heartbeats.extend(pending.push((request, arrived)).map(serve_heartbeat));
                         } else if let Some(refusal) = self.route(request)
                             && self.results.send(refusal).await.is_err()
                         {
@@ -262,7 +187,27 @@ impl Receiver {
         }
     }
 
-    /// Completes when the other broker has begun another exchange.
+    fn on_node_heartbeat(&mut self, heartbeat: pb::Pulse) {
+        let broker = NodeId(heartbeat.node_id);
+        if self.heard.is_none() {
+            let newest = self.newest.register(self.number, broker, StreamKind::NodeHeartbeats);
+            if newest.is_newest() {
+                // The peer may have restarted before its last stream ended here, and lost its disk with its
+                // leaderships. So its partitions unquiesce. Live leaders are heard again soon.
+                self.elector.broker_heard(broker);
+                self.elector.broker_lost(broker);
+            }
+            self.heard = Some((broker, newest));
+            let process = Process { id: heartbeat.process, address: self.address };
+            self.peers.get(broker).inspect(|peer| peer.on_inbound_connection(process));
+        }
+        let full = self.free_space.headroom() == Headroom::Exhausted;
+        let takers = self.peers.writable();
+        let response = ticker::respond(&self.registry, &self.elector, heartbeat);
+        let _ = self.node_heartbeats.try_send(pb::PulseAnswer { full, takers, ..response });
+    }
+
+    /// Completes when the other broker has opened a newer stream.
     async fn replaced(&self) {
         let by_next = async |newest: Option<&Replaced>| match newest {
             Some(replaced) => replaced.wait().await,
@@ -274,7 +219,8 @@ impl Receiver {
         }
     }
 
-    /// Hands a request to its stream, which the first request opens.
+    /// Passes a request to its stream, which the first request opens. Returns a refusal to send at once, if
+    /// any.
     fn route(&mut self, request: pb::AppendRequest) -> Option<pb::AppendResult> {
         let key @ (group, stream) = (request.group, request.stream);
         if request.close {
@@ -283,26 +229,16 @@ impl Receiver {
         }
         if let (None, Some(leader)) = (&self.sent_entries, &request.vote) {
             let leader = NodeId(leader.node_id);
-            self.sent_entries = Some(self.newest.known(self.nth, leader, Carries::Entries));
+            self.sent_entries = Some(self.newest.register(self.number, leader, StreamKind::Entries));
         }
         let Some(replica) = &self.registry.get(group) else {
             return Some(unavailable(group, stream, not_hosted(group)));
         };
         replica.metrics().append_received();
-        // An entry without a command is how a new leader begins: it is small, and elections must go on.
+        // A new leader's first entry has no command. It is small, and elections must still work.
         let grows = request.entries.iter().any(|entry| matches!(entry.payload, Some(Payload::Command(_))));
         if grows && self.free_space.headroom() == Headroom::Exhausted {
-            let reason = self.free_space.refusal();
-            let Some(open) = self.streams.get_mut(&key) else {
-                return Some(unavailable(group, stream, reason));
-            };
-            // The leader is told after the answers to earlier requests: other followers may not have those
-            // entries.
-            if let Some((queue, refusal)) = open.takes.take() {
-                let _ = refusal.send(reason);
-                drop(queue);
-            }
-            return None;
+            return self.refuse_for_full_disk(group, stream);
         }
         let request = match wire::append_from_wire(request) {
             Ok(request) => request,
@@ -312,62 +248,91 @@ impl Receiver {
             self.streams.remove(&key);
             return Some(unavailable(group, stream, refusal));
         }
-        let OpenStream { takes, spans, .. } = self.streams.entry(key).or_insert_with(|| {
-            let (queue, requests) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX + 1);
-            let (refusal, refused) = oneshot::channel();
-            let (_awaits_answers, abandoned) = oneshot::channel();
-            let spans = FollowerSpans::default();
-            tokio::spawn(serve_stream(
-                replica.clone(),
-                self.elector.clone(),
-                stream,
-                (self.append_budget.admit(requests, abandoned), spans.clone()),
-                refused,
-                self.results.clone(),
-            ));
-            OpenStream { takes: Some((queue, refusal)), _awaits_answers, spans }
+        let OpenStream { inlet, spans, .. } = self.streams.entry(key).or_insert_with(|| {
+            OpenStream::spawn(replica, stream, &self.elector, &self.append_budget, &self.results)
         });
-        let (queue, _) = takes.as_ref()?;
+        let (queue, _) = inlet.as_ref()?;
         spans.arrived(group, &request);
         match queue.try_send(Box::new(request)) {
-            // A stream that ended with an error has said so; what was still under way gets no answer.
+            // A stream that failed has reported its error. Requests still in flight get no response.
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,
             Err(mpsc::error::TrySendError::Full(_)) => {
                 self.streams.remove(&key);
-                Some(unavailable(group, stream, "more requests outstanding than agreed".to_owned()))
+                Some(unavailable(group, stream, "too many requests in flight".to_owned()))
             }
         }
     }
+
+    fn refuse_for_full_disk(&mut self, group: u32, stream: u64) -> Option<pb::AppendResult> {
+        let reason = self.free_space.refusal();
+        let Some(open) = self.streams.get_mut(&(group, stream)) else {
+            return Some(unavailable(group, stream, reason));
+        };
+        // The refusal follows the responses to earlier requests, whose entries other followers may lack.
+        if let Some((queue, refusal)) = open.inlet.take() {
+            let _ = refusal.send(reason);
+            drop(queue);
+        }
+        None
+    }
 }
 
-/// Feeds one replication stream to openraft until either side ends it, and openraft has answered everything
-/// that it was given.
+impl OpenStream {
+    fn spawn(
+        replica: &Arc<Replica>,
+        stream: u64,
+        elector: &Elector,
+        budget: &AppendBudget,
+        results: &mpsc::Sender<pb::AppendResult>,
+    ) -> Self {
+        let (queue, requests) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX + 1);
+        let (refusal, refused) = oneshot::channel();
+        let (_cancel_on_drop, abandoned) = oneshot::channel();
+        let spans = FollowerSpans::default();
+        let admitted = budget.admit(requests, abandoned);
+        tokio::spawn(serve_stream(
+            replica.clone(),
+            elector.clone(),
+            stream,
+            admitted,
+            spans.clone(),
+            refused,
+            results.clone(),
+        ));
+        Self { inlet: Some((queue, refusal)), _cancel_on_drop, spans }
+    }
+}
+
+/// Feeds one replication stream to openraft until either side ends it and all requests have a response.
 async fn serve_stream(
     replica: Arc<Replica>,
     elector: Elector,
     stream: u64,
-    ((requests, room_taken), spans): (
-        Admitted<impl Stream<Item = AppendRequest> + Send + 'static>,
-        FollowerSpans,
-    ),
+    (requests, permits): Admitted<impl Stream<Item = AppendRequest> + Send + 'static>,
+    spans: FollowerSpans,
     mut refused: oneshot::Receiver<String>,
     results: mpsc::Sender<pb::AppendResult>,
 ) {
     let group = replica.partition().0;
-    let mut answers = std::pin::pin!(replica.raft().stream_append(requests));
-    while let Some(answer) = answers.next().await {
-        drop(room_taken.lock().pop_front());
+    let mut responses = std::pin::pin!(replica.raft().stream_append(requests));
+    while let Some(response) = responses.next().await {
+        drop(permits.lock().pop_front());
         if results.is_closed() {
-            // Nobody awaits this answer. But whatever else openraft has of this stream takes room until it is
-            // answered, too.
+            // Nobody reads this response, but the remaining requests must keep their permits until they
+            // complete.
             continue;
         }
-        let result = match answer {
-            Ok(answer) => {
-                heard_if_accepted(&elector, &replica, &answer, clock::now());
-                spans.durable(answer.as_ref().ok().map(|durable| durable.map_or(0, |id| id.index)));
-                let closed = answer.is_err();
-                pb::AppendResult { group, stream, closed, result: Some(wire::append_result_to_wire(&answer)) }
+        let result = match response {
+            Ok(response) => {
+                heard_if_accepted(&elector, &replica, &response, clock::now());
+                spans.durable(response.as_ref().ok().map(|durable| durable.map_or(0, |id| id.index)));
+                let closed = response.is_err();
+                pb::AppendResult {
+                    group,
+                    stream,
+                    closed,
+                    result: Some(wire::append_result_to_wire(&response)),
+                }
             }
             Err(fatal) => unavailable(group, stream, fatal.to_string()),
         };
@@ -401,10 +366,10 @@ async fn heartbeat(
         Ok(openraft::raft::AppendEntriesResponse::Conflict) if prev.is_none() => {
             unavailable(group, stream, "conflict with an empty log".to_owned())
         }
-        Ok(response) => {
-            let answer = response.into_stream_result(prev, prev);
-            heard_if_accepted(&elector, replica, &answer, arrived);
-            let result = Some(wire::append_result_to_wire(&answer));
+        Ok(reply) => {
+            let response = reply.into_stream_result(prev, prev);
+            heard_if_accepted(&elector, replica, &response, arrived);
+            let result = Some(wire::append_result_to_wire(&response));
             pb::AppendResult { group, stream, closed: true, result }
         }
         Err(error) => unavailable(group, stream, error.to_string()),
@@ -427,11 +392,11 @@ fn refusal(replica: &Replica, request: &AppendRequest) -> Option<String> {
 fn heard_if_accepted(
     elector: &Elector,
     replica: &Replica,
-    answer: &StreamAppendResult<TypeConfig>,
+    response: &StreamAppendResult<TypeConfig>,
     arrived: Instant,
 ) {
-    // A live leader may meet a conflict, too; only a stale one is told of a higher vote.
-    if !matches!(answer, Err(openraft::raft::StreamAppendError::HigherVote(_)))
+    // A live leader may get a conflict too. Only a stale one gets a higher vote.
+    if !matches!(response, Err(openraft::raft::StreamAppendError::HigherVote(_)))
         && let Some(gap) = elector.heard_with(replica.partition(), arrived)
     {
         replica.metrics().leader_heard(gap);
@@ -447,19 +412,19 @@ fn unavailable(group: u32, stream: u64, reason: String) -> pb::AppendResult {
     }
 }
 
-/// Makes frames of whatever results are waiting.
+/// Coalesces waiting results into frames.
 fn result_frames(
     results: mpsc::Receiver<pb::AppendResult>,
-    pulses: mpsc::Receiver<pb::PulseAnswer>,
+    node_heartbeats: mpsc::Receiver<pb::PulseAnswer>,
 ) -> BoxStream<'static, Result<pb::AppendResultFrame, Status>> {
-    futures::stream::unfold((results, pulses), |(mut results, mut pulses)| async move {
+    futures::stream::unfold((results, node_heartbeats), |(mut results, mut node_heartbeats)| async move {
         let mut frame = pb::AppendResultFrame::default();
         tokio::select! {
             first = results.recv() => frame.results.push(first?),
-            Some(answer) = pulses.recv() => frame.pulse = Some(answer),
+            Some(response) = node_heartbeats.recv() => frame.pulse = Some(response),
         }
         coalesce(&mut results, &mut frame.results, FRAME_RESULTS_MAX).await;
-        Some((Ok(frame), (results, pulses)))
+        Some((Ok(frame), (results, node_heartbeats)))
     })
     .boxed()
 }
@@ -469,52 +434,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_groups_heartbeats_one_waits_for_the_disk_and_the_newest_for_that() {
+    fn a_group_has_one_heartbeat_in_flight_and_keeps_the_newest() {
         let now = Instant::now();
         let heartbeat = |group, stream| (pb::AppendRequest { group, stream, ..Default::default() }, now);
         let stream = |heartbeat: Option<Heartbeat>| heartbeat.map(|(request, _)| request.stream);
-        let mut unanswered = UnansweredHeartbeats::default();
-        assert_eq!(stream(unanswered.came(heartbeat(1, 10))), Some(10));
+        let mut pending = PendingHeartbeats::default();
+        assert_eq!(stream(pending.push(heartbeat(1, 10))), Some(10));
         for later in 11..1_000 {
-            assert_eq!(stream(unanswered.came(heartbeat(1, later))), None);
+            assert_eq!(stream(pending.push(heartbeat(1, later))), None);
         }
-        assert_eq!(stream(unanswered.came(heartbeat(2, 20))), Some(20), "others do not wait for it");
-        assert_eq!(stream(unanswered.answered(1)), Some(999));
-        assert_eq!(stream(unanswered.came(heartbeat(1, 1_000))), None);
-        assert_eq!(stream(unanswered.answered(1)), Some(1_000));
-        assert_eq!([stream(unanswered.answered(1)), stream(unanswered.answered(2))], [None, None]);
-        assert!(unanswered.0.is_empty());
-    }
-
-    #[test]
-    fn an_exchange_that_ends_after_the_next_one_began_takes_nobody_with_it() {
-        let newest = NewestExchanges::default();
-        let [first, second] = [newest.begin(), newest.begin()];
-        let known = |nth, broker, carries| newest.known(nth, NodeId(broker), carries);
-        let (cut, only) = (known(first, 1, Carries::SignsOfLife), known(first, 2, Carries::SignsOfLife));
-        let entries = known(first, 1, Carries::Entries);
-        assert!(cut.is_newest() && only.is_newest());
-        let next = known(second, 1, Carries::SignsOfLife);
-        assert!(!cut.is_newest() && next.is_newest() && only.is_newest() && entries.is_newest());
-    }
-
-    #[tokio::test]
-    async fn a_replaced_stream_can_be_checked_and_then_awaited() {
-        let newest = NewestExchanges::default();
-        let [dead, next] = [newest.begin(), newest.begin()];
-        let _next = newest.known(next, NodeId(1), Carries::SignsOfLife);
-        let late = newest.known(dead, NodeId(1), Carries::SignsOfLife);
-        assert!(!late.is_newest());
-        assert_eq!(late.wait().now_or_never(), Some(()));
-        assert!(!late.is_newest());
-    }
-
-    #[test]
-    fn what_comes_late_on_a_dead_exchange_does_not_end_the_next_one() {
-        let newest = NewestExchanges::default();
-        let [dead, next] = [newest.begin(), newest.begin()];
-        let next = newest.known(next, NodeId(1), Carries::Entries);
-        let late = newest.known(dead, NodeId(1), Carries::Entries);
-        assert!(next.is_newest() && !late.is_newest());
+        assert_eq!(stream(pending.push(heartbeat(2, 20))), Some(20), "others do not wait for it");
+        assert_eq!(stream(pending.complete(1)), Some(999));
+        assert_eq!(stream(pending.push(heartbeat(1, 1_000))), None);
+        assert_eq!(stream(pending.complete(1)), Some(1_000));
+        assert_eq!([stream(pending.complete(1)), stream(pending.complete(2))], [None, None]);
+        assert!(pending.0.is_empty());
     }
 }

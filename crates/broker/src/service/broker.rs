@@ -1,4 +1,4 @@
-//! What gateways ask of a broker: writes, reads, watches, status and step-down.
+//! The gRPC service `Broker`, which gateways call: writes, reads, watches, status and step-down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl broker_server::Broker for BrokerService {
         let result = match self.readable(request.partition_id, request.stale).await {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
-            Ok((replica, _room)) => match get(&replica, request.key).await {
+            Ok((replica, _permit)) => match get(&replica, request.key).await {
                 Ok(record) => R::Found(pb::Found { record }),
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
@@ -96,7 +96,7 @@ impl broker_server::Broker for BrokerService {
         let result = match self.readable(request.partition_id, request.stale).await {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
-            Ok((replica, _room)) => match list(&replica, request).await {
+            Ok((replica, _permit)) => match list(&replica, request).await {
                 Ok(ListPage { records, more, position }) => {
                     R::Page(pb::Page { records, more, position: Some(position) })
                 }
@@ -111,7 +111,7 @@ impl broker_server::Broker for BrokerService {
         request: Request<pb::BrokerWatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        // A watch that is being opened takes no place from reads: thousands may wait for the same new leader.
+        // Opening a watch takes no read permit, because thousands may wait for the same new leader.
         let watched = readable(&self.registry, request.partition_id, false).await.and_then(|replica| {
             let scope =
                 replica.leader_scope().ok_or_else(|| ReadRefusal::NotLeader(replica.other_leader()))?;
@@ -125,26 +125,26 @@ impl broker_server::Broker for BrokerService {
         request: Request<pb::WatchStatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
         let pb::WatchStatusRequest { probe_ms, partial } = request.into_inner();
-        // Gateways route by this status, so a stranger must not publish one before it has looked around.
+        // Gateways route by this status, so publish none before the handshake has confirmed the cluster.
         self.identity.checked().await;
         if probe_ms > 0 {
-            // As long as before a transfer, so that both find the same.
-            let patience = Duration::from_millis(probe_ms.into()).min(self.transfers.limits().probe);
+            // The same timeout as before a transfer, so that both get the same result.
+            let timeout = Duration::from_millis(probe_ms.into()).min(self.transfers.limits().probe);
             let status = self.status.clone();
-            // The answer begins at once: a broker whose answer does not is presumed to hang.
-            let probed = async move { Ok(status.probed(patience).await) };
+            // Start the response at once, or the caller presumes that this broker hangs.
+            let probed = async move { Ok(status.probed(timeout).await) };
             return Ok(Response::new(futures::stream::once(probed).boxed()));
         }
         let statuses = tokio_stream::wrappers::WatchStream::new(self.status.subscribe());
-        let told = statuses.scan(None::<Arc<Published>>, move |before, status| {
-            let told = match before {
+        let updates = statuses.scan(None::<Arc<Published>>, move |before, status| {
+            let update = match before {
                 Some(before) if partial => status.since(before),
                 _ => status.whole(),
             };
             *before = Some(status);
-            futures::future::ready(Some(Ok(told)))
+            futures::future::ready(Some(Ok(update)))
         });
-        Ok(Response::new(told.boxed()))
+        Ok(Response::new(updates.boxed()))
     }
 
     async fn step_down(
@@ -181,26 +181,26 @@ impl broker_server::Broker for BrokerService {
             (true, false) => ExportingPhase::Paused,
         };
         let set = self.exporting.set(phase).await;
-        set.map_err(|error| Status::internal(format!("the data folder cannot be written: {error}")))?;
+        set.map_err(|error| Status::internal(format!("the data directory cannot be written: {error}")))?;
         Ok(Response::new(pb::SetExportingResponse {}))
     }
 }
 
 impl BrokerService {
-    /// The replica to read from, and room to do so.
+    /// The replica to read from, and a read permit.
     async fn readable(
         &self,
         partition: u32,
         stale: bool,
     ) -> Result<(Arc<Replica>, Option<OwnedSemaphorePermit>), ReadRefusal> {
-        let room = self.limits.for_reads(partition, 1, || false).map_err(ReadRefusal::Refused)?;
+        let permit = self.limits.for_reads(partition, 1, || false).map_err(ReadRefusal::Refused)?;
         let replica = readable(&self.registry, partition, stale).await?;
-        Ok((replica, room))
+        Ok((replica, permit))
     }
 }
 
-/// Off the runtime: this usually takes some microseconds, but the state database makes readers wait while it
-/// adds a table.
+/// Runs off the runtime. It usually takes microseconds, but readers block while the state database adds a
+/// table.
 async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<Option<v1::Record>> {
     replica.reader().off_runtime(move |reader| reader.get(&key)).await?
 }

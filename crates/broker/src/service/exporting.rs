@@ -1,5 +1,5 @@
-//! The broker's actuator for exporters, as Zeebe's brokers have it: pause, resume, and where each replica is.
-//! No gateway records what is asked for here, so the log says who asked.
+//! The actuator routes for exporters, as in Zeebe: pause, resume, and each replica's position. No gateway
+//! audits these requests, so they are logged here.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -16,7 +16,7 @@ use evenkeel_raft_storage::ExportingPhase;
 use evenkeel_server::http::{problem, sender};
 use serde_json::json;
 
-use crate::export::exporter::{Exported, Exporting};
+use crate::export::exporter::{ExportReport, Exporting};
 use crate::replica::{Replica, role_of};
 use crate::service::monitoring::{Running, starting};
 
@@ -32,27 +32,28 @@ pub fn routes<S>(running: Exporters) -> Router<S> {
         .with_state(running)
 }
 
-async fn pause(State(exporters): State<Exporters>, asked: Extensions, uri: Uri) -> Response {
+async fn pause(State(exporters): State<Exporters>, extensions: Extensions, uri: Uri) -> Response {
     match evenkeel_server::http::switch(&uri, "soft") {
-        Ok(true) => set(&exporters, ExportingPhase::SoftPaused, &asked, &uri).await,
-        Ok(false) => set(&exporters, ExportingPhase::Paused, &asked, &uri).await,
+        Ok(true) => set(&exporters, ExportingPhase::SoftPaused, &extensions, &uri).await,
+        Ok(false) => set(&exporters, ExportingPhase::Paused, &extensions, &uri).await,
         Err(refusal) => *refusal,
     }
 }
 
-async fn resume(State(exporters): State<Exporters>, asked: Extensions, uri: Uri) -> Response {
-    set(&exporters, ExportingPhase::Exporting, &asked, &uri).await
+async fn resume(State(exporters): State<Exporters>, extensions: Extensions, uri: Uri) -> Response {
+    set(&exporters, ExportingPhase::Exporting, &extensions, &uri).await
 }
 
-async fn set(exporters: &Exporters, phase: ExportingPhase, asked: &Extensions, uri: &Uri) -> Response {
+async fn set(exporters: &Exporters, phase: ExportingPhase, extensions: &Extensions, uri: &Uri) -> Response {
     let Some(running) = exporters.get() else { return starting(uri) };
-    let (who, source) = sender(asked);
-    // Logged before it is done: whoever asked may not wait for it.
+    let (who, source) = sender(extensions);
+    // Log first, because the caller may not wait for the result.
     tracing::info!(target: "evenkeel::audit", who, source = source.map(|at| at.to_string()), exporting = ?phase, "operator action");
     match running.exporting.set(phase).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
         Err(error) => {
-            let detail = format!("the data folder cannot be written: {error}; make room there and ask again");
+            let detail =
+                format!("the data directory cannot be written: {error}; free up space there and retry");
             problem(StatusCode::INTERNAL_SERVER_ERROR, uri, detail)
         }
     }
@@ -69,7 +70,7 @@ async fn partitions(State(exporters): State<Exporters>, uri: Uri) -> Response {
 
 fn replica_state(exporting: &Exporting, replica: &Replica) -> ReplicaState {
     let metrics = replica.raft_metrics();
-    let Exported { phase, exporters } = exporting.shown(replica);
+    let ExportReport { phase, exporters } = exporting.report(replica);
     let role = match role_of(&metrics) {
         Role::Leader => ReplicaRole::Leader,
         Role::Follower => ReplicaRole::Follower,

@@ -1,10 +1,9 @@
-//! Answers to a gateway's gets, on their way to its connection.
+//! Flow control for the responses to a gateway's gets.
 //!
-//! There are places for groups of answers, and each reader takes one first: what waits for its turn has not
-//! been read, and takes no memory. If more is asked for than the connection carries, each get would otherwise
-//! have its turn just before its time is up, and the connection would be full of answers for which nobody
-//! waits any more, however long that time is. So a get that has waited for part of its time is refused, and
-//! little is ahead of one that is read: a large group takes several places.
+//! A group of gets needs slots before it is read, so waiting gets use no memory for responses. Under
+//! overload, a plain queue would serve each get just before its deadline, and fill the connection with
+//! responses that arrive too late. So a get is refused after waiting for a fraction of its timeout. A large
+//! group takes several slots, which keeps the queue short.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,63 +11,62 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::internal::v1::broker_get_response::Result as Answer;
+use evenkeel_protocol::internal::v1::broker_get_response::Result as GetResult;
 use futures::Stream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 
 use super::admission::too_many_reads;
 
-/// A group is read until it holds this many bytes, and a frame takes groups until it does; at least one
-/// answer always goes.
-pub const ANSWER_BYTES_MAX: usize = 512 << 10;
-/// Places for groups that are being read or wait for the connection.
-const PLACES_MAX: u32 = 64;
-/// The bytes of a group for which it takes one place.
-const PLACE_BYTES: usize = 32 << 10;
-/// The largest group leaves places for another one, which is read while it is sent.
-const GROUP_PLACES_MAX: u32 = PLACES_MAX / 2;
-/// Refusals that may wait for the connection. A caller that is not told of one finds out when its time is up.
+/// The target size of a group and of a frame. Each holds at least one response.
+pub const RESPONSE_BYTES_MAX: usize = 512 << 10;
+/// Slots for groups that are being read or wait for the connection.
+const SLOTS_MAX: u32 = 64;
+/// The bytes that one slot covers.
+const SLOT_BYTES: usize = 32 << 10;
+/// The largest group leaves slots for another, which is read while it is sent.
+const GROUP_SLOTS_MAX: u32 = SLOTS_MAX / 2;
+/// Maximum queued refusals. A caller whose refusal is dropped times out.
 const REFUSALS_MAX: usize = 16_384;
-/// The part of its time for which a get may wait for a place. What left before it is still on the way, and
-/// takes some of the rest.
+/// The fraction of its timeout that a get may wait for a slot. Earlier responses in transit take some of the
+/// rest.
 const QUEUE_SHARE: u32 = 4;
 
-/// A record that is asked for.
+/// A requested record.
 pub struct Get {
     pub tag: u64,
     pub key: Bytes,
-    /// Until when it may wait for a place; this moves closer once it asks for one.
-    place_until: Instant,
-    /// From then on nobody waits for the answer.
+    /// The deadline for getting a slot. [`Self::start_waiting`] moves it closer.
+    slot_deadline: Instant,
+    /// The caller's deadline.
     until: Instant,
 }
 
 impl Get {
-    /// One that has just come and whose answer is awaited for `wait_ms`.
+    /// A get that has just arrived, with a timeout of `wait_ms`.
     pub fn new(tag: u64, key: Bytes, now: Instant, wait_ms: u32) -> Self {
         let until = now + Duration::from_millis(wait_ms.into());
-        Self { tag, key, place_until: until, until }
+        Self { tag, key, slot_deadline: until, until }
     }
 
-    /// It may now be read, and asks for a place.
-    pub fn begins_to_wait(&mut self, now: Instant) {
-        self.place_until = now + self.until.saturating_duration_since(now) / QUEUE_SHARE;
+    /// Starts the wait for a slot, once the replica may be read.
+    pub fn start_waiting(&mut self, now: Instant) {
+        self.slot_deadline = now + self.until.saturating_duration_since(now) / QUEUE_SHARE;
     }
 }
 
-/// Answers that leave together, and their place.
+/// Responses that are sent together, and their slots.
 struct Group {
     bytes: usize,
     responses: Vec<pb::TaggedGetResponse>,
     /// `None` for refusals, which are small.
     until: Option<Instant>,
-    _place: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl Group {
-    /// Bytes and answers; none if nobody waits for them any more.
-    fn taken(self, now: Instant) -> (usize, Vec<pb::TaggedGetResponse>) {
+    /// The size and the responses; none if their deadline has passed.
+    fn into_responses(self, now: Instant) -> (usize, Vec<pb::TaggedGetResponse>) {
         if self.until.is_some_and(|until| until <= now) {
             return (0, Vec::new());
         }
@@ -76,95 +74,95 @@ impl Group {
     }
 }
 
-/// Where answers are handed in.
-pub struct Answers {
+/// The queue of responses to one gateway.
+pub struct ResponseQueue {
     groups: mpsc::UnboundedSender<Group>,
-    /// For records that are in memory: these wait for the connection, but for no disk that hangs.
-    at_hand: Places,
-    others: Places,
+    /// For cached records, which wait for the connection but not for a hung disk.
+    cached: Slots,
+    others: Slots,
     refusals: Arc<Semaphore>,
 }
 
-struct Places {
+struct Slots {
     free: Arc<Semaphore>,
-    /// How many places a group took lately. How many the next one takes is known only once it is read.
+    /// The slots that the last group took. The next group's size is known only once it is read.
     usual: AtomicU32,
 }
 
-/// Where the answers of a group go.
-pub struct Place {
-    is_at_hand: bool,
-    /// Whether others were before it.
+/// The slots for one group's responses.
+pub struct Slot {
+    is_cached: bool,
+    /// Whether it had to queue.
     pub has_waited: bool,
     held: OwnedSemaphorePermit,
 }
 
-/// A channel for answers, and the frames in which they leave.
-pub fn open() -> (Answers, impl Stream<Item = pb::GetResponseFrame> + Send) {
+/// A queue for responses, and the stream of their frames.
+pub fn open() -> (ResponseQueue, impl Stream<Item = pb::GetResponseFrame> + Send) {
     let (groups, ready) = mpsc::unbounded_channel();
-    let places = || Places { free: Arc::new(Semaphore::new(PLACES_MAX as usize)), usual: AtomicU32::new(1) };
+    let slots = || Slots { free: Arc::new(Semaphore::new(SLOTS_MAX as usize)), usual: AtomicU32::new(1) };
     let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
-    let answers = Answers { groups, at_hand: places(), others: places(), refusals };
+    let queue = ResponseQueue { groups, cached: slots(), others: slots(), refusals };
     let frames = futures::stream::unfold(ready, |mut ready: mpsc::UnboundedReceiver<Group>| async move {
         let first = ready.recv().await?;
         let now = Instant::now();
-        let (mut bytes, mut responses) = first.taken(now);
-        while bytes < ANSWER_BYTES_MAX
+        let (mut bytes, mut responses) = first.into_responses(now);
+        while bytes < RESPONSE_BYTES_MAX
             && let Ok(next) = ready.try_recv()
         {
-            let (more, group) = next.taken(now);
+            let (more, group) = next.into_responses(now);
             bytes += more;
             responses.extend(group);
         }
         Some((pb::GetResponseFrame { responses }, ready))
     });
-    (answers, frames)
+    (queue, frames)
 }
 
-impl Answers {
-    /// A place for answers to these gets, whose records are in memory or not, and how many of the first gets
-    /// have waited for it too long: these are refused. `None` if all have, or if the gateway has gone.
-    pub async fn place(&self, gets: &[Get], is_at_hand: bool) -> Option<(usize, Place)> {
-        let Places { free, usual } = self.places(is_at_hand);
+impl ResponseQueue {
+    /// A slot for these gets, and how many of the first ones were refused for waiting too long. `None` if all
+    /// were, or if the gateway has disconnected.
+    pub async fn slot(&self, gets: &[Get], is_cached: bool) -> Option<(usize, Slot)> {
+        let Slots { free, usual } = self.slots(is_cached);
         let usual = usual.load(Ordering::Relaxed);
         let (held, has_waited) = match Arc::clone(free).try_acquire_many_owned(usual) {
             Ok(held) => (held, false),
             Err(_) => {
                 // None becomes free while the disk hangs.
-                let until = gets.iter().map(|get| get.place_until).max()?;
+                let until = gets.iter().map(|get| get.slot_deadline).max()?;
                 let Ok(held) = timeout_at(until, Arc::clone(free).acquire_many_owned(usual)).await else {
-                    self.refuse(gets, &Answer::Refused(too_many_reads()));
+                    self.refuse(gets, &GetResult::Refused(too_many_reads()));
                     return None;
                 };
                 (held.ok()?, true)
             }
         };
-        let place = Place { is_at_hand, has_waited, held };
+        let slot = Slot { is_cached, has_waited, held };
         if self.groups.is_closed() {
             return None;
         }
         if !has_waited {
-            return Some((0, place));
+            return Some((0, slot));
         }
         let now = Instant::now();
-        let late = gets.iter().take_while(|get| get.place_until <= now).count();
-        self.refuse(&gets[..late], &Answer::Refused(too_many_reads()));
-        Some((late, place))
+        let late = gets.iter().take_while(|get| get.slot_deadline <= now).count();
+        self.refuse(&gets[..late], &GetResult::Refused(too_many_reads()));
+        Some((late, slot))
     }
 
-    fn places(&self, is_at_hand: bool) -> &Places {
-        if is_at_hand { &self.at_hand } else { &self.others }
+    fn slots(&self, is_cached: bool) -> &Slots {
+        if is_cached { &self.cached } else { &self.others }
     }
 
-    /// Sends these answers to these gets.
+    /// Sends the responses to these gets.
     pub fn send(
         &self,
-        Place { is_at_hand, mut held, .. }: Place,
+        Slot { is_cached, mut held, .. }: Slot,
         gets: &[Get],
         (bytes, responses): (usize, Vec<pb::TaggedGetResponse>),
     ) {
-        let takes = u32::try_from(bytes / PLACE_BYTES).unwrap_or(u32::MAX).clamp(1, GROUP_PLACES_MAX);
-        let usual = &self.places(is_at_hand).usual;
+        let takes = u32::try_from(bytes / SLOT_BYTES).unwrap_or(u32::MAX).clamp(1, GROUP_SLOTS_MAX);
+        let usual = &self.slots(is_cached).usual;
         if usual.load(Ordering::Relaxed) != takes {
             usual.store(takes, Ordering::Relaxed);
         }
@@ -172,24 +170,24 @@ impl Answers {
             drop(held.split(more));
         }
         let until = gets.iter().map(|get| get.until).max();
-        // If this fails, here or below, nobody is there to be told.
-        let _ = self.groups.send(Group { bytes, responses, until, _place: held });
+        // A failure, here or below, means that the gateway has disconnected.
+        let _ = self.groups.send(Group { bytes, responses, until, _slot: held });
     }
 
-    /// Gives all of them the same answer, which needs no place.
-    pub fn refuse(&self, gets: &[Get], answer: &Answer) {
+    /// Sends all of them the same refusal, which needs no slot.
+    pub fn refuse(&self, gets: &[Get], result: &GetResult) {
         let count = u32::try_from(gets.len()).unwrap_or(u32::MAX);
         if count > 0
-            && let Ok(place) = Arc::clone(&self.refusals).try_acquire_many_owned(count)
+            && let Ok(slot) = Arc::clone(&self.refusals).try_acquire_many_owned(count)
         {
-            let responses = gets.iter().map(|get| tagged(get.tag, answer.clone())).collect();
-            let _ = self.groups.send(Group { bytes: 0, responses, until: None, _place: place });
+            let responses = gets.iter().map(|get| tagged(get.tag, result.clone())).collect();
+            let _ = self.groups.send(Group { bytes: 0, responses, until: None, _slot: slot });
         }
     }
 }
 
-pub fn tagged(tag: u64, answer: Answer) -> pb::TaggedGetResponse {
-    pb::TaggedGetResponse { tag, response: Some(pb::BrokerGetResponse { result: Some(answer) }) }
+pub fn tagged(tag: u64, result: GetResult) -> pb::TaggedGetResponse {
+    pb::TaggedGetResponse { tag, response: Some(pb::BrokerGetResponse { result: Some(result) }) }
 }
 
 #[cfg(test)]
@@ -204,99 +202,102 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(2);
 
     /// Asks for a record of `bytes` bytes.
-    async fn get(answers: Arc<Answers>, tag: u64, bytes: usize) {
+    async fn get(queue: Arc<ResponseQueue>, tag: u64, bytes: usize) {
         let wait_ms = WAIT.as_millis() as u32;
         let mut gets = [Get::new(tag, Bytes::new(), Instant::now(), wait_ms)];
-        gets[0].begins_to_wait(Instant::now());
-        if let Some((0, place)) = answers.place(&gets, false).await {
-            // Reading takes time, and begins for all who have a place.
+        gets[0].start_waiting(Instant::now());
+        if let Some((0, slot)) = queue.slot(&gets, false).await {
+            // Reading takes time, and starts for all gets that have a slot.
             sleep(Duration::from_millis(1)).await;
-            let found = tagged(tag, Answer::Found(pb::Found::default()));
-            answers.send(place, &gets, (bytes, vec![found]));
+            let found = tagged(tag, GetResult::Found(pb::Found::default()));
+            queue.send(slot, &gets, (bytes, vec![found]));
         }
     }
 
     fn found(frame: &pb::GetResponseFrame) -> Vec<u64> {
         let is_found = |response: &&pb::TaggedGetResponse| {
-            matches!(response.response.as_ref().unwrap().result, Some(Answer::Found(_)))
+            matches!(response.response.as_ref().unwrap().result, Some(GetResult::Found(_)))
         };
         frame.responses.iter().filter(is_found).map(|response| response.tag).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_waits_for_any_more_holds_up_nobody() {
-        let (answers, frames) = open();
-        let answers = Arc::new(answers);
+    async fn expired_responses_are_dropped() {
+        let (queue, frames) = open();
+        let queue = Arc::new(queue);
         let mut frames = pin!(frames);
         let asked: Vec<_> =
-            (1..=500).map(|tag| tokio::spawn(get(Arc::clone(&answers), tag, 1 << 20))).collect();
+            (1..=500).map(|tag| tokio::spawn(get(Arc::clone(&queue), tag, 1 << 20))).collect();
         sleep(Duration::from_millis(10)).await;
-        // The connection takes nothing.
+        // The connection is blocked.
         advance(WAIT).await;
-        tokio::spawn(get(answers, 0, 1));
-        let mut told = 0;
+        tokio::spawn(get(queue, 0, 1));
+        let mut refused = 0;
         loop {
             let frame = frames.next().await.unwrap();
-            told += frame.responses.len();
+            refused += frame.responses.len();
             match &found(&frame)[..] {
                 [] => {}
                 found => break assert_eq!(found, [0]),
             }
         }
-        assert!(told >= asked.len() - PLACES_MAX as usize, "{told} of those that were not read are refused");
+        assert!(
+            refused >= asked.len() - SLOTS_MAX as usize,
+            "{refused} of those that were not read are refused"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn records_in_memory_are_answered_while_all_others_wait_for_the_disk() {
-        let (answers, frames) = open();
+    async fn cached_records_are_served_while_the_disk_hangs() {
+        let (queue, frames) = open();
         let get = [Get::new(1, Bytes::new(), Instant::now(), WAIT.as_millis() as u32)];
         let mut reading = Vec::new();
-        for _ in 0..PLACES_MAX {
-            reading.push(answers.place(&get, false).await.unwrap());
+        for _ in 0..SLOTS_MAX {
+            reading.push(queue.slot(&get, false).await.unwrap());
         }
-        assert!(answers.place(&get, false).now_or_never().is_none());
-        let (_, place) = answers.place(&get, true).now_or_never().unwrap().unwrap();
-        answers.send(place, &get, (1, vec![tagged(1, Answer::Found(pb::Found::default()))]));
+        assert!(queue.slot(&get, false).now_or_never().is_none());
+        let (_, slot) = queue.slot(&get, true).now_or_never().unwrap().unwrap();
+        queue.send(slot, &get, (1, vec![tagged(1, GetResult::Found(pb::Found::default()))]));
         assert_eq!(found(&pin!(frames).next().await.unwrap()), [1]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_a_disk_that_hangs_is_refused_in_time() {
-        let (answers, frames) = open();
-        let _hangs = Arc::clone(&answers.others.free).acquire_many_owned(PLACES_MAX).await;
+    async fn gets_behind_a_hung_disk_are_refused_in_time() {
+        let (queue, frames) = open();
+        let _hangs = Arc::clone(&queue.others.free).acquire_many_owned(SLOTS_MAX).await;
         let mut get = [Get::new(1, Bytes::new(), Instant::now(), WAIT.as_millis() as u32)];
-        get[0].begins_to_wait(Instant::now());
-        assert!(timeout_at(Instant::now() + WAIT, answers.place(&get, false)).await.unwrap().is_none());
+        get[0].start_waiting(Instant::now());
+        assert!(timeout_at(Instant::now() + WAIT, queue.slot(&get, false)).await.unwrap().is_none());
         let refused = pin!(frames).next().await.unwrap();
-        assert_eq!(refused.responses, [tagged(1, Answer::Refused(too_many_reads()))]);
+        assert_eq!(refused.responses, [tagged(1, GetResult::Refused(too_many_reads()))]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_waited_for_its_leader_may_still_wait_for_a_place() {
-        let (answers, _frames) = open();
+    async fn waiting_for_a_leader_leaves_time_to_wait_for_a_slot() {
+        let (queue, _frames) = open();
         let mut get = [Get::new(1, Bytes::new(), Instant::now(), WAIT.as_millis() as u32)];
         advance(WAIT / 2).await;
-        get[0].begins_to_wait(Instant::now());
-        let all = Arc::clone(&answers.others.free).acquire_many_owned(PLACES_MAX).await;
-        let place = answers.place(&get, false);
-        let (late, _) = tokio::join!(place, async { drop(all) }).0.unwrap();
+        get[0].start_waiting(Instant::now());
+        let all = Arc::clone(&queue.others.free).acquire_many_owned(SLOTS_MAX).await;
+        let slot = queue.slot(&get, false);
+        let (late, _) = tokio::join!(slot, async { drop(all) }).0.unwrap();
         assert_eq!(late, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn answers_come_in_time_though_more_is_asked_than_the_connection_carries() {
+    async fn responses_stay_timely_under_overload() {
         const SECONDS: u64 = 60;
         const CARRIED_PER_S: u64 = 8;
-        // What has left is on its way for this long.
-        const WAY: Duration = Duration::from_secs(1);
-        let (answers, frames) = open();
-        let answers = Arc::new(answers);
+        // The transit time of a response.
+        const TRANSIT: Duration = Duration::from_secs(1);
+        let (queue, frames) = open();
+        let queue = Arc::new(queue);
         let began = Instant::now();
         let asked_at = move |tag: u64| began + Duration::from_millis(10) * tag as u32;
         tokio::spawn(async move {
             for tag in 0..SECONDS * 100 {
                 tokio::time::sleep_until(asked_at(tag)).await;
-                tokio::spawn(get(Arc::clone(&answers), tag, 1 << 20));
+                tokio::spawn(get(Arc::clone(&queue), tag, 1 << 20));
             }
         });
         let mut frames = pin!(frames);
@@ -304,7 +305,7 @@ mod tests {
         while let Some(frame) = frames.next().await {
             for tag in found(&frame) {
                 sleep(Duration::from_secs(1) / CARRIED_PER_S as u32).await;
-                in_time += u64::from(Instant::now() + WAY <= asked_at(tag) + WAIT);
+                in_time += u64::from(Instant::now() + TRANSIT <= asked_at(tag) + WAIT);
             }
         }
         assert!(in_time >= SECONDS * CARRIED_PER_S * 9 / 10, "{in_time}");

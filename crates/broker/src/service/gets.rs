@@ -1,17 +1,15 @@
-//! A gateway's stream of gets: what waited there comes in one frame, is read partition by partition, and goes
-//! back in frames of what is ready.
+//! Serves a gateway's stream of gets. They arrive in frames, and are read partition by partition.
 //!
-//! A single get asks openraft whether the lease holds and, unless its record is in memory, visits a thread
-//! that may wait for the disk. Gets of one partition that come together do both only once.
+//! A get checks the lease with openraft and, unless its record is cached, runs on a blocking thread. Gets of
+//! one partition in one frame share both steps.
 //!
-//! Nothing is read until there is a place for it among the answers that wait for the gateway's connection
-//! (`get_answers.rs`).
+//! Nothing is read until it has a slot in the response queue ([`get_responses`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::internal::v1::broker_get_response::Result as Answer;
+use evenkeel_protocol::internal::v1::broker_get_response::Result as GetResult;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_raft_storage::PartitionReader;
 use futures::StreamExt;
@@ -22,28 +20,28 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::admission::{InFlightLimits, readable};
-use super::get_responses::{self, ANSWER_BYTES_MAX, Answers, Get, tagged};
+use super::get_responses::{self, Get, RESPONSE_BYTES_MAX, ResponseQueue, tagged};
 use crate::registry::Registry;
 use crate::replica::{ReadRefusal, Replica, refused};
 
-/// This many records can be found in memory in the time that it takes to wake a thread.
-const ON_THE_SPOT_MAX: usize = 16;
+/// This many cached records can be read in the time that it takes to wake a thread.
+const INLINE_READS_MAX: usize = 16;
 
-/// Answers what `inbound` asks until it ends.
+/// Serves `inbound` until it ends.
 pub fn serve(
     registry: Registry,
-    room: InFlightLimits,
+    limits: InFlightLimits,
     inbound: Streaming<pb::GetFrame>,
 ) -> BoxStream<'static, Result<pb::GetResponseFrame, Status>> {
-    let (answers, frames) = get_responses::open();
-    tokio::spawn(Arc::new(Getter { registry, room, answers }).run(inbound));
+    let (queue, frames) = get_responses::open();
+    tokio::spawn(Arc::new(Getter { registry, limits, queue }).run(inbound));
     frames.map(Ok).boxed()
 }
 
 struct Getter {
     registry: Registry,
-    room: InFlightLimits,
-    answers: Answers,
+    limits: InFlightLimits,
+    queue: ResponseQueue,
 }
 
 impl Getter {
@@ -52,7 +50,7 @@ impl Getter {
             let now = Instant::now();
             let mut groups: HashMap<(u32, bool), Vec<Get>> = HashMap::new();
             for pb::TaggedGet { tag, get, wait_ms } in frame.gets {
-                // A get without a question counts as one about a partition that does not exist.
+                // An empty get is treated as one for an unknown partition.
                 let get = get.unwrap_or_default();
                 groups
                     .entry((get.partition_id, get.stale))
@@ -60,54 +58,55 @@ impl Getter {
                     .push(Get::new(tag, get.key, now, wait_ms));
             }
             for ((partition, stale), gets) in groups {
-                let at_hand = || {
+                let cached = || {
                     let replica = self.registry.get(partition);
-                    replica.is_some_and(|replica| are_at_hand(replica.reader(), &gets))
+                    replica.is_some_and(|replica| are_cached(replica.reader(), &gets))
                 };
-                // The room bounds the number of tasks: each holds some of it, except for the few that ask for
-                // what the cluster remembers about itself.
-                match self.room.for_reads(partition, gets.len(), at_hand) {
-                    Ok(room) => drop(tokio::spawn(Arc::clone(&self).answer(partition, stale, gets, room))),
-                    Err(refused) => self.answers.refuse(&gets, &Answer::Refused(refused)),
+                // The permits bound the number of tasks. Only the few that read the system group hold none.
+                match self.limits.for_reads(partition, gets.len(), cached) {
+                    Ok(permit) => {
+                        drop(tokio::spawn(Arc::clone(&self).respond(partition, stale, gets, permit)))
+                    }
+                    Err(refused) => self.queue.refuse(&gets, &GetResult::Refused(refused)),
                 }
             }
         }
     }
 
-    async fn answer(
+    async fn respond(
         self: Arc<Self>,
         partition: u32,
         stale: bool,
         mut gets: Vec<Get>,
-        _room: Option<OwnedSemaphorePermit>,
+        _permit: Option<OwnedSemaphorePermit>,
     ) {
         match readable(&self.registry, partition, stale).await {
             Ok(replica) => {
                 let now = Instant::now();
-                gets.iter_mut().for_each(|get| get.begins_to_wait(now));
+                gets.iter_mut().for_each(|get| get.start_waiting(now));
                 self.read(&replica, gets.into()).await;
             }
-            Err(ReadRefusal::NotLeader(not)) => self.answers.refuse(&gets, &Answer::NotLeader(not)),
-            Err(ReadRefusal::Refused(refused)) => self.answers.refuse(&gets, &Answer::Refused(refused)),
+            Err(ReadRefusal::NotLeader(not)) => self.queue.refuse(&gets, &GetResult::NotLeader(not)),
+            Err(ReadRefusal::Refused(refused)) => self.queue.refuse(&gets, &GetResult::Refused(refused)),
         }
     }
 
-    /// What is not in memory is read off the runtime: this usually takes some microseconds each, but the
-    /// state database makes readers wait while it adds a table.
+    /// Uncached records are read off the runtime. That usually takes microseconds, but readers block while
+    /// the state database adds a table.
     async fn read(&self, replica: &Arc<Replica>, gets: Arc<[Get]>) {
         let mut done = 0;
         while done < gets.len() {
-            let at_hand = are_at_hand(replica.reader(), &gets[done..]);
-            // If there is no place, the rest has been refused already, or the gateway has gone.
-            let Some((late, place)) = self.answers.place(&gets[done..], at_hand).await else { return };
+            let cached = are_cached(replica.reader(), &gets[done..]);
+            // Without a slot, the rest was refused already or the gateway has disconnected.
+            let Some((late, slot)) = self.queue.slot(&gets[done..], cached).await else { return };
             done += late;
             let rest = &gets[done..];
             if rest.is_empty() {
                 return;
             }
-            let group = if at_hand {
-                if place.has_waited && !are_at_hand(replica.reader(), rest) {
-                    // They have left memory in the meantime.
+            let group = if cached {
+                if slot.has_waited && !are_cached(replica.reader(), rest) {
+                    // They were evicted meanwhile.
                     continue;
                 }
                 Ok(read_some(replica.reader(), rest))
@@ -118,35 +117,35 @@ impl Getter {
             match group {
                 Ok(group) => {
                     let read = &rest[..group.1.len()];
-                    self.answers.send(place, read, group);
+                    self.queue.send(slot, read, group);
                     done += read.len();
                 }
                 Err(error) => {
-                    let error = Answer::Refused(refused(Reason::Storage, error.to_string()));
-                    return self.answers.refuse(rest, &error);
+                    let error = GetResult::Refused(refused(Reason::Storage, error.to_string()));
+                    return self.queue.refuse(rest, &error);
                 }
             }
         }
     }
 }
 
-/// Whether these are so few, and all in memory, that they can be read on the spot.
-fn are_at_hand(reader: &PartitionReader, gets: &[Get]) -> bool {
-    gets.len() <= ON_THE_SPOT_MAX && gets.iter().all(|get| reader.is_at_hand(&get.key))
+/// Whether these are few and all cached, so that they can be read inline.
+fn are_cached(reader: &PartitionReader, gets: &[Get]) -> bool {
+    gets.len() <= INLINE_READS_MAX && gets.iter().all(|get| reader.is_cached(&get.key))
 }
 
-/// The answers to the first of these gets, as many as fit but at least one, and their size in bytes.
+/// The responses to as many of the first gets as fit, at least one, and their size in bytes.
 fn read_some(reader: &PartitionReader, gets: &[Get]) -> (usize, Vec<pb::TaggedGetResponse>) {
     let (mut bytes, mut responses) = (0, Vec::with_capacity(gets.len()));
     for get in gets {
-        let answer = match reader.get(&get.key) {
-            Ok(record) => Answer::Found(pb::Found { record }),
-            Err(error) => Answer::Refused(refused(Reason::Storage, error.to_string())),
+        let result = match reader.get(&get.key) {
+            Ok(record) => GetResult::Found(pb::Found { record }),
+            Err(error) => GetResult::Refused(refused(Reason::Storage, error.to_string())),
         };
-        let response = tagged(get.tag, answer);
-        bytes += response.encoded_len();
-        responses.push(response);
-        if bytes >= ANSWER_BYTES_MAX {
+        let tagged = tagged(get.tag, result);
+        bytes += tagged.encoded_len();
+        responses.push(tagged);
+        if bytes >= RESPONSE_BYTES_MAX {
             break;
         }
     }

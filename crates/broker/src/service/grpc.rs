@@ -8,7 +8,7 @@ use evenkeel_protocol::internal::v1::handshake_server::HandshakeServer;
 use evenkeel_protocol::internal::v1::integrity_server::IntegrityServer;
 use evenkeel_protocol::internal::v1::raft_server::RaftServer;
 use evenkeel_protocol::{MESSAGE_BYTES_MAX, wire_version};
-use evenkeel_server::http::in_pieces;
+use evenkeel_server::http::in_chunks;
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{GrpcGuard, Guard, Need};
 use futures::Stream;
@@ -20,7 +20,7 @@ use tower::util::MapResponseLayer;
 
 use super::broker::BrokerService;
 use super::integrity::IntegrityService;
-use crate::disk::layout::LayoutSeal;
+use crate::disk::layout::LayoutFingerprint;
 use crate::membership::handshake::Handshake;
 use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
 use crate::service::raft::RaftService;
@@ -29,8 +29,8 @@ use crate::stop::Stop;
 /// Requests and watches on one connection: a client's watch takes one stream for each partition that is led
 /// here, and a gateway with many opens more connections.
 const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
-/// Requests that a gateway gave up while this broker was not running are no reason to end the connection,
-/// which carries everybody's writes.
+/// Requests that a gateway cancelled while this broker was paused must not close the connection, which
+/// carries all its writes.
 const RESET_STREAMS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize;
 /// How much may arrive on one stream before it is read. A snapshot fills this whenever the state database is
 /// behind.
@@ -38,8 +38,8 @@ const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// The same for all streams of a connection together: more than its snapshots fill, so that replication and
 /// votes do not wait for them.
 const CONNECTION_WINDOW_BYTES: u32 = (CONCURRENT_SNAPSHOTS_MAX as u32 + 2) * STREAM_WINDOW_BYTES;
-/// The most that others put into one HTTP/2 frame, since reading a frame costs two system calls. This much
-/// still leaves a connection at once.
+/// The largest HTTP/2 frame that peers may send. Reading a frame costs two system calls, and a frame of this
+/// size is still sent in one piece.
 const FRAME_BYTES_MAX: u32 = 60 << 10;
 /// A peer that vanished is noticed within two of these.
 const KEEPALIVE: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ pub struct Services {
 pub async fn serve<I, C, E>(
     incoming: I,
     guard: Option<Arc<Guard>>,
-    layout: LayoutSeal,
+    layout: LayoutFingerprint,
     Services { raft, broker, handshake, integrity }: Services,
     mut stop: Stop,
 ) -> Result<(), tonic::transport::Error>
@@ -104,7 +104,7 @@ where
     let serving = server()
         .layer(TraceLayer::new(trace_name))
         .layer(GrpcGuard::new(guard, need))
-        .layer(MapResponseLayer::new(in_pieces))
+        .layer(MapResponseLayer::new(in_chunks))
         .add_service(InterceptedService::new(raft, move |request| {
             of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)
         }))
@@ -188,9 +188,9 @@ mod tests {
         let _all = chunks_sent.acquire_many(as_many_as_fit).await.unwrap();
         for _ in 0..10 {
             let vote = client.vote(pb::VoteRequest { group: 1, ..Default::default() });
-            let answer = tokio::time::timeout(Duration::from_secs(20), vote).await;
-            let answer = answer.expect("the vote waits for the snapshots");
-            assert_eq!(answer.unwrap_err().code(), Code::Unimplemented);
+            let response = tokio::time::timeout(Duration::from_secs(20), vote).await;
+            let response = response.expect("the vote waits for the snapshots");
+            assert_eq!(response.unwrap_err().code(), Code::Unimplemented);
         }
     }
 }

@@ -36,7 +36,7 @@ impl integrity_server::Integrity for IntegrityService {
         &self,
         request: Request<pb::ChecksumsRequest>,
     ) -> Result<Response<pb::ChecksumsResponse>, Status> {
-        Ok(Response::new(self.checksums.answer(request.into_inner()).await))
+        Ok(Response::new(self.checksums.respond(request.into_inner()).await))
     }
 
     async fn hash_records(
@@ -57,7 +57,7 @@ impl integrity_server::Integrity for IntegrityService {
         let reason = format!(
             "`evenkeel verify` found that its records differ from the majority's at position {position}"
         );
-        // In a task, so that a caller that goes away does not leave it half done.
+        // In a task, so that a cancelled caller does not leave it half done.
         let imposed = tokio::spawn(async move { quarantine.impose(&replica, &reason).await }).await;
         imposed.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::QuarantineResponse {}))

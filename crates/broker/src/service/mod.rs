@@ -13,6 +13,7 @@ mod gets;
 pub mod grpc;
 pub mod integrity;
 pub mod monitoring;
+mod newest_streams;
 pub mod raft;
 mod snapshots;
 mod watches;

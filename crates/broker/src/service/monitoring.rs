@@ -30,7 +30,7 @@ use crate::restart_risk::own_restart_risk;
 use crate::status::StatusHub;
 use crate::stop::Stop;
 
-const UPKEEP_MS: u64 = 5_000;
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The paths below `/actuator`.
 const ACTUATOR: [&str; 6] =
     ["health", "prometheus", "partitions", "restart-risk", "exporting/pause", "exporting/resume"];
@@ -47,7 +47,7 @@ struct Monitoring {
     recovered: Arc<AtomicBool>,
 }
 
-/// What is there once the replicas have started.
+/// What the routes need from a running broker.
 #[derive(Clone)]
 pub struct Running {
     pub status: StatusHub,
@@ -57,7 +57,7 @@ pub struct Running {
     pub handshake_settled: Arc<AtomicBool>,
 }
 
-/// The monitoring port; it serves until it is dropped or told to stop.
+/// The monitoring port. It serves until it is dropped or stopped.
 pub struct MonitoringPort {
     pub prometheus: PrometheusHandle,
     running: Arc<OnceLock<Running>>,
@@ -66,7 +66,7 @@ pub struct MonitoringPort {
 }
 
 impl MonitoringPort {
-    /// Serves from now on. Until the replicas are known, all that it shows is that the broker is starting.
+    /// Starts serving. Until the replicas run, it reports only that the broker is starting.
     pub fn serve(
         listener: TcpListener,
         names: HostNames,
@@ -145,11 +145,11 @@ fn need(method: &Method, path: &str) -> Need {
     }
 }
 
-/// Takes samples out of the histograms' queues, which grow for as long as nobody scrapes. With a thousand
-/// partitions that takes up to 10 ms, too long for a thread that serves requests.
+/// Drains the histograms' queues, which grow between scrapes. With a thousand partitions that takes up to 10
+/// ms, too long for a worker thread.
 pub async fn run_upkeep(prometheus: PrometheusHandle) {
     loop {
-        tokio::time::sleep(Duration::from_millis(UPKEEP_MS)).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         let prometheus = prometheus.clone();
         // It can only fail by a panic, which has been reported.
         let _ = tokio::task::spawn_blocking(move || prometheus.run_upkeep()).await;
@@ -157,8 +157,8 @@ pub async fn run_upkeep(prometheus: PrometheusHandle) {
 }
 
 async fn metrics(State(state): State<Monitoring>, uri: Uri) -> Response {
-    // Not on a thread that serves requests: a thousand partitions make megabytes of text and take a tenth of
-    // a second, and a disk may hang.
+    // Not on a worker thread: a thousand partitions make megabytes of text in a tenth of a second, and the
+    // disk may hang.
     match tokio::task::spawn_blocking(move || state.scrape()).await {
         Ok(text) => {
             ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
@@ -168,13 +168,13 @@ async fn metrics(State(state): State<Monitoring>, uri: Uri) -> Response {
 }
 
 impl Monitoring {
-    /// All metrics as they are now. Takes a while.
+    /// Renders all metrics. Slow.
     fn scrape(&self) -> String {
         if let Some(running) = self.running.get() {
             running.status.refresh_gauges();
             running.exporting.refresh_gauges(running.status.registry().iter());
         }
-        // What cannot be learnt about the disk is shown as unknown.
+        // If the disk's space cannot be read, it is reported as unknown.
         metric_definitions::set_disk_gauges(self.data.disk_space().ok());
         self.prometheus.run_upkeep();
         self.prometheus.render()
@@ -182,13 +182,13 @@ impl Monitoring {
     }
 }
 
-/// The answer to a request that only running replicas could serve.
+/// The response to a request that needs running replicas.
 pub fn starting(uri: &Uri) -> Response {
-    let detail = "the broker still replays its log; ask again when /actuator/health/startup is UP";
+    let detail = "the broker is still replaying its WAL; retry when /actuator/health/startup is UP";
     problem(StatusCode::SERVICE_UNAVAILABLE, uri, detail.to_owned())
 }
 
-/// Answers 200 whether a restart is safe or not: the body's `safe` says which.
+/// Responds with 200 whether or not a restart is safe. The body's `safe` says which.
 async fn restart_risk(State(state): State<Monitoring>, uri: Uri) -> Response {
     let Some(Running { status, .. }) = state.running.get() else { return starting(&uri) };
     match own_restart_risk(status, status.peers(), state.lag_bytes_max).await {
@@ -207,8 +207,8 @@ async fn liveness(State(state): State<Monitoring>) -> Health {
     state.with_progress(Health::group())
 }
 
-/// Whether each replica can serve, or say who can, and has caught up since the start. So whoever takes
-/// brokers down one at a time waits until this one is back in every partition and can be relied on there.
+/// Whether each replica can serve or knows its leader, and has caught up since the start. So a rolling
+/// restart waits until this broker is back in every partition.
 async fn readiness(State(state): State<Monitoring>) -> Health {
     let recovered = state.has_recovered().await;
     let health = state.with_partitions(state.with_lifecycle(state.with_log(Health::group())));
@@ -219,14 +219,14 @@ async fn readiness(State(state): State<Monitoring>) -> Health {
     health.with("recovery", recovered, json!({ "caughtUp": recovered, "awaitedBrokers": awaited }))
 }
 
-/// Whether the log is replayed.
+/// Whether the WAL is replayed.
 async fn startup(State(state): State<Monitoring>) -> Health {
     state.with_log(Health::group())
 }
 
 impl Monitoring {
-    /// Asks the other brokers until it has. Lag that appears later is not due to a restart, and comes and
-    /// goes with the load.
+    /// Asks the other brokers until this one has caught up once. Later lag comes from load, not from the
+    /// restart.
     async fn has_recovered(&self) -> bool {
         let Some(Running { status, .. }) = self.running.get() else { return false };
         if !self.recovered.load(Ordering::Relaxed) {
@@ -275,7 +275,7 @@ impl Monitoring {
     }
 }
 
-/// Tells callers that look here for something only gateways serve where to find it.
+/// Points callers of gateway-only routes to the gateway.
 fn error(status: StatusCode, uri: &Uri, detail: String) -> Response {
     let detail = match status {
         StatusCode::NOT_FOUND => format!(

@@ -1,4 +1,4 @@
-//! The receiving side of what brokers say to each other. Entries and heartbeats are left to [`appends`].
+//! The gRPC service `Raft`, which other brokers call. [`appends`] handles entries and heartbeats.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::raft_server;
 use evenkeel_transport::Connection;
 use futures::stream::BoxStream;
-use openraft::raft::VoteResponse;
+use openraft::raft::{VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::appends::{self, Inbound};
@@ -23,8 +23,8 @@ use crate::replica::Replica;
 use crate::replication::peer::Peers;
 use crate::replication::wire;
 
-/// The answer to a broker that wants to hand over a leadership.
-const IS_STOPPING: &str = "this broker is stopping and takes no leadership any more";
+/// The refusal of a transfer to a stopping broker.
+const IS_STOPPING: &str = "this broker is stopping and accepts no leadership";
 
 pub struct RaftService {
     pub registry: Registry,
@@ -41,7 +41,7 @@ impl RaftService {
         self.registry.get(group).ok_or_else(|| Status::not_found(not_hosted(group)))
     }
 
-    /// Why a replica could not lead if it were handed the leadership now; empty if it could.
+    /// Why a replica could not take over the leadership now; empty if it could.
     fn why_unready(&self, replica: &Replica) -> String {
         let group = replica.partition();
         match &replica.raft_metrics().running_state {
@@ -54,29 +54,46 @@ impl RaftService {
             Ok(()) if !replica.is_voter() => {
                 format!("the replica of partition {group} is being rebuilt and has no vote")
             }
-            // Whoever asks wants to hand over a leadership, and with it the writes.
+            // A transfer would bring the partition's writes here.
             Ok(()) if self.free_space.headroom() != Headroom::Enough => self.free_space.refusal(),
             Ok(()) if self.elector.is_stopping() => IS_STOPPING.to_owned(),
             // It would depose the leader and win nothing, or win and commit nothing.
             Ok(()) if !replica.reaches_quorum_with_space() => {
-                format!("it is connected to no majority of partition {group}'s brokers with room on disk")
+                format!("it is connected to no majority of partition {group}'s brokers with free disk space")
             }
             // Its old leader would take the leadership back before this one could save its vote.
             Ok(()) if replica.log().disk_busy_since().is_some_and(|at| at.elapsed() > SLOW_SUCCESSOR_MAX) => {
-                "its disk does not answer".to_owned()
+                "its disk does not respond".to_owned()
             }
             Ok(()) => String::new(),
             Err(fatal) => format!("the replica of partition {group} stopped: {fatal}"),
         }
     }
 
-    /// Whether the partition rests, here or on a broker that is heard: then there is a leader, although its
-    /// lease has run out. If it is this replica, whoever doubts it will hear from it.
+    /// Whether the partition is quiesced under a live leader, although its lease has expired. If that is this
+    /// replica, it unquiesces so that the candidate hears from it.
     fn leader_is_trusted(&self, replica: &Replica, candidate: NodeId) -> bool {
         let trusted = replica.quiescence().is_quiesced()
             || self.elector.trusts_another_than(candidate, replica.partition());
         replica.quiescence().unquiesce();
         trusted
+    }
+
+    /// Whether to reject a vote or pre-vote without asking openraft.
+    fn must_reject(
+        &self,
+        replica: &Replica,
+        request: &VoteRequest<evenkeel_raft_storage::TypeConfig>,
+        is_pre_vote: bool,
+    ) -> bool {
+        // A leader that transfers its leadership no longer relies on its lease.
+        if !request.leadership_transfer && replica.may_have_promised() {
+            return true;
+        }
+        // While this replica's vote awaits fsync, its candidate may be about to win. Granting a pre-vote to
+        // another would let that one depose the winner at once.
+        let candidate = NodeId(request.vote.leader_id.node_id);
+        is_pre_vote && (replica.is_voting() || self.leader_is_trusted(replica, candidate))
     }
 }
 
@@ -86,9 +103,9 @@ pub fn not_hosted(group: u32) -> String {
     )
 }
 
-/// An error rather than a refusal, from which openraft would read a vote.
+/// An error rather than a rejection, from which openraft would read a vote.
 fn has_no_vote(group: u32) -> Status {
-    Status::unavailable(format!("the replica of partition {group} does not count here yet and has no vote"))
+    Status::unavailable(format!("the replica of partition {group} is not a voter yet and has no vote"))
 }
 
 #[tonic::async_trait]
@@ -108,20 +125,12 @@ impl raft_server::Raft for RaftService {
         let request = request.into_inner();
         let replica = &self.replica(request.group)?;
         replica.metrics().message_received(if request.pre_vote { "PollRequest" } else { "VoteRequest" });
-        let ask =
+        let decoded =
             wire::vote_request_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        if replica.participation().withholds_vote(NodeId(ask.vote.leader_id.node_id)) {
+        if replica.participation().withholds_vote(NodeId(decoded.vote.leader_id.node_id)) {
             return Err(has_no_vote(request.group));
         }
-        // A leader that hands over no longer relies on any promise.
-        let has_promised = !ask.leadership_transfer && replica.may_have_promised();
-        // The candidate that this replica votes for may win as soon as the vote is on the disk. If another
-        // one were promised the next vote at that point, it would depose the winner at once.
-        let is_electing = request.pre_vote && replica.is_voting();
-        if has_promised
-            || is_electing
-            || request.pre_vote && self.leader_is_trusted(replica, NodeId(ask.vote.leader_id.node_id))
-        {
+        if self.must_reject(replica, &decoded, request.pre_vote) {
             let metrics = replica.raft_metrics();
             let last_log_id = replica.log().state().last_log_id;
             let refusal = VoteResponse { vote: metrics.vote, vote_granted: false, last_log_id };
@@ -129,23 +138,23 @@ impl raft_server::Raft for RaftService {
         }
         let elector = &self.elector;
         let asked_at = clock::now();
-        // A transfer's target waits no longer than before, and then the old leader stands again.
-        let _giving = (!request.pre_vote && !ask.leadership_transfer).then(|| replica.begin_voting());
+        // A transfer's target does not wait longer for a slow vote. The old leader then campaigns again.
+        let _voting = (!request.pre_vote && !decoded.leadership_transfer).then(|| replica.begin_voting());
         let votes_until = (!request.pre_vote).then(|| elector.votes(replica.partition()));
-        let answer = if request.pre_vote {
-            replica.raft().pre_vote(ask).await
+        let response = if request.pre_vote {
+            replica.raft().pre_vote(decoded).await
         } else {
-            replica.raft().vote(ask).await
+            replica.raft().vote(decoded).await
         };
-        let answer = answer.map_err(|e| Status::unavailable(e.to_string()))?;
-        match (answer.vote_granted, votes_until) {
+        let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
+        match (response.vote_granted, votes_until) {
             (true, None) => elector.promised(replica.partition()),
             (true, Some(_)) => elector.voted(replica.partition(), clock::now() - asked_at),
             (false, None) => {}
             (false, Some(until)) => elector.refused(replica.partition(), until),
         }
-        let durable = answer.vote_granted && replica.log().durable() >= answer.last_log_id;
-        Ok(Response::new(pb::VoteResponse { durable, ..wire::vote_response_to_wire(&answer) }))
+        let durable = response.vote_granted && replica.log().durable() >= response.last_log_id;
+        Ok(Response::new(pb::VoteResponse { durable, ..wire::vote_response_to_wire(&response) }))
     }
 
     async fn transfer_leader(
@@ -158,24 +167,25 @@ impl raft_server::Raft for RaftService {
         if !replica.is_voter() {
             return Err(has_no_vote(request.group));
         }
-        let is_asked_to_stand = request.to_node_id == replica.node().0;
-        if is_asked_to_stand && self.elector.is_stopping() {
+        let is_target = request.to_node_id == replica.node().0;
+        if is_target && self.elector.is_stopping() {
             return Err(Status::failed_precondition(IS_STOPPING));
         }
-        let ask = wire::transfer_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let leader = *ask.from_leader();
-        if is_asked_to_stand {
+        let decoded =
+            wire::transfer_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let leader = *decoded.from_leader();
+        if is_target {
             replica.metrics().election_began();
         }
-        let answer = replica.raft().handle_transfer_leader(ask).await;
-        let answer = answer.map_err(|e| Status::unavailable(e.to_string()))?;
-        if answer.is_ok() && is_asked_to_stand {
-            self.elector.stood(replica.partition());
-        } else if !is_asked_to_stand {
-            // Others are only told that a lease is over.
+        let response = replica.raft().handle_transfer_leader(decoded).await;
+        let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
+        if response.is_ok() && is_target {
+            self.elector.campaigned(replica.partition());
+        } else if !is_target {
+            // For the other replicas, the message only ends the lease.
             replica.release_promise(&leader);
         }
-        let rejection = answer.err().map(|e| e.to_string());
+        let rejection = response.err().map(|e| e.to_string());
         Ok(Response::new(pb::TransferLeaderResponse { rejection }))
     }
 

@@ -8,7 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::types::raft::SnapshotMeta;
+use evenkeel_raft_storage::type_config::raft::SnapshotMeta;
 use evenkeel_raft_storage::{Snapshot, SnapshotReceiver, StateStore, TypeConfig};
 use futures::{Stream, StreamExt};
 use openraft::type_config::alias::SnapshotOf;
@@ -21,8 +21,8 @@ use crate::metric_definitions::snapshot_received;
 use crate::registry::Registry;
 use crate::replication::wire;
 
-/// How long it may take until the next chunk arrives, until it is stored, and until the whole is installed.
-const STEP_MS_MAX: u64 = 30_000;
+/// The timeout for receiving a chunk, for storing it, and for installing the snapshot.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Receives a snapshot into a new generation and installs it.
 pub async fn receive(
@@ -35,7 +35,7 @@ pub async fn receive(
     let began = Instant::now();
     let _admitted = free_space.admit_snapshot().map_err(Status::resource_exhausted)?;
     let refusal = || free_space.snapshot_refusal();
-    let header = in_time("begin to send", chunks.message()).await??.and_then(|c| c.header);
+    let header = with_timeout("begin to send", chunks.message()).await??.and_then(|c| c.header);
     let header = header.ok_or_else(|| Status::invalid_argument("a snapshot begins with its header"))?;
     let group = header.group;
     let replica = registry
@@ -54,32 +54,32 @@ pub async fn receive(
         last_log_id: header.last_log_id.as_ref().map(wire::log_id_from_wire),
         last_membership,
     };
-    let receiver = in_time("begin", store.snapshot_receiver(group)).await?.map_err(disk)?;
+    let receiver = with_timeout("begin", store.snapshot_receiver(group)).await?.map_err(disk)?;
     let heard = || {
         elector.heard(replica.partition());
     };
-    let snapshot = take_in(chunks, receiver, refusal, heard).await?;
+    let snapshot = store_chunks(chunks, receiver, refusal, heard).await?;
     let snapshot = SnapshotOf::<TypeConfig, Snapshot> { meta, snapshot };
-    let response = in_time("install", replica.raft().install_full_snapshot(vote, snapshot)).await?;
+    let response = with_timeout("install", replica.raft().install_full_snapshot(vote, snapshot)).await?;
     let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
     snapshot_received(group, began.elapsed());
     tracing::info!(partition = group, took_ms = began.elapsed().as_millis(), "installed a snapshot");
     Ok(pb::SnapshotResult { vote: Some(wire::vote_to_wire(&response.vote)) })
 }
 
-/// Stores all chunks up to the last one. `heard` is called for each; `refusal` says why no more are taken.
-async fn take_in(
+/// Stores all chunks. Calls `heard` for each, and aborts when `refusal` returns a reason.
+async fn store_chunks(
     mut chunks: impl Stream<Item = Result<pb::SnapshotChunk, Status>> + Unpin,
     mut receiver: SnapshotReceiver,
     refusal: impl Fn() -> Option<String>,
     heard: impl Fn(),
 ) -> Result<Snapshot, Status> {
     loop {
-        let chunk = in_time("send a chunk of", chunks.next()).await?;
+        let chunk = with_timeout("send a chunk of", chunks.next()).await?;
         let chunk =
             chunk.ok_or_else(|| Status::aborted("the snapshot was cut off before its last chunk"))??;
         if chunk.last {
-            return in_time("store", receiver.finish()).await?.map_err(disk);
+            return with_timeout("store", receiver.finish()).await?.map_err(disk);
         }
         if crc32c::crc32c(&chunk.data) != chunk.crc {
             return Err(Status::data_loss("a chunk of the snapshot arrived damaged"));
@@ -88,14 +88,17 @@ async fn take_in(
             return Err(Status::resource_exhausted(full));
         }
         heard();
-        in_time("store a chunk of", receiver.push(chunk.data)).await?.map_err(disk)?;
+        with_timeout("store a chunk of", receiver.push(chunk.data)).await?.map_err(disk)?;
     }
 }
 
-async fn in_time<T>(what: &str, step: impl Future<Output = T>) -> Result<T, Status> {
-    let step = tokio::time::timeout(Duration::from_millis(STEP_MS_MAX), step).await;
+async fn with_timeout<T>(what: &str, step: impl Future<Output = T>) -> Result<T, Status> {
+    let step = tokio::time::timeout(STEP_TIMEOUT, step).await;
     step.map_err(|_| {
-        Status::unavailable(format!("it took more than {STEP_MS_MAX} ms to {what} the snapshot"))
+        Status::unavailable(format!(
+            "it took more than {} ms to {what} the snapshot",
+            STEP_TIMEOUT.as_millis()
+        ))
     })
 }
 
@@ -107,7 +110,8 @@ fn disk(error: io::Error) -> Status {
 mod tests {
     use std::cell::Cell;
 
-    use evenkeel_raft_storage::{SimulatedState, StoreOptions};
+    use evenkeel_raft_storage::StoreOptions;
+    use evenkeel_raft_storage::testing::SimulatedState;
     use tonic::Code;
 
     use super::*;
@@ -116,23 +120,22 @@ mod tests {
         Ok(pb::SnapshotChunk { data: data.into(), crc: crc32c::crc32c(data), ..Default::default() })
     }
 
-    /// What becomes of chunks that are cut off inside a frame, or go on for ever, on a disk with room for
-    /// `room` of them.
+    /// Receives chunks that end inside a frame, or never end, on a disk with space for `capacity` of them.
     async fn received(
         chunks: impl Stream<Item = Result<pb::SnapshotChunk, Status>> + Unpin,
-        room: usize,
+        capacity: usize,
     ) -> Status {
         let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
         let receiver = store.snapshot_receiver(1).await.unwrap();
         let taken = Cell::new(0);
-        let refusal = || (taken.get() == room).then(|| "full".to_owned());
-        let outcome = take_in(chunks, receiver, refusal, || taken.set(taken.get() + 1)).await;
+        let refusal = || (taken.get() == capacity).then(|| "full".to_owned());
+        let outcome = store_chunks(chunks, receiver, refusal, || taken.set(taken.get() + 1)).await;
         assert_eq!(store.unfinished_generations().unwrap(), 0, "nothing is left of it");
         outcome.unwrap_err()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_snapshot_is_given_up_when_the_disk_fills_or_nothing_comes_any_more() {
+    async fn a_snapshot_is_aborted_on_a_full_disk_or_a_timeout() {
         let three = || futures::stream::iter((0..3).map(|_| chunk(&[1, 0])));
         let status = received(three(), 2).await;
         assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, "full"));

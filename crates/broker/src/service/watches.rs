@@ -1,8 +1,7 @@
-//! Watches: a partition's changes to a gateway, for as long as this broker leads it.
+//! Streams a partition's changes to a gateway, for as long as this broker leads it.
 //!
-//! A write wakes those who watch its key, and is read once for all of them
-//! ([`crate::change_feed`]). Each watch has a few messages in memory; a gateway that does not take
-//! them stops the reading of changes, not the partition.
+//! A write is read once for all its watchers ([`crate::change_feed`]). Each watch buffers a few messages. A
+//! gateway that does not read them blocks its watch, not the partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use evenkeel_protocol::internal::v1::broker_watch_response::Result as R;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::{Position, v1};
 use evenkeel_raft_storage::{Changes, ChangesError, PartitionReader};
-use evenkeel_server::http::{LargeMessage, Share, sharing};
+use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
@@ -24,26 +23,25 @@ use crate::change_feed::{ChangeFeeds, EVENT_BYTES, Subscription, detach, size};
 use crate::replica::leader_scope::LeaderScope;
 use crate::replica::{ReadRefusal, Replica, refused};
 
-/// Messages of one watch in memory: one waits, one is being encoded, one is on its way.
+/// Messages of one watch in memory: one queued, one being encoded, one in flight.
 const MESSAGES_MAX: usize = 3;
-/// What the messages of all watches may hold, since all may fall behind at once: the more watches there are,
-/// the smaller their messages.
+/// The budget for the messages of all watches, which may all lag at once. More watches get smaller messages.
 const MESSAGES_BYTES_MAX: usize = 256 << 20;
 const EVENTS_MAX: usize = 256;
 const BYTES_MAX: usize = 1 << 20;
 /// Smaller messages would cost more time than they save memory.
 const BYTES_MIN: usize = 4 << 10;
-/// A watcher that sees no change is told the position at least this often, so that it can resume from there.
-const IDLE_MS: u64 = 5_000;
+/// An idle watcher gets the position at least this often, so that it can resume from there.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Answers a watch.
+/// Serves a watch.
 pub fn serve(
     feeds: &Arc<ChangeFeeds>,
     watched: Result<(Arc<Replica>, LeaderScope), ReadRefusal>,
     request: pb::BrokerWatchRequest,
 ) -> Response<BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>> {
-    // A large change leaves in pieces. It takes up its gateway's room, and none here.
-    let share = (request.room_bytes > 0).then(|| Arc::new(()) as Share);
+    // A large change is sent in chunks. It counts against the gateway's budget, not this broker's.
+    let share = (request.room_bytes > 0).then(|| Arc::new(()) as MemoryPermit);
     let (tx, rx) = mpsc::channel(1);
     match watched {
         Ok((replica, scope)) => {
@@ -58,9 +56,9 @@ pub fn serve(
             let _ = tx.try_send(message(result));
         }
     }
-    let told = tokio_stream::wrappers::ReceiverStream::new(rx);
-    let told = told.map(move |message| Ok((message, share.clone())));
-    sharing(Response::new(told), LargeMessage::default()).map(StreamExt::boxed)
+    let messages = tokio_stream::wrappers::ReceiverStream::new(rx);
+    let messages = messages.map(move |message| Ok((message, share.clone())));
+    with_permits(Response::new(messages), LargeMessage::default()).map(StreamExt::boxed)
 }
 
 /// A watch that has begun.
@@ -119,25 +117,25 @@ fn message_limits(watches: usize, allowed: u64) -> (usize, usize) {
     (EVENTS_MAX.min(bytes / EVENT_BYTES), bytes)
 }
 
-/// The position after which a watch begins, or why it does not begin.
-async fn begins_after(replica: &Replica, asked: Option<u64>) -> Result<u64, R> {
+/// The position after which a watch starts, or the refusal.
+async fn begins_after(replica: &Replica, requested: Option<u64>) -> Result<u64, R> {
     let applied = replica.reader().applied();
     let is_beyond_end = |after: u64| after > *applied.borrow();
-    // A new leader would mistake what it has yet to apply for something new, or for something that never was.
-    if asked.is_none_or(is_beyond_end) && !replica.has_caught_up().await {
+    // A new leader would mistake unapplied entries for new changes, or for positions that never existed.
+    if requested.is_none_or(is_beyond_end) && !replica.has_caught_up().await {
         return Err(R::NotLeader(replica.other_leader()));
     }
-    // Any position that a watcher was told is applied by now. After one beyond the end, nothing would be told
-    // until the partition has got that far.
-    if asked.is_some_and(is_beyond_end) {
+    // Any position that a watcher has received is applied by now. A watch beyond the end would stay silent
+    // until the partition reached it.
+    if requested.is_some_and(is_beyond_end) {
         let first_available = replica.reader().first_available_position();
-        return Err(untold(ChangesError::OutOfRange { first_available }));
+        return Err(changes_error(ChangesError::OutOfRange { first_available }));
     }
-    Ok(asked.unwrap_or_else(|| *applied.borrow()))
+    Ok(requested.unwrap_or_else(|| *applied.borrow()))
 }
 
-/// Why there are no changes to report.
-fn untold(error: ChangesError) -> R {
+/// The response for changes that cannot be read.
+fn changes_error(error: ChangesError) -> R {
     match error {
         ChangesError::OutOfRange { first_available } => {
             R::OutOfRange(pb::OutOfRange { first_available_position: first_available.0 })
@@ -146,7 +144,7 @@ fn untold(error: ChangesError) -> R {
     }
 }
 
-/// Returns what is left to be told when there is nothing more to send.
+/// Sends changes, and returns the watch's last message if there is one.
 async fn send_changes(
     replica: &Replica,
     request: pb::BrokerWatchRequest,
@@ -163,20 +161,20 @@ async fn send_changes(
     let subscription = watches.subscribe(replica.partition().0, replica.reader(), prefix);
     let Progress { subscription, after } = progress.insert(Progress { subscription, after });
     // The first message says where the watch begins, even if nothing has changed yet.
-    let (mut told, mut tell_at) = (*after, Instant::now());
+    let (mut reported, mut report_at) = (*after, Instant::now());
     // Changes of one write stay together, and may take more than a usual message.
-    let room = request.room_bytes;
+    let budget = request.room_bytes;
     loop {
-        // Before anything is read, so that a watcher that falls behind holds only what is on its way.
-        let place = out.reserve().await.ok()?;
+        // Reserve before reading, so that a lagging watcher holds only what is in flight.
+        let slot = out.reserve().await.ok()?;
         // Each open watch holds a reference; so do the service and the exporters, which count as two more.
         let (events_max, bytes_max) = message_limits(Arc::strong_count(watches), request.message_bytes_max);
         // What events take besides their keys and values may be as much again.
         let fitting = move |changes: Changes| match size(&changes.events) as u64 {
-            bytes if bytes <= room.max(2 * bytes_max as u64) => Ok(changes),
+            bytes if bytes <= budget.max(2 * bytes_max as u64) => Ok(changes),
             bytes => Err(bytes),
         };
-        let next = match subscription.at_hand(*after, events_max, bytes_max) {
+        let next = match subscription.cached(*after, events_max, bytes_max) {
             Ok(changes) => Ok(fitting(changes)),
             Err(after) => {
                 let prefix = subscription.prefix().clone();
@@ -188,34 +186,35 @@ async fn send_changes(
                         changes
                     }))
                 };
-                watches.turns.read(replica.reader(), read).await?
+                watches.permits.read(replica.reader(), read).await?
             }
         };
         let next = match next {
             Ok(Ok(changes)) => changes,
             Ok(Err(next_bytes)) => {
                 let position = changes(replica, Vec::new(), *after);
-                place.send(pb::BrokerWatchResponse { next_bytes, ..position });
+                slot.send(pb::BrokerWatchResponse { next_bytes, ..position });
                 return None;
             }
-            Err(error) => return Some(untold(error)),
+            Err(error) => return Some(changes_error(error)),
         };
         let up_to = next.up_to.0.max(*after);
-        // A watcher resumes after the last position that it was told: changes from there on must still be
-        // kept, even if none was for it.
+        // A watcher resumes after the last position that it received. That position must still be retained,
+        // even if no change matched.
         let kept = up_to.saturating_sub(replica.reader().first_available_position().0);
-        let is_old = Instant::now() >= tell_at || up_to - told > kept / 2;
+        let is_old = Instant::now() >= report_at || up_to - reported > kept / 2;
         if next.events.is_empty() && is_old && replica.is_cut_off() {
-            // Signs of life would say that nothing is written, but another leader may be taking writes by
-            // now.
+            // A progress message would claim that nothing was written, but another leader may be accepting
+            // writes.
             *after = up_to;
             return Some(R::NotLeader(replica.unknown_leader()));
         }
         if !next.events.is_empty() || is_old {
-            (told, tell_at) = (up_to, Instant::now() + Duration::from_millis(IDLE_MS));
-            // The gateway has no room for more, and a stream's buffers stay as large as its largest message.
-            let is_last = room > 0 && !next.events.is_empty();
-            place.send(changes(replica, next.events, up_to));
+            (reported, report_at) = (up_to, Instant::now() + PROGRESS_INTERVAL);
+            // The gateway has no budget for more, and a stream's buffers stay as large as its largest
+            // message.
+            let is_last = budget > 0 && !next.events.is_empty();
+            slot.send(changes(replica, next.events, up_to));
             if is_last {
                 return None;
             }
@@ -226,7 +225,7 @@ async fn send_changes(
         }
         tokio::select! {
             () = subscription.woken() => {}
-            () = sleep_until(tell_at) => {}
+            () = sleep_until(report_at) => {}
             () = out.closed() => return None,
         }
     }
@@ -237,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_more_watch_the_less_is_in_a_message_for_each() {
+    fn messages_shrink_as_watches_are_added() {
         let table =
             [(1, (256, 1 << 20)), (1_000, (256, 89_478)), (10_000, (69, 8_947)), (100_000, (32, 4_096))];
         for (watches, limits) in table {
@@ -246,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_takes_no_more_than_the_gateway_allows() {
+    fn messages_respect_the_gateways_limit() {
         assert_eq!(message_limits(1, 8 << 10), (32, 4 << 10));
         assert_eq!(message_limits(1, 256 << 10), (256, 128 << 10));
         assert_eq!(message_limits(10_000, 256 << 10), message_limits(10_000, 0));

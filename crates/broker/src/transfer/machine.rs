@@ -153,7 +153,7 @@ pub struct Phases {
 pub struct Spent {
     pub phases: Phases,
     /// How long writes were paused, here and then at the candidate.
-    pub held_back: Duration,
+    pub paused: Duration,
 }
 
 impl AddAssign for Spent {
@@ -162,7 +162,7 @@ impl AddAssign for Spent {
         self.phases.catch_up += other.phases.catch_up;
         self.phases.freeze += other.phases.freeze;
         self.phases.election += other.phases.election;
-        self.held_back += other.held_back;
+        self.paused += other.paused;
     }
 }
 
@@ -180,7 +180,7 @@ impl Attempts {
 
     /// The limits of the next attempt; `None` if the pause budget is spent.
     pub fn next_limits(&self) -> Option<Limits> {
-        let freeze = freeze_left(self.limits.freeze, self.spent.held_back)?;
+        let freeze = freeze_left(self.limits.freeze, self.spent.paused)?;
         Some(Limits { freeze, ..self.limits })
     }
 
@@ -441,7 +441,7 @@ impl Transfer {
     fn keep_leading(&mut self, now: Instant) -> Vec<Effect> {
         let mut effects = Vec::new();
         if let Some(closed_at) = self.frozen_at.take() {
-            self.spent.held_back += now.saturating_duration_since(closed_at);
+            self.spent.paused += now.saturating_duration_since(closed_at);
             effects.extend(self.open_gate());
         }
         let over = matches!(self.outcome, Some(Outcome::Transferred | Outcome::LeaderChanged(_)));

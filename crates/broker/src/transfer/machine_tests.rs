@@ -67,7 +67,9 @@ impl Driver {
                 Effect::Probe | Effect::VoidLease => {}
                 Effect::CloseGate => assert_eq!(self.closed_at.replace(self.now), None, "closed twice"),
                 Effect::OpenGate => self.closed += self.now - self.closed_at.take().expect("it was closed"),
-                Effect::SuspendScope => assert!(std::mem::replace(&mut self.has_scope, false), "unloaded twice"),
+                Effect::SuspendScope => {
+                    assert!(std::mem::replace(&mut self.has_scope, false), "unloaded twice")
+                }
                 Effect::ResumeScope => assert!(!std::mem::replace(&mut self.has_scope, true), "loaded twice"),
                 Effect::SendTimeoutNow => {
                     let closed = self.now - self.closed_at.expect("writes wait while the target campaigns");
@@ -131,8 +133,8 @@ proptest! {
             let transfer = driver.attempt(target, limits, script);
             attempts.add(transfer.spent());
             prop_assert_eq!(driver.closed_at, None, "the gate is open at the end");
-            let held_back = attempts.spent().held_back;
-            prop_assert!(driver.closed <= held_back, "the reported pause includes the wait for the winner");
+            let paused = attempts.spent().paused;
+            prop_assert!(driver.closed <= paused, "the reported pause includes the wait for the winner");
             prop_assert!(driver.closed <= Duration::from_millis(FREEZE_MS_MAX));
             let over = matches!(transfer.outcome(), Some(Outcome::Transferred | Outcome::LeaderChanged(_)));
             prop_assert!(driver.has_scope || (over && driver.sent_timeout_now), "a leader that continues has its scope");
@@ -149,7 +151,8 @@ proptest! {
 #[test]
 fn a_stalled_attempt_leaves_half_of_the_budget() {
     let now = Instant::now();
-    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+    let mut driver =
+        Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
     let mut attempts = Attempts::new(limits());
     let caught_up = View {
         term: TERM,
@@ -165,7 +168,7 @@ fn a_stalled_attempt_leaves_half_of_the_budget() {
     while let Some(limits) = attempts.next_limits() {
         let transfer = driver.attempt(NodeId(1), limits, stuck.clone());
         assert_eq!(transfer.outcome(), Some(&Outcome::PauseFailed));
-        stalled.push(transfer.spent().held_back.as_micros());
+        stalled.push(transfer.spent().paused.as_micros());
         attempts.add(transfer.spent());
     }
     assert_eq!(stalled, [45_000, 22_500]);
@@ -174,7 +177,8 @@ fn a_stalled_attempt_leaves_half_of_the_budget() {
 #[test]
 fn a_slow_target_pauses_no_writes_and_is_abandoned() {
     let now = Instant::now();
-    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+    let mut driver =
+        Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
     // It is always one round behind.
     let behind = |written: u64| View {
         term: TERM,
@@ -188,15 +192,16 @@ fn a_slow_target_pauses_no_writes_and_is_abandoned() {
     let script = std::iter::once((1, Event::ProbeReady)).chain(rounds).collect();
     let transfer = driver.attempt(NodeId(1), limits(), script);
     assert_eq!(transfer.outcome(), Some(&Outcome::ReplicationTimedOut));
-    let Spent { phases, held_back } = transfer.spent();
-    assert_eq!(held_back, Duration::ZERO);
+    let Spent { phases, paused } = transfer.spent();
+    assert_eq!(paused, Duration::ZERO);
     assert_eq!(phases.catch_up, Duration::from_millis(60) * (LONG_ROUNDS_MAX + 1));
 }
 
 #[test]
 fn attempts_without_a_pause_leave_the_whole_budget() {
     let now = Instant::now();
-    let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+    let mut driver =
+        Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
     let mut attempts = Attempts::new(limits());
     for target in 1..4 {
         let limits = attempts.next_limits().expect("no writes have waited");
@@ -204,5 +209,5 @@ fn attempts_without_a_pause_leave_the_whole_budget() {
         attempts.add(driver.attempt(NodeId(target), limits, vec![]).spent());
     }
     let spent = attempts.spent();
-    assert_eq!((spent.held_back, spent.phases.probe), (Duration::ZERO, 3 * limits().probe));
+    assert_eq!((spent.paused, spent.phases.probe), (Duration::ZERO, 3 * limits().probe));
 }

@@ -44,7 +44,11 @@ pub fn message(replica: &Replica, target: NodeId, outcome: &Outcome) -> String {
              under less load"
         ),
         Outcome::TimeoutNowExhausted(reason) => {
-let reads = if replica.has_void_lease() { "; until the leader changes, reads ask a majority first" } else { "" };
+            let reads = if replica.has_void_lease() {
+                "; until the leader changes, reads ask a majority first"
+            } else {
+                ""
+            };
             format!(
                 "partition {partition} stays on broker {me}: broker {target} was asked to lead, but {reason}{reads}"
             )

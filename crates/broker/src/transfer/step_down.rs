@@ -10,9 +10,7 @@ use evenkeel_protocol::{Epoch, NodeId};
 use openraft::ServerState;
 use tokio_util::sync::CancellationToken;
 
-use super::machine::{
-    Attempts, FREEZE_MS_MAX, Limits, Outcome, STOPPING_CATCH_UP_MS, STOPPING_FREEZE_MS, Spent,
-};
+use super::machine::{Attempts, FREEZE_MS_MAX, Limits, Outcome, STOPPING_CATCH_UP, STOPPING_FREEZE, Spent};
 use super::targets::{self, Policy, ReplicaView};
 use super::{attempt, response};
 use crate::config::{DURATION_MAX, Options};
@@ -110,7 +108,7 @@ impl Transfers {
     pub async fn step_down(&self, replica: &Replica, term: u64, purpose: Purpose) -> pb::StepDownResponse {
         let mut limits = self.limits;
         if purpose == Purpose::Evacuate {
-            limits.catch_up = limits.catch_up.min(Duration::from_millis(STOPPING_CATCH_UP_MS));
+            limits.catch_up = limits.catch_up.min(STOPPING_CATCH_UP);
         }
         let mut attempts = Attempts::new(limits);
         let writes_before = replica.writes_received();
@@ -209,7 +207,7 @@ impl Transfers {
                 candidates.nodes.get(at + 1).is_none_or(|next| candidates.last_resorts.contains(next));
             // Only when stopping: a broker with a full disk keeps leading, and deletes there must not wait.
             if is_evacuating && is_last && self.stopping.is_cancelled() {
-                attempts.freeze_for(Duration::from_millis(STOPPING_FREEZE_MS));
+                attempts.freeze_for(STOPPING_FREEZE);
             }
             let Some(limits) = attempts.next_limits() else {
                 last.detail.push_str("; no other target was tried, since writes had waited long enough");
@@ -226,7 +224,7 @@ impl Transfers {
                 break;
             }
             candidates.passed_over.push(passed_over(target, last.result()));
-            let has_paused_writes = !spent.held_back.is_zero();
+            let has_paused_writes = !spent.paused.is_zero();
             if matches!(outcome, Outcome::ReplicationTimedOut | Outcome::TimeoutNowExhausted(_)) {
                 // A run may retry this target for as long as its pause budget lasts.
                 if is_evacuating || attempts.next_limits().is_none() {
@@ -258,7 +256,7 @@ impl Transfers {
             ),
         };
         tracing::info!(partition = %replica.partition(), from = %replica.node(), to = %target, ?outcome,
-            frozen = ?spent.held_back, phases = ?spent.phases, "transfer ended");
+            frozen = ?spent.paused, phases = ?spent.phases, "transfer ended");
         (outcome, spent)
     }
 
@@ -388,9 +386,9 @@ fn report_cost(response: &mut pb::StepDownResponse, spent: Spent) {
     if spent == Spent::default() {
         return;
     }
-    let Spent { phases, held_back } = spent;
+    let Spent { phases, paused } = spent;
     metric::transfer_took(
-        held_back,
+        paused,
         [
             ("probe", phases.probe),
             ("catch_up", phases.catch_up),
@@ -399,7 +397,7 @@ fn report_cost(response: &mut pb::StepDownResponse, spent: Spent) {
         ],
     );
     let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-    response.frozen_us = micros(held_back);
+    response.frozen_us = micros(paused);
     response.phases = Some(pb::TransferPhases {
         probe_us: micros(phases.probe),
         catch_up_us: micros(phases.catch_up),
@@ -410,7 +408,7 @@ fn report_cost(response: &mut pb::StepDownResponse, spent: Spent) {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_raft_storage::types::raft::{CommittedLeaderId, LogId};
+    use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, LogId};
 
     use super::*;
 

@@ -83,7 +83,8 @@ fn candidates(partition: PartitionId, wanted: &[&ReplicaView], policy: &Policy) 
 }
 
 fn eligible(partition: PartitionId, ordered: &[&ReplicaView], policy: &Policy) -> Choice {
-    let eligible: Vec<NodeId> = ordered.iter().filter(|r| obstacle(r, policy).is_none()).map(|r| r.node).collect();
+    let eligible: Vec<NodeId> =
+        ordered.iter().filter(|r| obstacle(r, policy).is_none()).map(|r| r.node).collect();
     if eligible.is_empty() { Err(refuse(partition, ordered, policy)) } else { Ok(eligible) }
 }
 

@@ -77,7 +77,11 @@ async fn a_stalled_leader_continues_only_if_no_other_could_commit() {
         let cluster = Cluster::with(5, |options| options.data.free_bytes_min = 1 << 20).await;
         let before = cluster.leader_of(|_| true).await;
         cluster.brokers[1].space.send_modify(|space| space.free_bytes = 0);
-if others_are_dead { cluster.cut(|from, to| [from, to].iter().any(|node| [3, 4].contains(node))); } else { cluster.cut(|from, to| from.min(to) == 0 && [3, 4].contains(&from.max(to))); }
+        if others_are_dead {
+            cluster.cut(|from, to| [from, to].iter().any(|node| [3, 4].contains(node)));
+        } else {
+            cluster.cut(|from, to| from.min(to) == 0 && [3, 4].contains(&from.max(to)));
+        }
         cluster.keep_busy(0, 1, &put());
         if others_are_dead {
             sleep(Duration::from_secs(60)).await;

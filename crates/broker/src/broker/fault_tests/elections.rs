@@ -16,7 +16,8 @@ async fn gateways_learn_of_a_new_leader_soon_after_the_lease() {
     for quiesce_after in [Options::default().raft.rest_after, Duration::ZERO] {
         let cluster = Cluster::with(3, |options| options.raft.rest_after = quiesce_after).await;
         let ask = pb::WatchStatusRequest::default();
-        let mut metric_sum = BrokerClient::new(cluster.channel(1)).watch_status(ask).await.unwrap().into_inner();
+        let mut metric_sum =
+            BrokerClient::new(cluster.channel(1)).watch_status(ask).await.unwrap().into_inner();
         let leads =
             |replica: &pb::ReplicaStatus| replica.partition_id == PARTITION && replica.role() == Role::Leader;
         cluster.cut_off(0);

@@ -12,7 +12,8 @@ async fn a_stopping_broker_waits_for_new_leaders() {
     // It takes the leadership away, and hangs before it has won.
     cluster.slow_disks([4], Duration::from_secs(10));
     let from_leader = Some(pb::RaftVote { term: before.term, node_id: 0, committed: true });
-    let timeout_now = pb::TransferLeaderRequest { group: PARTITION, from_leader, to_node_id: 4, last_log_id: None };
+    let timeout_now =
+        pb::TransferLeaderRequest { group: PARTITION, from_leader, to_node_id: 4, last_log_id: None };
     RaftClient::new(cluster.channel(4)).transfer_leader(timeout_now).await.unwrap();
     while cluster.seen_by(0).unwrap().leads.is_some() {
         sleep(Duration::from_millis(1)).await;
@@ -79,7 +80,7 @@ async fn a_stopping_broker_transfers_despite_a_large_backlog() {
     for stall in [sync, Duration::from_secs(2)] {
         let cluster = Cluster::with(3, |options| {
             long_lease(options);
-            // Less than is under way now, and more than is under way before a transfer.
+            // Less than is in flight now, and more than is in flight before a transfer.
             options.transfer.lag_bytes_max = 5 << 19;
         })
         .await;

@@ -139,7 +139,10 @@ async fn an_abandoned_transfer_reports_the_void_lease() {
     let transfer = async { tokio::join!(cluster.step_down(0, &[1]), lost).0 };
     let response = timeout(Duration::from_secs(60), transfer).await.expect("writes are paused");
     assert_eq!(response.result(), StepDown::TimeoutNowExhausted, "{response:?}");
-    assert!(response.detail.ends_with("until the leader changes, reads ask a majority first"), "{response:?}");
+    assert!(
+        response.detail.ends_with("until the leader changes, reads ask a majority first"),
+        "{response:?}"
+    );
     let before = confirmations();
     cluster.read(0).await;
     assert_eq!(confirmations(), before + 1);
@@ -160,17 +163,23 @@ async fn a_failed_target_is_retried_at_once_unless_it_paused_writes() {
             }
         };
         let (response, ()) = tokio::join!(cluster.step_down(0, &both), write);
-        assert_eq!((response.result(), response.to), (StepDown::TimeoutNowExhausted, Some(1)), "{response:?}");
+        assert_eq!(
+            (response.result(), response.to),
+            (StepDown::TimeoutNowExhausted, Some(1)),
+            "{response:?}"
+        );
         assert_eq!(response.idle, !is_written);
         cluster.slow_disks([1], Duration::ZERO);
         sleep(Duration::from_secs(again_after_s)).await;
         assert_eq!(cluster.leader_of(|_| true).await.node, NodeId(0));
         // As the next transfer will see it.
         let ask = pb::WatchStatusRequest::default();
-        let mut metric_sum = BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
+        let mut metric_sum =
+            BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
         let status = metric_sum.message().await.unwrap().unwrap();
         let led = status.replicas.iter().find(|replica| replica.partition_id == PARTITION).unwrap();
-        let penalties: Vec<(u64, u32)> = led.setbacks.iter().map(|penalty| (penalty.node_id, penalty.count)).collect();
+        let penalties: Vec<(u64, u32)> =
+            led.setbacks.iter().map(|penalty| (penalty.node_id, penalty.count)).collect();
         assert_eq!(penalties, if is_written { vec![(1, 1)] } else { vec![] });
         let response = cluster.step_down(0, &both).await;
         assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(second)), "{response:?}");
@@ -196,7 +205,11 @@ async fn a_penalty_ends_when_the_target_leads_or_the_leader_stops() {
         let moves: [(usize, &[u64]); 3] = [(0, &[1]), (1, &[0]), (0, &[1, 2])];
         for (leader, to) in moves {
             let response = cluster.step_down(leader, to).await;
-            assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(to[0])), "{response:?}");
+            assert_eq!(
+                (response.result(), response.to),
+                (StepDown::Transferred, Some(to[0])),
+                "{response:?}"
+            );
             cluster.leader_of(|epoch| epoch.node.0 == to[0]).await;
         }
     }

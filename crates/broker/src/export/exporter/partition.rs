@@ -89,7 +89,7 @@ fn should_log(last_error: &mut String, message: &str, healthy_for: Duration) -> 
 
 /// Doubling, with jitter, so that partitions do not retry in step.
 fn backoff(failures: u32, random: f64) -> Duration {
-BACKOFF_MIN.saturating_mul(1 << failures.min(16)).min(BACKOFF_MAX).mul_f64(0.5 + random / 2.0)
+    BACKOFF_MIN.saturating_mul(1 << failures.min(16)).min(BACKOFF_MAX).mul_f64(0.5 + random / 2.0)
 }
 
 /// One exporter of one partition, while this broker leads it.
@@ -120,7 +120,17 @@ impl<'a> Export<'a> {
         is_uncommitted: bool,
     ) -> Self {
         let (subscription, committed_at, has_more, until_full) = (None, None, false, 0);
-        Self { all, replica, exporter, subscription, after, is_uncommitted, committed_at, has_more, until_full }
+        Self {
+            all,
+            replica,
+            exporter,
+            subscription,
+            after,
+            is_uncommitted,
+            committed_at,
+            has_more,
+            until_full,
+        }
     }
 
     async fn run(&mut self) -> Result<std::convert::Infallible, ExportError> {
@@ -157,7 +167,7 @@ impl<'a> Export<'a> {
     }
 
     async fn open(&self) -> Result<Sink, ExportError> {
-Sink::open(self.all, self.exporter, self.replica.partition()).await
+        Sink::open(self.all, self.exporter, self.replica.partition()).await
     }
 
     /// Exports the next batch. Returns whether there was one.
@@ -167,7 +177,7 @@ Sink::open(self.all, self.exporter, self.replica.partition()).await
         if Box::pin(self.replica.confirm_leadership()).await.is_err() {
             return Err(ExportError::Unconfirmed);
         }
-let permit = self.all.permit(self.exporter).await?;
+        let permit = self.all.permit(self.exporter).await?;
         // Exporting may have been paused during the wait for the permit.
         if *self.all.phase.borrow() == ExportingPhase::Paused {
             return Ok(false);
@@ -181,17 +191,17 @@ let permit = self.all.permit(self.exporter).await?;
         });
         // Changes that are no longer retained are a gap, even if they are still in memory.
         let is_gone = after.0 + 1 < self.replica.reader().first_available_position().0;
-        let at_hand =
-            if is_gone { Err(after.0) } else { subscription.at_hand(after.0, records_max, bytes_max) };
+        let cached =
+            if is_gone { Err(after.0) } else { subscription.cached(after.0, records_max, bytes_max) };
         // Decided now, because later changes may accumulate. An exporter that has to read is behind.
-        self.has_more = at_hand.as_ref().map_or(true, |changes| subscription.is_behind(changes.up_to.0));
-        let read = match at_hand {
+        self.has_more = cached.as_ref().map_or(true, |changes| subscription.is_behind(changes.up_to.0));
+        let read = match cached {
             Ok(Changes { events, up_to }) if events.is_empty() => Ok((None, up_to)),
             // Encoding large values takes as long as reading them.
-            at_hand => {
+            cached => {
                 let read = self.replica.reader().off_runtime(move |reader| {
                     let read = |after| reader.changes(Position(after), &[], records_max, bytes_max);
-                    let Changes { events, up_to } = at_hand.or_else(read)?;
+                    let Changes { events, up_to } = cached.or_else(read)?;
                     Ok((lines::batch(partition, &events, up_to), up_to))
                 });
                 read.await.map_err(|_| ExportError::Stopping)?
@@ -208,7 +218,7 @@ let permit = self.all.permit(self.exporter).await?;
                 (lines::gap(partition, after, first), Some(first))
             }
         };
-let delivered = sink.deliver(self.all, self.exporter, &batch, permit).await;
+        let delivered = sink.deliver(self.all, self.exporter, &batch, permit).await;
         match &delivered {
             Ok(()) => self.until_full = self.until_full.saturating_sub(1),
             Err(ExportError::Post(error)) if error.asks_for_less() && records_max > 1 => {
@@ -272,8 +282,9 @@ mod tests {
     use axum::routing::post;
     use evenkeel_protocol::v1::batch_operation::Operation;
     use evenkeel_protocol::v1::{BatchOperation, BatchPut};
+    use evenkeel_raft_storage::testing::SimulatedState;
     use evenkeel_raft_storage::{
-        DataDirectory, EXPORTERS_MAX, LogOptions, Offload, SharedLog, SimulatedState, StateStore, StoreOptions,
+        DataDirectory, EXPORTERS_MAX, Offload, StateStore, StoreOptions, Wal, WalOptions,
     };
     use http::StatusCode;
     use metrics_exporter_prometheus::PrometheusBuilder;
@@ -281,7 +292,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-use super::super::{EXPORTS_MAX, is_exported};
+    use super::super::{EXPORTS_MAX, is_exported};
     use super::*;
     use crate::change_feed::ChangeFeeds;
     use crate::config::Options;
@@ -314,7 +325,7 @@ use super::super::{EXPORTS_MAX, is_exported};
             let validated = options.validate().unwrap();
             let data = DataDirectory::open(folder.path(), &options.cluster.id, 0, 1).unwrap();
             let (data, offload) = (Arc::new(data), Offload::InPlace);
-            let log = SharedLog::open_on_disk(LogOptions::new(data.log_directory())).unwrap();
+            let log = Wal::open_on_disk(WalOptions::new(data.log_directory())).unwrap();
             let kept = StoreOptions { changes_retained_max, ..StoreOptions::default() };
             let state = SimulatedState::new();
             let store = StateStore::open_simulated(&state, kept).unwrap();
@@ -389,7 +400,7 @@ use super::super::{EXPORTS_MAX, is_exported};
         let scenario = async {
             let fixture = Fixture::new().await;
             let mut export = fixture.export();
-let closed = Sink::closed();
+            let closed = Sink::closed();
             for _ in 0..3 {
                 export.step(&closed).await.unwrap_err();
             }
@@ -398,9 +409,10 @@ let closed = Sink::closed();
             fixture.replica.reader().first_available_position().0 - 2
         };
         let lost = metrics::with_local_recorder(&recorder, || runtime.block_on(scenario));
-        let shown = recorder.handle().render();
-        let counted = shown.lines().find(|line| line.starts_with("evenkeel_exporter_lost_positions_total{"));
-        assert!(lost > 0 && counted.unwrap().ends_with(&format!(" {lost}")), "{lost}: {shown}");
+        let rendered = recorder.handle().render();
+        let counted =
+            rendered.lines().find(|line| line.starts_with("evenkeel_exporter_lost_positions_total{"));
+        assert!(lost > 0 && counted.unwrap().ends_with(&format!(" {lost}")), "{lost}: {rendered}");
     }
 
     #[tokio::test]
@@ -603,7 +615,8 @@ let closed = Sink::closed();
         };
         let routes = Router::new().route("/", post(take));
         tokio::spawn(async move { axum::serve(listener, routes).await });
-        let mut export = Export { all: &exporting.0, exporter: &exporting.0.exporters[0], ..fixture.export() };
+        let mut export =
+            Export { all: &exporting.0, exporter: &exporting.0.exporters[0], ..fixture.export() };
         let sink = export.open().await.unwrap();
         // Enough to find out how much it takes, and to export everything.
         for _ in 0..30 {

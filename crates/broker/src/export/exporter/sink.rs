@@ -33,7 +33,10 @@ pub(super) enum ExportError {
 }
 
 impl Inner {
-pub(super) async fn permit(&self, exporter: &ExporterOptions) -> Result<OwnedSemaphorePermit, ExportError> {
+    pub(super) async fn permit(
+        &self,
+        exporter: &ExporterOptions,
+    ) -> Result<OwnedSemaphorePermit, ExportError> {
         let permits = self.permits.get(&exporter.name).ok_or(ExportError::Stopping)?;
         Arc::clone(permits).acquire_owned().await.map_err(|_| ExportError::Stopping)
     }
@@ -50,7 +53,7 @@ pub(super) async fn permit(&self, exporter: &ExporterOptions) -> Result<OwnedSem
         };
         let posted = endpoint.post(batch).await;
         if !matches!(posted, Ok(()) | Err(PostError::Refused { .. })) {
-// Without a response, the next batch rereads `ca_file`.
+            // Without a response, the next batch rereads `ca_file`.
             self.endpoints.lock().remove(&exporter.name);
         }
         Ok(posted?)
@@ -76,7 +79,7 @@ pub(super) struct OpenFiles {
 
 impl Drop for OpenFiles {
     fn drop(&mut self) {
-// If they are locked, the next open closes them.
+        // If they are locked, the next open closes them.
         if let Some(mut files) = self.files.try_lock().filter(|files| files.opened == self.opened) {
             files.current = None;
         }
@@ -104,12 +107,16 @@ pub(super) enum Sink {
 }
 
 impl Sink {
-pub(super) async fn open(all: &Inner, exporter: &ExporterOptions, partition: PartitionId) -> Result<Self, ExportError> {
+    pub(super) async fn open(
+        all: &Inner,
+        exporter: &ExporterOptions,
+        partition: PartitionId,
+    ) -> Result<Self, ExportError> {
         match exporter.kind {
             ExporterKind::Http => Ok(Self::Http),
             ExporterKind::JsonLines => {
-let (options, node) = (exporter.clone(), all.node);
-let permit = all.permit(exporter).await?;
+                let (options, node) = (exporter.clone(), all.node);
+                let permit = all.permit(exporter).await?;
                 let key = (partition, options.name.clone());
                 let files = Arc::clone(all.files.lock().entry(key).or_default());
                 let open = move || {
@@ -125,8 +132,14 @@ let permit = all.permit(exporter).await?;
         }
     }
 
-pub(super) async fn deliver(&self, all: &Inner, exporter: &ExporterOptions, batch: &Batch, permit: OwnedSemaphorePermit) -> Result<(), ExportError> {
-match self {
+    pub(super) async fn deliver(
+        &self,
+        all: &Inner,
+        exporter: &ExporterOptions,
+        batch: &Batch,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<(), ExportError> {
+        match self {
             Self::Http => {
                 let _permit = permit;
                 all.post(exporter, batch).await
@@ -146,20 +159,22 @@ match self {
         }
     }
 
-/// A sink whose every delivery fails.
-#[cfg(test)]
-pub(super) fn closed() -> Self { Self::Files(OpenFiles { files: SharedFiles::default(), opened: 1 }) }
+    /// A sink whose every delivery fails.
+    #[cfg(test)]
+    pub(super) fn closed() -> Self {
+        Self::Files(OpenFiles { files: SharedFiles::default(), opened: 1 })
+    }
 }
 
 #[cfg(test)]
 mod tests {
-use futures::FutureExt;
-use tokio::sync::Semaphore;
+    use futures::FutureExt;
+    use tokio::sync::Semaphore;
 
-use super::*;
+    use super::*;
 
     #[tokio::test]
-async fn a_blocked_thread_keeps_its_permit_after_cancellation() {
+    async fn a_blocked_thread_keeps_its_permit_after_cancellation() {
         let permits = Arc::new(Semaphore::new(1));
         let (unblock, disk) = std::sync::mpsc::channel::<()>();
         let taken = Arc::clone(&permits).try_acquire_owned().unwrap();
