@@ -108,7 +108,7 @@ async fn a_foreign_volume_is_refused_until_emptied() {
     let log = cluster.brokers[2].log();
     let refusal = log.lines().last().unwrap();
     assert!(
-        refusal.contains(&ours) && refusal.contains(&theirs) && refusal.contains("move the folder aside"),
+        refusal.contains(&ours) && refusal.contains(&theirs) && refusal.contains("move the directory aside"),
         "{log}"
     );
 

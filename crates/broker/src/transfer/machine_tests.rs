@@ -127,7 +127,8 @@ proptest! {
     ) {
         let mut attempts = Attempts::new(limits());
         let now = Instant::now();
-        let mut driver = Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+        let mut driver =
+            Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
         for (target, script) in (1..).map(NodeId).zip(scripts) {
             let Some(limits) = attempts.next_limits() else { break };
             let transfer = driver.attempt(target, limits, script);

@@ -505,7 +505,9 @@ mod tests {
         std::fs::write(&exporter.directory, "no folder").unwrap();
         tokio::select! {
             () = fixture.exporting.export(&fixture.replica, exporter) => panic!("it gave up"),
-            result = tokio::time::timeout(Duration::from_secs(10), fixture.await_position()) => result.unwrap(),
+            result = tokio::time::timeout(Duration::from_secs(10), fixture.await_position()) => {
+                result.unwrap();
+            }
         }
     }
 
