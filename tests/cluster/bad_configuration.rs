@@ -296,27 +296,27 @@ async fn a_changed_layout_is_refused_but_priorities_may_change() {
         ),
         (
             &[("cluster.brokers", brokers.into())],
-            &["cluster.brokers = 0, 1, 2, 3", "founded with brokers 0, 1, 2", "name exactly these"],
+            &["cluster.brokers = 0, 1, 2, 3", "bootstrapped with brokers 0, 1, 2", "name exactly these"],
         ),
         (
             &[
                 ("cluster.replication_factor", 1.into()),
                 ("partitioning.fixed", fixed_partitions(&[&["0=2"], &["1=2"]])),
             ],
-            &["cluster.replication_factor = 1", "founded with 2", "set cluster.replication_factor = 2"],
+            &["cluster.replication_factor = 1", "bootstrapped with 2", "set cluster.replication_factor = 2"],
         ),
         (
             &[("partitioning.fixed", fixed_partitions(&other_sets))],
             &[
                 "partitioning.fixed",
                 "partition 2 on brokers 0, 2",
-                "founded with brokers 1, 2",
+                "bootstrapped with brokers 1, 2",
                 "list those in [[partitioning.fixed]]",
             ],
         ),
         (
             &[("partitioning.fixed", fixed_partitions(&[&["2=2", "1=1"], &["1=2", "2=1"]]))],
-            &["partition 1 on brokers 1, 2", "founded with brokers 0, 1"],
+            &["partition 1 on brokers 1, 2", "bootstrapped with brokers 0, 1"],
         ),
     ];
     for (settings, expected) in cases {
@@ -336,7 +336,7 @@ async fn a_changed_layout_is_refused_but_priorities_may_change() {
     let line = refusal("broker", &config, &[]).await;
     assert_mentions(
         &line,
-        &["partitioning.fixed", "partition 1 on brokers 0, 2", "founded with brokers 0, 1"],
+        &["partitioning.fixed", "partition 1 on brokers 0, 2", "bootstrapped with brokers 0, 1"],
     );
 
     // Priorities only say who should lead: change them on every broker, and nothing else.

@@ -81,7 +81,7 @@ async fn full_disks_refuse_writes_but_serve_reads_and_deletes() {
     assert!(status.get_details_retry_info().is_some());
     let broker = info.metadata["broker_id"].clone();
     let message = status.message();
-    for part in [&*format!("broker {broker}: its disk is full"), "data.free_bytes_min", "make room"] {
+    for part in [&*format!("broker {broker}: its disk is full"), "data.free_bytes_min", "free up space"] {
         assert!(message.contains(part), "{part:?} is missing in: {message}");
     }
     let record = client.get("before", Consistency::Linearizable).await.unwrap().unwrap();
