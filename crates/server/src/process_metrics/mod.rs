@@ -9,7 +9,6 @@ mod machine_times;
 use std::fmt::Write as _;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 pub use machine_times::MachineTimes;
 use rustix::process::{Resource, getrlimit};
@@ -31,16 +30,6 @@ pub struct Usage {
     pub max_fds: Option<u64>,
     /// When the process started, as seconds since 1970.
     pub start_seconds: f64,
-}
-
-/// How long the threads of a process have been running, and how long they were ready but had no processor.
-/// Threads that have ended no longer count.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ThreadTimes {
-    /// Time on a processor.
-    pub worked: Duration,
-    /// Time spent waiting for a processor.
-    pub waited: Duration,
 }
 
 /// The units in which `/proc` reports.
@@ -138,26 +127,6 @@ fn memory_limit_below(root: &Path) -> Option<u64> {
     groups.chain(machine).min()
 }
 
-impl ThreadTimes {
-    /// The current times of this process. Takes some microseconds per thread.
-    ///
-    /// # Errors
-    /// If there is no `/proc`, or the scheduler reports nothing there.
-    pub fn now() -> io::Result<Self> {
-        let mut times = Self::default();
-        for thread in std::fs::read_dir("/proc/self/task")? {
-            // The thread may have ended in the meantime.
-            let Ok(schedstat) = std::fs::read_to_string(thread?.path().join("schedstat")) else { continue };
-            let mut nanos = schedstat.split_whitespace().map(|field| field.parse().map(Duration::from_nanos));
-            if let (Some(Ok(worked)), Some(Ok(waited))) = (nanos.next(), nanos.next()) {
-                times.worked += worked;
-                times.waited += waited;
-            }
-        }
-        Ok(times)
-    }
-}
-
 /// `proc_pid_stat(5)` numbers the fields from 1. The first one after the program's name in brackets is the
 /// third.
 fn parse(stat: &str, boot: &str, units: Units) -> Option<Usage> {
@@ -180,8 +149,6 @@ fn parse(stat: &str, boot: &str, units: Units) -> Option<Usage> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
-    use std::time::Instant;
 
     use super::*;
 
@@ -266,33 +233,6 @@ mod tests {
             }
             assert_eq!(memory_limit_below(root.path()), expected, "{files:?}");
         }
-    }
-
-    #[test]
-    fn threads_that_share_a_processor_wait_for_it() {
-        const TIMEOUT: Duration = Duration::from_secs(60);
-        let before = ThreadTimes::now().unwrap();
-        let (began, enough) = (Instant::now(), AtomicBool::new(false));
-        let more_than_processors = 2 * std::thread::available_parallelism().unwrap().get();
-        let grew = std::thread::scope(|threads| {
-            for _ in 0..more_than_processors {
-                threads.spawn(|| {
-                    while !enough.load(Ordering::Relaxed) {
-                        std::hint::spin_loop()
-                    }
-                });
-            }
-            let grew = loop {
-                let now = ThreadTimes::now().unwrap();
-                let grew = now.worked > before.worked && now.waited > before.waited;
-                if grew || began.elapsed() > TIMEOUT {
-                    break grew;
-                }
-            };
-            enough.store(true, Ordering::Relaxed);
-            grew
-        });
-        assert!(grew);
     }
 
     #[test]
