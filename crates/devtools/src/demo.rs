@@ -30,7 +30,7 @@ use evenkeel_protocol::v1::TopologyResponse;
 use indicatif::ProgressBar;
 
 use crate::bench::own_cluster::{balance_leaders, until_replaced};
-use crate::load::{KeyLedger, Load, LoadPlan};
+use crate::load::{KeyLedger, Load, LoadPlan, millis};
 use crate::local_cluster::follower_lags::{LAG_ENTRIES, follower_lags};
 use crate::local_cluster::{LocalCluster, Plan, automatic_ports};
 
@@ -128,16 +128,6 @@ struct Demo {
     broken: Vec<String>,
 }
 
-/// Measurements taken along the way.
-struct Measured {
-    steady_us: u64,
-    failover_us: u64,
-    rebalance_us: u64,
-    writes: u64,
-    failed: u64,
-    retried: u64,
-}
-
 impl Demo {
     fn step(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
         self.step += 1;
@@ -188,21 +178,18 @@ impl Demo {
         let rebalance_us = self.rebalance(cluster, &client, &load).await?;
 
         let report = load.stop().await?;
-        let measured = Measured {
-            steady_us,
-            failover_us,
-            rebalance_us,
-            writes: report.acknowledged,
-            failed: report.failed,
-            retried: client.retries(),
-        };
+        let (writes, failed, retries) = (report.acknowledged, report.failed, client.retries());
         self.verify(&client, &imported, &report.ledger).await?;
         if let Some(failure) = &report.last_failure {
             note(format_args!("the last failed request: {failure}"));
         }
-        self.check(measured.failed == 0, format!("{} client requests failed", measured.failed));
+        self.check(failed == 0, format!("{failed} client requests failed"));
         self.step("summary")?;
-        print(summary(&measured))
+        let [steady, failover, rebalance] = [steady_us, failover_us, rebalance_us].map(millis);
+        print(format_args!(
+            "longest write gap of any partition:  steady {steady:.1} ms   failover {failover:.0} ms   \
+             rebalance {rebalance:.1} ms\n{writes} writes acknowledged, {failed} failed; retries: {retries}"
+        ))
     }
 
     /// Starts the writers. Returns them, and the longest write gap in the steady state.
@@ -409,23 +396,6 @@ impl Demo {
 /// Each acknowledged write raised the version by one; one of unknown outcome may have.
 fn version_fits(known: KeyLedger, version: u64) -> bool {
     (known.acknowledged..=known.acknowledged + known.unknown).contains(&version)
-}
-
-fn summary(measured: &Measured) -> String {
-    format!(
-        "longest write gap of any partition:  steady {:.1} ms   failover {:.0} ms   rebalance {:.1} ms\n\
-         {} writes acknowledged, {} failed; retries: {}",
-        millis(measured.steady_us),
-        millis(measured.failover_us),
-        millis(measured.rebalance_us),
-        measured.writes,
-        measured.failed,
-        measured.retried
-    )
-}
-
-fn millis(us: u64) -> f64 {
-    us as f64 / 1e3
 }
 
 fn replicas_of(cluster: &LocalCluster, node: usize) -> usize {

@@ -1,7 +1,8 @@
-//! The development subcommands of the `evenkeel` binary: [`dev`] runs a local cluster, [`demo`] takes one through
-//! a failover and a rebalance, and [`mod@bench`] measures one.
+//! The development subcommands of the `evenkeel` binary: [`dev`] runs a local cluster, [`demo`] takes one
+//! through a failover and a rebalance, and [`mod@bench`] measures one.
 //!
-//! A local cluster consists of child processes of the current executable, so these work only from that binary.
+//! A local cluster consists of child processes of the current executable, so these work only from that
+//! binary.
 
 pub mod bench;
 pub mod demo;

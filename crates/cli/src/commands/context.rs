@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::contexts::{Context, Contexts, file};
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::table;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ enum Action {
     /// Use this context unless --context names another
     Use(NamedArgs),
     /// List the contexts
-    List(ListArgs),
+    List(PrintArgs),
     /// Remove a context
     Remove(NamedArgs),
 }
@@ -49,13 +49,6 @@ struct AddArgs {
     replace: bool,
     #[command(flatten)]
     shown: PrintArgs,
-}
-
-#[derive(Args, Debug)]
-struct ListArgs {
-    /// Output format
-    #[arg(long, value_enum, default_value_t)]
-    output: Output,
 }
 
 pub fn run(args: &ContextArgs, connection: &Connection) -> Result<(), Failure> {

@@ -5,15 +5,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use serde_json::json;
 
-pub async fn pause(shown: PrintArgs, connection: &Connection) -> Result<(), Failure> {
-    set(connection, true, shown).await
-}
-
-pub async fn resume(shown: PrintArgs, connection: &Connection) -> Result<(), Failure> {
-    set(connection, false, shown).await
-}
-
-async fn set(connection: &Connection, paused: bool, shown: PrintArgs) -> Result<(), Failure> {
+pub async fn set_paused(paused: bool, shown: PrintArgs, connection: &Connection) -> Result<(), Failure> {
     let paused = connection.cluster_api()?.set_paused(paused).await?;
     shown.output.show(|| sentence(paused), || json!({"paused": paused}))
 }

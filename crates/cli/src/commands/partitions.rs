@@ -14,6 +14,7 @@ use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
 use crate::commands::rebalance;
+use crate::commands::status::partition_json;
 use crate::commands::view::{ClusterView, fetch_view};
 
 #[derive(Args, Debug)]
@@ -119,28 +120,13 @@ fn list_table(topology: &TopologyResponse, partitions: &[&Partition]) -> Table {
 }
 
 fn to_json(topology: &TopologyResponse, partition: &Partition) -> Value {
-    let (active, _) = active_replicas(topology, partition);
-    let replicas = replicas(topology, partition).map(|(broker, replica)| {
-        json!({
-            "nodeId": broker.node_id,
-            "reachable": broker.reachable,
-            "role": role_name(replica.role),
-            "health": health_name(replica.health),
-            "priority": replica.priority,
-            "lagEntries": replica.lag_entries,
-            "lagBytes": replica.lag_bytes,
-        })
-    });
-    json!({
-        "partitionId": partition.partition_id,
-        "leader": partition.leader,
-        "primary": partition.primary,
-        "onPrimary": lead(topology, partition) == Lead::Primary,
-        "term": partition.term,
-        "replicasWorking": active,
-        "quorumMargin": quorum_margin(topology, partition),
-        "replicas": replicas.collect::<Vec<_>>(),
-    })
+    let mut json = partition_json(topology, partition);
+    json["replicasWorking"] = active_replicas(topology, partition).0.into();
+    json["quorumMargin"] = quorum_margin(topology, partition).into();
+    for (index, (broker, _)) in replicas(topology, partition).enumerate() {
+        json["replicas"][index]["reachable"] = broker.reachable.into();
+    }
+    json
 }
 
 fn describe(args: &DescribeArgs, view: &ClusterView) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! `evenkeel completion` and `evenkeel man`: shell completions and manual pages, made from the command line.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Command};
 use clap_complete::Shell;
@@ -33,7 +33,7 @@ pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
             let unwritable = |error| Failure::new(1, format!("--dir {}: {error}", directory.display()));
             std::fs::create_dir_all(directory).map_err(unwritable)?;
             clap_mangen::generate_to(command, directory).map_err(unwritable)?;
-            note(format_args!("written; read them with: man -l {}", example(directory).display()));
+            note(format_args!("written; read them with: man -l {}", directory.join("evenkeel.1").display()));
             Ok(())
         }
         None => {
@@ -42,8 +42,4 @@ pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
             write_out(&page)
         }
     }
-}
-
-fn example(directory: &Path) -> PathBuf {
-    directory.join("evenkeel.1")
 }

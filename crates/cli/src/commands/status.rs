@@ -10,9 +10,9 @@ use evenkeel_admin::health::status_table::{status_table, wide_table};
 use evenkeel_admin::health::summary::{Intent, summarize};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::topology::{
-    Lead, health_name, is_balanced, lead, leaders_per_broker, replica_of, role_name,
+    Lead, health_name, is_balanced, lead, leaders_per_broker, replicas, role_name,
 };
-use evenkeel_protocol::v1::{Broker, TopologyResponse};
+use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
 use crate::commands::live::{Frame, repeat};
@@ -57,32 +57,30 @@ fn unless_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-pub fn status_json(topology: &TopologyResponse, intent: &Intent) -> Value {
-    let replicas = |partition_id: u32| -> Vec<Value> {
-        let of_broker = |broker: &Broker| {
-            replica_of(broker, partition_id).map(|replica| {
-                json!({
-                    "nodeId": broker.node_id,
-                    "role": role_name(replica.role),
-                    "health": health_name(replica.health),
-                    "priority": replica.priority,
-                    "lagEntries": replica.lag_entries,
-                    "lagBytes": replica.lag_bytes,
-                })
-            })
-        };
-        topology.brokers.iter().filter_map(of_broker).collect()
-    };
-    let partitions = topology.partitions.iter().map(|partition| {
+/// A partition and its replicas.
+pub fn partition_json(topology: &TopologyResponse, partition: &Partition) -> Value {
+    let replicas = replicas(topology, partition).map(|(broker, replica)| {
         json!({
-            "partitionId": partition.partition_id,
-            "leader": partition.leader,
-            "primary": partition.primary,
-            "onPrimary": lead(topology, partition) == Lead::Primary,
-            "term": partition.term,
-            "replicas": replicas(partition.partition_id),
+            "nodeId": broker.node_id,
+            "role": role_name(replica.role),
+            "health": health_name(replica.health),
+            "priority": replica.priority,
+            "lagEntries": replica.lag_entries,
+            "lagBytes": replica.lag_bytes,
         })
     });
+    json!({
+        "partitionId": partition.partition_id,
+        "leader": partition.leader,
+        "primary": partition.primary,
+        "onPrimary": lead(topology, partition) == Lead::Primary,
+        "term": partition.term,
+        "replicas": replicas.collect::<Vec<_>>(),
+    })
+}
+
+pub fn status_json(topology: &TopologyResponse, intent: &Intent) -> Value {
+    let partitions = topology.partitions.iter().map(|partition| partition_json(topology, partition));
     let leaders = leaders_per_broker(topology);
     let brokers = topology.brokers.iter().zip(leaders).map(|(broker, (_, leaders))| {
         json!({
@@ -135,7 +133,7 @@ mod tests {
     use evenkeel_admin::process::free_ports::free_ports;
     use evenkeel_admin::testing::{FakeGateway, serve_http, topology};
     use evenkeel_admin::topology::lags_are_known;
-    use evenkeel_protocol::v1::{Partition, Replica, Role};
+    use evenkeel_protocol::v1::{Broker, Replica, Role};
 
     use super::*;
     use crate::commands::view::fetch_settled_view;

@@ -9,8 +9,8 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::writer::OptionalWriter;
 
-/// The filter that `EVENKEEL_LOG` extends. Libraries stay this quiet unless it names them: at `debug` they log
-/// every message between processes, which buries Evenkeel's own lines.
+/// The filter that `EVENKEEL_LOG` extends. Libraries stay this quiet unless it names them: at `debug` they
+/// log every message between processes, which buries Evenkeel's own lines.
 const LOG_DEFAULT: &str = "info,lsm_tree=warn,openraft=error,openraft::raft=off,h2=warn,hyper=warn";
 
 /// Targets of release 0.1.0, and where their code is. A directive for the first also applies to the second.

@@ -82,8 +82,8 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes this thread, and those that it starts, write as the directory's owner. The broker's user often has no
-/// shell, so root runs the command, and the broker could not read files that belong to root.
+/// Makes this thread, and those that it starts, write as the directory's owner. The broker's user often has
+/// no shell, so root runs the command, and the broker could not read files that belong to root.
 fn become_owner(directory: &str) -> io::Result<()> {
     let owner = match std::fs::metadata(directory) {
         Ok(directory) => directory,

@@ -18,7 +18,7 @@ use hdrhistogram::Histogram;
 use serde_json::json;
 
 use crate::bench::own_records::{delete_own, new_prefix};
-use crate::load::new_histogram;
+use crate::load::{millis, new_histogram};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 /// How many records are read. They are written first.
@@ -73,7 +73,6 @@ pub async fn run(plan: ReadPlan, client: &Client, output: Output) -> Result<(), 
     let measured = measured?;
     let Measured { elapsed, latencies, failed, last_failure } = &measured;
     let per_s = (latencies.len() as f64 / elapsed.as_secs_f64()).round() as u64;
-    let millis = |us: u64| us as f64 / 1e3;
     let latency = |quantile| millis(latencies.value_at_quantile(quantile));
     let (name, max) = (<&str>::from(plan.reads), millis(latencies.max()));
     let to_text = || {

@@ -358,9 +358,9 @@ impl Bench {
         Ok(())
     }
 
-    /// Runs the rebalance that brings leaders back; `None` if the gateway sees nothing to do. A response about
-    /// many partitions takes milliseconds to read. That must not happen on the writers' thread: they would
-    /// blame the cluster for the delay.
+    /// Runs the rebalance that brings leaders back; `None` if the gateway sees nothing to do. A response
+    /// about many partitions takes milliseconds to read. That must not happen on the writers' thread: they
+    /// would blame the cluster for the delay.
     async fn rebalance(&self) -> Result<Option<Run>, Failure> {
         let body =
             RebalanceRequest { max_concurrent: self.args.max_concurrent, ..RebalanceRequest::default() };

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::bench::own_records::{delete_own, new_prefix};
 use crate::bench::reads::{self, ReadPlan, Reads};
-use crate::load::{Gaps, Load, LoadPlan, LoadReport};
+use crate::load::{Gaps, Load, LoadPlan, LoadReport, millis};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 
@@ -106,10 +106,6 @@ async fn measure(
     let gaps = load.take_gaps();
     let report = load.stop().await?;
     Ok(Measured { elapsed, acknowledged, gaps, retried: client.retries(), report })
-}
-
-fn millis(us: u64) -> f64 {
-    us as f64 / 1e3
 }
 
 fn to_json(args: &WriteArgs, measured: &Measured) -> Value {

@@ -307,6 +307,11 @@ impl Drop for Load {
     }
 }
 
+/// Converts microseconds to milliseconds.
+pub fn millis(us: u64) -> f64 {
+    us as f64 / 1e3
+}
+
 /// A histogram of latencies in microseconds.
 pub fn new_histogram() -> anyhow::Result<Histogram<u64>> {
     Ok(Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)?)

@@ -66,7 +66,7 @@ enum Part {
     /// Cancel the running rebalance; transfers in flight finish
     Cancel(PrintArgs),
     /// List past runs
-    History(OutputPart),
+    History(PrintArgs),
     /// Explain why partitions would move or be skipped, and what would help; with --output wide also why the
     /// others stay
     Explain(explain::ExplainArgs),
@@ -79,13 +79,6 @@ struct StatusPart {
     /// Show each partition as it finishes, until the run ends
     #[arg(long)]
     watch: bool,
-    /// Output format
-    #[arg(long, value_enum, default_value_t)]
-    output: Output,
-}
-
-#[derive(Args, Debug)]
-struct OutputPart {
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,

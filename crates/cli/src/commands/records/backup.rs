@@ -340,7 +340,7 @@ impl<W: Write> Backup<'_, W> {
                         ),
                     ));
                 }
-                self.file.begin_anew(id).map_err(self.unwritable)
+                self.file.restart_partition(id).map_err(self.unwritable)
             }
             _ => Err(error.into()),
         }

@@ -110,7 +110,7 @@ impl<W: Write> BackupWriter<W> {
     }
 
     /// Starts this partition over: none of its lines so far count.
-    pub fn begin_anew(&mut self, partition: u32) -> io::Result<()> {
+    pub fn restart_partition(&mut self, partition: u32) -> io::Result<()> {
         self.write(&json!({"event": Event::Anew, "partitionId": partition}))
     }
 
@@ -208,7 +208,7 @@ pub struct Checked {
     /// The last lines of keys that changed after they were listed.
     last: LastLines,
     /// For each partition that was started over, the line before which nothing counts.
-    anew: HashMap<u32, u64>,
+    restarts: HashMap<u32, u64>,
 }
 
 impl Checked {
@@ -227,7 +227,7 @@ impl Checked {
             }
             None => return Err(BackupError::NoBackup),
         };
-        let mut checked = Self { header, lines: 0, last: LastLines::new(), anew: HashMap::new() };
+        let mut checked = Self { header, lines: 0, last: LastLines::new(), restarts: HashMap::new() };
         loop {
             let before = checked.lines + 1;
             let Some(line) = lines.next_line() else { return Err(BackupError::CutShort { number: before }) };
@@ -243,7 +243,7 @@ impl Checked {
                     checked.last.insert(xxh3_128(&key), number);
                 }
                 Entry::Anew { partition } => {
-                    checked.anew.insert(partition, number);
+                    checked.restarts.insert(partition, number);
                 }
                 Entry::End { lines: expected, checksum: sum } => {
                     let found = hex(checksum.digest128());
@@ -300,8 +300,9 @@ impl Checked {
 
     fn counts(&self, number: u64, key: &[u8]) -> bool {
         let is_last = || self.last.get(&xxh3_128(key)).is_none_or(|last| *last == number);
-        let began = || self.anew.get(&partition_of(key, self.header.partitions).0);
-        (self.last.is_empty() || is_last()) && (self.anew.is_empty() || began().is_none_or(|at| number > *at))
+        let began = || self.restarts.get(&partition_of(key, self.header.partitions).0);
+        (self.last.is_empty() || is_last())
+            && (self.restarts.is_empty() || began().is_none_or(|at| number > *at))
     }
 }
 
@@ -382,7 +383,7 @@ mod tests {
             }
             backup.change(Kind::Put, &record(b"a", b"older than what is listed next")).unwrap();
             backup.change(Kind::Put, &record(b"b", b"deleted in the gap")).unwrap();
-            backup.begin_anew(1).unwrap();
+            backup.restart_partition(1).unwrap();
             backup.record(&record(b"a", b"new")).unwrap();
         });
         assert_eq!(read(&file), [(b"a".to_vec(), b"new".to_vec())]);

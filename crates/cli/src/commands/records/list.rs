@@ -8,7 +8,7 @@ use evenkeel_admin::output::records::{readable, record_json, shortened};
 use evenkeel_admin::output::tables::{right_align, table};
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_client::{Cursor, ListQuery};
-use evenkeel_protocol::v1::Consistency;
+use evenkeel_protocol::v1::{Consistency, Record};
 use serde_json::{Value, json};
 
 const PAGE_RECORDS_MAX: u32 = 1000;
@@ -55,20 +55,10 @@ pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure>
             cursor = Some(Cursor::of_list(&page).ok_or_else(|| Failure::refused(missing))?);
         }
         for record in page.records.iter().take(remaining as usize) {
-            match args.output {
-                Output::Table | Output::Wide => {
-                    rows.add_row([
-                        readable(&record.key),
-                        if args.output == Output::Wide {
-                            readable(&record.value)
-                        } else {
-                            shortened(&record.value)
-                        },
-                        record.version.to_string(),
-                        record.partition_id.to_string(),
-                    ]);
-                }
-                data => data.print_one_of_many(Value::Object(record_json(record)))?,
+            if args.output.is_human_readable() {
+                rows.add_row(row(record, args.output));
+            } else {
+                args.output.print_one_of_many(Value::Object(record_json(record)))?;
             }
         }
         if !is_read() {
@@ -96,4 +86,9 @@ pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure>
         _ => {}
     }
     Ok(())
+}
+
+fn row(record: &Record, output: Output) -> [String; 4] {
+    let value = if output == Output::Wide { readable(&record.value) } else { shortened(&record.value) };
+    [readable(&record.key), value, record.version.to_string(), record.partition_id.to_string()]
 }
