@@ -153,10 +153,7 @@ async fn commands_write_read_and_rebalance() {
     assert_eq!(missing.status.code(), Some(1), "{missing:?}");
     let stale = run(&cluster, &["put", "order-1", "paid", "--if-version", "7"]).await;
     let reported = String::from_utf8(stale.stderr).unwrap();
-    assert!(
-        reported.contains("there is no such record; list records with `evenkeel list`"),
-        "{reported}"
-    );
+    assert!(reported.contains("there is no such record; list records with `evenkeel list`"), "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -446,16 +446,13 @@ async fn tls_inspect_reads_files_and_servers() {
         assert_eq!(json["certificates"][0]["valid"], true);
     }
     let authority = secured.run(&["tls", "inspect", &ca, "--ca", &ca]).await;
-    assert!(authority.contains("roles        authority"), "{authority}");
+    assert!(authority.contains("roles        CA"), "{authority}");
     let others = Secured::new().await;
     let output = evenkeel(["tls", "inspect", &address, "--ca", &others.path("ca.crt")]).await;
     assert_eq!(output.status.code(), Some(10));
     assert!(String::from_utf8_lossy(&output.stdout).contains("trusted      no"));
     let reported = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        reported.contains("not accepted by those who trust --ca") && !reported.contains("tls issue"),
-        "{reported}"
-    );
+    assert!(reported.contains("not trusted by --ca") && !reported.contains("tls issue"), "{reported}");
     let output = evenkeel(["tls", "inspect", "localhost:1"]).await;
     assert_eq!(output.status.code(), Some(3));
 }
