@@ -13,9 +13,9 @@ use crate::python::python;
 const METHODS: [&str; 4] = ["get", "put", "post", "delete"];
 
 async fn document(cluster: &Cluster) -> Value {
-    let answer = http(Method::GET, &cluster.api("/openapi.json")).await.unwrap();
-    assert_eq!(answer.header("content-type"), Some("application/json"));
-    answer.json()
+    let response = http(Method::GET, &cluster.api("/openapi.json")).await.unwrap();
+    assert_eq!(response.header("content-type"), Some("application/json"));
+    response.json()
 }
 
 /// The URL in this cluster of a port that the document names.
@@ -29,11 +29,11 @@ fn base(cluster: &Cluster, server: &Value) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_documented_route_answers_with_the_documented_methods_and_no_others() {
+async fn routes_accept_exactly_the_documented_methods() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let document = document(&cluster).await;
     assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
-    let mut asked = 0;
+    let mut checked = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         let documented: BTreeSet<String> =
             METHODS.iter().filter(|m| item[**m].is_object()).map(|m| m.to_uppercase()).collect();
@@ -41,9 +41,9 @@ async fn every_documented_route_answers_with_the_documented_methods_and_no_other
         for server in item["servers"].as_array().unwrap() {
             // No route has this method: the router names the methods that there are, and nothing happens.
             let url = format!("{}{path}", base(&cluster, server));
-            let answer = http(Method::PATCH, &url).await.unwrap();
-            assert_eq!(answer.status, 405, "{url} is not served: {}", answer.text());
-            let served: BTreeSet<String> = answer
+            let response = http(Method::PATCH, &url).await.unwrap();
+            assert_eq!(response.status, 405, "{url} is not served: {}", response.text());
+            let served: BTreeSet<String> = response
                 .header("allow")
                 .unwrap_or_default()
                 .split(',')
@@ -51,10 +51,10 @@ async fn every_documented_route_answers_with_the_documented_methods_and_no_other
                 .filter(|method| !method.is_empty() && method != "HEAD")
                 .collect();
             assert_eq!(served, documented, "{url}");
-            asked += 1;
+            checked += 1;
         }
     }
-    assert!(asked > 20, "only {asked} routes were found");
+    assert!(checked > 20, "only {checked} routes were found");
     let page = http(Method::GET, &cluster.api("/openapi")).await.unwrap();
     assert_eq!(page.header("content-type"), Some("text/html; charset=utf-8"));
     assert!(page.text().contains("<code>/v1/records/{key}</code>"));
@@ -82,27 +82,27 @@ fn members<'a>(document: &'a Value, schema: &'a Value) -> BTreeMap<&'a str, &'a 
     parts.chain(own.map(|(name, member)| (name.as_str(), member))).collect()
 }
 
-/// Checks an answer, and everything in it, against its schema. A member that may be missing at times has "Not
-/// there" in its description.
-fn assert_described(document: &Value, schema: &Value, answer: &Value, at: &str) {
-    if let Some(elements) = answer.as_array() {
+/// Checks a response, and everything in it, against its schema. A member that may be missing has "Absent" in
+/// its description.
+fn assert_described(document: &Value, schema: &Value, response: &Value, at: &str) {
+    if let Some(elements) = response.as_array() {
         let schema = &resolved(document, schema)["items"];
         elements.iter().for_each(|element| assert_described(document, schema, element, at));
     }
     let described = members(document, schema);
-    let Some(told) = answer.as_object().filter(|_| !described.is_empty()) else { return };
-    for (name, value) in told {
+    let Some(sent) = response.as_object().filter(|_| !described.is_empty()) else { return };
+    for (name, value) in sent {
         let member = described.get(name.as_str()).unwrap_or_else(|| panic!("{at}: {name} is not described"));
         assert_described(document, member, value, &format!("{at}: {name}"));
     }
     for (name, member) in described {
-        let may_be_missing = member["description"].as_str().is_some_and(|text| text.contains("Not there"));
-        assert!(may_be_missing || told.contains_key(name), "{at}: {name} is missing in {answer}");
+        let may_be_missing = member["description"].as_str().is_some_and(|text| text.contains("Absent"));
+        assert!(may_be_missing || sent.contains_key(name), "{at}: {name} is missing in {response}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_have_the_documented_members_and_no_others() {
+async fn responses_have_exactly_the_documented_members() {
     let cluster = Cluster::start_balanced(Spec::new(1, 1)).await;
     let document = document(&cluster).await;
     // A run to look at.
@@ -114,12 +114,12 @@ async fn answers_have_the_documented_members_and_no_others() {
         let path = path.replace("{node}", "0").replace("{id}", "1");
         for server in item["servers"].as_array().unwrap().iter().filter(|_| schema.is_object()) {
             let url = format!("{}{path}", base(&cluster, server));
-            let answer = http(Method::GET, &url).await.unwrap();
-            assert_described(&document, schema, &answer.json(), &url);
+            let response = http(Method::GET, &url).await.unwrap();
+            assert_described(&document, schema, &response.json(), &url);
             compared += 1;
         }
     }
-    assert!(compared > 20, "only {compared} answers were compared");
+    assert!(compared > 20, "only {compared} responses were compared");
 }
 
 fn sources(folder: &Path) -> Vec<PathBuf> {
@@ -157,6 +157,7 @@ fn routes(source: &str) -> Vec<String> {
         .collect()
 }
 
+/// The gateway's routers are built from its operations. Brokers register their routes directly.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_route_in_the_sources_is_documented() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
@@ -168,12 +169,12 @@ async fn every_route_in_the_sources_is_documented() {
             found.extend(routes(&std::fs::read_to_string(file).unwrap()));
         }
     }
-    assert!(found.contains("/cluster/v2/rebalance") && found.contains("/metrics"), "{found:?}");
+    assert!(found.contains("/actuator/partitions") && found.contains("/metrics"), "{found:?}");
     let undocumented: Vec<&String> =
         found.iter().filter(|path| document["paths"][path.as_str()].is_null()).collect();
     assert!(
         undocumented.is_empty(),
-        "describe these in crates/gateway/src/http/openapi.json: {undocumented:?}"
+        "add an operation for these in crates/gateway/src/http: {undocumented:?}"
     );
 }
 
@@ -185,7 +186,7 @@ fn routes_are_found_in_sources() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python 3.10 with venv, and PyPI"]
-async fn a_validator_of_openapi_documents_has_nothing_to_say() {
+async fn the_document_passes_an_openapi_validator() {
     let python = python();
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let folder = tempfile::tempdir().unwrap();

@@ -35,6 +35,10 @@ pub struct Health {
     pub status: String,
 }
 
+/// A broker's replicas, by partition id.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ReplicaStates(pub BTreeMap<String, ReplicaState>);
+
 /// A replica, as its own broker sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]

@@ -11,9 +11,8 @@ pub struct AuditLog {
 }
 
 /// An action that was carried out or refused.
-// Also the stored form of an entry in the system group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct AuditEntry {
     /// Increases by one with each entry.
     pub number: u64,

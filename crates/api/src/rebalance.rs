@@ -30,9 +30,9 @@ pub struct RebalanceRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, default = "primary")]
     pub policy: Option<Policy>,
-    /// The most transfers in flight at once.
+    /// The most transfers in flight at once. The default is one for every 100 partitions, from 1 to 4.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false, default = 4, minimum = 1, maximum = 64)]
+    #[schema(nullable = false, minimum = 1, maximum = 64)]
     pub max_concurrent: Option<u32>,
     /// Only these partitions may move.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -230,20 +230,8 @@ pub enum Progress {
 }
 
 /// How a rebalance ended for one partition.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    ToSchema,
-    strum::IntoStaticStr,
-    strum::VariantNames,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum PartitionResult {
     Transferred,
     AlreadyLeader,

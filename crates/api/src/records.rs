@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::problem::Cause;
+
 /// A record. Its key and value are text if they are UTF-8, and Base64 otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
@@ -66,4 +68,13 @@ pub struct Deleted {
     pub existed: bool,
     pub partition_id: u32,
     pub position: u64,
+}
+
+/// The data of the `error` event that ends a watch.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct WatchError {
+    pub detail: String,
+    #[serde(flatten)]
+    #[schema(inline)]
+    pub cause: Cause,
 }

@@ -5,8 +5,15 @@ use utoipa::ToSchema;
 
 use crate::Open;
 
-/// One line of the response, as a client reads it. The gateway writes the variants' contents, which carry
-/// their own `event` field so that their schemas describe it.
+/// One line of the response.
+#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum VerifyEvent {
+    Progress(VerifyProgress),
+    Result(VerifyResult),
+}
+
+/// A [`VerifyEvent`] as a client reads it: a malformed event is an error, and an unknown one is not.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(tag = "event", rename_all = "lowercase")]
 pub enum VerifyLine {

@@ -16,7 +16,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::control_plane::ControlPlane;
 use crate::health::report_health;
-use crate::http::routes::{api_routes, monitoring_routes};
+use crate::http::{api_routes, monitoring_routes};
 use crate::memory::Memory;
 use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};

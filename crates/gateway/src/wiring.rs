@@ -17,8 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::admission::watchers::Watchers;
 use crate::controller_adapter::ControllerAdapter;
-use crate::http::routes::{HttpState, api_routes, monitoring_routes};
-use crate::http::topology_stream::TopologyStreams;
+use crate::http::{HttpState, Permits, api_routes, monitoring_routes};
 use crate::links::broker_link::BrokerLinks;
 use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
@@ -71,7 +70,6 @@ impl Wired {
         let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
         let leaderships = Leaderships::default();
         background.spawn(leaderships.clone().follow(topology.clone()));
-        let topology_streams = TopologyStreams::default();
         let records = Arc::new(records);
         let http = HttpState {
             topology,
@@ -83,7 +81,7 @@ impl Wired {
             audit,
             router: Arc::clone(&router),
             leaderships,
-            topology_streams,
+            permits: Permits::default(),
             prometheus,
             leaving: CancellationToken::new(),
             stopping,

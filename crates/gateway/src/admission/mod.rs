@@ -15,7 +15,3 @@ pub(crate) mod stream_shares;
 pub(crate) mod unread_streams;
 pub(crate) mod watch_allowance;
 pub(crate) mod watchers;
-
-pub(crate) mod untaken {
-    pub(crate) use super::responses::with_permit_in_bytes as holding;
-} // ALIAS

@@ -35,8 +35,6 @@ impl ResponseBudget {
         Self(Budget::new(bytes_max))
     }
 
-    #[rustfmt::skip]    pub(crate) fn share(&self, bytes: usize, connection: Option<Arc<Connection>>) -> Result<Option<MemoryPermit>, Refusal> { self.try_acquire(bytes, connection) } // ALIAS
-
     /// The permit that a response of this size has to hold; `None` if it is small. An HTTP/1 connection has
     /// only one response at a time and need not be named.
     pub(crate) fn try_acquire(

@@ -1,38 +1,47 @@
-//! Records what operators request over HTTP, from around the routes that carry it out, and shows what was
-//! recorded.
+//! The middleware that records operator actions in the audit log, and the route that shows the log.
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
+use evenkeel_api::audit::AuditLog;
+use evenkeel_api::problem::Cause;
 use evenkeel_controller::audit::{ACTIONS_MAX, Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
-use serde_json::json;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::rebalance::{REBALANCE_STATUS, actuator_refused, dry_run, store_failed};
-use super::records::Parameters;
-use super::routes::{HttpState, Told, problem, unhandled};
+use super::actuator;
+use super::errors::{BAD_REQUEST, ErrorDetail, STORE_ERRORS, in_format_of_path, problem, store_failed};
+use super::operation::{Operation, get, integer_from};
+use super::query::Parameters;
+use super::rebalance::{REBALANCE_STATUS, dry_run};
+use super::state::SharedState;
 use crate::refusals::Refusal;
 
-const AUDIT_PATH: &str = "/cluster/v2/audit";
 const LIMIT_DEFAULT: usize = 100;
 
-pub(crate) fn routes() -> Router<HttpState> {
-    Router::new().route(AUDIT_PATH, get(show))
+pub(super) fn operations() -> Vec<Operation> {
+    let limit = integer_from(1).maximum(Some(ENTRIES_KEPT_MAX)).default(Some(LIMIT_DEFAULT.into()));
+    vec![
+        get("/cluster/v2/audit", show)
+            .named("audit", "Operator actions, newest first")
+            .query("limit", limit, "The most entries to return")
+            .json::<AuditLog>(200, "The entries")
+            .errors(&[BAD_REQUEST])
+            .errors(STORE_ERRORS),
+    ]
 }
 
-async fn show(State(state): State<HttpState>, uri: Uri) -> Response {
+async fn show(State(state): State<SharedState>, uri: Uri) -> Response {
     let limit = match limit(&uri) {
         Ok(limit) => limit,
         Err(refusal) => return problem(StatusCode::BAD_REQUEST, &uri, refusal.to_string()),
     };
     match state.audit.newest(limit).await {
-        Ok(entries) => Json(json!({"entries": entries})).into_response(),
+        Ok(entries) => Json(AuditLog { entries }).into_response(),
         Err(error) => store_failed(&uri, &error),
     }
 }
@@ -48,19 +57,20 @@ fn limit(uri: &Uri) -> Result<usize, Refusal> {
     Ok(usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
-/// Marks a response whose action goes on while its body is sent.
+/// Marks a response whose action continues while its body is sent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StartedOnly;
+pub(super) struct StartedOnly;
 
-/// What a request does, in words; `None` if it changes nothing that operators are responsible for.
+/// What a request does, as the audit log names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Action {
     name: String,
     target: Option<String>,
-    /// Not one of the actions with a name of their own. Gets an entry only if it succeeded.
+    /// The action has no name of its own, and is recorded only if it succeeds.
     is_unnamed: bool,
 }
 
+/// `None` for a request that is not audited: a read, a dry run, or a write of a record.
 fn action(method: &Method, uri: &Uri) -> Option<Action> {
     let named = |name: &str, target: Option<String>| {
         Some(Action { name: name.to_owned(), target, is_unnamed: false })
@@ -94,31 +104,31 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
     }
 }
 
-/// Wraps all routes, inside the guard, and makes an entry for each request that changes something.
-pub(crate) async fn record(State(audit): State<Audit>, request: Request<Body>, next: Next) -> Response {
+/// Records each operator action. Wraps all routes, inside authentication.
+pub(super) async fn record(State(audit): State<Audit>, request: Request<Body>, next: Next) -> Response {
     let Some(action) = action(request.method(), request.uri()) else { return next.run(request).await };
     let (uri, actions) = (request.uri().clone(), audit.actions.clone());
-    let Ok(place) = Arc::clone(&audit.permits).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&audit.permits).try_acquire_owned() else {
         let detail = format!(
-            "{ACTIONS_MAX} actions of operators are under way and nothing was done about this one; ask again when some have ended"
+            "{ACTIONS_MAX} operator actions are in flight, so this one was not started; retry when some have finished"
         );
-        if (request.method(), uri.path()) == (&Method::POST, "/actuator/rebalance") {
+        if (request.method(), uri.path()) == (&Method::POST, actuator::REBALANCE_PATH) {
             tracing::warn!("rebalance refused: {detail}");
-            return actuator_refused();
+            return actuator::rebalance_refused();
         }
-        return unhandled(StatusCode::SERVICE_UNAVAILABLE, &uri, detail);
+        return in_format_of_path(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Cause::default());
     };
-    // If a client hangs up early, this future is dropped, but not the action that it has begun.
-    let carried_out = actions.spawn(carry_out(audit, place, action, request, next));
-    carried_out.await.unwrap_or_else(|_| {
-        let detail = "the gateway failed in the middle of this, and its log tells why; see what was done before you ask again";
-        unhandled(StatusCode::INTERNAL_SERVER_ERROR, &uri, detail.to_owned())
+    // If the client disconnects, this future is dropped, but the action runs to its end.
+    let task = actions.spawn(run_and_record(audit, permit, action, request, next));
+    task.await.unwrap_or_else(|_| {
+        let detail = "the gateway failed during this request, and its log says why; check what was done before you retry";
+        in_format_of_path(StatusCode::INTERNAL_SERVER_ERROR, &uri, detail.to_owned(), Cause::default())
     })
 }
 
-async fn carry_out(
+async fn run_and_record(
     audit: Audit,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
     action: Action,
     request: Request<Body>,
     next: Next,
@@ -129,7 +139,7 @@ async fn carry_out(
         return response;
     }
     let (outcome, rebalance_id) = outcome(&response);
-    let detail = response.extensions().get::<Told>().map(|Told(detail)| detail.clone());
+    let detail = response.extensions().get::<ErrorDetail>().map(|ErrorDetail(detail)| detail.clone());
     let entry = Entry {
         who,
         source: source.map(|source| source.to_string()),
@@ -140,8 +150,8 @@ async fn carry_out(
         detail,
         ..Entry::default()
     };
-    let patience = if response.status().is_success() { STORED_WAIT } else { REFUSED_WAIT };
-    audit.record(entry, patience).await;
+    let timeout = if response.status().is_success() { STORED_WAIT } else { REFUSED_WAIT };
+    audit.record(entry, timeout).await;
     response
 }
 
@@ -172,21 +182,21 @@ mod tests {
     use crate::{InProcess, Options};
 
     #[tokio::test]
-    async fn actions_that_nobody_waits_for_any_more_are_bounded_and_the_actuator_says_so_with_200() {
+    async fn actions_in_flight_are_bounded() {
         let mut options = Options::default();
         // Nobody listens there, so anything that needs the system group has to wait.
         options.cluster.brokers = vec!["0=127.0.0.1:1".into()];
         let gateway = InProcess::start(&options, &Dialer::network()).unwrap();
         let mut api = gateway.api();
-        let ask = |_| {
+        let pause = |_| {
             let request = Request::put("/ESCManager/internal/ownership/pause").body(Body::empty());
             api.call(request.unwrap())
         };
-        let mut asked: FuturesUnordered<_> = (0..=ACTIONS_MAX).map(ask).collect();
-        let first = asked.next().await.unwrap().unwrap();
+        let mut pending: FuturesUnordered<_> = (0..=ACTIONS_MAX).map(pause).collect();
+        let first = pending.next().await.unwrap().unwrap();
         assert_eq!(first.status(), StatusCode::SERVICE_UNAVAILABLE);
-        let told = first.extensions().get::<Told>().unwrap();
-        assert!(told.0.contains("256 actions of operators are under way"), "{}", told.0);
+        let detail = first.extensions().get::<ErrorDetail>().unwrap();
+        assert!(detail.0.contains("256 operator actions are in flight"), "{}", detail.0);
 
         let request = Request::post("/actuator/rebalance").body(Body::empty());
         let refused = gateway.monitoring().call(request.unwrap()).await.unwrap();
@@ -198,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_acts_has_a_name_and_whatever_looks_has_none() {
+    fn only_operator_actions_are_audited() {
         type Named = Option<(&'static str, Option<&'static str>)>;
         let table: [(Method, &str, Named); 15] = [
             (Method::GET, "/cluster/v2/rebalance", None),
@@ -226,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_a_number_of_entries() {
+    fn the_limit_is_between_1_and_1000() {
         let of = |text: &str| limit(&text.parse().unwrap());
         assert_eq!(of("/a"), Ok(100));
         assert_eq!(of("/a?limit=1000"), Ok(1000));

@@ -6,14 +6,13 @@
 
 use std::hash::Hasher;
 
-use axum::Router;
 use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::routes::{HttpState, problem};
+use super::errors::{NOT_FOUND, problem};
+use super::operation::{Operation, get, string};
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -68,8 +67,17 @@ static FILES: &[File] = files! {
     "sign_in.js": SCRIPT,
 };
 
-pub(crate) fn routes() -> Router<HttpState> {
-    Router::new().route("/", get(index)).route("/console/{name}", get(file))
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/", index)
+            .named("console", "The web console")
+            .text("text/html", "A page that loads files from /console"),
+        get("/console/{name}", file)
+            .named("consoleFile", "A file of the console")
+            .path_parameter("name", string(), "The file's name")
+            .text("*/*", "The file")
+            .errors(&[NOT_FOUND]),
+    ]
 }
 
 async fn index(headers: HeaderMap, uri: Uri) -> Response {
@@ -80,16 +88,12 @@ async fn file(Path(name): Path<String>, headers: HeaderMap, uri: Uri) -> Respons
     serve(&name, &headers, &uri)
 }
 
-fn serve(name: &str, asked: &HeaderMap, uri: &Uri) -> Response {
+fn serve(name: &str, request: &HeaderMap, uri: &Uri) -> Response {
     let Some(file) = FILES.iter().find(|file| file.name == name) else {
-        return problem(
-            StatusCode::NOT_FOUND,
-            uri,
-            format!("the console has no file {name:?}; it begins at /"),
-        );
+        return problem(StatusCode::NOT_FOUND, uri, format!("the console has no file {name:?}; it is at /"));
     };
     let tag = tag(file.text);
-    let known = asked.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok());
+    let known = request.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok());
     let known = known.is_some_and(|tags| {
         tags.split(',').map(|one| one.trim().trim_start_matches("W/")).any(|one| one == tag || one == "*")
     });
@@ -119,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_of_the_folder_is_served_and_holds_nothing_that_its_policy_forbids() {
+    fn every_file_is_served_and_obeys_the_security_policy() {
         let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let mut there: Vec<String> = std::fs::read_dir(folder)
             .unwrap()
@@ -143,10 +147,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_the_browser_has_is_not_sent_again() {
+    fn a_cached_file_is_not_sent_again() {
         let uri: Uri = "/".parse().unwrap();
-        let mut asked = HeaderMap::new();
-        let first = serve(INDEX, &asked, &uri);
+        let mut request = HeaderMap::new();
+        let first = serve(INDEX, &request, &uri);
         assert_eq!(
             (first.status(), first.headers()[header::CONTENT_TYPE].to_str().unwrap()),
             (StatusCode::OK, HTML)
@@ -157,8 +161,8 @@ mod tests {
             (format!("\"x\", W/{}", tag.to_str().unwrap()), StatusCode::NOT_MODIFIED),
             ("\"x\"".to_owned(), StatusCode::OK),
         ] {
-            asked.insert(header::IF_NONE_MATCH, text.parse().unwrap());
-            let again = serve(INDEX, &asked, &uri);
+            request.insert(header::IF_NONE_MATCH, text.parse().unwrap());
+            let again = serve(INDEX, &request, &uri);
             assert_eq!(again.status(), status, "{text}");
             assert_eq!(again.headers()[header::ETAG], tag);
             assert!(again.headers().contains_key(header::CONTENT_SECURITY_POLICY));

@@ -12,7 +12,7 @@ const IF_NONE_MATCH: &str = "If-None-Match";
 
 /// What a record's `ETag` holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TagKind {
+pub(super) enum TagKind {
     /// At `/v1/records`. Starts again at 1 after a delete.
     Version,
     /// At `/v2/records`. Never repeats.
@@ -20,8 +20,13 @@ pub(crate) enum TagKind {
 }
 
 impl TagKind {
+    /// The kind that the records at this path have.
+    pub(super) fn of_path(path: &str) -> Self {
+        if path.starts_with("/v1/") { Self::Version } else { Self::Revision }
+    }
+
     /// `None` for a revision while the cluster has no UUID.
-    pub(crate) fn etag(self, version: u64, revision: Option<Revision>) -> Option<HeaderValue> {
+    pub(super) fn etag(self, version: u64, revision: Option<Revision>) -> Option<HeaderValue> {
         let tag = match self {
             Self::Version => format!("\"{version}\""),
             Self::Revision => format!("\"{}\"", revision?),
@@ -30,7 +35,7 @@ impl TagKind {
     }
 
     /// The condition of a write. Brokers evaluate a single one, so lists and weak tags are refused.
-    pub(crate) fn precondition(self, headers: &HeaderMap) -> Result<Option<Precondition>, Refusal> {
+    pub(super) fn precondition(self, headers: &HeaderMap) -> Result<Option<Precondition>, Refusal> {
         let condition = match (Tags::of(headers, IF_MATCH)?, Tags::of(headers, IF_NONE_MATCH)?) {
             (None, None) => return Ok(None),
             (Some(_), Some(_)) => return Err(bad(IF_MATCH, "comes with If-None-Match; give one of them")),
@@ -65,14 +70,14 @@ impl TagKind {
 
 /// The conditions of a `GET` or `HEAD`.
 #[derive(Debug, Default)]
-pub(crate) struct ReadConditions<'a> {
+pub(super) struct ReadConditions<'a> {
     if_match: Option<Tags<'a>>,
     if_none_match: Option<Tags<'a>>,
 }
 
-/// How to answer a read of a record that exists.
+/// How to respond to a read of a record that exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadAnswer {
+pub(super) enum ReadOutcome {
     Full,
     NotModified,
     PreconditionFailed,
@@ -80,7 +85,7 @@ pub(crate) enum ReadAnswer {
 
 impl<'a> ReadConditions<'a> {
     /// `/v1/records` promises to ignore these headers on reads.
-    pub(crate) fn of(kind: TagKind, headers: &'a HeaderMap) -> Result<Self, Refusal> {
+    pub(super) fn of(kind: TagKind, headers: &'a HeaderMap) -> Result<Self, Refusal> {
         if kind == TagKind::Version {
             return Ok(Self::default());
         }
@@ -88,18 +93,18 @@ impl<'a> ReadConditions<'a> {
     }
 
     /// `If-Match` compares strongly and comes first. `If-None-Match` compares weakly.
-    pub(crate) fn answer(&self, revision: Option<Revision>) -> ReadAnswer {
+    pub(super) fn evaluate(&self, revision: Option<Revision>) -> ReadOutcome {
         let is_current = |tag: &Tag<'_>| revision.is_some() && tag.text.parse().ok() == revision;
         let matches = |tags: &Tags<'_>, weak_too: bool| match tags {
             Tags::Any => true,
             Tags::List(tags) => tags.iter().any(|tag| is_current(tag) && (weak_too || !tag.is_weak)),
         };
         if self.if_match.as_ref().is_some_and(|tags| !matches(tags, false)) {
-            ReadAnswer::PreconditionFailed
+            ReadOutcome::PreconditionFailed
         } else if self.if_none_match.as_ref().is_some_and(|tags| matches(tags, true)) {
-            ReadAnswer::NotModified
+            ReadOutcome::NotModified
         } else {
-            ReadAnswer::Full
+            ReadOutcome::Full
         }
     }
 }
@@ -207,8 +212,8 @@ mod tests {
 
     #[test]
     fn reads_follow_rfc_9110() {
-        use ReadAnswer::{Full, NotModified, PreconditionFailed};
-        let table: [(&[(&str, &str)], ReadAnswer); 9] = [
+        use ReadOutcome::{Full, NotModified, PreconditionFailed};
+        let table: [(&[(&str, &str)], ReadOutcome); 9] = [
             (&[], Full),
             (&[(IF_NONE_MATCH, "\"other\"")], Full),
             (&[(IF_NONE_MATCH, "\"a,b\", W/\"R\"")], NotModified),
@@ -221,8 +226,12 @@ mod tests {
         ];
         for (pairs, expected) in table {
             let headers = headers(pairs);
-            let answer = |kind| ReadConditions::of(kind, &headers).unwrap().answer(Some(revision()));
-            assert_eq!((answer(TagKind::Revision), answer(TagKind::Version)), (expected, Full), "{pairs:?}");
+            let outcome = |kind| ReadConditions::of(kind, &headers).unwrap().evaluate(Some(revision()));
+            assert_eq!(
+                (outcome(TagKind::Revision), outcome(TagKind::Version)),
+                (expected, Full),
+                "{pairs:?}"
+            );
         }
     }
 
@@ -230,6 +239,9 @@ mod tests {
     fn a_record_without_a_revision_matches_no_tag() {
         assert_eq!(TagKind::Revision.etag(3, None), None);
         let headers = headers(&[(IF_NONE_MATCH, "\"\"")]);
-        assert_eq!(ReadConditions::of(TagKind::Revision, &headers).unwrap().answer(None), ReadAnswer::Full);
+        assert_eq!(
+            ReadConditions::of(TagKind::Revision, &headers).unwrap().evaluate(None),
+            ReadOutcome::Full
+        );
     }
 }

@@ -1,68 +1,79 @@
-//! Pauses and resumes exporters on the monitoring port, as Zeebe's gateway does. Every broker is told, and
-//! remembers it.
+//! Pauses and resumes exporters, as Zeebe's gateway does. The request goes to every broker, which persists it.
 
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
+use evenkeel_api::actuator::ReplicaStates;
+use evenkeel_api::problem::{Cause, Reason};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::SetExportingRequest;
 use futures::StreamExt;
-use serde_json::json;
 use tokio::time::timeout;
 
-use super::routes::{HttpState, problem_with};
+use super::errors::{BAD_REQUEST, UNAVAILABLE, problem_with};
+use super::operation::{MONITORING, Operation, get_on_brokers, post, switch};
+use super::state::{HttpState, SharedState};
 
-/// A broker only has to write a file. One that takes longer is considered unreachable.
-const TELL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many brokers are told at once.
-const TELL_MAX: usize = 32;
+/// A broker only has to write a file. One that takes longer counts as unreachable.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CALLS_IN_FLIGHT_MAX: usize = 32;
 
-pub(crate) fn routes() -> Router<HttpState> {
-    Router::new()
-        .route("/actuator/exporting/pause", post(pause))
-        .route("/actuator/exporting/resume", post(resume))
+pub(super) fn operations() -> Vec<Operation> {
+    let broadcasts = |operation: Operation| {
+        operation
+            .on(MONITORING)
+            .description(
+                "At a gateway it applies to all brokers, and at a broker to that one. It survives restarts.",
+            )
+            .response(204, "Done on all of them")
+            .problem(500, "The broker cannot write its data directory")
+            .problem(502, "A broker failed or was unreachable. The request is idempotent: retry")
+            .errors(&[BAD_REQUEST, UNAVAILABLE])
+    };
+    vec![
+        broadcasts(post("/actuator/exporting/pause", pause))
+            .named("exportingPause", "Pauses exporting")
+            .query("soft", switch(), "Exporters continue, but do not store their positions until resumed"),
+        broadcasts(post("/actuator/exporting/resume", resume)).named("exportingResume", "Resumes exporting"),
+        get_on_brokers("/actuator/partitions")
+            .named("partitions", "This broker's replicas, in Zeebe's format as far as it fits")
+            .json::<ReplicaStates>(200, "The role, positions and exporter phase of each"),
+    ]
 }
 
-async fn pause(State(state): State<HttpState>, uri: Uri) -> Response {
+async fn pause(State(state): State<SharedState>, uri: Uri) -> Response {
     match evenkeel_server::http::switch(&uri, "soft") {
-        Ok(soft) => tell_all(&state, SetExportingRequest { paused: true, soft }, &uri).await,
+        Ok(soft) => broadcast(&state, SetExportingRequest { paused: true, soft }, &uri).await,
         Err(refusal) => *refusal,
     }
 }
 
-async fn resume(State(state): State<HttpState>, uri: Uri) -> Response {
-    tell_all(&state, SetExportingRequest::default(), &uri).await
+async fn resume(State(state): State<SharedState>, uri: Uri) -> Response {
+    broadcast(&state, SetExportingRequest::default(), &uri).await
 }
 
-async fn tell_all(state: &HttpState, asked: SetExportingRequest, uri: &Uri) -> Response {
+async fn broadcast(state: &HttpState, request: SetExportingRequest, uri: &Uri) -> Response {
     let links: Vec<_> = state.router.links.all().cloned().collect();
-    let told = futures::stream::iter(links).map(|link| async move {
+    let calls = futures::stream::iter(links).map(|link| async move {
         let mut client = link.client();
-        let failed = match timeout(TELL_TIMEOUT, client.set_exporting(asked)).await {
+        let failed = match timeout(CALL_TIMEOUT, client.set_exporting(request)).await {
             Ok(Ok(_)) => return None,
             Ok(Err(status)) => status.message().to_owned(),
-            Err(_) => format!("no answer in {}", humantime::format_duration(TELL_TIMEOUT)),
+            Err(_) => format!("no response in {}", humantime::format_duration(CALL_TIMEOUT)),
         };
         Some((link.node, failed))
     });
     let mut failed: Vec<(NodeId, String)> =
-        told.buffer_unordered(TELL_MAX).filter_map(std::future::ready).collect().await;
+        calls.buffer_unordered(CALLS_IN_FLIGHT_MAX).filter_map(std::future::ready).collect().await;
     if failed.is_empty() {
         return StatusCode::NO_CONTENT.into_response();
     }
     failed.sort();
-    let word = if asked.paused { "paused" } else { "resumed" };
+    let word = if request.paused { "paused" } else { "resumed" };
     let brokers: Vec<String> = failed.iter().map(|(node, why)| format!("broker {node} ({why})")).collect();
-    let detail = format!("exporting is not {word} on {}; ask again when they are there", brokers.join(", "));
-    let nodes: Vec<u64> = failed.iter().map(|(node, _)| node.0).collect();
-    problem_with(
-        StatusCode::BAD_GATEWAY,
-        uri,
-        detail,
-        json!({"reason": "BROKERS_NOT_TOLD", "brokers": nodes}),
-    )
+    let detail = format!("exporting is not {word} on {}; retry when they are reachable", brokers.join(", "));
+    let brokers = failed.iter().map(|(node, _)| node.0).collect();
+    problem_with(StatusCode::BAD_GATEWAY, uri, detail, Cause { brokers, ..Reason::BrokersNotTold.into() })
 }

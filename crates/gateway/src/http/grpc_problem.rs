@@ -1,18 +1,18 @@
-//! gRPC errors as HTTP shows them: a status code, and a problem+json with the same reason, metadata and
-//! advice on when to retry.
+//! Converts a gRPC error to a status code and a `problem+json` with the same reason, metadata and retry delay.
 
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
-use serde_json::{Map, Value, json};
+use evenkeel_api::Open;
+use evenkeel_api::problem::Cause;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use super::routes::problem_with;
+use super::errors::problem_with;
 
-/// The answer to a request that a service refused.
-pub(crate) fn response(status: &Status, uri: &Uri) -> Response {
+/// The response to a request that a service refused.
+pub(super) fn response(status: &Status, uri: &Uri) -> Response {
     let code = http_status(status);
-    let mut response = problem_with(code, uri, status.message().to_owned(), members(status));
+    let mut response = problem_with(code, uri, status.message().to_owned(), cause(status));
     if code == StatusCode::PAYLOAD_TOO_LARGE {
         // For clients that ask before they send: the body has been read, and the connection stays open.
         return response;
@@ -24,21 +24,15 @@ pub(crate) fn response(status: &Status, uri: &Uri) -> Response {
     response
 }
 
-/// What a problem says besides its sentence.
-pub(crate) fn members(status: &Status) -> Value {
-    let mut members = Map::new();
-    if let Some(info) = status.get_details_error_info() {
-        members.insert("reason".to_owned(), json!(info.reason));
-        if !info.metadata.is_empty() {
-            let metadata: std::collections::BTreeMap<_, _> = info.metadata.into_iter().collect();
-            members.insert("metadata".to_owned(), json!(metadata));
-        }
+/// The details of a gRPC error, as members of a problem.
+pub(super) fn cause(status: &Status) -> Cause {
+    let (reason, metadata) = status.get_details_error_info().map(|info| (info.reason, info.metadata)).unzip();
+    Cause {
+        reason: reason.map(Open::Unknown),
+        metadata: metadata.into_iter().flatten().collect(),
+        retry_after_ms: retry_after(status).map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX)),
+        ..Cause::default()
     }
-    if let Some(after) = retry_after(status) {
-        members
-            .insert("retryAfterMs".to_owned(), json!(u64::try_from(after.as_millis()).unwrap_or(u64::MAX)));
-    }
-    Value::Object(members)
 }
 
 fn retry_after(status: &Status) -> Option<std::time::Duration> {
@@ -74,7 +68,7 @@ mod tests {
     use crate::refusals::Refusal;
 
     #[test]
-    fn every_refusal_has_a_status_of_its_kind_and_says_when_to_come_back() {
+    fn refusals_map_to_a_status_and_a_retry_delay() {
         let partition = PartitionId(3);
         let id = RequestId { client_id: 7, sequence: 1 };
         let table = [
@@ -109,7 +103,7 @@ mod tests {
             let status = Status::from(refusal);
             let response = response(&status, &Uri::from_static("/v1/records/k"));
             assert_eq!(response.status().as_u16(), code, "{reason}");
-            assert_eq!(members(&status)["reason"], reason);
+            assert_eq!(cause(&status).reason.unwrap().to_string(), reason);
             assert_eq!(response.headers().contains_key(header::RETRY_AFTER), retries, "{reason}");
         }
         let full = Refusal::TooLarge {
@@ -122,6 +116,6 @@ mod tests {
         };
         let status = Status::from(full);
         assert_eq!(http_status(&status), StatusCode::PAYLOAD_TOO_LARGE);
-        assert_eq!(members(&status)["metadata"]["limit"], "8");
+        assert_eq!(cause(&status).metadata["limit"], "8");
     }
 }

@@ -1,24 +1,41 @@
-//! Everything the gateway serves over HTTP, on both ports. [`routes`] puts it together. What it shows and
-//! starts is in the other folders, which know nothing about this one.
+//! The gateway's HTTP API, on the API port and the monitoring port.
+//!
+//! Each resource has a module with its handlers and a function `operations`, which pairs every handler with
+//! its description. [`routes`] builds the routers and the OpenAPI document from these lists.
+//!
+//! To add a route:
+//!
+//! 1. Declare its request and response types in [`evenkeel_api`].
+//! 2. Write the handler, and add it to `operations` in its module. List a new module in [`routes`].
+//!
+//! A `GET` then requires the role `read`. Any other method requires `operate` and is audited.
+//! [`crate::access`] and [`audit`] hold the exceptions.
 
+mod actuator;
 mod audit;
 mod brokers;
 mod cluster_json;
 mod console;
 mod entity_tags;
+mod errors;
 mod esc;
 mod exporting;
 mod grpc_problem;
-mod health;
 mod openapi;
 mod openapi_page;
+mod operation;
 mod partitions;
+mod query;
 mod rebalance;
 mod records;
 mod records_json;
 mod restart_risk;
-pub(crate) mod routes;
-pub(crate) mod topology_stream;
+mod routes;
+mod state;
+mod topology;
 pub(crate) mod trace_names;
 mod verify;
 mod watches;
+
+pub(crate) use routes::{api_routes, monitoring_routes};
+pub(crate) use state::{HttpState, Permits};

@@ -15,7 +15,7 @@ table{border-collapse:collapse;width:100%}th,td{text-align:left;vertical-align:t
 const METHODS: [&str; 4] = ["get", "put", "post", "delete"];
 
 /// The whole page.
-pub(crate) fn render(document: &Value) -> String {
+pub(super) fn render(document: &Value) -> String {
     let mut page = String::new();
     let (title, version) = (text(&document["info"]["title"]), text(&document["info"]["version"]));
     // Writing to a `String` cannot fail.
@@ -79,11 +79,11 @@ fn show(page: &mut String, document: &Value, method: &str, path: &str, item: &Va
     if body.is_object() {
         let _ = write!(page, "<p>Body: {}</p>", text(&body["description"]));
     }
-    page.push_str("<table><tr><th>Status</th><th>Answer</th></tr>");
-    for (status, answer) in members(&operation["responses"]) {
-        let answer = resolved(document, answer);
+    page.push_str("<table><tr><th>Status</th><th>Response</th></tr>");
+    for (status, response) in members(&operation["responses"]) {
+        let response = resolved(document, response);
         let _ =
-            write!(page, "<tr><td>{}</td><td>{}</td></tr>", escaped(status), text(&answer["description"]));
+            write!(page, "<tr><td>{}</td><td>{}</td></tr>", escaped(status), text(&response["description"]));
     }
     page.push_str("</table></details>");
 }
@@ -115,25 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_is_on_the_page_and_nothing_is_fetched() {
-        let document: Value = serde_json::from_str(crate::http::openapi::DOCUMENT).unwrap();
-        let page = render(&document);
-        let mut operations = 0;
-        for (path, item) in members(&document["paths"]) {
-            for method in METHODS.iter().filter(|method| item[**method].is_object()) {
-                let shown = format!("<b>{}</b> <code>{}</code>", method.to_uppercase(), escaped(path));
-                assert!(page.contains(&shown), "{shown}");
-                operations += 1;
-            }
-        }
-        assert_eq!(page.matches("<details>").count(), operations, "each is there once");
-        for loaded in ["<script", "<link", "src=", "@import", "url("] {
-            assert!(!page.contains(loaded), "{loaded}");
-        }
-    }
-
-    #[test]
-    fn what_the_document_says_cannot_break_the_page() {
+    fn text_is_escaped() {
         let page =
             render(&serde_json::json!({"info": {"title": "<script>\"&", "version": "1", "description": ""}}));
         assert!(page.contains("<title>&lt;script&gt;&quot;&amp;</title>"));

@@ -1,48 +1,50 @@
-//! The partitions' routes on the API port: all partitions, and one with its indices and recent leaders.
+//! Shows all partitions, or one with its log indices and recent leaders.
 
+use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
+use evenkeel_api::partitions::{PartitionDetail, PartitionList};
+use evenkeel_api::problem::Reason;
 use evenkeel_protocol::PartitionId;
-use serde::Serialize;
-use serde_json::json;
 
-use super::cluster_json::{PartitionJson, WithIndices, partition, partitions};
-use super::routes::{HttpState, problem_with};
-use crate::topology::leaderships::Leadership;
+use super::cluster_json;
+use super::errors::{NOT_FOUND, problem_with};
+use super::operation::{Operation, get, integer_from};
+use super::state::SharedState;
 
-pub(crate) fn routes() -> Router<HttpState> {
-    Router::new().route("/cluster/v2/partitions", get(all)).route("/cluster/v2/partitions/{id}", get(one))
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/cluster/v2/partitions", list)
+            .named("partitionViews", "All partitions, with their replicas")
+            .json::<PartitionList>(200, "The partitions"),
+        get("/cluster/v2/partitions/{id}", show)
+            .named("partitionView", "One partition, with its replicas' log indices and its recent leaders")
+            .path_parameter("id", integer_from(1), "The partition's id")
+            .json::<PartitionDetail>(200, "The partition")
+            .errors(&[NOT_FOUND]),
+    ]
 }
 
-async fn all(State(state): State<HttpState>) -> Response {
+async fn list(State(state): State<SharedState>) -> Json<PartitionList> {
     let topology = state.topology.borrow().clone();
-    Json(json!({"partitions": partitions(&topology)})).into_response()
+    Json(PartitionList { partitions: cluster_json::partitions(&topology) })
 }
 
-#[derive(Debug, Serialize)]
-struct OneJson {
-    #[serde(flatten)]
-    partition: PartitionJson,
-    leaderships: Vec<Leadership>,
-}
-
-async fn one(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -> Response {
+async fn show(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
     let topology = state.topology.borrow().clone();
-    // Not through `partition`, which would also find the system group.
+    // `Topology::partition` would also find the system group.
     let found =
         id.parse().ok().and_then(|id| topology.partitions.iter().find(|view| view.id == PartitionId(id)));
     let Some(found) = found else { return unknown(&uri, &id, topology.partitions_count) };
-    let partition = partition(&topology, found, WithIndices::Yes);
-    Json(OneJson { partition, leaderships: state.leaderships.of(found.id) }).into_response()
+    let partition = cluster_json::partition_with_indices(&topology, found);
+    Json(PartitionDetail { partition, leaderships: state.leaderships.of(found.id) }).into_response()
 }
 
-pub(crate) fn unknown(uri: &Uri, id: &str, partitions_count: u32) -> Response {
+pub(super) fn unknown(uri: &Uri, id: &str, partitions_count: u32) -> Response {
     let detail = match partitions_count {
-        0 => format!("partition {id:?}: no broker has been heard yet; ask again once one is reachable"),
+        0 => format!("partition {id:?}: no broker has reported yet; retry once one is reachable"),
         count => format!("partition {id:?} does not exist: the cluster has 1 to {count}"),
     };
-    problem_with(StatusCode::NOT_FOUND, uri, detail, json!({"reason": "UNKNOWN_PARTITION"}))
+    problem_with(StatusCode::NOT_FOUND, uri, detail, Reason::UnknownPartition)
 }

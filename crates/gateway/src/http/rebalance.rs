@@ -1,89 +1,102 @@
-//! The rebalance routes of the API port, wire-compatible with Zeebe 8.10's `/cluster/v2/rebalance`, and the
-//! actuator's.
+//! Starts, shows and cancels rebalances. Wire-compatible with Zeebe 8.10's `/cluster/v2/rebalance`.
 
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
-use evenkeel_controller::cluster::Unavailable;
+use evenkeel_api::problem::{Cause, Reason};
+use evenkeel_api::rebalance::{self as api, Balance, Cancelled, History, Run};
 use evenkeel_controller::runs::{
     Accepted, BadRequest, NoEvents, NotStarted, RebalanceRequest, RefusedBecause, RunEvent,
 };
-use evenkeel_controller::system_store::SystemStoreError;
 use futures::StreamExt;
-use serde_json::json;
 
-use super::records::Parameters;
-use super::routes::{HttpState, problem, problem_with};
+use super::errors::{
+    BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE, problem, problem_with, store_failed,
+};
+use super::operation::{Operation, delete, get, integer_from, one_of, post, string, switch};
+use super::query::Parameters;
+use super::state::{HttpState, SharedState};
 
-/// Where runs are found on the API port.
 const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
-pub(crate) const REBALANCE_STATUS: &str = "rebalance-status";
+pub(super) const REBALANCE_STATUS: &str = "rebalance-status";
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// A longer key is somebody's mistake.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 /// Keeps proxies from closing the event stream of a run that is waiting.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// The routes of the API port.
-pub(crate) fn routes() -> Router<HttpState> {
-    Router::new()
-        .route(REBALANCE_PATH, get(balance).post(start).delete(cancel))
-        .route("/cluster/v2/rebalance/history", get(history))
-        .route("/cluster/v2/rebalance/{id}", get(run).delete(cancel_one))
-        .route("/cluster/v2/rebalance/{id}/events", get(events))
-}
-
-/// Zeebe's contract: 200 without a body, whatever the outcome. The headers say more to clients that look.
-pub(crate) async fn actuator(State(state): State<HttpState>) -> Response {
-    let (status, run) = match state.rebalancer.start(&RebalanceRequest::default()).await {
-        Ok(accepted) => in_words(accepted),
-        Err(NotStarted::Active { id }) => ("running", Some(id)),
-        Err(_) => return actuator_refused(),
+pub(super) fn operations() -> Vec<Operation> {
+    let of_run = |operation: Operation| {
+        operation.path_parameter("id", integer_from(0), "The rebalance's id").errors(&[NOT_FOUND])
     };
-    let mut response = StatusCode::OK.into_response();
-    tell(&mut response, status, run);
-    response
+    let key = string().min_length(Some(1)).max_length(Some(IDEMPOTENCY_KEY_BYTES_MAX));
+    let operations = [
+        get(REBALANCE_PATH, balance)
+            .named("balance", "Whether the cluster is balanced, with the running rebalance and the last one")
+            .json::<Balance>(200, "The balance"),
+        post(REBALANCE_PATH, start)
+            .named("rebalance", "Starts a rebalance, or shows its plan")
+            .query("dryRun", switch(), "Show the plan and start nothing")
+            .header("Idempotency-Key", key, "The same key gives the same rebalance")
+            .json_body::<api::RebalanceRequest>("The settings. No body means the defaults")
+            .json::<Balance>(202, "runningRebalance is the rebalance, or the plan of a dry run")
+            .response_header(
+                "Rebalance-Status",
+                one_of(&["started", "noop"]),
+                "noop: nothing has to move. Absent after a dry run",
+            )
+            .response_header("Location", string(), "The rebalance. Absent after a dry run")
+            .errors(&[BAD_REQUEST, CONFLICT, TOO_LARGE]),
+        delete(REBALANCE_PATH, cancel)
+            .named("cancelRebalance", "Cancels the running rebalance")
+            .json::<Cancelled>(200, "Whether one was running")
+            .errors(&[BAD_REQUEST]),
+        get("/cluster/v2/rebalance/history", history)
+            .named("rebalanceHistory", "The last 100 rebalances, newest first")
+            .json::<History>(200, "The rebalances"),
+        of_run(get("/cluster/v2/rebalance/{id}", run))
+            .named("rebalanceRun", "One rebalance")
+            .json::<Run>(200, "The rebalance"),
+        of_run(delete("/cluster/v2/rebalance/{id}", cancel_one))
+            .named("cancelRebalanceRun", "Cancels this rebalance, if it is running")
+            .json::<Cancelled>(200, "Whether it was running")
+            .errors(&[BAD_REQUEST]),
+        of_run(get("/cluster/v2/rebalance/{id}/events", events))
+            .named("rebalanceEvents", "Follows one rebalance")
+            .text(
+                "text/event-stream",
+                "Events: rebalance (a Run), partition (a RunPartition) and finished (a Run)",
+            ),
+    ];
+    operations.map(|operation| operation.errors(STORE_ERRORS)).into()
 }
 
-/// The actuator's answer if nothing was done. The log says why.
-pub(crate) fn actuator_refused() -> Response {
-    let mut response = StatusCode::OK.into_response();
-    tell(&mut response, "refused", None);
-    response
-}
-
-/// The `Rebalance-Status`, and the id of the run to look at.
-fn in_words(accepted: Accepted) -> (&'static str, Option<u64>) {
+/// The `Rebalance-Status`, and the id of the run.
+pub(super) fn status_of(accepted: Accepted) -> (&'static str, Option<u64>) {
     match accepted {
         Accepted::Started { id } | Accepted::StartedBefore { id } => ("started", Some(id)),
         Accepted::Noop { run } => ("noop", run),
     }
 }
 
-fn tell(response: &mut Response, status: &'static str, run: Option<u64>) {
-    response.headers_mut().insert(REBALANCE_STATUS, HeaderValue::from_static(status));
-    if let Some(id) = run {
-        locate(response, id);
-    }
+/// Adds `Rebalance-Status`, and the run's `Location`.
+pub(super) fn with_status(response: impl IntoResponse, status: &'static str, run: Option<u64>) -> Response {
+    with_location(([(REBALANCE_STATUS, status)], response), run)
 }
 
-/// Says where to find the run.
-pub(crate) fn locate(response: &mut Response, id: u64) {
-    if let Ok(location) = HeaderValue::try_from(format!("{REBALANCE_PATH}/{id}")) {
-        response.headers_mut().insert(header::LOCATION, location);
-    }
+/// Adds the run's `Location`, if there is a run. The audit log reads the id from it, too.
+pub(super) fn with_location(response: impl IntoResponse, run: Option<u64>) -> Response {
+    (run.map(|id| [(header::LOCATION, format!("{REBALANCE_PATH}/{id}"))]), response).into_response()
 }
 
-async fn start(State(state): State<HttpState>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
-    let understood = dry_run(&uri).and_then(|dry| Ok((dry, read(&headers, &body)?)));
-    let (dry, request) = match understood {
-        Ok(understood) => understood,
+async fn start(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
+    let parsed = dry_run(&uri).and_then(|dry| Ok((dry, parse_request(&headers, &body)?)));
+    let (dry, request) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => return problem(StatusCode::BAD_REQUEST, &uri, error.to_string()),
     };
     if dry {
@@ -93,16 +106,14 @@ async fn start(State(state): State<HttpState>, uri: Uri, headers: HeaderMap, bod
         };
     }
     let (status, run) = match state.rebalancer.start(&request).await {
-        Ok(accepted) => in_words(accepted),
+        Ok(accepted) => status_of(accepted),
         Err(error) => return not_started(&uri, &error),
     };
     let balance = state.rebalancer.balance_with(run, &request.settings).await;
-    let mut response = (StatusCode::ACCEPTED, Json(balance)).into_response();
-    tell(&mut response, status, run);
-    response
+    with_status((StatusCode::ACCEPTED, Json(balance)), status, run)
 }
 
-fn read(headers: &HeaderMap, body: &[u8]) -> Result<RebalanceRequest, BadRequest> {
+fn parse_request(headers: &HeaderMap, body: &[u8]) -> Result<RebalanceRequest, BadRequest> {
     let mut request = RebalanceRequest { always_a_run: true, ..RebalanceRequest::parse(body)? };
     if let Some(key) = headers.get(IDEMPOTENCY_KEY) {
         let key = key.to_str().ok().filter(|key| (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()));
@@ -118,7 +129,7 @@ fn read(headers: &HeaderMap, body: &[u8]) -> Result<RebalanceRequest, BadRequest
 
 /// `?dryRun=true`, in every spelling that Zeebe's gateway accepts: Python clients send `True`. Any other
 /// parameter is refused, because a typo must not start a run.
-pub(crate) fn dry_run(uri: &Uri) -> Result<bool, BadRequest> {
+pub(super) fn dry_run(uri: &Uri) -> Result<bool, BadRequest> {
     let parameters = Parameters::of(uri, &["dryRun"]).map_err(|refusal| BadRequest(refusal.to_string()))?;
     let Some(given) = parameters.given("dryRun") else { return Ok(false) };
     let is_any_of = |words: [&str; 4]| words.iter().any(|word| word.as_bytes().eq_ignore_ascii_case(given));
@@ -131,56 +142,41 @@ pub(crate) fn dry_run(uri: &Uri) -> Result<bool, BadRequest> {
     }
 }
 
-/// What the client is told if no run was started.
-pub(crate) fn not_started(uri: &Uri, error: &NotStarted) -> Response {
-    let status = match error {
-        NotStarted::Active { id } => {
-            let mut response = problem_with(
-                StatusCode::CONFLICT,
-                uri,
-                error.to_string(),
-                json!({"rebalanceId": id, "reason": "ACTIVE"}),
-            );
-            locate(&mut response, *id);
-            return response;
-        }
+/// The response if no run was started.
+pub(super) fn not_started(uri: &Uri, error: &NotStarted) -> Response {
+    let (status, cause) = match error {
         NotStarted::Store(error) => return store_failed(uri, error),
-        NotStarted::Paused => (StatusCode::CONFLICT, "PAUSED"),
-        NotStarted::PlanChanged { .. } => (StatusCode::CONFLICT, "PLAN_CHANGED"),
+        NotStarted::Active { id } => {
+            (StatusCode::CONFLICT, Cause { rebalance_id: Some(*id), ..Reason::Active.into() })
+        }
+        NotStarted::Paused => (StatusCode::CONFLICT, Reason::Paused.into()),
+        NotStarted::PlanChanged { now, .. } => {
+            (StatusCode::CONFLICT, Cause { plan: Some(now.clone()), ..Reason::PlanChanged.into() })
+        }
         NotStarted::Refused(RefusedBecause::PriorityElectionDisabled) => {
-            (StatusCode::CONFLICT, "PRIORITY_ELECTION_DISABLED")
+            (StatusCode::CONFLICT, Reason::PriorityElectionDisabled.into())
         }
-        NotStarted::Refused(RefusedBecause::NoPrimary) => (StatusCode::CONFLICT, "NO_PRIMARY"),
-        NotStarted::Refused(RefusedBecause::NoBroker) => (StatusCode::SERVICE_UNAVAILABLE, "NO_BROKER"),
-        NotStarted::UnknownPartition { .. } => (StatusCode::BAD_REQUEST, "UNKNOWN_PARTITION"),
-        NotStarted::UnknownBroker { .. } => (StatusCode::BAD_REQUEST, "UNKNOWN_BROKER"),
-    };
-    problem_with(status.0, uri, error.to_string(), json!({"reason": status.1}))
-}
-
-/// What the client is told if the system group did not do its part.
-pub(crate) fn store_failed(uri: &Uri, error: &SystemStoreError) -> Response {
-    let status = match error {
-        SystemStoreError::Unavailable(Unavailable::BadResponse(_)) => StatusCode::BAD_GATEWAY,
-        SystemStoreError::Unavailable(Unavailable::TimedOut(_) | Unavailable::OutcomeUnknown) => {
-            StatusCode::GATEWAY_TIMEOUT
+        NotStarted::Refused(RefusedBecause::NoPrimary) => (StatusCode::CONFLICT, Reason::NoPrimary.into()),
+        NotStarted::Refused(RefusedBecause::NoBroker) => {
+            (StatusCode::SERVICE_UNAVAILABLE, Reason::NoBroker.into())
         }
-        SystemStoreError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        SystemStoreError::Conflict { .. } | SystemStoreError::Unreadable { .. } => {
-            StatusCode::INTERNAL_SERVER_ERROR
+        NotStarted::UnknownPartition { .. } => (StatusCode::BAD_REQUEST, Reason::UnknownPartition.into()),
+        NotStarted::UnknownBroker { node } => {
+            (StatusCode::BAD_REQUEST, Cause { node_id: Some(node.0), ..Reason::UnknownBroker.into() })
         }
     };
-    problem(status, uri, error.to_string())
+    let running = cause.rebalance_id;
+    with_location(problem_with(status, uri, error.to_string(), cause), running)
 }
 
-async fn balance(State(state): State<HttpState>, uri: Uri) -> Response {
+async fn balance(State(state): State<SharedState>, uri: Uri) -> Response {
     match state.rebalancer.balance(None).await {
         Ok(balance) => Json(balance).into_response(),
         Err(error) => store_failed(&uri, &error),
     }
 }
 
-async fn run(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -> Response {
+async fn run(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
     let found = match id.parse() {
         Ok(id) => state.rebalancer.find(id).await,
         Err(_) => Ok(None),
@@ -192,7 +188,7 @@ async fn run(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -
     }
 }
 
-async fn events(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -> Response {
+async fn events(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
     let Ok(number) = id.parse() else { return unknown(&uri, &id) };
     match state.rebalancer.events().follow(number).await {
         Ok(events) => {
@@ -214,21 +210,22 @@ fn sse_event(event: RunEvent) -> Result<Event, axum::Error> {
 
 fn unknown(uri: &Uri, id: &str) -> Response {
     let detail = format!("run {id} is not known; see {REBALANCE_PATH}/history for those that are");
-    problem(StatusCode::NOT_FOUND, uri, detail)
+    let cause = Cause { rebalance_id: id.parse().ok(), ..Reason::UnknownRun.into() };
+    problem_with(StatusCode::NOT_FOUND, uri, detail, cause)
 }
 
-async fn history(State(state): State<HttpState>, uri: Uri) -> Response {
+async fn history(State(state): State<SharedState>, uri: Uri) -> Response {
     match state.rebalancer.history().await {
-        Ok(rebalances) => Json(json!({"rebalances": rebalances})).into_response(),
+        Ok(rebalances) => Json(History { rebalances }).into_response(),
         Err(error) => store_failed(&uri, &error),
     }
 }
 
-async fn cancel(State(state): State<HttpState>, uri: Uri) -> Response {
+async fn cancel(State(state): State<SharedState>, uri: Uri) -> Response {
     cancelled(&state, None, &uri).await
 }
 
-async fn cancel_one(State(state): State<HttpState>, Path(id): Path<String>, uri: Uri) -> Response {
+async fn cancel_one(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
     match id.parse() {
         Ok(id) => cancelled(&state, Some(id), &uri).await,
         Err(_) => unknown(&uri, &id),
@@ -237,7 +234,7 @@ async fn cancel_one(State(state): State<HttpState>, Path(id): Path<String>, uri:
 
 async fn cancelled(state: &HttpState, id: Option<u64>, uri: &Uri) -> Response {
     match state.rebalancer.cancel(id).await {
-        Ok(was_running) => Json(json!({"wasRunning": was_running})).into_response(),
+        Ok(was_running) => Json(Cancelled { was_running }).into_response(),
         Err(error) => store_failed(uri, &error),
     }
 }
@@ -247,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_is_dry_or_not_and_what_is_mistyped_starts_none() {
+    fn a_mistyped_dry_run_is_refused() {
         let of = |query: &str| dry_run(&format!("{REBALANCE_PATH}{query}").parse().unwrap());
         for (query, expected) in [
             ("", false),

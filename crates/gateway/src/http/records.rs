@@ -4,81 +4,206 @@
 //! A record is its value: the body is raw bytes. Lists and watches are JSON, see `records_json.rs`. `/v1` and
 //! `/v2` differ only in their entity tags, see `entity_tags.rs`.
 
-use std::sync::Arc;
-
-use axum::Router;
+use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use evenkeel_api::problem::Reason;
+use evenkeel_api::records::{Deleted, RecordPage, WatchError, Written};
 use evenkeel_protocol::v1::records_server::Records;
-use evenkeel_protocol::v1::{Consistency, DeleteRequest, GetRequest, ListRequest, PutRequest, RequestId};
+use evenkeel_protocol::v1::{DeleteRequest, GetRequest, ListRequest, PutRequest, RequestId};
 use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
-use percent_encoding::percent_decode_str;
-use serde_json::json;
 use tonic::{Request, Status};
+use utoipa::openapi::Content;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::entity_tags::{ReadAnswer, ReadConditions, TagKind};
-use super::records_json::{page_token, record_json, revision_json, token_text};
-use super::routes::problem_with;
+use super::entity_tags::{ReadConditions, ReadOutcome, TagKind};
+use super::errors::{
+    BAD_GATEWAY, BAD_REQUEST, CONFLICT, DISK_FULL, NOT_FOUND, OUTCOME_UNKNOWN, OVERLOADED,
+    PRECONDITION_FAILED, TOO_LARGE, UNAVAILABLE, problem_with,
+};
+use super::operation::{Operation, delete, get, integer_from, one_of, put, string};
+use super::query::{Parameters, decoded};
+use super::records_json::{page_token, record_json, revision_text, token_text};
+use super::state::{HttpState, SharedState};
 use super::{grpc_problem, watches};
-use crate::admission::untaken::holding;
+use crate::admission::responses::with_permit_in_bytes;
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 
 const POSITION: &str = "evenkeel-position";
 const PARTITION: &str = "evenkeel-partition";
-/// A longer key is somebody's mistake.
+const OCTET_STREAM: &str = "application/octet-stream";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
-/// One version of the routes.
-#[derive(Clone)]
-struct Api {
-    records: Arc<RecordsService>,
+pub(super) fn operations() -> Vec<Operation> {
+    let (v1, v2) = (TagKind::Version, TagKind::Revision);
+    let in_v1 = "Like /v2/records/{key}, but the ETag is the version, which restarts at 1 after a delete or a restore.";
+    let too_low = "If-Match needs cluster version 0.2 (CLUSTER_VERSION_TOO_LOW); nothing was written";
+    let not_modified = describe_read("/v2/records/{*key}", "readRecordV2", v2)
+        .response(304, "The record has an ETag that If-None-Match names");
+    let operations = [
+        describe_list("/v2/records", "listRecordsV2"),
+        record_headers(not_modified, v2)
+            .header(
+                "If-None-Match",
+                string(),
+                "Respond with 304 if the record has one of these ETags; * for any",
+            )
+            .header(
+                "If-Match",
+                string(),
+                "Respond with 412 unless the record has one of these strong ETags; * for any",
+            )
+            .problem(412, "The record has no ETag that If-Match names"),
+        describe_write("/v2/records/{*key}", "writeRecordV2", v2)
+            .problem(
+                415,
+                "The body has a Content-Encoding, and would be stored undecoded; nothing was written",
+            )
+            .problem(501, too_low),
+        describe_delete("/v2/records/{*key}", "deleteRecordV2", v2).problem(501, too_low),
+        describe_list("/v1/records", "listRecords"),
+        describe_read("/v1/records/{*key}", "readRecord", v1).description(in_v1),
+        describe_write("/v1/records/{*key}", "writeRecord", v1).description(in_v1),
+        describe_delete("/v1/records/{*key}", "deleteRecord", v1).description(in_v1),
+    ];
+    operations.map(|operation| operation.errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE])).into()
+}
+
+fn describe_list(path: &'static str, id: &str) -> Operation {
+    let limit = integer_from(1).maximum(Some(1_000)).default(Some(100.into()));
+    consistency_parameter(get(path, list_or_watch))
+        .named(id, "Lists records in key order, or watches their changes")
+        .description(
+            "A page is not a snapshot. Keys and values that are not UTF-8 are in keyBase64 and valueBase64. \
+             With Accept: text/event-stream, the only query parameters are prefix and lastEventId.",
+        )
+        .query("prefix", string(), "Only keys that start with this")
+        .query("limit", limit, "The most records on a page")
+        .query("pageToken", string(), "The nextPageToken of the previous page; opaque")
+        .query("partition", integer_from(1), "Only this partition")
+        .query("lastEventId", string(), "Last-Event-ID, for clients that cannot set headers; events only")
+        .header(
+            "Last-Event-ID",
+            string(),
+            "Resume after this event, or after the positions of a list; events only",
+        )
+        .json::<RecordPage>(
+            200,
+            "A page. With Accept: text/event-stream, put and delete events, each a Record. Their ids are \
+             cursors for Last-Event-ID. An error event, a WatchError, ends the stream.",
+        )
+        .with_schema::<WatchError>()
+        .content("text/event-stream", Content::new(Some(string())))
+        .problem(
+            410,
+            "The changes after Last-Event-ID are no longer kept, or it or pageToken is from another cluster: \
+             list the records again and watch from there",
+        )
+        .errors(&[NOT_FOUND])
+}
+
+fn describe_read(path: &'static str, id: &str, tags: TagKind) -> Operation {
+    let operation = consistency_parameter(key_parameter(get(path, read)))
+        .named(id, "Reads the value of a record")
+        .response(200, "The value")
+        .content(OCTET_STREAM, Content::default());
+    record_headers(operation, tags).errors(&[NOT_FOUND])
+}
+
+fn describe_write(path: &'static str, id: &str, tags: TagKind) -> Operation {
+    let operation = write_parameters(put(path, write), tags)
+        .named(id, "Writes a record")
+        .body(OCTET_STREAM, Content::default(), "The value: any bytes, or none")
+        .errors(&[TOO_LARGE]);
+    let operation = record_headers(operation.json::<Written>(200, "The record was replaced"), tags);
+    record_headers(operation.json::<Written>(201, "The record was created"), tags)
+}
+
+fn describe_delete(path: &'static str, id: &str, tags: TagKind) -> Operation {
+    write_parameters(delete(path, remove), tags)
+        .named(id, "Deletes a record")
+        .json::<Deleted>(200, "The record was deleted, or did not exist")
+}
+
+fn key_parameter(operation: Operation) -> Operation {
+    operation.path_parameter("key", string(), "Any bytes, percent-encoded; slashes need no encoding")
+}
+
+fn consistency_parameter(operation: Operation) -> Operation {
+    operation.query(
+        "consistency",
+        one_of(&["linearizable", "stale"]).default(Some("linearizable".into())),
+        "linearizable sees every acknowledged write; stale reads from any replica, which may lag",
+    )
+}
+
+fn write_parameters(operation: Operation, tags: TagKind) -> Operation {
+    let if_match = match tags {
+        TagKind::Version => "Write only if the record has this version, as ETag shows it: \"3\"",
+        TagKind::Revision => "Write only if the record has this one strong ETag; *: only if it exists",
+    };
+    let key = string().min_length(Some(1)).max_length(Some(IDEMPOTENCY_KEY_BYTES_MAX));
+    key_parameter(operation)
+        .header("If-Match", string(), if_match)
+        .header("If-None-Match", one_of(&["*"]), "Write only if the record does not exist")
+        .header(
+            "Idempotency-Key",
+            key,
+            "A write repeated with the same key and content is applied once. A partition remembers the last \
+             100,000 writers",
+        )
+        .errors(&[CONFLICT, PRECONDITION_FAILED, OUTCOME_UNKNOWN, DISK_FULL])
+}
+
+/// Describes the headers that [`add_headers`] sends.
+fn record_headers(operation: Operation, tags: TagKind) -> Operation {
+    let etag = match tags {
+        TagKind::Version => "The version, in quotes",
+        TagKind::Revision => "The revision, in quotes. Absent while the cluster has no UUID",
+    };
+    operation
+        .response_header("ETag", string(), etag)
+        .response_header("Evenkeel-Position", string(), "The Raft log index of the write")
+        .response_header("Evenkeel-Partition", string(), "The partition of the key")
+}
+
+fn add_headers(
+    headers: &mut HeaderMap,
     tags: TagKind,
+    tag: Option<HeaderValue>,
+    position: u64,
+    partition: u32,
+) {
+    headers.extend(tag.map(|tag| (header::ETAG, tag)));
+    headers.insert(POSITION, HeaderValue::from(position));
+    headers.insert(PARTITION, HeaderValue::from(partition));
+    // Only a revision lets a cache validate its copy.
+    let caching = if tags == TagKind::Revision { "private, no-cache" } else { "no-store" };
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
 }
 
-impl Api {
-    /// The service, once a new cluster can give the entity tags of this version.
-    async fn ready(&self) -> &RecordsService {
-        if self.tags == TagKind::Revision {
-            self.records.wait_for_revisions().await;
-        }
-        &self.records
+/// The service, once a new cluster can issue this kind of entity tag.
+async fn ready(state: &HttpState, tags: TagKind) -> &RecordsService {
+    if tags == TagKind::Revision {
+        state.records.wait_for_revisions().await;
     }
-
-    /// Headers that describe a record.
-    fn describe(&self, headers: &mut HeaderMap, tag: Option<HeaderValue>, position: u64, partition: u32) {
-        headers.extend(tag.map(|tag| (header::ETAG, tag)));
-        headers.insert(POSITION, HeaderValue::from(position));
-        headers.insert(PARTITION, HeaderValue::from(partition));
-        // Only a revision lets a cache find out whether its copy is still the record.
-        let caching = if self.tags == TagKind::Revision { "private, no-cache" } else { "no-store" };
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
-    }
+    &state.records
 }
 
-/// The routes, for a router with any state.
-pub(crate) fn routes<S: Clone + Send + Sync + 'static>(records: Arc<RecordsService>) -> Router<S> {
-    let (all, one) = (get(list_or_watch), get(read).put(write).delete(remove));
-    let v1 = Router::new().route("/v1/records", all.clone()).route("/v1/records/{*key}", one.clone());
-    let v2 = Router::new().route("/v2/records", all).route("/v2/records/{*key}", one);
-    v1.with_state(Api { records: Arc::clone(&records), tags: TagKind::Version })
-        .merge(v2.with_state(Api { records, tags: TagKind::Revision }))
-}
-
-async fn read(State(api): State<Api>, uri: Uri, headers: HeaderMap) -> Response {
-    let conditions = match ReadConditions::of(api.tags, &headers) {
+async fn read(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) -> Response {
+    let tags = TagKind::of_path(uri.path());
+    let conditions = match ReadConditions::of(tags, &headers) {
         Ok(conditions) => conditions,
         Err(refusal) => return grpc_problem::response(&refusal.into(), &uri),
     };
     let found = async {
         let parameters = Parameters::of(&uri, &["consistency"])?;
         let request = GetRequest { key: key(&uri)?, consistency: parameters.consistency()?.into() };
-        api.ready().await.get(Request::new(request)).await
+        ready(&state, tags).await.get(Request::new(request)).await
     };
     let (_, found, mut extensions) = match found.await {
         Ok(found) => found.into_parts(),
@@ -86,81 +211,83 @@ async fn read(State(api): State<Api>, uri: Uri, headers: HeaderMap) -> Response 
     };
     let Some(record) = found.record else {
         let detail = "there is no record with this key; write it with PUT".to_owned();
-        return problem_with(StatusCode::NOT_FOUND, &uri, detail, json!({"reason": "NO_RECORD"}));
+        return problem_with(StatusCode::NOT_FOUND, &uri, detail, Reason::NoRecord);
     };
     let revision = record.revision.map(Revision::from);
-    let mut response = match conditions.answer(revision) {
-        ReadAnswer::Full => {
-            let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
-            (content_type, holding(extensions.remove(), record.value)).into_response()
+    let mut response = match conditions.evaluate(revision) {
+        ReadOutcome::Full => {
+            let content_type = [(header::CONTENT_TYPE, OCTET_STREAM)];
+            (content_type, with_permit_in_bytes(extensions.remove(), record.value)).into_response()
         }
-        ReadAnswer::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        ReadAnswer::PreconditionFailed => {
+        ReadOutcome::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        ReadOutcome::PreconditionFailed => {
             let detail =
                 "If-Match does not name the record's revision; read the record without it".to_owned();
-            let reason = json!({"reason": "PRECONDITION_FAILED"});
-            return problem_with(StatusCode::PRECONDITION_FAILED, &uri, detail, reason);
+            return problem_with(StatusCode::PRECONDITION_FAILED, &uri, detail, Reason::PreconditionFailed);
         }
     };
-    let tag = api.tags.etag(record.version, revision);
-    api.describe(response.headers_mut(), tag, record.position, record.partition_id);
+    let tag = tags.etag(record.version, revision);
+    add_headers(response.headers_mut(), tags, tag, record.position, record.partition_id);
     response
 }
 
 async fn write(
-    State(api): State<Api>,
+    State(state): State<SharedState>,
     uri: Uri,
     method: Method,
     headers: HeaderMap,
     value: Bytes,
 ) -> Response {
+    let tags = TagKind::of_path(uri.path());
     let written = async {
         Parameters::of(&uri, &[])?;
-        let (key, precondition) = (key(&uri)?, api.tags.precondition(&headers)?);
+        let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &value)?;
         let request = PutRequest { key, value, precondition, request_id };
-        Ok::<_, Status>(api.ready().await.put(Request::new(request)).await?.into_inner())
+        Ok::<_, Status>(ready(&state, tags).await.put(Request::new(request)).await?.into_inner())
     };
     match written.await {
         Ok(written) => {
             let status = if written.version == 1 { StatusCode::CREATED } else { StatusCode::OK };
-            let told = json!({
-                "partitionId": written.partition_id,
-                "position": written.position,
-                "version": written.version,
-                "revision": revision_json(written.revision),
-            });
-            let mut response = (status, axum::Json(told)).into_response();
-            let tag = api.tags.etag(written.version, written.revision.map(Revision::from));
-            api.describe(response.headers_mut(), tag, written.position, written.partition_id);
+            let body = Written {
+                partition_id: written.partition_id,
+                position: written.position,
+                revision: revision_text(written.revision),
+                version: written.version,
+            };
+            let mut response = (status, Json(body)).into_response();
+            let tag = tags.etag(written.version, written.revision.map(Revision::from));
+            add_headers(response.headers_mut(), tags, tag, written.position, written.partition_id);
             response
         }
         Err(status) => grpc_problem::response(&status, &uri),
     }
 }
 
-async fn remove(State(api): State<Api>, uri: Uri, method: Method, headers: HeaderMap) -> Response {
+async fn remove(State(state): State<SharedState>, uri: Uri, method: Method, headers: HeaderMap) -> Response {
+    let tags = TagKind::of_path(uri.path());
     let removed = async {
         Parameters::of(&uri, &[])?;
-        let (key, precondition) = (key(&uri)?, api.tags.precondition(&headers)?);
+        let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &[])?;
         let request = DeleteRequest { key, precondition, request_id };
-        Ok::<_, Status>(api.records.delete(Request::new(request)).await?.into_inner())
+        Ok::<_, Status>(state.records.delete(Request::new(request)).await?.into_inner())
     };
     match removed.await {
-        Ok(removed) => axum::Json(json!({
-            "partitionId": removed.partition_id,
-            "position": removed.position,
-            "existed": removed.existed,
-        }))
+        Ok(removed) => Json(Deleted {
+            existed: removed.existed,
+            partition_id: removed.partition_id,
+            position: removed.position,
+        })
         .into_response(),
         Err(status) => grpc_problem::response(&status, &uri),
     }
 }
 
-async fn list_or_watch(State(api): State<Api>, uri: Uri, headers: HeaderMap) -> Response {
-    let records = api.ready().await;
-    if watches::are_wanted(&headers) {
+async fn list_or_watch(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) -> Response {
+    let tags = TagKind::of_path(uri.path());
+    let records = ready(&state, tags).await;
+    if watches::is_requested(&headers) {
         return watches::watch(records, &uri, &headers).await;
     }
     let listed = async {
@@ -172,20 +299,23 @@ async fn list_or_watch(State(api): State<Api>, uri: Uri, headers: HeaderMap) -> 
             page_token: page_token(&parameters.bytes("pageToken"))?,
             consistency: parameters.consistency()?.into(),
         };
-        let (_, page, _share) = records.list(Request::new(request)).await?.into_parts();
-        let shown: Vec<_> = page.records.iter().map(record_json).collect();
-        let next = token_text(&page.next_page_token);
+        let (_, page, _permit) = records.list(Request::new(request)).await?.into_parts();
         let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
         let positions = Cursor::of_list(&page).map(|cursor| Cursor { cluster, ..cursor }.to_string());
-        let told = json!({"records": shown, "nextPageToken": next, "positions": positions}).to_string();
+        let page = RecordPage {
+            next_page_token: token_text(&page.next_page_token),
+            positions,
+            records: page.records.iter().map(record_json).collect(),
+        };
+        let body = serde_json::to_string(&page).expect("a page has only string keys");
         // As JSON a record takes up to six times its bytes, and it is the JSON that waits for the client.
-        let share = records.untaken.share(told.len(), None)?;
-        Ok::<_, Status>(holding(share, told.into()))
+        let permit = records.responses.try_acquire(body.len(), None)?;
+        Ok::<_, Status>(with_permit_in_bytes(permit, body.into()))
     };
     match listed.await {
-        Ok(told) => {
+        Ok(body) => {
             let headers = [(header::CACHE_CONTROL, "no-store"), (header::CONTENT_TYPE, "application/json")];
-            (headers, told).into_response()
+            (headers, body).into_response()
         }
         Err(status) => grpc_problem::response(&status, &uri),
     }
@@ -197,19 +327,8 @@ fn key(uri: &Uri) -> Result<Bytes, Refusal> {
     decoded(encoded, "key")
 }
 
-/// A `%` that is not followed by two hexadecimal digits is a mistake, not part of the text.
-fn decoded(encoded: &str, what: &str) -> Result<Bytes, Refusal> {
-    let is_digit = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_hexdigit);
-    let after = |part: &str| is_digit(part.as_bytes().first()) && is_digit(part.as_bytes().get(1));
-    if !encoded.split('%').skip(1).all(after) {
-        let problem = format!("{what}: {encoded:?} is not percent-encoded; write %25 for %");
-        return Err(Refusal::invalid("BAD_PARAMETER", what, problem));
-    }
-    Ok(percent_decode_str(encoded).collect::<Vec<u8>>().into())
-}
-
 /// The request id that an `Idempotency-Key` stands for. It depends on the whole request: if a client sends
-/// something else with the same key, that is carried out, and never gets the answer to another request.
+/// something else with the same key, that is applied, and never gets the response to another request.
 fn request_id(
     headers: &HeaderMap,
     method: &Method,
@@ -232,60 +351,6 @@ fn request_id(
     Ok(Some(RequestId { client_id: hash.digest(), sequence: 1 }))
 }
 
-/// The parameters of a query, form-decoded.
-pub(crate) struct Parameters(Vec<(String, Bytes)>);
-
-impl Parameters {
-    /// Refuses unknown parameters, and any that is given twice.
-    pub(crate) fn of(uri: &Uri, known: &[&str]) -> Result<Self, Refusal> {
-        let mut parameters: Vec<(String, Bytes)> = Vec::new();
-        for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let problem = if !known.contains(&name) {
-                let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                format!("{name:?} is no parameter here; there are: {known}")
-            } else if parameters.iter().any(|(other, _)| other == name) {
-                format!("{name} is given twice; give it once")
-            } else {
-                parameters.push((name.to_owned(), decoded(&value.replace('+', " "), name)?));
-                continue;
-            };
-            return Err(Refusal::invalid("BAD_PARAMETER", name.escape_debug().to_string(), problem));
-        }
-        Ok(Self(parameters))
-    }
-
-    pub(crate) fn given(&self, name: &str) -> Option<&Bytes> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value)
-    }
-
-    /// Empty if it is not given.
-    pub(crate) fn bytes(&self, name: &str) -> Bytes {
-        self.given(name).cloned().unwrap_or_default()
-    }
-
-    fn number(&self, name: &'static str, default: u32) -> Result<u32, Refusal> {
-        let Some(value) = self.given(name) else { return Ok(default) };
-        let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-        number.filter(|number| *number > 0).ok_or_else(|| {
-            let problem = format!("{name} = \"{}\": write a number from 1", value.escape_ascii());
-            Refusal::invalid("BAD_PARAMETER", name, problem)
-        })
-    }
-
-    fn consistency(&self) -> Result<Consistency, Refusal> {
-        match &*self.bytes("consistency") {
-            b"" | b"linearizable" => Ok(Consistency::Linearizable),
-            b"stale" => Ok(Consistency::Stale),
-            other => {
-                let problem =
-                    format!("consistency = \"{}\": write linearizable or stale", other.escape_ascii());
-                Err(Refusal::invalid("BAD_PARAMETER", "consistency", problem))
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -295,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_what_follows_with_its_encoding_taken_away() {
+    fn the_key_is_the_decoded_rest_of_the_path() {
         for (path, expected) in [
             ("/v1/records/a", &b"a"[..]),
             ("/v2/records/records/a", b"records/a"),
@@ -329,19 +394,5 @@ mod tests {
         assert!(!others.contains(&first));
         assert_eq!(request_id(&headers(&[]), &Method::PUT, b"k", b"v"), Ok(None));
         assert!(request_id(&headers(&[("idempotency-key", "")]), &Method::PUT, b"k", b"v").is_err());
-    }
-
-    #[test]
-    fn parameters_that_nobody_knows_or_that_come_twice_are_refused() {
-        let of = |uri: &str| Parameters::of(&uri.parse().unwrap(), &["prefix", "limit", "consistency"]);
-        let given = of("/v1/records?prefix=a%2Fb+c&limit=5&").unwrap();
-        assert_eq!((&given.bytes("prefix")[..], given.number("limit", 0)), (&b"a/b c"[..], Ok(5)));
-        assert_eq!(given.consistency(), Ok(Consistency::Linearizable));
-        assert!(of("/v1/records?prefx=a").is_err());
-        assert!(of("/v1/records?limit=1&limit=2").is_err());
-        for wrong in ["limit=0", "limit=-1", "limit=x", "limit="] {
-            assert!(of(&format!("/v1/records?{wrong}")).unwrap().number("limit", 0).is_err(), "{wrong}");
-        }
-        assert!(of("/v1/records?consistency=maybe").unwrap().consistency().is_err());
     }
 }

@@ -6,54 +6,44 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
+use evenkeel_api::records::Record;
 use evenkeel_protocol::Revision;
-use evenkeel_protocol::v1::{self, Record};
-use serde_json::{Map, Value, json};
+use evenkeel_protocol::v1;
 
 use crate::refusals::Refusal;
 
-/// A record, with its value.
-pub(crate) fn record_json(record: &Record) -> Value {
-    let mut shown = Map::new();
-    show_bytes(&mut shown, "key", &record.key);
-    show_bytes(&mut shown, "value", &record.value);
-    shown.insert("revision".to_owned(), revision_json(record.revision));
-    describe(shown, record)
+/// A record with its value.
+pub(super) fn record_json(record: &v1::Record) -> Record {
+    let (value, value_base64) = text_or_base64(&record.value);
+    Record { value, value_base64, revision: Some(revision_text(record.revision)), ..deleted_json(record) }
 }
 
-/// Null while the cluster has no UUID.
-pub(crate) fn revision_json(revision: Option<v1::Revision>) -> Value {
-    json!(revision.map(|revision| Revision::from(revision).to_string()))
+/// A deleted record has neither a value nor a revision.
+pub(super) fn deleted_json(record: &v1::Record) -> Record {
+    let (key, key_base64) = text_or_base64(&record.key);
+    let v1::Record { partition_id, position, version, .. } = *record;
+    Record { key, key_base64, partition_id, position, version, ..Record::default() }
 }
 
-/// A record that has been deleted.
-pub(crate) fn deleted_json(record: &Record) -> Value {
-    let mut shown = Map::new();
-    show_bytes(&mut shown, "key", &record.key);
-    describe(shown, record)
+/// `None` while the cluster has no UUID.
+pub(super) fn revision_text(revision: Option<v1::Revision>) -> Option<String> {
+    revision.map(|revision| Revision::from(revision).to_string())
 }
 
-fn describe(mut shown: Map<String, Value>, record: &Record) -> Value {
-    shown.insert("version".to_owned(), json!(record.version));
-    shown.insert("position".to_owned(), json!(record.position));
-    shown.insert("partitionId".to_owned(), json!(record.partition_id));
-    Value::Object(shown)
-}
-
-fn show_bytes(shown: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
-        Ok(text) => shown.insert(name.to_owned(), json!(text)),
-        Err(_) => shown.insert(format!("{name}Base64"), json!(STANDARD.encode(bytes))),
-    };
+        Ok(text) => (Some(text.to_owned()), None),
+        Err(_) => (None, Some(STANDARD.encode(bytes))),
+    }
 }
 
 /// A page token as text; `None` for the empty one, which marks the last page.
-pub(crate) fn token_text(token: &[u8]) -> Option<String> {
+pub(super) fn token_text(token: &[u8]) -> Option<String> {
     (!token.is_empty()).then(|| URL_SAFE_NO_PAD.encode(token))
 }
 
 /// Decodes a page token from such a text.
-pub(crate) fn page_token(text: &[u8]) -> Result<Bytes, Refusal> {
+pub(super) fn page_token(text: &[u8]) -> Result<Bytes, Refusal> {
     URL_SAFE_NO_PAD.decode(text).map(Bytes::from).map_err(|_| {
         let problem =
             "pageToken is not the nextPageToken of a page; leave it out to begin with the first page";
@@ -63,11 +53,13 @@ pub(crate) fn page_token(text: &[u8]) -> Result<Bytes, Refusal> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn text_is_shown_as_text_and_other_bytes_in_base64() {
-        let record = Record {
+        let record = v1::Record {
             key: Bytes::from_static(b"a"),
             value: Bytes::from_static(b"\xff"),
             version: 3,
@@ -76,7 +68,7 @@ mod tests {
             ..Default::default()
         };
         let expected = json!({"key": "a", "valueBase64": "/w==", "version": 3, "revision": null, "position": 9, "partitionId": 2});
-        assert_eq!(record_json(&record), expected);
+        assert_eq!(json!(record_json(&record)), expected);
     }
 
     #[test]

@@ -1,103 +1,110 @@
-//! The HTTP routes of both ports: topology, records and rebalance runs on the API port, actuator and metrics
-//! on the monitoring port. Errors are `application/problem+json`.
+//! Builds the routers of both ports and the OpenAPI document from one list of operations.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use axum::extract::State;
+use axum::Router;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
-use evenkeel_cluster::topology::SharedTopology;
-use evenkeel_controller::audit::Audit;
-use evenkeel_controller::runs::Rebalancer;
-use evenkeel_controller::system_store::SystemStore;
-use evenkeel_controller::triggers::drain::Drains;
-use evenkeel_controller::triggers::esc::EscOwnership;
-use evenkeel_server::http::{
-    IntentPolicy, RouteInput, Unsupported, actuator_links, with_errors, with_intent_check,
-};
-use evenkeel_server::supervision::Progress;
+use evenkeel_api::Open;
+use evenkeel_api::problem::Cause;
+use evenkeel_server::http::{IntentPolicy, RouteInput, Unsupported, with_errors, with_intent_check};
 use evenkeel_server::traces::TraceLayer;
-use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use utoipa::openapi::{Content, Object};
 
-use super::topology_stream::{self, TopologyStreams};
+use super::errors::{ErrorDetail, in_format_of_path, problem};
+use super::openapi::{self, Section};
+use super::operation::{Operation, Port, get};
+use super::state::HttpState;
 use super::{
-    audit, brokers, console, esc, exporting, health, openapi, partitions, rebalance, records, trace_names,
-    verify,
+    actuator, audit, brokers, console, esc, exporting, openapi_page, partitions, rebalance, records,
+    restart_risk, topology, trace_names, verify,
 };
-use crate::records::service::RecordsService;
-use crate::records::writes::Router as RecordsRouter;
-use crate::topology::answers;
-use crate::topology::leaderships::Leaderships;
 
-const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const INTENT_POLICY: IntentPolicy = IntentPolicy { input: route_input, refuse: refuse_unsupported };
 
-/// What the handlers show and start.
-#[derive(Clone)]
-pub(crate) struct HttpState {
-    pub(crate) topology: watch::Receiver<SharedTopology>,
-    pub(crate) rebalancer: Rebalancer,
-    pub(crate) drains: Drains,
-    pub(crate) ownership: EscOwnership,
-    pub(crate) records: Arc<RecordsService>,
-    pub(crate) audit: Audit,
-    pub(crate) store: SystemStore,
-    pub(crate) router: Arc<RecordsRouter>,
-    pub(crate) leaderships: Leaderships,
-    pub(crate) topology_streams: TopologyStreams,
-    pub(crate) prometheus: PrometheusHandle,
-    /// Set once the gateway is asked to stop.
-    pub(crate) leaving: CancellationToken,
-    /// Set once it no longer serves.
-    pub(crate) stopping: CancellationToken,
-    /// Whether it has started and still makes progress.
-    pub(crate) progress: Progress,
+static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
+    openapi::document(sections()).to_pretty_json().expect("a document has only string keys")
+});
+static PAGE: LazyLock<String> =
+    LazyLock::new(|| openapi_page::render(&serde_json::from_str(&DOCUMENT).unwrap_or_default()));
+
+/// Every operation, in the order of the document.
+fn sections() -> Vec<Section> {
+    let section = |name, description, modules: &[fn() -> Vec<Operation>]| Section {
+        name,
+        description,
+        operations: modules.iter().flat_map(|operations| operations()).collect(),
+    };
+    vec![
+        section("Records", "Read, write, list and watch records.", &[records::operations]),
+        section(
+            "Cluster",
+            "The topology, partitions and the audit log.",
+            &[topology::operations, partitions::operations, verify::operations, audit::operations],
+        ),
+        section("Rebalance", "Rebalance leaders; Zeebe 8.10's routes.", &[rebalance::operations]),
+        section(
+            "Brokers",
+            "List, drain and restart brokers.",
+            &[brokers::operations, restart_risk::operations],
+        ),
+        section("Cisco ESC", "Ownership, with ESC's paths, names and errors.", &[esc::operations]),
+        section(
+            "Actuator",
+            "Monitoring ports: metrics, health and Zeebe's rebalance.",
+            &[actuator::operations],
+        ),
+        section(
+            "Exporting",
+            "Monitoring ports: pause exporters, and see their positions.",
+            &[exporting::operations],
+        ),
+        section("Documents", "This description, and the console.", &[documents, console::operations]),
+    ]
 }
 
-/// Routes of the API port.
+fn documents() -> Vec<Operation> {
+    let page_headers = [
+        (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+        // The page fetches nothing and runs nothing.
+        (header::CONTENT_SECURITY_POLICY, "default-src 'none'; style-src 'unsafe-inline'"),
+    ];
+    let document = async || ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str());
+    vec![
+        get("/openapi.json", document)
+            .named("openapiDocument", "This document")
+            .response(200, "OpenAPI 3.1")
+            .content("application/json", Content::new(Some(Object::new()))),
+        get("/openapi", || async { (page_headers, PAGE.as_str()).into_response() })
+            .named("openapiPage", "This document as a web page")
+            .text("text/html", "A self-contained page"),
+    ]
+}
+
+/// The router of the API port.
 pub(crate) fn api_routes(state: HttpState) -> Router {
-    let audit = state.audit.clone();
-    let routes = Router::new()
-        .route("/v2/topology", get(topology))
-        .merge(rebalance::routes())
-        .merge(brokers::routes())
-        .merge(partitions::routes())
-        .merge(verify::routes())
-        .merge(topology_stream::routes())
-        .merge(console::routes())
-        .merge(audit::routes())
-        .merge(openapi::routes())
-        .merge(records::routes(state.records.clone()))
-        .merge(esc::routes(state.ownership.clone()));
-    with_errors(with_intent_check(routes, INTENT_POLICY), unhandled)
-        // Inside what the audit carries out in a task of its own.
-        .layer(TraceLayer::new(trace_names::http))
-        .layer(from_fn_with_state(audit, audit::record))
-        .with_state(state)
+    router(Port::Api, state, |status, uri, detail| in_format_of_path(status, uri, detail, Cause::default()))
 }
 
-/// What is below `/actuator`.
-const ACTUATOR: [&str; 5] = ["health", "prometheus", "rebalance", "exporting/pause", "exporting/resume"];
-
-/// Routes of the monitoring port.
+/// The router of the monitoring port.
 pub(crate) fn monitoring_routes(state: HttpState) -> Router {
-    let audit = state.audit.clone();
-    let routes = Router::new()
-        .route("/actuator", get(async || actuator_links(&ACTUATOR)))
-        .route("/actuator/rebalance", post(rebalance::actuator))
-        .merge(exporting::routes())
-        .route("/actuator/prometheus", get(prometheus))
-        .route("/metrics", get(prometheus))
-        .merge(health::routes());
-    with_errors(with_intent_check(routes, INTENT_POLICY), problem)
+    router(Port::GatewayMonitoring, state, problem)
+}
+
+/// `error` formats the errors that no handler produces, such as an unknown path.
+fn router(port: Port, state: HttpState, error: fn(StatusCode, &Uri, String) -> Response) -> Router {
+    let mut routes = Router::new();
+    for operation in sections().into_iter().flat_map(|section| section.operations) {
+        if let Some(handler) = operation.handler.filter(|_| operation.ports.contains(&port)) {
+            routes = routes.route(operation.path, handler);
+        }
+    }
+    with_errors(with_intent_check(routes, INTENT_POLICY), error)
+        // Inside the audit layer, which runs the handler in a task of its own.
         .layer(TraceLayer::new(trace_names::http))
-        .layer(from_fn_with_state(audit, audit::record))
-        .with_state(state)
+        .layer(from_fn_with_state(state.audit.clone(), audit::record))
+        .with_state(Arc::new(state))
 }
 
 fn route_input(method: &Method, path: &str) -> RouteInput {
@@ -111,57 +118,18 @@ fn route_input(method: &Method, path: &str) -> RouteInput {
     }
 }
 
-/// Refuses in the way that the route's contract demands.
+/// Refuses a request in the format that its route's contract demands.
 fn refuse_unsupported(uri: &Uri, Unsupported { status, reason, detail }: Unsupported) -> Response {
-    if uri.path() == "/actuator/rebalance" {
+    if uri.path() == actuator::REBALANCE_PATH {
         tracing::warn!("rebalance refused: {detail}");
-        let mut response = rebalance::actuator_refused();
-        response.extensions_mut().insert(Told(detail));
+        let mut response = actuator::rebalance_refused();
+        response.extensions_mut().insert(ErrorDetail(detail));
         return response;
     }
-    if uri.path().starts_with(esc::ROOT) {
-        return esc::error(status, &detail);
-    }
-    problem_with(status, uri, detail, serde_json::json!({"reason": reason}))
+    let cause = Cause { reason: Some(Open::Unknown(reason.to_owned())), ..Cause::default() };
+    in_format_of_path(status, uri, detail, cause)
 }
 
-/// What a response says went wrong, for the audit to record.
-#[derive(Clone, Debug)]
-pub(crate) struct Told(pub(crate) String);
-
-/// An error that needs no more than a sentence.
-pub(crate) fn problem(status: StatusCode, uri: &Uri, detail: String) -> Response {
-    problem_with(status, uri, detail, serde_json::json!({}))
-}
-
-/// An error with further members for programs, given as an object.
-pub(crate) fn problem_with(
-    status: StatusCode,
-    uri: &Uri,
-    detail: String,
-    more: serde_json::Value,
-) -> Response {
-    let more = more.as_object().cloned().unwrap_or_default();
-    let told = Told(detail.clone());
-    let mut response = evenkeel_server::http::problem_with(status, uri, detail, more);
-    response.extensions_mut().insert(told);
-    response
-}
-
-/// Errors that no handler has shaped. Cisco ESC's routes have a shape of their own.
-pub(crate) fn unhandled(status: StatusCode, uri: &Uri, detail: String) -> Response {
-    if uri.path().starts_with(esc::ROOT) {
-        return esc::error(status, &detail);
-    }
-    problem(status, uri, detail)
-}
-
-async fn topology(State(state): State<HttpState>) -> Response {
-    let topology = state.topology.borrow().clone();
-    Json(answers::to_json(&topology)).into_response()
-}
-
-async fn prometheus(State(state): State<HttpState>) -> Response {
-    let process = evenkeel_server::process_metrics::render("gateway", env!("CARGO_PKG_VERSION"));
-    ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], state.prometheus.render() + &process).into_response()
-}
+#[cfg(test)]
+#[path = "openapi_tests.rs"]
+mod tests;

@@ -2,41 +2,46 @@
 //! and the result as JSON lines.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{Extensions, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
-use axum::{Extension, Router};
+use evenkeel_api::problem::Reason;
+use evenkeel_api::verify::{self as api, VerifiedReplica, VerifyEvent, VerifyProgress, VerifyResult};
 use evenkeel_controller::audit::{Entry, STORED_WAIT};
 use evenkeel_protocol::{NodeId, PartitionId};
-use serde_json::{Value, json};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 use super::audit::StartedOnly;
-use super::records::Parameters;
-use super::routes::{HttpState, problem_with};
+use super::errors::{BAD_REQUEST, NOT_FOUND, UNAVAILABLE, problem_with};
+use super::operation::{Operation, integer_from, post};
+use super::query::Parameters;
+use super::state::{SharedState, VERIFICATIONS_MAX};
 use super::{grpc_problem, partitions};
 use crate::refusals::Refusal;
 use crate::verify::hashing::{Progress, hash_replicas, quarantine};
-use crate::verify::verdict::{Comparison, compare};
+use crate::verify::verdict::{Comparison, NotVerified, compare};
 
-/// Partitions that one gateway verifies at once. Each reads all of its records on every replica.
-const VERIFICATIONS_MAX: usize = 4;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) fn routes() -> Router<HttpState> {
-    let permits = Extension(Arc::new(Semaphore::new(VERIFICATIONS_MAX)));
-    Router::new().route("/cluster/v2/partitions/{id}/verify", post(verify)).layer(permits)
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        post("/cluster/v2/partitions/{id}/verify", verify)
+            .named("verifyPartition", "Hashes the records of every replica and compares them")
+            .description("Quarantines a replica that differs from a majority. Closing the connection cancels the hashing.")
+            .path_parameter("id", integer_from(0), "The partition's id; 0 for the system group")
+            .typed::<VerifyEvent>(200, "application/x-ndjson", "JSON lines: progress once a second, then the result")
+            .problem(429, "This gateway is already verifying four partitions")
+            .errors(&[BAD_REQUEST, NOT_FOUND, UNAVAILABLE]),
+    ]
 }
 
 async fn verify(
-    State(state): State<HttpState>,
-    Extension(permits): Extension<Arc<Semaphore>>,
+    State(state): State<SharedState>,
     Path(id): Path<String>,
     uri: Uri,
     extensions: Extensions,
@@ -53,12 +58,11 @@ async fn verify(
     };
     if view.replicas.is_empty() {
         let detail = format!("no broker with a replica of partition {id} has been reached; start them");
-        return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, json!({"reason": "NO_BROKER"}));
+        return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Reason::NoBroker);
     }
-    let Ok(permit) = permits.try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&state.permits.verifications).try_acquire_owned() else {
         let detail = format!("{VERIFICATIONS_MAX} partitions are being verified; retry when one is done");
-        let reason = json!({"reason": "TOO_MANY_VERIFICATIONS"});
-        return problem_with(StatusCode::TOO_MANY_REQUESTS, &uri, detail, reason);
+        return problem_with(StatusCode::TOO_MANY_REQUESTS, &uri, detail, Reason::TooManyVerifications);
     };
     let (who, source) = evenkeel_server::http::sender(&extensions);
     let caller = Entry { who, source: source.map(|source| source.to_string()), ..Entry::default() };
@@ -70,23 +74,23 @@ async fn verify(
         verification.run(lines).await;
     });
     let body = futures::stream::poll_fn(move |cx| {
-        unsent.poll_recv(cx).map(|line| line.map(|line| Ok::<_, Infallible>(format!("{line}\n"))))
+        unsent.poll_recv(cx).map(|line| line.map(|line| serde_json::to_string(&line).map(|json| json + "\n")))
     });
     let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
     (headers, Extension(StartedOnly), Body::from_stream(body)).into_response()
 }
 
 struct Verification {
-    state: HttpState,
+    state: SharedState,
     partition: PartitionId,
     replicas: Vec<NodeId>,
-    /// Who asked, for the audit.
+    /// The caller, for the audit log.
     caller: Entry,
 }
 
 impl Verification {
-    /// Ends without a result if the client hangs up or the gateway stops while the replicas hash.
-    async fn run(self, lines: mpsc::Sender<Value>) {
+    /// Ends without a result if the client disconnects or the gateway stops while the replicas hash.
+    async fn run(self, lines: mpsc::Sender<VerifyEvent>) {
         // The result has a slot of its own. Progress is dropped while the client does not read.
         let Ok(last_line) = lines.reserve().await else { return };
         let progress = watch::Sender::new(Progress::new());
@@ -123,42 +127,53 @@ impl Verification {
     }
 }
 
-fn progress_json(partition: PartitionId, progress: &Progress) -> Value {
-    json!({
-        "event": "progress",
-        "partitionId": partition,
-        "recordsHashed": progress.values().map(|(hashed, _)| hashed).sum::<u64>(),
-        "recordsTotal": progress.values().map(|(_, total)| total).sum::<u64>(),
+fn progress_json(partition: PartitionId, progress: &Progress) -> VerifyEvent {
+    VerifyEvent::Progress(VerifyProgress {
+        partition_id: partition.0,
+        records_hashed: progress.values().map(|(hashed, _)| hashed).sum(),
+        records_total: progress.values().map(|(_, total)| total).sum(),
+        ..VerifyProgress::default()
     })
 }
 
-fn result_json(comparison: &Comparison, quarantines: &BTreeMap<NodeId, Result<(), String>>) -> Value {
+fn result_json(comparison: &Comparison, quarantines: &BTreeMap<NodeId, Result<(), String>>) -> VerifyEvent {
     let replicas = comparison.replicas.iter().map(|(node, replica)| {
         let hashed = replica.as_ref().ok();
-        json!({
-            "nodeId": node,
-            "records": hashed.map(|hashed| hashed.records),
-            "hash": hashed.map(|hashed| format!("{:016x}", hashed.hash)),
-            "notVerified": replica.as_ref().err().map(<&str>::from),
-        })
+        VerifiedReplica {
+            node_id: node.0,
+            records: hashed.map(|hashed| hashed.records),
+            hash: hashed.map(|hashed| format!("{:016x}", hashed.hash)),
+            not_verified: replica.as_ref().err().map(|why| not_verified(why).into()),
+        }
     });
     let mut problems = comparison.problems();
     let mut quarantined = Vec::new();
     for (node, result) in quarantines {
         match result {
-            Ok(()) => quarantined.push(node),
+            Ok(()) => quarantined.push(node.0),
             Err(why) => problems
                 .push(format!("broker {node} may still serve its replica ({why}); stop that broker now")),
         }
     }
-    json!({
-        "event": "result",
-        "partitionId": comparison.partition,
-        "verdict": comparison.verdict,
-        "position": comparison.position,
-        "replicas": replicas.collect::<Vec<_>>(),
-        "groups": comparison.groups,
-        "quarantined": quarantined,
-        "problems": problems,
+    VerifyEvent::Result(VerifyResult {
+        partition_id: comparison.partition.0,
+        verdict: comparison.verdict.into(),
+        position: comparison.position,
+        replicas: replicas.collect(),
+        groups: comparison.groups.iter().map(|group| group.iter().map(|node| node.0).collect()).collect(),
+        quarantined,
+        problems,
+        ..VerifyResult::default()
     })
+}
+
+fn not_verified(why: &NotVerified) -> api::NotVerified {
+    match why {
+        NotVerified::Unreachable => api::NotVerified::Unreachable,
+        NotVerified::OldRelease => api::NotVerified::OldRelease,
+        NotVerified::Quarantined => api::NotVerified::Quarantined,
+        NotVerified::NoMarker(_) => api::NotVerified::NoMarker,
+        NotVerified::OtherPosition => api::NotVerified::OtherPosition,
+        NotVerified::Failed(_) => api::NotVerified::Failed,
+    }
 }

@@ -5,14 +5,14 @@
 //! event: put            or delete
 //! data: {"key":"a","value":"1","version":1,"revision":"…","position":17,"partitionId":1}
 //!
-//! event: error          the last one: what a problem would say
+//! event: error          the last event: a problem's reason and detail
 //! data: {"reason":"SLOW_WATCHER","detail":"…"}
 //! ```
 //!
-//! An event's id says how far the stream has got in all partitions. No id is sent until the stream has begun
-//! in every partition that has a leader, so a client that resumes misses nothing. With many partitions ids
-//! come only now and then, and a client that resumes gets again what came since the last one. If ids would be
-//! too long to be sent back, there is no stream.
+//! An event's id is a cursor over all partitions. No id is sent until the watch has started in every partition
+//! that has a leader, so a client that resumes misses nothing. With many partitions only some events have an
+//! id, and a client that resumes receives the events since the last id again. If ids would be too long for a
+//! request header, the watch is refused.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -21,40 +21,40 @@ use std::time::Duration;
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
+use evenkeel_api::records::WatchError;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
 use evenkeel_protocol::{ClusterUuid, Cursor};
-use evenkeel_server::http::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_pieces};
+use evenkeel_server::http::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_chunks};
 use futures::{Stream, StreamExt};
-use serde_json::json;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
 use super::grpc_problem;
-use super::records::Parameters;
+use super::query::Parameters;
 use super::records_json::{deleted_json, record_json};
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 
 const LAST_EVENT_ID: &str = "last-event-id";
-/// Keeps proxies from taking a stream without changes for dead.
+/// Keeps proxies from closing an idle stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// How long an answer waits to hear from all partitions. Until then its status can still report an error.
-const BEGINNING_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Once this much has arrived, the answer waits for no further partition to begin: nothing else bounds the
-/// older changes that may arrive meanwhile.
-const BEGINNING_BYTES_MAX: usize = 1 << 20;
+/// How long the response waits for all partitions to start. Until then its status can still report an error.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// Once this much has arrived, the response stops waiting for partitions to start: nothing else bounds the
+/// backlog that may arrive meanwhile.
+const START_BYTES_MAX: usize = 1 << 20;
 /// With more partitions than this an id is longer than an event, and not every event has one.
 const PARTITIONS_PER_ID_MAX: usize = 32;
 /// The next id then comes after events of this many times the last id's length,
 const EVENTS_PER_ID: usize = 8;
 /// or after this long,
 const ID_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// or after this long if partitions have begun that the last id does not name: a client that resumes with
-/// that id misses what changes there in the meantime. Not at once, since thousands may begin one after
+/// or after this long if partitions have started that the last id does not name: a client that resumes with
+/// that id misses what changes there in the meantime. Not at once, since thousands may start one after
 /// another, and an id names them all.
 const LATE_ID_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// What fits into a request's header besides the rest of it.
@@ -62,30 +62,30 @@ const ID_BYTES_MAX: usize = HEADER_BYTES_MAX - (16 << 10);
 
 type Changes = <RecordsService as Records>::WatchStream;
 
-/// Whether a request to list records asks to watch them instead.
-pub(crate) fn are_wanted(headers: &HeaderMap) -> bool {
+/// Whether a list request accepts an event stream, and so is a watch.
+pub(super) fn is_requested(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     accepted.flat_map(|value| value.split(',')).any(|kind| kind.trim().starts_with("text/event-stream"))
 }
 
 /// Streams the changes of keys with a prefix, after `Last-Event-ID` or from now on.
-pub(crate) async fn watch(records: &RecordsService, uri: &Uri, headers: &HeaderMap) -> Response {
+pub(super) async fn watch(records: &RecordsService, uri: &Uri, headers: &HeaderMap) -> Response {
     let sent = LargeMessage::default();
-    match begin(records, uri, headers, sent.unsent()).await {
-        Ok(stream) => answer(stream, sent),
+    match start(records, uri, headers, sent.unsent()).await {
+        Ok(stream) => response(stream, sent),
         Err(status) => grpc_problem::response(&status, uri),
     }
 }
 
-/// `sent` tracks how the client takes the stream.
-fn answer(stream: EventStream, sent: LargeMessage) -> Response {
+/// `sent` tracks how much of the stream the client has read.
+fn response(stream: EventStream, sent: LargeMessage) -> Response {
     let keep_alive = KeepAlive::new().interval(KEEP_ALIVE);
-    let mut answer = Sse::new(stream.events()).keep_alive(keep_alive).into_response();
-    answer.extensions_mut().insert(sent);
-    in_pieces(answer.map(tonic::body::Body::new)).map(axum::body::Body::new)
+    let mut response = Sse::new(stream.events()).keep_alive(keep_alive).into_response();
+    response.extensions_mut().insert(sent);
+    in_chunks(response.map(tonic::body::Body::new)).map(axum::body::Body::new)
 }
 
-async fn begin(
+async fn start(
     records: &RecordsService,
     uri: &Uri,
     headers: &HeaderMap,
@@ -97,33 +97,33 @@ async fn begin(
         Some(value) => value.as_bytes().to_vec(),
         None => parameters.bytes("lastEventId").to_vec(),
     };
-    let place = String::from_utf8_lossy(&given).parse::<Cursor>().map_err(|_| {
+    let cursor = String::from_utf8_lossy(&given).parse::<Cursor>().map_err(|_| {
         let problem =
             "Last-Event-ID: not a list of PARTITION:POSITION; send the id of an event as it was, or none";
         Refusal::invalid("BAD_AFTER", "Last-Event-ID", problem)
     })?;
-    let (prefix, after) = (parameters.bytes("prefix"), place.after());
-    let cluster_uuid = ClusterUuid::to_wire(place.cluster);
+    let (prefix, after) = (parameters.bytes("prefix"), cursor.after());
+    let cluster_uuid = ClusterUuid::to_wire(cursor.cluster);
     let mut request = Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
     request.extensions_mut().insert(unsent);
     let changes = records.watch(request).await?.into_inner();
     let partitions = records.partitions_known();
-    let mut stream = EventStream::new(changes, place, records.topology().clone());
-    stream.take_in_beginnings(partitions).await?;
-    check_length(&stream.place, partitions)?;
+    let mut stream = EventStream::new(changes, cursor, records.topology().clone());
+    stream.wait_for_start(partitions).await?;
+    check_length(&stream.cursor, partitions)?;
     // Other partitions may stay without a leader. If the stream breaks, no change must be missed because of
     // them.
     stream.partitions = records.partitions_led().max(1);
-    stream.tell_place();
-    // Shows the client that the stream has begun, and where.
-    stream.waiting.push_front(Event::default().comment("watching"));
+    stream.send_cursor();
+    // Shows the client that the watch has started, and where.
+    stream.queue.push_front(Event::default().comment("watching"));
     Ok(stream)
 }
 
 /// Browsers reconnect by themselves. Without an id they would miss what changed in between, and not know it.
-/// Partitions that have yet to begin may still be missing from the place.
-fn check_length(place: &Cursor, partitions: usize) -> Result<(), Refusal> {
-    if place.to_string().len() * partitions / place.positions.len().max(1) <= ID_BYTES_MAX {
+/// Partitions that have yet to start may be missing from the cursor.
+fn check_length(cursor: &Cursor, partitions: usize) -> Result<(), Refusal> {
+    if cursor.to_string().len() * partitions / cursor.positions.len().max(1) <= ID_BYTES_MAX {
         return Ok(());
     }
     let problem = "the cluster has too many partitions for ids of events; watch over gRPC";
@@ -133,47 +133,47 @@ fn check_length(place: &Cursor, partitions: usize) -> Result<(), Refusal> {
 struct EventStream {
     /// `None` once they have ended.
     changes: Option<Changes>,
-    place: Cursor,
+    cursor: Cursor,
     topology: Receiver<SharedTopology>,
-    /// No ids are sent until this many have begun.
+    /// No ids are sent until this many have started.
     partitions: usize,
-    waiting: VecDeque<Event>,
-    /// Whether the place has changed since the last id.
+    queue: VecDeque<Event>,
+    /// Whether the cursor has changed since the last id.
     has_moved: bool,
     last_id_bytes: usize,
     last_id_partitions: usize,
     last_id_at: Instant,
     /// Bytes of events since the last id.
-    shown_bytes: usize,
+    bytes_since_id: usize,
 }
 
 impl EventStream {
-    /// Sends no ids until it is known how many partitions have to begin.
-    fn new(changes: Changes, place: Cursor, topology: Receiver<SharedTopology>) -> Self {
+    /// Sends no ids until it is known how many partitions have to start.
+    fn new(changes: Changes, cursor: Cursor, topology: Receiver<SharedTopology>) -> Self {
         Self {
             changes: Some(changes),
-            place,
+            cursor,
             topology,
             partitions: usize::MAX,
-            waiting: VecDeque::new(),
+            queue: VecDeque::new(),
             has_moved: true,
             last_id_bytes: 0,
             last_id_partitions: 0,
             last_id_at: Instant::now(),
-            shown_bytes: 0,
+            bytes_since_id: 0,
         }
     }
 
-    /// Waits, for a limited time, to hear from this many partitions.
-    async fn take_in_beginnings(&mut self, partitions: usize) -> Result<(), Status> {
-        let until = Instant::now() + BEGINNING_WAIT_MAX;
-        let mut begun = BTreeSet::new();
-        while begun.len() < partitions && self.shown_bytes < BEGINNING_BYTES_MAX {
+    /// Waits, for a limited time, for this many partitions to start.
+    async fn wait_for_start(&mut self, partitions: usize) -> Result<(), Status> {
+        let until = Instant::now() + START_TIMEOUT;
+        let mut started = BTreeSet::new();
+        while started.len() < partitions && self.bytes_since_id < START_BYTES_MAX {
             let Some(changes) = &mut self.changes else { break };
             match timeout_at(until, changes.next()).await {
                 Ok(Some(Ok(message))) => {
-                    begun.insert(message.partition_id);
-                    self.take_in(message);
+                    started.insert(message.partition_id);
+                    self.handle(message);
                 }
                 Ok(Some(Err(status))) => return Err(status),
                 Ok(None) => self.changes = None,
@@ -186,13 +186,13 @@ impl EventStream {
     fn events(self) -> impl Stream<Item = Result<Event, Infallible>> {
         futures::stream::unfold(self, |mut this| async move {
             loop {
-                if let Some(event) = this.waiting.pop_front() {
+                if let Some(event) = this.queue.pop_front() {
                     return Some((Ok(event), this));
                 }
                 match this.changes.as_mut()?.next().await {
-                    Some(Ok(message)) => this.take_in(message),
+                    Some(Ok(message)) => this.handle(message),
                     Some(Err(status)) => {
-                        this.waiting.push_back(last_word(&status));
+                        this.queue.push_back(error_event(&status));
                         this.changes = None;
                     }
                     None => return None,
@@ -201,17 +201,17 @@ impl EventStream {
         })
     }
 
-    fn take_in(&mut self, message: WatchResponse) {
+    fn handle(&mut self, message: WatchResponse) {
         let WatchResponse { partition_id, events, position, cluster_uuid } = message;
-        if self.place.cluster.is_none() {
-            self.place.cluster =
+        if self.cursor.cluster.is_none() {
+            self.cursor.cluster =
                 uuid_to_issue(ClusterUuid::from_wire(&cluster_uuid), &self.topology.borrow());
-            self.has_moved |= self.place.cluster.is_some();
+            self.has_moved |= self.cursor.cluster.is_some();
         }
         let mut events = events.into_iter().peekable();
         if events.peek().is_none() {
-            self.has_moved |= self.place.reach(partition_id, position);
-            self.tell_place();
+            self.has_moved |= self.cursor.reach(partition_id, position);
+            self.send_cursor();
             return;
         }
         while let Some(event) = events.next() {
@@ -223,58 +223,52 @@ impl EventStream {
                 Some(next) if next == record.position => record.position.saturating_sub(1),
                 Some(_) => record.position,
             };
-            self.has_moved |= self.place.reach(partition_id, reached);
+            self.has_moved |= self.cursor.reach(partition_id, reached);
             let (name, data) = match event.kind() {
                 watch_event::Kind::Delete => ("delete", deleted_json(record)),
                 _ => ("put", record_json(record)),
             };
-            let data = data.to_string();
-            self.shown_bytes += data.len();
-            let shown = shown(name, data);
+            let data = serde_json::to_string(&data).expect("a record has only string keys");
+            self.bytes_since_id += data.len();
+            let event = Event::default().event(name).data(data);
             // Without an id of its own, the one before it holds.
-            let shown = match self.id() {
-                Some(id) => shown.id(id),
-                None => shown,
+            let event = match self.id() {
+                Some(id) => event.id(id),
+                None => event,
             };
-            self.waiting.push_back(shown);
+            self.queue.push_back(event);
         }
     }
 
     /// Without data it is no event, but the client still remembers the id.
-    fn tell_place(&mut self) {
+    fn send_cursor(&mut self) {
         let id = self.id();
-        self.waiting.extend(id.map(|id| Event::default().id(id)));
+        self.queue.extend(id.map(|id| Event::default().id(id)));
     }
 
-    /// How far the stream has got, if that is news and an id is due.
+    /// The cursor, if it has moved and an id is due.
     fn id(&mut self) -> Option<String> {
-        let begun = self.place.positions.len();
-        let lacks_none = begun == self.last_id_partitions;
-        let interval_max = if lacks_none { ID_INTERVAL_MAX } else { LATE_ID_INTERVAL_MAX };
+        let started = self.cursor.positions.len();
+        let id_is_complete = started == self.last_id_partitions;
+        let interval_max = if id_is_complete { ID_INTERVAL_MAX } else { LATE_ID_INTERVAL_MAX };
         let is_due = || {
-            begun <= PARTITIONS_PER_ID_MAX
-                || self.shown_bytes >= EVENTS_PER_ID * self.last_id_bytes
+            started <= PARTITIONS_PER_ID_MAX
+                || self.bytes_since_id >= EVENTS_PER_ID * self.last_id_bytes
                 || self.last_id_at.elapsed() >= interval_max
         };
-        if begun < self.partitions || !self.has_moved || !is_due() {
+        if started < self.partitions || !self.has_moved || !is_due() {
             return None;
         }
-        let id = self.place.to_string();
-        (self.has_moved, self.shown_bytes) = (false, 0);
-        (self.last_id_bytes, self.last_id_partitions, self.last_id_at) = (id.len(), begun, Instant::now());
+        let id = self.cursor.to_string();
+        (self.has_moved, self.bytes_since_id) = (false, 0);
+        (self.last_id_bytes, self.last_id_partitions, self.last_id_at) = (id.len(), started, Instant::now());
         Some(id)
     }
 }
 
-/// `data` is JSON without line breaks; server-sent events require nothing else.
-fn shown(name: &str, data: String) -> Event {
-    Event::default().event(name).data(data)
-}
-
-fn last_word(status: &Status) -> Event {
-    let mut problem = grpc_problem::members(status);
-    problem["detail"] = json!(status.message());
-    shown("error", problem.to_string())
+fn error_event(status: &Status) -> Event {
+    let error = WatchError { detail: status.message().to_owned(), cause: grpc_problem::cause(status) };
+    Event::default().event("error").json_data(error).expect("a problem has only string keys")
 }
 
 #[cfg(test)]
@@ -290,18 +284,18 @@ mod tests {
         tokio::sync::watch::channel(SharedTopology::default()).1
     }
 
-    fn place_in(partitions: u32) -> Cursor {
-        let mut place = Cursor::default();
+    fn cursor_over(partitions: u32) -> Cursor {
+        let mut cursor = Cursor::default();
         (1..=partitions).for_each(|partition| {
-            place.reach(partition, 1);
+            cursor.reach(partition, 1);
         });
-        place
+        cursor
     }
 
     /// A stream of this many partitions that has already sent an id.
-    fn begun(partitions: u32) -> EventStream {
+    fn started(partitions: u32) -> EventStream {
         let mut stream =
-            EventStream::new(Box::pin(futures::stream::pending()), place_in(partitions), no_topology());
+            EventStream::new(Box::pin(futures::stream::pending()), cursor_over(partitions), no_topology());
         stream.partitions = partitions as usize;
         assert!(stream.id().is_some());
         stream
@@ -326,20 +320,20 @@ mod tests {
         WatchResponse { partition_id, position, events: Vec::new(), ..Default::default() }
     }
 
-    /// Which of the waiting events have ids.
+    /// Which of the queued events have ids.
     fn with_ids(stream: &mut EventStream) -> Vec<bool> {
-        stream.waiting.drain(..).map(|event| format!("{event:?}").contains("id: ")).collect()
+        stream.queue.drain(..).map(|event| format!("{event:?}").contains("id: ")).collect()
     }
 
     #[test]
-    fn each_event_has_an_id_where_these_are_short() {
+    fn every_event_has_an_id_if_ids_are_short() {
         for (positions, expected) in [
             ([5, 6, 7], [true, true, true]),
             // One write: a client that resumes inside it gets all of it.
             ([5, 5, 5], [true, false, true]),
         ] {
-            let mut stream = begun(3);
-            stream.take_in(message(1, &positions, 1));
+            let mut stream = started(3);
+            stream.handle(message(1, &positions, 1));
             assert_eq!(with_ids(&mut stream), expected);
         }
     }
@@ -347,63 +341,63 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn long_ids_come_with_many_events_or_after_a_while() {
         const PARTITIONS: u32 = 1_000;
-        let mut stream = begun(PARTITIONS);
-        (1..=PARTITIONS).for_each(|partition| stream.take_in(idle(partition, 9)));
-        assert_eq!(with_ids(&mut stream), [false; 0], "only the place has changed");
-        stream.take_in(message(1, &[10, 11], EVENTS_PER_ID * stream.last_id_bytes));
+        let mut stream = started(PARTITIONS);
+        (1..=PARTITIONS).for_each(|partition| stream.handle(idle(partition, 9)));
+        assert_eq!(with_ids(&mut stream), [false; 0], "only the cursor has changed");
+        stream.handle(message(1, &[10, 11], EVENTS_PER_ID * stream.last_id_bytes));
         assert_eq!(with_ids(&mut stream), [true, true]);
-        stream.take_in(message(1, &[12], 1));
+        stream.handle(message(1, &[12], 1));
         assert_eq!(with_ids(&mut stream), [false]);
         tokio::time::advance(ID_INTERVAL_MAX).await;
         // The last event had no id, and nothing has changed since.
-        stream.take_in(idle(1, 12));
+        stream.handle(idle(1, 12));
         assert_eq!(with_ids(&mut stream), [true]);
         tokio::time::advance(ID_INTERVAL_MAX).await;
-        stream.take_in(idle(1, 12));
+        stream.handle(idle(1, 12));
         assert_eq!(with_ids(&mut stream), [false; 0], "nothing is new");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_partition_that_begins_late_is_soon_in_an_id() {
+    async fn a_late_partition_is_soon_in_an_id() {
         const PARTITIONS: u32 = PARTITIONS_PER_ID_MAX as u32 + 1;
-        let mut stream = begun(PARTITIONS);
+        let mut stream = started(PARTITIONS);
         tokio::time::advance(LATE_ID_INTERVAL_MAX).await;
-        stream.take_in(idle(PARTITIONS, 9));
+        stream.handle(idle(PARTITIONS, 9));
         assert_eq!(with_ids(&mut stream), [false; 0], "the last id has it");
-        stream.take_in(idle(PARTITIONS + 1, 7));
+        stream.handle(idle(PARTITIONS + 1, 7));
         assert_eq!(with_ids(&mut stream), [true]);
     }
 
     #[tokio::test]
-    async fn what_is_kept_from_before_does_not_all_wait_for_a_partition_without_leader() {
+    async fn the_backlog_is_bounded_while_a_partition_has_no_leader() {
         const MESSAGE_BYTES: usize = 256 << 10;
         let kept = futures::stream::repeat_with(|| Ok(message(1, &[5], MESSAGE_BYTES)));
         let mut stream = EventStream::new(Box::pin(kept), Cursor::default(), no_topology());
-        stream.take_in_beginnings(2).await.unwrap();
-        assert_eq!(stream.waiting.len(), BEGINNING_BYTES_MAX / MESSAGE_BYTES);
+        stream.wait_for_start(2).await.unwrap();
+        assert_eq!(stream.queue.len(), START_BYTES_MAX / MESSAGE_BYTES);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_the_many_events_of_a_message_slowly_is_not_cut() {
-        const PATIENCE: Duration = Duration::from_secs(1);
+    async fn a_slow_but_steady_reader_is_not_disconnected() {
+        const TIMEOUT: Duration = Duration::from_secs(1);
         let changes = futures::stream::repeat_with(|| Ok(message(1, &[5; 9], 1)));
         let sent = LargeMessage::default();
-        let delivered = deliver(changes, sent.unsent(), PATIENCE);
+        let delivered = deliver(changes, sent.unsent(), TIMEOUT);
         let delivered = Box::pin(delivered.map(|changes| changes.map_err(Status::from)));
         let stream = EventStream::new(delivered, Cursor::default(), no_topology());
-        let mut body = answer(stream, sent).into_body();
+        let mut body = response(stream, sent).into_body();
         for _ in 0..30 {
             let event = body.frame().await.unwrap().unwrap().into_data().unwrap();
             assert!(event.starts_with(b"event: put"), "{event:?}");
-            tokio::time::sleep(PATIENCE * 3 / 4).await;
+            tokio::time::sleep(TIMEOUT * 3 / 4).await;
         }
     }
 
     #[test]
-    fn no_stream_begins_whose_ids_no_request_could_send_back() {
-        assert_eq!(check_length(&place_in(10_000), 10_000), Ok(()));
-        for begun in [1_000, 20_000] {
-            assert!(check_length(&place_in(begun), 20_000).is_err(), "{begun}");
+    fn a_watch_with_oversized_ids_is_refused() {
+        assert_eq!(check_length(&cursor_over(10_000), 10_000), Ok(()));
+        for started in [1_000, 20_000] {
+            assert!(check_length(&cursor_over(started), 20_000).is_err(), "{started}");
         }
     }
 }

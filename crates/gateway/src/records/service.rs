@@ -44,7 +44,6 @@ pub(crate) struct RecordsService {
     limits: Limits,
     watchers: Watchers,
     pub(crate) responses: ResponseBudget,
-    pub(crate) untaken: ResponseBudget, // ALIAS
     /// Pages of lists in flight.
     pages: Semaphore,
     write_streams: Budget,
@@ -73,7 +72,6 @@ impl RecordsService {
             router,
             limits: options.request_limits(),
             watchers,
-            untaken: responses.clone(), // ALIAS
             responses,
             pages: Semaphore::new(memory.pages),
             write_streams: Budget::new(memory.write_streams),

@@ -17,7 +17,7 @@ use super::attempt::{Attempt, Attempted, applied};
 use super::cluster_identity::wait_for_new_cluster;
 use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
-pub(crate) use super::router::Router; // ALIAS: make this import private once http/ uses records::router
+use super::router::Router;
 use super::router::{is_bounded, sheds};
 use crate::admission::budget::Permit;
 use crate::links::write_stream::Completion;

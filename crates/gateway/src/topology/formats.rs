@@ -1,12 +1,10 @@
-//! The topology in the three formats that clients read: `evenkeel.v1`, Zeebe's gateway protocol, and Zeebe's
-//! REST `/v2/topology`.
+//! The topology in the two gRPC formats: `evenkeel.v1`, and Zeebe's gateway protocol.
 //!
-//! Zeebe's formats list only brokers that can be reached, as Zeebe does. Ours lists all of them.
+//! Zeebe's format lists only brokers that can be reached, as Zeebe does. Ours lists all of them.
 
 use evenkeel_cluster::topology::{BrokerView, ReplicaView, Topology};
 use evenkeel_protocol::v1::{Health, Role};
 use evenkeel_protocol::{ClusterUuid, Epoch, gateway_protocol as zeebe, v1};
-use serde::Serialize;
 
 /// Version of this gateway.
 pub(crate) const GATEWAY_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -110,65 +108,4 @@ fn reachable(topology: &Topology) -> impl Iterator<Item = &BrokerView> {
 
 fn signed(number: u32) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
-}
-
-/// `GET /v2/topology`.
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct TopologyJson {
-    brokers: Vec<BrokerJson>,
-    cluster_size: u32,
-    partitions_count: u32,
-    replication_factor: u32,
-    gateway_version: &'static str,
-}
-
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct BrokerJson {
-    node_id: u64,
-    host: String,
-    port: u32,
-    partitions: Vec<PartitionJson>,
-    version: String,
-}
-
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PartitionJson {
-    partition_id: u32,
-    role: &'static str,
-    health: &'static str,
-}
-
-/// `GET /v2/topology`.
-pub(crate) fn to_json(topology: &Topology) -> TopologyJson {
-    let partition = |replica: &ReplicaView| PartitionJson {
-        partition_id: replica.partition.0,
-        role: match replica.role {
-            Role::Leader => "leader",
-            Role::Follower | Role::Candidate => "follower",
-            Role::Inactive | Role::Unspecified => "inactive",
-        },
-        health: match replica.health {
-            Health::Healthy => "healthy",
-            Health::Dead => "dead",
-            Health::Unhealthy | Health::Unspecified => "unhealthy",
-        },
-    };
-    TopologyJson {
-        brokers: reachable(topology)
-            .map(|broker| BrokerJson {
-                node_id: broker.node.0,
-                host: broker.host.clone(),
-                port: broker.port,
-                partitions: broker.replicas.iter().map(partition).collect(),
-                version: broker.version.clone(),
-            })
-            .collect(),
-        cluster_size: topology.cluster_size,
-        partitions_count: topology.partitions_count,
-        replication_factor: topology.replication_factor,
-        gateway_version: GATEWAY_VERSION,
-    }
 }

@@ -5,27 +5,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use evenkeel_api::partitions::Leadership;
 use evenkeel_cluster::topology::{SeenLeader, SharedTopology, Topology};
 use evenkeel_controller::clock::timestamp;
-use evenkeel_protocol::{Epoch, NodeId, PartitionId};
+use evenkeel_protocol::{Epoch, PartitionId};
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::sync::watch;
 
 /// How many are kept for each partition. Older ones are forgotten.
 const LEADERSHIPS_KEPT_MAX: usize = 50;
-
-/// The beginning of a leadership, or of a time without one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Leadership {
-    /// When this gateway saw it, in RFC 3339.
-    pub(crate) at: String,
-    /// `None` if nobody led.
-    pub(crate) leader: Option<NodeId>,
-    /// Term of this leadership or, without a leader, of the last one.
-    pub(crate) term: Option<u64>,
-}
 
 /// Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -61,7 +49,7 @@ impl Leaderships {
             }
             seen.kept.push_back(Leadership {
                 at: timestamp(now),
-                leader: partition.leader,
+                leader: partition.leader.map(|node| node.0),
                 term: partition.epoch.map(|Epoch { term, .. }| term),
             });
         }
@@ -79,6 +67,8 @@ impl Leaderships {
 mod tests {
     use evenkeel_cluster::topology::PartitionView;
 
+    use evenkeel_protocol::NodeId;
+
     use super::*;
 
     fn led(leader: Option<u64>, term: u64) -> Topology {
@@ -95,7 +85,7 @@ mod tests {
     }
 
     fn history(leaderships: &Leaderships) -> Vec<(Option<u64>, Option<u64>)> {
-        leaderships.of(PartitionId(1)).iter().map(|l| (l.leader.map(|node| node.0), l.term)).collect()
+        leaderships.of(PartitionId(1)).iter().map(|l| (l.leader, l.term)).collect()
     }
 
     #[test]

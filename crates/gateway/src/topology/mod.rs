@@ -7,5 +7,3 @@ pub(crate) mod formats;
 pub(crate) mod leaderships;
 pub(crate) mod service;
 mod watcher;
-
-pub(crate) use formats as answers; // ALIAS

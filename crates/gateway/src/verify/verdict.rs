@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use evenkeel_api::verify::Verdict;
 use evenkeel_cluster::Quorum;
 use evenkeel_protocol::{NodeId, PartitionId};
-use serde::Serialize;
 
 /// A replica's records as of one log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,8 +16,7 @@ pub(crate) struct Hashed {
 }
 
 /// Why a replica has no hash that can be compared. Reads as the end of "broker 1 …".
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
-#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotVerified {
     #[error("cannot be reached; start it, and verify again")]
     Unreachable,
@@ -35,19 +34,6 @@ pub(crate) enum NotVerified {
 
 /// What each broker of the replica set reported.
 pub(crate) type Hashes = BTreeMap<NodeId, Result<Hashed, NotVerified>>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(crate) enum Verdict {
-    /// Every replica was hashed, and all agree.
-    Consistent,
-    /// Those that were hashed agree, but some were not.
-    Incomplete,
-    /// A majority of the replica set agrees, and some replicas differ from it.
-    Diverged,
-    /// Replicas differ, and no group of them is a majority.
-    Disputed,
-}
 
 #[derive(Debug)]
 pub(crate) struct Comparison {

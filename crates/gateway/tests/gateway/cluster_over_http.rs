@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::harness::{Harness, http};
 
 #[tokio::test]
-async fn partitions_are_shown_with_their_replicas_and_one_with_its_indices_and_leaderships() {
+async fn only_a_single_partition_shows_indices_and_leaderships() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -32,9 +32,9 @@ async fn partitions_are_shown_with_their_replicas_and_one_with_its_indices_and_l
     assert!(led.contains(&&json!(1)), "{one}");
     // Requests are routed to the system group like to a partition, but it is not one.
     for unknown in ["0", "4", "one", "-1"] {
-        let answer = http("GET", harness.addresses.api, &format!("/cluster/v2/partitions/{unknown}")).await;
+        let response = http("GET", harness.addresses.api, &format!("/cluster/v2/partitions/{unknown}")).await;
         assert_eq!(
-            (answer.status, answer.json()["reason"].as_str()),
+            (response.status, response.json()["reason"].as_str()),
             (404, Some("UNKNOWN_PARTITION")),
             "{unknown}"
         );
@@ -43,7 +43,7 @@ async fn partitions_are_shown_with_their_replicas_and_one_with_its_indices_and_l
 }
 
 #[tokio::test]
-async fn where_counts_are_to_be_even_whoever_leads_is_right() {
+async fn any_leader_is_balanced_under_even_count() {
     let harness = Harness::with_options(3, |options| options.rebalance.policy = Policy::EvenCount).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -54,7 +54,7 @@ async fn where_counts_are_to_be_even_whoever_leads_is_right() {
 }
 
 #[tokio::test]
-async fn a_broker_is_shown_with_the_partitions_that_it_has_replicas_of() {
+async fn a_broker_is_shown_with_its_partitions() {
     let harness = Harness::start(3).await;
     let broker = http("GET", harness.addresses.api, "/cluster/v2/brokers/1").await.json();
     assert_eq!((&broker["nodeId"], &broker["reachable"]), (&json!(1), &json!(true)), "{broker}");
@@ -64,9 +64,9 @@ async fn a_broker_is_shown_with_the_partitions_that_it_has_replicas_of() {
     assert_eq!((&broker["diskFreeBytes"], &broker["certificateExpiresAt"]), (&Value::Null, &Value::Null));
     assert_eq!(broker["diskFull"], false);
     for unknown in ["9", "one"] {
-        let answer = http("GET", harness.addresses.api, &format!("/cluster/v2/brokers/{unknown}")).await;
+        let response = http("GET", harness.addresses.api, &format!("/cluster/v2/brokers/{unknown}")).await;
         assert_eq!(
-            (answer.status, answer.json()["reason"].as_str()),
+            (response.status, response.json()["reason"].as_str()),
             (404, Some("UNKNOWN_BROKER")),
             "{unknown}"
         );
@@ -75,7 +75,7 @@ async fn a_broker_is_shown_with_the_partitions_that_it_has_replicas_of() {
 }
 
 #[tokio::test]
-async fn the_console_comes_with_a_policy_that_lets_nothing_else_in() {
+async fn the_console_has_a_strict_security_policy() {
     let harness = Harness::start(1).await;
     for (path, kind) in [
         ("/", "text/html; charset=utf-8"),
@@ -83,14 +83,14 @@ async fn the_console_comes_with_a_policy_that_lets_nothing_else_in() {
         ("/console/console.css", "text/css; charset=utf-8"),
         ("/console/icon.svg", "image/svg+xml"),
     ] {
-        let answer = http("GET", harness.addresses.api, path).await;
-        assert_eq!((answer.status, answer.header("content-type")), (200, Some(kind)), "{path}");
-        assert_eq!(answer.header("cache-control"), Some("no-cache"), "{path}");
-        assert_eq!(answer.header("x-content-type-options"), Some("nosniff"), "{path}");
-        let policy = answer.header("content-security-policy").unwrap();
+        let response = http("GET", harness.addresses.api, path).await;
+        assert_eq!((response.status, response.header("content-type")), (200, Some(kind)), "{path}");
+        assert_eq!(response.header("cache-control"), Some("no-cache"), "{path}");
+        assert_eq!(response.header("x-content-type-options"), Some("nosniff"), "{path}");
+        let policy = response.header("content-security-policy").unwrap();
         assert!(policy.starts_with("default-src 'none'; script-src 'self';"), "{path}: {policy}");
         assert!(!policy.contains("unsafe"), "{path}: {policy}");
-        assert!(!answer.body.is_empty() && answer.header("etag").is_some(), "{path}");
+        assert!(!response.body.is_empty() && response.header("etag").is_some(), "{path}");
         let head = http("HEAD", harness.addresses.api, path).await;
         assert_eq!((head.status, head.body.len()), (200, 0), "{path}");
     }

@@ -14,10 +14,10 @@ use crate::fake_cluster::Manner;
 use crate::harness::{Harness, PATIENCE, finished_run, http, http_with, put, until};
 
 async fn rebalance(harness: &Harness) -> (String, Option<String>) {
-    let answer = http("POST", harness.addresses.monitoring, "/actuator/rebalance").await;
-    assert_eq!((answer.status, answer.body.len()), (200, 0));
-    let location = answer.header("location").map(str::to_owned);
-    (answer.header("rebalance-status").unwrap().to_owned(), location)
+    let response = http("POST", harness.addresses.monitoring, "/actuator/rebalance").await;
+    assert_eq!((response.status, response.body.len()), (200, 0));
+    let location = response.header("location").map(str::to_owned);
+    (response.header("rebalance-status").unwrap().to_owned(), location)
 }
 
 /// What a run reports about partitions that it did not leave alone.
@@ -36,7 +36,7 @@ async fn a_balanced_cluster_is_left_alone() {
 }
 
 #[tokio::test]
-async fn misplaced_partitions_and_only_they_go_home() {
+async fn only_misplaced_leaders_move() {
     let harness = Harness::start(6).await;
     for (partition, leader) in [(2, 0), (3, 0), (5, 0)] {
         harness.cluster.set_leader(partition, Some(leader));
@@ -67,7 +67,7 @@ async fn misplaced_partitions_and_only_they_go_home() {
 }
 
 #[tokio::test]
-async fn a_second_request_during_a_run_is_told_of_the_run() {
+async fn a_second_request_reports_the_running_rebalance() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
@@ -85,15 +85,15 @@ async fn a_second_request_during_a_run_is_told_of_the_run() {
 }
 
 #[tokio::test]
-async fn a_run_that_has_started_is_told_although_the_system_group_cannot_tell_of_it() {
+async fn a_started_run_is_reported_even_if_it_cannot_be_read_back() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.until_leader(2, Some(0)).await;
     harness.cluster.put(0, "rebalance/head/of-a-newer-version", "?");
-    let answer = http_with("POST", harness.addresses.api, "/cluster/v2/rebalance", "").await;
-    let told = (answer.status, answer.header("rebalance-status"), answer.header("location"));
-    assert_eq!(told, (202, Some("started"), Some("/cluster/v2/rebalance/1")));
-    assert_eq!(answer.json()["partitions"].as_array().map(Vec::len), Some(3));
+    let response = http_with("POST", harness.addresses.api, "/cluster/v2/rebalance", "").await;
+    let got = (response.status, response.header("rebalance-status"), response.header("location"));
+    assert_eq!(got, (202, Some("started"), Some("/cluster/v2/rebalance/1")));
+    assert_eq!(response.json()["partitions"].as_array().map(Vec::len), Some(3));
     finished_run(&harness, "/cluster/v2/rebalance/1").await;
     harness.stop().await;
 }
@@ -106,9 +106,9 @@ async fn without_priority_election_a_rebalance_is_refused_and_nothing_is_sent() 
     harness.until_topology(|view| !view.priority_election).await;
     assert_eq!(rebalance(&harness).await, ("refused".into(), None));
     for query in ["", "?dryRun=true"] {
-        let answer = http("POST", harness.addresses.api, &format!("/cluster/v2/rebalance{query}")).await;
-        let told = (answer.status, &answer.json()["reason"]);
-        assert_eq!(told, (409, &"PRIORITY_ELECTION_DISABLED".into()), "{query}");
+        let response = http("POST", harness.addresses.api, &format!("/cluster/v2/rebalance{query}")).await;
+        let got = (response.status, &response.json()["reason"]);
+        assert_eq!(got, (409, &"PRIORITY_ELECTION_DISABLED".into()), "{query}");
     }
     assert!(harness.cluster.step_downs().is_empty());
     harness.stop().await;
@@ -142,8 +142,8 @@ fn results(run: &serde_json::Value) -> Vec<&str> {
 #[tokio::test]
 async fn a_partition_that_gets_no_leader_fails_the_run_but_not_the_others() {
     let harness = leaderless_and_misplaced().await;
-    let patience = r#"{"leaderWaitTimeout": "PT0.05S"}"#;
-    let asked = http_with("POST", harness.addresses.api, "/cluster/v2/rebalance", patience).await.json();
+    let settings = r#"{"leaderWaitTimeout": "PT0.05S"}"#;
+    let asked = http_with("POST", harness.addresses.api, "/cluster/v2/rebalance", settings).await.json();
     let id = &asked["runningRebalance"]["rebalanceId"];
     let run = finished_run(&harness, &format!("/cluster/v2/rebalance/{id}")).await;
     assert_eq!((run["result"].as_str(), results(&run)), (Some("FAILED"), vec!["NO_LEADER", "TRANSFERRED"]));
@@ -181,7 +181,7 @@ async fn a_run_that_waits_for_a_leader_can_be_cancelled() {
 }
 
 #[tokio::test]
-async fn a_broker_that_has_just_come_back_gets_its_partitions_though_the_gateway_reaches_it_a_moment_later() {
+async fn a_run_waits_briefly_for_a_restarted_broker() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(1);
     // The best broker that is left.
@@ -197,7 +197,7 @@ async fn a_broker_that_has_just_come_back_gets_its_partitions_though_the_gateway
 }
 
 #[tokio::test]
-async fn a_leader_that_hangs_where_it_belongs_is_waited_for_and_who_is_elected_instead_hands_over() {
+async fn a_run_waits_out_a_hung_preferred_leader() {
     let harness = Harness::start(3).await;
     harness.cluster.set_manner(1, Manner::Silent);
     let (status, location) = rebalance(&harness).await;
@@ -219,7 +219,7 @@ async fn a_leader_that_hangs_where_it_belongs_is_waited_for_and_who_is_elected_i
 }
 
 #[tokio::test]
-async fn a_leader_that_dies_while_it_hands_over_gives_no_response() {
+async fn a_leader_that_dies_during_a_transfer_is_no_response() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(3, Some(1));
     harness.until_leader(3, Some(1)).await;
@@ -236,7 +236,7 @@ async fn a_leader_that_dies_while_it_hands_over_gives_no_response() {
 }
 
 #[tokio::test]
-async fn a_rebalance_works_while_a_broker_is_away() {
+async fn a_rebalance_works_while_a_broker_is_down() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
     harness.cluster.set_leader(3, Some(0));
@@ -246,7 +246,7 @@ async fn a_rebalance_works_while_a_broker_is_away() {
     let (_, location) = rebalance(&harness).await;
     let run = finished_run(&harness, &location.unwrap()).await;
     assert_eq!(run["result"], "COMPLETED");
-    // Partition 2's primary is away: the next replica in priority takes it.
+    // Partition 2's preferred leader is down: the next replica in priority takes it.
     assert_eq!((harness.cluster.leader(2), harness.cluster.leader(3)), (Some(2), Some(2)));
 
     let (_, location) = rebalance(&harness).await;
@@ -259,13 +259,13 @@ async fn a_rebalance_works_while_a_broker_is_away() {
 }
 
 #[tokio::test]
-async fn a_stopping_gateway_says_so_and_finishes_what_is_under_way() {
+async fn a_stopping_gateway_finishes_requests_in_flight() {
     let harness = Harness::start(1).await;
     harness.cluster.set_manner(0, Manner::Silent);
     let (mut records, request) = (harness.records(), put(&harness.key(1, 1), "a"));
     let waiting = tokio::spawn(async move { records.put(request).await });
     until("the write to arrive", async || !harness.cluster.received().is_empty()).await;
-    // What operators did cannot be stored yet.
+    // The audit entry cannot be stored yet.
     let unknown = http("PUT", harness.addresses.api, "/cluster/v2/brokers/9/drain").await;
     assert_eq!(unknown.status, 404);
     let (cluster, monitoring) = (harness.cluster.clone(), harness.addresses.monitoring);
@@ -285,7 +285,7 @@ async fn a_stopping_gateway_says_so_and_finishes_what_is_under_way() {
 }
 
 #[tokio::test]
-async fn what_an_operator_began_is_on_record_although_they_hung_up() {
+async fn an_action_is_audited_even_if_the_client_disconnects() {
     let harness = Harness::start(1).await;
     harness.cluster.set_manner(0, Manner::Silent);
     let mut operator = TcpStream::connect(harness.addresses.api).await.unwrap();
@@ -304,7 +304,7 @@ async fn what_an_operator_began_is_on_record_although_they_hung_up() {
 }
 
 #[tokio::test]
-async fn what_an_operator_did_is_on_record_once_although_nobody_could_tell_that_it_was_stored() {
+async fn an_action_is_audited_once_after_an_unknown_outcome() {
     let harness = Harness::start(1).await;
     harness.cluster.set_manner(0, Manner::ApplyAndDoubt);
     for word in ["pause", "resume"] {
@@ -322,7 +322,7 @@ async fn what_an_operator_did_is_on_record_once_although_nobody_could_tell_that_
 #[tokio::test]
 async fn the_topology_has_zeebes_rest_shape() {
     let harness = Harness::start(1).await;
-    let answer = http("GET", harness.addresses.api, "/v2/topology").await;
+    let response = http("GET", harness.addresses.api, "/v2/topology").await;
     let broker = |node: u64, role: &str| {
         serde_json::json!({
             "nodeId": node, "host": "127.0.0.1", "port": 26501, "version": "0.0.0",
@@ -334,12 +334,12 @@ async fn the_topology_has_zeebes_rest_shape() {
         "clusterSize": 3, "partitionsCount": 1, "replicationFactor": 3,
         "gatewayVersion": env!("CARGO_PKG_VERSION"),
     });
-    assert_eq!((answer.status, answer.json()), (200, expected));
+    assert_eq!((response.status, response.json()), (200, expected));
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_not_served_is_a_problem_document() {
+async fn unknown_routes_get_a_problem_document() {
     let harness = Harness::start(1).await;
     let table = [
         ("GET", harness.addresses.api, "/nothing", 404),
@@ -350,10 +350,31 @@ async fn what_is_not_served_is_a_problem_document() {
         ("PUT", harness.addresses.monitoring, "/actuator/rebalance", 405),
     ];
     for (method, at, path, status) in table {
-        let answer = http(method, at, path).await;
-        assert_eq!(answer.status, status, "{method} {path}");
-        assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{method} {path}");
-        assert_eq!(answer.json()["status"], status);
+        let response = http(method, at, path).await;
+        assert_eq!(response.status, status, "{method} {path}");
+        assert_eq!(response.header("content-type"), Some("application/problem+json"), "{method} {path}");
+        assert_eq!(response.json()["status"], status);
+    }
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn problems_carry_the_facts_that_clients_need() {
+    let harness = Harness::start(3).await;
+    let api = harness.addresses.api;
+    let dry_run = http("POST", api, "/cluster/v2/rebalance?dryRun=true").await.json();
+    let plan = dry_run["runningRebalance"]["plan"].clone();
+    assert!(plan.is_string(), "{dry_run}");
+    for (method, path, body, reason, member, value) in [
+        ("GET", "rebalance/99", "", "UNKNOWN_RUN", "rebalanceId", 99.into()),
+        ("GET", "rebalance/99/events", "", "UNKNOWN_RUN", "rebalanceId", 99.into()),
+        ("GET", "brokers/9/restart-risk", "", "UNKNOWN_BROKER", "nodeId", 9.into()),
+        ("PUT", "brokers/9/drain", "", "UNKNOWN_BROKER", "nodeId", 9.into()),
+        ("POST", "rebalance", r#"{"targets": {"1": 9}}"#, "UNKNOWN_BROKER", "nodeId", 9.into()),
+        ("POST", "rebalance", r#"{"plan": "0000000000000000"}"#, "PLAN_CHANGED", "plan", plan),
+    ] {
+        let problem = http_with(method, api, &format!("/cluster/v2/{path}"), body).await.json();
+        assert_eq!((&problem["reason"], &problem[member]), (&reason.into(), &value), "{path}: {problem}");
     }
     harness.stop().await;
 }
@@ -364,19 +385,21 @@ fn resolved<'a>(document: &'a serde_json::Value, value: &'a serde_json::Value) -
 }
 
 #[tokio::test]
-async fn whatever_fails_is_described_with_its_status_and_members() {
+async fn error_responses_match_the_openapi_document() {
     let harness = Harness::start(1).await;
     let document = http("GET", harness.addresses.api, "/openapi.json").await.json();
     let fails = async |method: &str, path: &str, status: u16| {
-        let answer = http(method, harness.addresses.api, &path.replace("{node}", "1")).await;
-        let told = answer.json();
-        assert_eq!(answer.status, status, "{method} {path}: {told}");
+        let response = http(method, harness.addresses.api, &path.replace("{node}", "1")).await;
+        let body = response.json();
+        assert_eq!(response.status, status, "{method} {path}: {body}");
         let route = &document["paths"][path.split('?').next().unwrap()][method.to_lowercase()];
-        let response = resolved(&document, &route["responses"][status.to_string()]);
-        let content = &response["content"][answer.header("content-type").unwrap()];
-        let members = &resolved(&document, &content["schema"])["properties"];
-        for member in told.as_object().unwrap().keys() {
-            assert!(members[member].is_object(), "{method} {path}: {member} of {status} is not described");
+        let described = resolved(&document, &route["responses"][status.to_string()]);
+        let content = &described["content"][response.header("content-type").unwrap()];
+        let schema = resolved(&document, &content["schema"]);
+        let parts = schema["allOf"].as_array().map_or(std::slice::from_ref(schema), Vec::as_slice);
+        for member in body.as_object().unwrap().keys() {
+            let is_described = parts.iter().any(|part| part["properties"][member].is_object());
+            assert!(is_described, "{method} {path}: {member} of {status} is not described");
         }
     };
     fails("GET", "/v1/records?partition=9", 404).await;
@@ -426,8 +449,8 @@ async fn metrics_show_roles_requests_and_rebalances_with_buckets() {
     parked.abort();
 
     for path in ["/actuator/prometheus", "/metrics"] {
-        let answer = http("GET", harness.addresses.monitoring, path).await;
-        let text = String::from_utf8(answer.body.to_vec()).unwrap();
+        let response = http("GET", harness.addresses.monitoring, path).await;
+        let text = String::from_utf8(response.body.to_vec()).unwrap();
         for wanted in [
             "# TYPE zeebe_gateway_topology_partition_roles gauge",
             "zeebe_gateway_topology_partition_roles{partition=\"1\",broker=\"1\"}",
@@ -446,8 +469,13 @@ async fn health_follows_the_brokers() {
     let harness = Harness::start(1).await;
     let endpoints = ["", "/liveness", "/readiness", "/startup"];
     for endpoint in endpoints {
-        let answer = http("GET", harness.addresses.monitoring, &format!("/actuator/health{endpoint}")).await;
-        assert_eq!((answer.status, &answer.json()["status"]), (200, &serde_json::json!("UP")), "{endpoint}");
+        let response =
+            http("GET", harness.addresses.monitoring, &format!("/actuator/health{endpoint}")).await;
+        assert_eq!(
+            (response.status, &response.json()["status"]),
+            (200, &serde_json::json!("UP")),
+            "{endpoint}"
+        );
     }
     let mut health = HealthClient::new(harness.channel.clone());
     let serving = async {
@@ -459,7 +487,7 @@ async fn health_follows_the_brokers() {
         }
     };
     tokio::time::timeout(PATIENCE, serving).await.unwrap();
-    // Anybody may ask, so nobody is listened to for long.
+    // The port needs no credentials, so slow clients are disconnected.
     let long = HealthCheckRequest { service: "x".repeat(5_000) };
     assert_eq!(health.check(long).await.unwrap_err().code(), Code::OutOfRange);
     harness.stop().await;
@@ -472,18 +500,18 @@ async fn health_follows_the_brokers() {
     let at = gateway.addresses().monitoring;
     let running = tokio::spawn(gateway.serve(std::future::pending()));
     for (endpoint, status) in endpoints.into_iter().zip([503, 200, 503, 200]) {
-        let answer = http("GET", at, &format!("/actuator/health{endpoint}")).await;
-        assert_eq!(answer.status, status, "{endpoint}");
+        let response = http("GET", at, &format!("/actuator/health{endpoint}")).await;
+        assert_eq!(response.status, status, "{endpoint}");
         if status == 503 {
-            let brokers = &answer.json()["components"]["brokers"];
+            let brokers = &response.json()["components"]["brokers"];
             assert_eq!(
                 brokers,
                 &serde_json::json!({"status": "DOWN", "details": {"known": 1, "reachable": 0}})
             );
         }
     }
-    let answer = http("POST", at, "/actuator/rebalance").await;
-    assert_eq!((answer.status, answer.header("rebalance-status")), (200, Some("refused")));
+    let response = http("POST", at, "/actuator/rebalance").await;
+    assert_eq!((response.status, response.header("rebalance-status")), (200, Some("refused")));
     running.abort();
 }
 
@@ -500,18 +528,18 @@ async fn a_taken_port_is_named_with_its_remedy() {
 }
 
 #[tokio::test]
-async fn exporters_are_paused_on_every_broker_and_whoever_was_not_told_is_named() {
+async fn pausing_exporters_names_the_unreachable_brokers() {
     let harness = Harness::start(3).await;
     for (word, paused) in [("pause", true), ("resume", false)] {
         let path = format!("/actuator/exporting/{word}");
-        let answer = http("POST", harness.addresses.monitoring, &path).await;
-        assert_eq!((answer.status, answer.body.len()), (204, 0));
+        let response = http("POST", harness.addresses.monitoring, &path).await;
+        assert_eq!((response.status, response.body.len()), (204, 0));
         assert!((0..3).all(|node| harness.cluster.is_exporting_paused(node) == paused), "{word}");
     }
     harness.cluster.kill(1);
     harness.until_topology(|view| !view.brokers[1].reachable).await;
-    let answer = http("POST", harness.addresses.monitoring, "/actuator/exporting/pause").await;
-    assert_eq!((answer.status, answer.json()["brokers"].clone()), (502, serde_json::json!([1])));
+    let response = http("POST", harness.addresses.monitoring, "/actuator/exporting/pause").await;
+    assert_eq!((response.status, response.json()["brokers"].clone()), (502, serde_json::json!([1])));
     assert!(harness.cluster.is_exporting_paused(0) && harness.cluster.is_exporting_paused(2));
     harness.stop().await;
 }

@@ -1,0 +1,121 @@
+//! The monitoring port: health, metrics and Zeebe's rebalance.
+//!
+//! Liveness depends only on whether this process makes progress. If the cluster is unreachable the gateway is
+//! not ready, but a restart would not help.
+
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use evenkeel_api::actuator::{self, Links};
+use evenkeel_api::restart_risk::RestartRisk;
+use evenkeel_controller::runs::{NotStarted, RebalanceRequest};
+use evenkeel_server::http::{Health, actuator_links};
+use serde_json::json;
+
+use super::errors::UNAVAILABLE;
+use super::operation::{MONITORING, Operation, Port, get, get_on_brokers, one_of, post, string};
+use super::rebalance::{status_of, with_status};
+use super::state::{HttpState, SharedState};
+
+pub(super) const REBALANCE_PATH: &str = "/actuator/rebalance";
+/// The endpoints below `/actuator`.
+const ENDPOINTS: [&str; 5] = ["health", "prometheus", "rebalance", "exporting/pause", "exporting/resume"];
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+pub(super) fn operations() -> Vec<Operation> {
+    let metrics = |path, id| {
+        get(path, prometheus)
+            .on(MONITORING)
+            .named(id, "Metrics for Prometheus")
+            .text("text/plain", "Version 0.0.4 of the text format")
+    };
+    let probe = |operation: Operation| {
+        operation.on(MONITORING).json::<actuator::Health>(200, "UP").json::<actuator::Health>(503, "DOWN")
+    };
+    vec![
+        get("/actuator", async || actuator_links(&ENDPOINTS))
+            .on(MONITORING)
+            .named("actuator", "The actuator's endpoints")
+            .json::<Links>(200, "A link to each"),
+        post(REBALANCE_PATH, rebalance)
+            .on(&[Port::GatewayMonitoring])
+            .named("actuatorRebalance", "Starts a rebalance with the defaults, as Zeebe does")
+            .response(200, "Always, without a body")
+            .response_header(
+                "Rebalance-Status",
+                one_of(&["started", "running", "noop", "refused"]),
+                "The outcome",
+            )
+            .response_header("Location", string(), "The rebalance, if there is one"),
+        metrics("/actuator/prometheus", "prometheus"),
+        metrics("/metrics", "metrics"),
+        probe(get("/actuator/health", health)).named("health", "Whether it can serve"),
+        probe(get("/actuator/health/liveness", liveness))
+            .named("liveness", "Whether the process makes progress"),
+        probe(get("/actuator/health/readiness", readiness))
+            .named("readiness", "Whether it can serve or forward"),
+        probe(get("/actuator/health/startup", startup)).named("startup", "Whether it has started"),
+        get_on_brokers("/actuator/restart-risk")
+            .named("ownRestartRisk", "What restarting this broker would cost now")
+            .json::<RestartRisk>(200, "The risk, whether or not a restart is safe")
+            .errors(&[UNAVAILABLE]),
+    ]
+}
+
+/// Zeebe's contract: 200 without a body, whatever the outcome. The headers say more.
+async fn rebalance(State(state): State<SharedState>) -> Response {
+    let (status, run) = match state.rebalancer.start(&RebalanceRequest::default()).await {
+        Ok(accepted) => status_of(accepted),
+        Err(NotStarted::Active { id }) => ("running", Some(id)),
+        Err(_) => return rebalance_refused(),
+    };
+    with_status(StatusCode::OK, status, run)
+}
+
+/// The response if no rebalance was started. The log says why.
+pub(super) fn rebalance_refused() -> Response {
+    with_status(StatusCode::OK, "refused", None)
+}
+
+async fn prometheus(State(state): State<SharedState>) -> Response {
+    let process = evenkeel_server::process_metrics::render("gateway", env!("CARGO_PKG_VERSION"));
+    ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], state.prometheus.render() + &process).into_response()
+}
+
+async fn health(State(state): State<SharedState>) -> Health {
+    state.with_brokers(state.with_lifecycle(state.with_progress(Health::root())))
+}
+
+async fn liveness(State(state): State<SharedState>) -> Health {
+    state.with_progress(Health::group())
+}
+
+/// Whether requests can be forwarded.
+async fn readiness(State(state): State<SharedState>) -> Health {
+    state.with_brokers(state.with_lifecycle(Health::group()))
+}
+
+/// A gateway has nothing to replay: it has started as soon as it serves.
+async fn startup(State(state): State<SharedState>) -> Health {
+    let started = state.progress.has_started();
+    Health::group().with("start", started, json!({}))
+}
+
+impl HttpState {
+    fn with_progress(&self, health: Health) -> Health {
+        let silence = self.progress.silence();
+        health.with("progress", self.progress.is_alive(), json!({ "secondsSinceBeat": silence.as_secs() }))
+    }
+
+    fn with_lifecycle(&self, health: Health) -> Health {
+        let stopping = self.leaving.is_cancelled();
+        health.with("lifecycle", !stopping, json!({ "stopping": stopping }))
+    }
+
+    fn with_brokers(&self, health: Health) -> Health {
+        let topology = self.topology.borrow();
+        let reachable = topology.brokers.iter().filter(|broker| broker.reachable).count();
+        let details = json!({ "known": topology.brokers.len(), "reachable": reachable });
+        health.with("brokers", topology.is_reachable(), details)
+    }
+}

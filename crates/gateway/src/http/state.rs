@@ -1,0 +1,64 @@
+//! The parts of the gateway that handlers use.
+
+use std::sync::Arc;
+
+use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_controller::audit::Audit;
+use evenkeel_controller::runs::Rebalancer;
+use evenkeel_controller::system_store::SystemStore;
+use evenkeel_controller::triggers::drain::Drains;
+use evenkeel_controller::triggers::esc::EscOwnership;
+use evenkeel_server::supervision::Progress;
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::records::router::Router as RecordsRouter;
+use crate::records::service::RecordsService;
+use crate::topology::leaderships::Leaderships;
+
+/// The most topology event streams that are open at once.
+pub(super) const TOPOLOGY_STREAMS_MAX: usize = 64;
+/// The most partitions that one gateway verifies at once. Each reads all of its records on every replica.
+pub(super) const VERIFICATIONS_MAX: usize = 4;
+
+/// The routers' state. axum clones it for every request.
+pub(super) type SharedState = Arc<HttpState>;
+
+/// The parts of the gateway that handlers use.
+#[derive(Clone)]
+pub(crate) struct HttpState {
+    pub(crate) topology: watch::Receiver<SharedTopology>,
+    pub(crate) rebalancer: Rebalancer,
+    pub(crate) drains: Drains,
+    pub(crate) ownership: EscOwnership,
+    pub(crate) records: Arc<RecordsService>,
+    pub(crate) audit: Audit,
+    pub(crate) store: SystemStore,
+    pub(crate) router: Arc<RecordsRouter>,
+    pub(crate) leaderships: Leaderships,
+    pub(crate) permits: Permits,
+    pub(crate) prometheus: PrometheusHandle,
+    /// Cancelled when the gateway is asked to stop.
+    pub(crate) leaving: CancellationToken,
+    /// Cancelled when it no longer serves.
+    pub(crate) stopping: CancellationToken,
+    /// Whether it has started and still makes progress.
+    pub(crate) progress: Progress,
+}
+
+/// Concurrency limits of long-running requests.
+#[derive(Clone, Debug)]
+pub(crate) struct Permits {
+    pub(super) topology_streams: Arc<Semaphore>,
+    pub(super) verifications: Arc<Semaphore>,
+}
+
+impl Default for Permits {
+    fn default() -> Self {
+        Self {
+            topology_streams: Arc::new(Semaphore::new(TOPOLOGY_STREAMS_MAX)),
+            verifications: Arc::new(Semaphore::new(VERIFICATIONS_MAX)),
+        }
+    }
+}
