@@ -16,7 +16,7 @@ use evenkeel_protocol::internal::v1::Command;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, PutRequest, Record, RequestId, WatchEvent};
-use evenkeel_raft_storage::types::raft;
+use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{PartitionReader, StateStore, StoreOptions};
 use http::Method;
 use openraft::EntryPayload;

@@ -371,7 +371,10 @@ async fn a_recovering_replica_elects_no_stale_leader() {
     let file = cluster.config_file(2).display().to_string();
     let refused = evenkeel(["broker", "rebuild", "--config", &file, "--all"]).await;
     let reported = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(2) && reported.contains("broker 0, 1 does not report"), "{reported}");
+    assert!(
+        refused.status.code() == Some(2) && reported.contains("broker 0, 1 does not report"),
+        "{reported}"
+    );
     let reported = run(&cluster, 2, "broker rebuild --config FILE --all --others-are-whole").await;
     assert!(reported.contains("does not vote"), "{reported}");
     cluster.restart(1);

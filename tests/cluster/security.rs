@@ -4,7 +4,9 @@
 use evenkeel_client::{Client, ClientError, ClientTls, Options};
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{Consistency, GetRequest, PutRequest};
-use evenkeel_transport::{AuthOptions, Certificate, ClusterRole, Dialer, Security, Shown, TlsOptions, check};
+use evenkeel_transport::{
+    AuthOptions, Certificate, CertificateChain, ClusterRole, Dialer, Security, TlsOptions, check,
+};
 use http::{Method, StatusCode};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
@@ -52,7 +54,7 @@ async fn command(cluster: &Cluster, words: &[&str], credentials: &[&str]) -> (i3
 
 /// The certificate that the server on a port presents.
 async fn shown(port: u16) -> Vec<u8> {
-    let shown = Shown::by_server("127.0.0.1", port).await.unwrap();
+    let shown = CertificateChain::from_server("127.0.0.1", port).await.unwrap();
     shown.certificates().next().unwrap().to_vec()
 }
 
@@ -321,7 +323,7 @@ async fn certificates_and_tokens_reload_without_a_restart() {
         let folder = secured.path("");
         let hosts = ["--host", "127.0.0.1,localhost", "--replace"];
         secured.run(&[&["tls", "issue", &folder, name, "--role", role][..], &hosts].concat()).await;
-        let issued = Shown::by_file(secured.path(&format!("{name}.crt")).as_ref()).unwrap();
+        let issued = CertificateChain::from_file(secured.path(&format!("{name}.crt")).as_ref()).unwrap();
         let issued = issued.certificates().next().unwrap().to_vec();
         assert_eq!(Certificate::parse(&issued).unwrap().name, name);
         for port in ports {

@@ -7,7 +7,7 @@ use http::Method;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::harness::{Cluster, PATIENCE, Spec, http};
+use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http};
 use crate::python::python;
 
 const METHODS: [&str; 4] = ["get", "put", "post", "delete"];
@@ -201,7 +201,7 @@ async fn the_document_passes_an_openapi_validator() {
             .arg(&file)
             .kill_on_drop(true)
             .output();
-        let output = tokio::time::timeout(PATIENCE, run).await.unwrap().unwrap();
+        let output = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();
         assert_eq!(output.status.success(), valid, "{output:?}");
     }
 }

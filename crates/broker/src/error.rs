@@ -105,7 +105,7 @@ pub enum BrokerError {
     #[error(
         "the state database cannot be read: {0}; start the broker again: it reads all of it then, and says what is damaged"
     )]
-    StoreUnread(String),
+    StoreReadFailed(String),
     #[error("a listener failed: {0}")]
     Serve(String),
     #[error("a task of the broker stopped because of a bug: {0}; start the broker again, and report this")]

@@ -96,7 +96,7 @@ impl Pipeline {
     /// Writes a record.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// As [`Client::put`](crate::Client::put).
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -109,7 +109,7 @@ impl Pipeline {
     /// Writes a record if it is as expected.
     ///
     /// # Errors
-    /// As [`Client::put_if`].
+    /// As [`Client::put_if`](crate::Client::put_if).
     pub async fn put_if(
         &self,
         key: impl Into<Bytes>,
@@ -134,7 +134,7 @@ impl Pipeline {
     /// Deletes a record. Deleting one that does not exist succeeds, and the response says so.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// As [`Client::put`](crate::Client::put).
     pub async fn delete(
         &self,
         key: impl Into<Bytes>,
@@ -146,7 +146,7 @@ impl Pipeline {
     /// Deletes a record if it is as expected.
     ///
     /// # Errors
-    /// As [`Client::put_if`].
+    /// As [`Client::put_if`](crate::Client::put_if).
     pub async fn delete_if(
         &self,
         key: impl Into<Bytes>,
@@ -180,7 +180,7 @@ impl Pipeline {
     /// Applies several writes to one partition, all or none.
     ///
     /// # Errors
-    /// As [`Client::batch`].
+    /// As [`Client::batch`](crate::Client::batch).
     pub async fn batch(&self, operations: Vec<BatchOperation>) -> WriteResult {
         self.submit(operations).await.await
     }

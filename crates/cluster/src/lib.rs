@@ -16,7 +16,6 @@ pub mod topology;
 pub use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 pub use freeze::{FREEZE_MS_MAX, freeze_left};
 pub use group_health::health_of_groups;
-pub use group_health::health_of_groups as group_standings; // ALIAS
 pub use lag::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 pub use quorum::Quorum;
 pub use replica_set::{Member, ReplicaSet};

@@ -32,7 +32,7 @@ pub(crate) const HEALTH_NAMES: [&str; 4] =
 /// exhaust it.
 pub(crate) fn admit(mut request: Request<()>) -> Result<Request<()>, Status> {
     if let Some(connection) = request.extensions().get::<Arc<Connection>>() {
-        let permit = Arc::clone(&connection.questions).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&connection.anonymous_requests).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
                 "{ANONYMOUS_REQUESTS_MAX} health requests are open on this connection; end them or read their responses first"
             ))

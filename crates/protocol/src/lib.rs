@@ -17,7 +17,6 @@ pub use agent_prefix::{AgentPrefix, PrefixedChannel};
 pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
 pub use cursor::{Cursor, NotACursor};
-pub use dialer::is_not_listening as nobody_is_there; // ALIAS
 pub use dialer::{Dialer, NotServed, could_not_connect, is_not_listening, is_refusal};
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
 pub use revision::{NotARevision, Revision};

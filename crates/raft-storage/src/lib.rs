@@ -51,8 +51,3 @@ pub use wal::{
     Affected, CommitterDriver, GroupLog, OpenWalError, Wal, WalFailure, WalOptions, WalUnavailable,
     last_write,
 };
-
-#[rustfmt::skip] pub use {data_dir as data_directory, type_config as types, wal as log}; // ALIAS
-#[rustfmt::skip] pub use {OpenWalError as OpenLogError, Wal as SharedLog, WalOptions as LogOptions}; // ALIAS
-#[rustfmt::skip] pub use {ChangeTail as Follower, RecoveringReplicas as Uncounted, Wiped as Forgotten}; // ALIAS
-#[rustfmt::skip] #[cfg(feature = "testing")] pub use testing::{SimulatedState, faulty_disk, fuzz as bad_input}; // ALIAS

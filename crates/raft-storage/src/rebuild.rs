@@ -118,8 +118,6 @@ impl Rebuild<'_> {
         Ok(Wiped { groups: recovering.groups, kept })
     }
 
-    #[rustfmt::skip]    pub async fn forget(&self, planned: &Affected, relies_on: &[u64]) -> Result<Wiped, RebuildError> { self.wipe(planned, relies_on).await } // ALIAS
-
     fn damaged(&self) -> Result<Affected, RebuildError> {
         if !self.store_opens()? {
             return Ok(Affected::All);

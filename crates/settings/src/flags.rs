@@ -9,7 +9,7 @@ use crate::error::SettingsError;
 use crate::keys::{Key, Kind, keys};
 use crate::{Settings, load};
 
-/// One flag for each key of `T`, for a `clap::Command`. [`load`](crate::load) reads them from its matches.
+/// One flag for each key of `T`, for a `clap::Command`. [`load`](crate::load()) reads them from its matches.
 ///
 /// Values are plain text here, so that a wrong one gets the same message as in any other layer. The result is
 /// empty if the explanations of `T` do not match its keys, which [`check_docs`](crate::check_docs) reports.
@@ -26,10 +26,10 @@ pub struct SettingsArgs<T> {
 }
 
 impl<T: Settings> SettingsArgs<T> {
-    /// [`load`](crate::load) with these flags.
+    /// [`load`](crate::load()) with these flags.
     ///
     /// # Errors
-    /// As [`load`](crate::load).
+    /// As [`load`](crate::load()).
     pub fn load(
         &self,
         file: Option<&Path>,

@@ -10,7 +10,7 @@ use crate::keys::{DocsError, Kind, flatten, keys};
 /// Explanations are wrapped at this column.
 const COLUMNS_MAX: usize = 100;
 
-/// Writes `settings` as TOML that [`load`](crate::load) can read back, with each key below its explanation.
+/// Writes `settings` as TOML that [`load`](crate::load()) can read back, with each key below its explanation.
 ///
 /// # Errors
 /// If the explanations of `T` do not match its keys, or a value cannot be written as TOML.

@@ -42,6 +42,3 @@ pub use tls::{
     role_uri, tls_problem,
 };
 pub use write_coalescing::WriteCoalescer;
-
-pub use auth::ANONYMOUS_REQUESTS_MAX as QUESTIONS_MAX; // ALIAS
-pub use tls::CertificateChain as Shown; // ALIAS

@@ -173,10 +173,6 @@ impl Checked {
         self
     }
 
-    pub fn dialled_at(self, host: &str) -> Self {
-        self.with_advertised_host(host)
-    } // ALIAS
-
     /// Refuses unprotected listeners that other machines can reach.
     ///
     /// # Errors

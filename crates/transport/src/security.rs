@@ -179,10 +179,6 @@ impl Security {
         }
     }
 
-    pub async fn keep_fresh(self) {
-        self.watch_files().await
-    } // ALIAS
-
     fn export_expiry(&self) {
         if let Some(current) = &self.tls {
             let material = current.material();

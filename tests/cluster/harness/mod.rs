@@ -30,6 +30,3 @@ pub use process::{Process, evenkeel, evenkeel_unread, evenkeel_with, preloaded, 
 pub use rebalance_api::{RebalanceApi, partition_of, partitions_where, run_of};
 pub use secured::{ADMIN, READER, Secured, WRITER};
 pub use waiting::{WAIT_TIMEOUT, retry_scenario, wait_until};
-
-#[allow(unused_imports)] // ALIAS
-pub use waiting::WAIT_TIMEOUT as PATIENCE; // ALIAS

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 
-use evenkeel_raft_storage::SimulatedState;
+use evenkeel_raft_storage::testing::SimulatedState;
 
 use crate::machine::Machine;
 

@@ -6,8 +6,8 @@
 
 use std::path::PathBuf;
 
-use evenkeel_raft_storage::faulty_disk::FaultyDisk;
 use evenkeel_raft_storage::last_write;
+use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
 
 use crate::rng::SeededRng;
 

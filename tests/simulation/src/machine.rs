@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use evenkeel_broker::{BrokerError, Options, Surroundings, run_on};
-use evenkeel_raft_storage::faulty_disk::FaultyDisk;
+use evenkeel_raft_storage::testing::SimulatedState;
+use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
 use evenkeel_raft_storage::{
-    CommitterDriver, DataDirectory, DiskSpace, LogOptions, Offload, SharedLog, SimulatedState, StateStore,
-    StoreOptions,
+    CommitterDriver, DataDirectory, DiskSpace, Offload, StateStore, StoreOptions, Wal, WalOptions,
 };
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -130,7 +130,7 @@ impl Machine {
             .with_space(watch::channel(SPACE).1);
         let data = Arc::new(data);
         *self.data.lock() = Arc::downgrade(&data);
-        let mut log_options = LogOptions::new(PathBuf::from("/log"));
+        let mut log_options = WalOptions::new(PathBuf::from("/log"));
         log_options.driver = CommitterDriver::Task;
         log_options.node = Some(node);
         // Small, so that segments end, are rewritten and deleted, and entries are read back from the disk.
@@ -139,7 +139,7 @@ impl Machine {
         // Little, because otherwise a full disk would have no effect: the WAL would continue in its
         // preallocated space.
         log_options.preallocate_bytes = 512;
-        let log = SharedLog::open(Arc::new(self.disk.clone()), log_options)?;
+        let log = Wal::open(Arc::new(self.disk.clone()), log_options)?;
         tokio::spawn(count_waits_for_space(log.full(), shared.clone()));
         let store = StateStore::open_simulated(&self.state.lock(), StoreOptions::default())?;
         let surroundings = Surroundings {

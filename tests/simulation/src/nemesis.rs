@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use evenkeel_raft_storage::faulty_disk::Crash;
+use evenkeel_raft_storage::testing::faulty_disk::Crash;
 use turmoil::Sim;
 
 use crate::accidents::{Accidents, Outage};

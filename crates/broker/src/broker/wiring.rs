@@ -380,7 +380,7 @@ impl Parts {
     /// it fails to apply an entry.
     async fn outlive_damage(&self) -> BrokerError {
         let damage = self.storage.store.damage().await;
-        let (Damage::Found(what) | Damage::Unread(what)) = &damage;
+        let (Damage::Found(what) | Damage::ReadFailed(what)) = &damage;
         tracing::error!(
             what,
             "damage was found; do not restart this broker: it ends by itself once the others can do without it. Where a partition has \
@@ -394,7 +394,7 @@ impl Parts {
         }
         match damage {
             Damage::Found(what) => open::damaged(&what, &Affected::All, &self.validated.hosted()),
-            Damage::Unread(what) => BrokerError::StoreUnread(what),
+            Damage::ReadFailed(what) => BrokerError::StoreReadFailed(what),
         }
     }
 }

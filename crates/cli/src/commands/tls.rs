@@ -186,7 +186,7 @@ async fn inspect(args: &InspectArgs, connection: &Connection) -> Result<(), Fail
         .collect::<Result<_, _>>()
         .map_err(|error| Failure::new(1, format!("{}: {error}", args.what)))?;
     // A CA's own certificate is not a peer's, so it is not verified as one.
-    let is_peer = shown.is_from_server() || parsed.first().is_none_or(|(own, _)| !own.is_authority);
+    let is_peer = shown.is_from_server() || parsed.first().is_none_or(|(own, _)| !own.is_ca);
     let trust = match &connection.ca {
         Some(ca) if is_peer => {
             let problem = shown.verification_error(ca).map_err(|error| Failure::usage(error.to_string()))?;
@@ -292,7 +292,7 @@ fn roles(certificate: &Certificate) -> Vec<String> {
 fn to_text(certificate: &Certificate, fingerprint: &str, now: SystemTime) -> String {
     let time = |at| humantime::format_rfc3339_seconds(at).to_string();
     let or_none = |list: Vec<String>| if list.is_empty() { "none".to_owned() } else { list.join(", ") };
-    let roles = if certificate.is_authority { vec!["CA".to_owned()] } else { roles(certificate) };
+    let roles = if certificate.is_ca { vec!["CA".to_owned()] } else { roles(certificate) };
     format!(
         "subject      {}\nissuer       {}\nnames        {}\nroles        {}\nvalid        {} to {} ({})\n\
          fingerprint  sha256 {fingerprint}\n",
@@ -313,7 +313,7 @@ fn to_json(certificate: &Certificate, fingerprint: &str, now: SystemTime) -> Val
         "issuer": certificate.issuer,
         "names": certificate.hosts(),
         "roles": roles(certificate),
-        "isAuthority": certificate.is_authority,
+        "isAuthority": certificate.is_ca,
         "notBefore": time(certificate.not_before),
         "notAfter": time(certificate.not_after),
         "valid": certificate.not_before <= now && now <= certificate.not_after,

@@ -41,9 +41,8 @@ pub use cluster_view::{BrokerState, ClusterView, PartitionState, ReplicaState};
 use constraints::{Brokers, Constraints};
 pub use decisions::{Blocker, BrokerLoad, Decision, PartitionDecision, Plan, Reason, Transfer};
 use evaluator::{Evaluator, Loads};
-pub use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::NodeId;
-pub use plan_request::{PlanRequest, Policy}; // ALIAS
+pub use plan_request::{PlanRequest, Policy};
 
 /// Decides what to do with every partition. The same arguments give the same plan, in whatever order brokers,
 /// partitions and replicas are listed.

@@ -48,7 +48,7 @@ impl ResponseBudget {
         let bytes = bytes + REQUEST_BYTES;
         let full = Refusal::ResponseBytesFull { bytes_max: self.0.capacity() };
         let Some(permit) = self.0.try_acquire(bytes) else { return Err(full) };
-        let add = |connection: &Arc<Connection>| connection.untaken_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let add = |connection: &Arc<Connection>| connection.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
         let held_before = connection.as_ref().map_or(0, add);
         let part = ResponsePermit { permit, connection };
         if held_before + bytes > self.0.available() {
@@ -67,7 +67,7 @@ struct ResponsePermit {
 impl Drop for ResponsePermit {
     fn drop(&mut self) {
         if let Some(connection) = &self.connection {
-            connection.untaken_bytes.fetch_sub(self.permit.amount(), Ordering::Relaxed);
+            connection.unsent_bytes.fetch_sub(self.permit.amount(), Ordering::Relaxed);
         }
     }
 }

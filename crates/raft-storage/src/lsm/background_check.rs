@@ -127,7 +127,7 @@ mod tests {
     async fn unreadable_file_is_damage() {
         // Nothing is mapped at its beginning: reading fails with EIO.
         let unreadable = StateFile::damaged("/proc/self/mem".as_ref());
-        assert!(matches!(damage_in(vec![unreadable]).await, Damage::Unread(_)));
+        assert!(matches!(damage_in(vec![unreadable]).await, Damage::ReadFailed(_)));
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub enum Damage {
     Found(String),
     /// Something that was read is invalid, or the disk cannot read it, or a compaction cannot write. The next
     /// start finds out where.
-    Unread(String),
+    ReadFailed(String),
 }
 
 /// Whether everything in the database's directory has to be read before any of it is trusted.
@@ -68,7 +68,7 @@ impl FailureReporter {
     /// Must be called for every failed read, and for the error that stops compaction.
     pub(crate) fn read_failed(&self, error: &io::Error) {
         if !is_transient(error) {
-            self.report(Damage::Unread(error.to_string()));
+            self.report(Damage::ReadFailed(error.to_string()));
         }
     }
 
@@ -200,7 +200,7 @@ pub(crate) mod tests {
             let database = open(dir.path());
             assert!(!is_suspect(dir.path()).unwrap());
             assert!(fails(&database));
-            assert!(matches!(&*database.failure.damage.borrow(), Some(Damage::Unread(_))));
+            assert!(matches!(&*database.failure.damage.borrow(), Some(Damage::ReadFailed(_))));
             assert_eq!(*database.failure.known.borrow(), None);
             assert!(is_suspect(dir.path()).unwrap());
             set_suspect(dir.path(), false).unwrap();

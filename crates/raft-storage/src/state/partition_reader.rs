@@ -107,10 +107,6 @@ impl PartitionReader {
         stored.map(|stored| self.record(Bytes::copy_from_slice(key), stored.into())).transpose()
     }
 
-    #[rustfmt::skip]    pub fn is_at_hand(&self, key: &[u8]) -> bool { self.is_cached(key) } // ALIAS
-
-    #[rustfmt::skip]    pub fn follow(&self) -> ChangeTail { self.tail_changes() } // ALIAS
-
     /// Records in key order whose keys begin with `prefix` and lie between `after_key` and `before_key`.
     /// Either may be empty; otherwise `before_key` has to be the greater one. Stops at `limit` records or
     /// about `bytes_max` bytes of keys and values, but returns at least one.

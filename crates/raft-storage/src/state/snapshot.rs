@@ -147,8 +147,6 @@ impl Snapshot {
         }
     }
 
-    #[rustfmt::skip]    pub fn on_its_way(&self) -> Option<Arc<()>> { self.in_flight() } // ALIAS
-
     /// The bytes to send, [`CHUNK_BYTES_MAX`] at a time. Reading them blocks; see [`Self::stream`].
     ///
     /// A received snapshot has none: it can only be installed.

@@ -161,8 +161,6 @@ impl StateStore {
         self.inner.database.borrowed_bytes()
     }
 
-    #[rustfmt::skip]    pub fn lent_bytes(&self) -> u64 { self.borrowed_bytes() } // ALIAS
-
     /// Makes everything that waits for disk space fail, now and later, so that the broker can stop on a full
     /// disk: the WAL has everything.
     pub fn stop_waiting(&self) {

@@ -127,8 +127,6 @@ impl GroupLog {
         self.wal().core.lock().queue_full_since
     }
 
-    #[rustfmt::skip]    pub fn room_wanted_since(&self) -> Option<Instant> { self.queue_full_since() } // ALIAS
-
     /// Since when the committer's current round has been running; `None` while it is idle. The disk may stall
     /// long before the queue is full.
     pub fn disk_busy_since(&self) -> Option<Instant> {

@@ -41,15 +41,11 @@ use tower::ServiceExt;
 
 pub use bodies::{BODY_BYTES_MAX, LONG_BODIES_BYTES_MAX};
 pub use chunks::{LargeMessage, MemoryPermit, Unsent, WithPermits, in_chunks, with_permits};
-pub use chunks::{
-    MemoryPermit as Share, WithPermits as Sharing, in_chunks as in_pieces, with_permits as sharing,
-}; // ALIAS
 pub use connections::{Bound, Connections, PrefaceInTime, Socket, bind, listen};
 pub use cross_site::HostNames;
 pub use guarded::sender;
 pub use health::{Health, actuator_links};
 pub use intent::{IntentPolicy, RouteInput, Unsupported, with_intent_check};
-pub use problem::problem_with; // ALIAS
 pub use problem::{Shape, problem, problem_with_cause, with_errors};
 pub use query::switch;
 

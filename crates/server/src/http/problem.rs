@@ -30,8 +30,6 @@ pub(crate) fn problem_with_reason(status: StatusCode, uri: &Uri, detail: String,
     problem_with_cause(status, uri, detail, cause)
 }
 
-#[rustfmt::skip] pub fn problem_with(status: StatusCode, uri: &Uri, detail: String, more: serde_json::Map<String, serde_json::Value>) -> Response { problem_with_cause(status, uri, detail, serde_json::from_value(more.into()).unwrap_or_default()) } // ALIAS
-
 /// An error with additional members for programs.
 #[must_use]
 pub fn problem_with_cause(status: StatusCode, uri: &Uri, detail: String, cause: Cause) -> Response {

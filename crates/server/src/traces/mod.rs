@@ -1,7 +1,7 @@
 //! Traces for OpenTelemetry: a request's way through gateway, leader and followers.
 //!
 //! A sampled request has a [`TraceContext`], W3C's `traceparent`. Between processes this travels in headers,
-//! which [`TraceLayer`] reads and [`current`] provides. For writes it also travels at the end of the command
+//! which [`TraceLayer`] reads and [`current()`] provides. For writes it also travels at the end of the command
 //! itself ([`command`]), which goes to the leader and then to the followers as part of the log. So requests
 //! that are not sampled make neither frames nor logs any larger.
 //!

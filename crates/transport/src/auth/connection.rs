@@ -28,9 +28,9 @@ pub struct Connection {
     /// Its verified certificate.
     pub certificate: Option<Certificate>,
     /// Permits for anonymous requests, [`ANONYMOUS_REQUESTS_MAX`] of them.
-    pub questions: Arc<Semaphore>,
+    pub anonymous_requests: Arc<Semaphore>,
     /// Bytes of responses that the peer has not read yet, as counted by the services.
-    pub untaken_bytes: AtomicUsize,
+    pub unsent_bytes: AtomicUsize,
     /// The same for large watch events, including those that wait for memory.
     pub changes_bytes: AtomicUsize,
     /// Error responses since an authenticated caller was last admitted.
@@ -56,12 +56,12 @@ impl Connection {
     /// A connection on which nothing has arrived yet.
     #[must_use]
     pub fn new(source: Option<SocketAddr>, certificate: Option<Certificate>) -> Self {
-        let questions = Arc::new(Semaphore::new(ANONYMOUS_REQUESTS_MAX));
+        let anonymous_requests = Arc::new(Semaphore::new(ANONYMOUS_REQUESTS_MAX));
         Self {
             source,
             certificate,
-            questions,
-            untaken_bytes: AtomicUsize::new(0),
+            anonymous_requests,
+            unsent_bytes: AtomicUsize::new(0),
             changes_bytes: AtomicUsize::new(0),
             errors: AtomicUsize::new(0),
             known: Mutex::new(None),

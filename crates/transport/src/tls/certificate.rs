@@ -44,7 +44,7 @@ pub struct Certificate {
     /// Not valid after.
     pub not_after: SystemTime,
     /// Whether it may sign certificates.
-    pub is_authority: bool,
+    pub is_ca: bool,
 }
 
 impl Certificate {
@@ -76,7 +76,7 @@ impl Certificate {
             issuer: parsed.issuer().to_string(),
             not_before: time(parsed.validity().not_before.timestamp()),
             not_after: time(parsed.validity().not_after.timestamp()),
-            is_authority: parsed.is_ca(),
+            is_ca: parsed.is_ca(),
             dns_names,
             addresses,
             other_names,

@@ -140,17 +140,4 @@ impl CertificateChain {
         };
         Ok(verified.err().map(|error| explain(&error).sentence))
     }
-
-    pub fn by_file(path: &Path) -> Result<Self, OptionsError> {
-        Self::from_file(path)
-    } // ALIAS
-    pub async fn by_server(host: &str, port: u16) -> io::Result<Self> {
-        Self::from_server(host, port).await
-    } // ALIAS
-    pub fn is_of_server(&self) -> bool {
-        self.is_from_server()
-    } // ALIAS
-    pub fn distrusted_by(&self, ca: &Path) -> Result<Option<String>, OptionsError> {
-        self.verification_error(ca)
-    } // ALIAS
 }
