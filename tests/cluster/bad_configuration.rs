@@ -221,7 +221,7 @@ async fn a_mismatched_advertised_port_is_reported() {
     let args = ["broker", "--config", file.to_str().unwrap(), "--cluster-brokers", &dialled];
     let broker = Process::start("broker", args, &folder.path().join("log"));
     let reported = format!(
-        "others dial 127.0.0.1:7000 (cluster.brokers), and network.port is {}",
+        "others connect to 127.0.0.1:7000 (cluster.brokers), and network.port is {}",
         config["network"]["port"]
     );
     wait_until("the ports to be told", async || {

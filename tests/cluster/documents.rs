@@ -341,7 +341,7 @@ async fn configuration_troubleshooting_and_recovery_output_matches() {
         .map(shown_in);
         for shown in pages.iter().flatten() {
             match shown.command.as_str() {
-                "evenkeel rebalance" => cluster.lose_broker_1().await?,
+                command if command.contains("broker-1.toml") => cluster.lose_broker_1().await?,
                 command if command.starts_with("evenkeel broker rebuild") => {
                     cluster
                         .prepare("evenkeel broker --config broker-1.toml --pid-file broker-1.pid &")

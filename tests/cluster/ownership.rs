@@ -292,7 +292,11 @@ async fn indistinguishable_brokers_are_an_internal_error() {
     let identity = |node: usize| cluster.data_directory(node).join("identity.json");
     let read =
         |node: usize| -> Value { serde_json::from_slice(&std::fs::read(identity(node)).unwrap()).unwrap() };
-    let mut copied = read(1);
+    let mut copied = wait_until("broker 1 to store the cluster's UUID", async || {
+        let stored = read(1);
+        if stored["cluster"]["uuid"].is_string() { Ok(stored) } else { Err(stored.to_string()) }
+    })
+    .await;
     copied["broker_uuid"] = read(0)["broker_uuid"].clone();
     let file = identity(1);
     cluster.kill(1);
