@@ -1,0 +1,1 @@
+//! Reads files and values as people save and type them.
