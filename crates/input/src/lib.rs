@@ -1,7 +1,27 @@
 //! Reads files and values as people save and type them.
+//!
+//! Editors and shells add byte order marks, end lines with CRLF and save UTF-16. Every file that a person
+//! supplies goes through this crate, so all commands accept the same variants and give the same errors.
+//!
+//! | Input | Reader |
+//! | --- | --- |
+//! | A small file: settings, tokens, PEM | [`read_text`] |
+//! | Bytes in memory: a request's body | [`decode`] |
+//! | Bytes that must stay as they are: a value | [`read_bytes`] |
+//! | Data of any size, perhaps compressed | [`Stream`] and [`Lines`] |
 
+mod encoding;
+mod error;
 mod escape;
+mod lines;
 mod shell;
+mod small_file;
+mod stream;
 
+pub use encoding::{decode, utf8};
+pub use error::Error;
 pub use escape::{escape, needs_escape};
+pub use lines::{Line, Lines, filled_lines};
 pub use shell::{shell_command, shell_word};
+pub use small_file::{read_bytes, read_text};
+pub use stream::Stream;

@@ -1,0 +1,111 @@
+//! Reads data of any size in one pass.
+
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+
+use encoding_rs::UTF_8;
+use flate2::bufread::MultiGzDecoder;
+
+use crate::Error;
+use crate::encoding::{self, SIGNATURE_BYTES, Utf16Reader};
+
+const BUFFER_BYTES: usize = 64 << 10;
+
+type Source = Box<dyn Read + Send>;
+
+/// Text that may be compressed with gzip or zstd, and may be UTF-16. Reading yields UTF-8 without a byte order
+/// mark. The content decides, not the file's name, and nothing is read twice, so pipes work.
+///
+/// Line ends are kept. UTF-8 is not validated here, so that a caller can skip one bad record: pass each record
+/// to [`utf8`](crate::utf8), or use [`Lines`](crate::Lines).
+pub struct Stream(BufReader<Source>);
+
+impl Stream {
+    /// Reads the first bytes of `input` to learn its compression and encoding.
+    ///
+    /// # Errors
+    /// If the input cannot be read, or begins as a format that is not text.
+    pub fn new(input: impl Read + Send + 'static) -> Result<Self, Error> {
+        let mut input: Source = Box::new(input);
+        let mut start = read_start(&mut input)?;
+        let compression = match start[..] {
+            [0x1F, 0x8B, ..] => Some(Compression::Gzip),
+            // The second is a skippable frame, with which pzstd begins.
+            [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => Some(Compression::Zstd),
+            _ => None,
+        };
+        if let Some(compression) = compression {
+            input = Box::new(Decompressor::new(compression, Cursor::new(start).chain(input))?);
+            start = read_start(&mut input)?;
+        }
+        let (encoding, mark) = encoding::detect(&start)?;
+        let text = Cursor::new(start.split_off(mark)).chain(input);
+        let text: Source = if encoding == UTF_8 {
+            Box::new(text)
+        } else {
+            Box::new(Utf16Reader::new(encoding, buffered(text)))
+        };
+        Ok(Self(buffered(text)))
+    }
+}
+
+impl Read for Stream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer)
+    }
+}
+
+impl BufRead for Stream {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        self.0.fill_buf()
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.0.consume(amount);
+    }
+}
+
+fn buffered<R: Read>(input: R) -> BufReader<R> {
+    BufReader::with_capacity(BUFFER_BYTES, input)
+}
+
+/// A pipe may deliver the first bytes one at a time, so one `read` is not enough.
+fn read_start(input: &mut Source) -> io::Result<Vec<u8>> {
+    let mut start = Vec::new();
+    input.take(SIGNATURE_BYTES as u64).read_to_end(&mut start)?;
+    Ok(start)
+}
+
+#[derive(Clone, Copy)]
+enum Compression {
+    Gzip,
+    Zstd,
+}
+
+/// Names the compression in errors: "incomplete frame" alone tells a user nothing.
+struct Decompressor {
+    name: &'static str,
+    decoder: Source,
+}
+
+impl Decompressor {
+    fn new(compression: Compression, input: impl Read + Send + 'static) -> io::Result<Self> {
+        let input = buffered(input);
+        Ok(match compression {
+            Compression::Gzip => Self { name: "gzip", decoder: Box::new(MultiGzDecoder::new(input)) },
+            // The decoder refuses a window above 128 MiB, which bounds its memory.
+            Compression::Zstd => Self { name: "zstd", decoder: Box::new(zstd::Decoder::with_buffer(input)?) },
+        })
+    }
+}
+
+impl Read for Decompressor {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.decoder.read(buffer).map_err(|error| {
+            if error.raw_os_error().is_some() {
+                return error;
+            }
+            let message = format!("its {} data is damaged or incomplete ({error})", self.name);
+            io::Error::new(io::ErrorKind::InvalidData, message)
+        })
+    }
+}
