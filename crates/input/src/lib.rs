@@ -9,19 +9,27 @@
 //! | Bytes in memory: a request's body | [`decode`] |
 //! | Bytes that must stay as they are: a value | [`read_bytes`] |
 //! | Data of any size, perhaps compressed | [`Stream`] and [`Lines`] |
+//! | A boolean, size or duration | [`parse_bool`], [`parse_size`], [`parse_duration`] |
+//! | Settings or a request, with those inside | [`Lenient`] |
 
 mod encoding;
 mod error;
 mod escape;
+mod lenient;
 mod lines;
+mod properties;
 mod shell;
 mod small_file;
 mod stream;
+mod value;
 
 pub use encoding::{decode, utf8};
 pub use error::Error;
 pub use escape::{escape, needs_escape};
+pub use lenient::Lenient;
 pub use lines::{Line, Lines, filled_lines};
+pub use properties::{PropertiesError, Property, line_properties, yaml_properties};
 pub use shell::{shell_command, shell_word};
 pub use small_file::{read_bytes, read_text};
 pub use stream::Stream;
+pub use value::{Expected, parse_bool, parse_duration, parse_integer, parse_size, same_name, serde_duration};
