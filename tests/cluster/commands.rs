@@ -86,7 +86,11 @@ async fn an_interrupted_rebalance_warns_that_it_may_continue() {
     rebalance.signal(Signal::INT);
     assert_eq!(rebalance.ended().await.code(), Some(1));
     let reported = rebalance.log();
-    assert!(reported.contains("SIGINT: ") && reported.contains("`evenkeel rebalance cancel`"), "{reported}");
+    assert!(
+        reported.contains("SIGINT: ")
+            && reported.contains(&format!("`evenkeel rebalance cancel {}`", api.replace('=', " "))),
+        "{reported}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,7 +157,10 @@ async fn commands_write_read_and_rebalance() {
     assert_eq!(missing.status.code(), Some(1), "{missing:?}");
     let stale = run(&cluster, &["put", "order-1", "paid", "--if-version", "7"]).await;
     let reported = String::from_utf8(stale.stderr).unwrap();
-    assert!(reported.contains("there is no such record; list records with `evenkeel list`"), "{reported}");
+    assert!(
+        reported.contains("there is no such record; list records with `evenkeel list --gateway "),
+        "{reported}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,7 +170,7 @@ async fn a_drained_broker_leads_again_after_undrain() {
         .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let cluster = Cluster::start_balanced(spec).await;
     let drained = printed(&run(&cluster, &["drain", "1"]).await);
-    assert!(drained.ends_with("stays drained until `evenkeel undrain 1`\n"), "{drained}");
+    assert!(drained.contains("stays drained until `evenkeel undrain 1 --gateway "), "{drained}");
     let status = printed(&run(&cluster, &["status"]).await);
     assert!(status.contains("broker 1 drained") && status.contains("3/0/3 leaders per broker"), "{status}");
     let status: Value =
@@ -236,7 +243,8 @@ async fn an_interrupted_bench_rebalance_undrains() {
     assert_eq!(bench.ended().await.code(), Some(1));
     let reported = std::fs::read_to_string(errors).unwrap();
     assert!(
-        reported.contains("SIGINT: stopped before the end") && reported.contains("run `evenkeel rebalance`"),
+        reported.contains("SIGINT: stopped before the end")
+            && reported.contains("run `evenkeel rebalance --gateway "),
         "{reported}"
     );
     until_drained(false).await;

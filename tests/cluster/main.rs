@@ -41,6 +41,7 @@ mod rare_outcomes;
 mod readme;
 mod rebalancing;
 mod rebuilding;
+mod record_commands;
 mod records;
 mod recovery;
 mod request_ids;

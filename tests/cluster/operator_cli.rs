@@ -82,7 +82,7 @@ async fn failures_have_exit_codes_and_remedies() {
     cluster.wait_until_caught_up(0).await;
     operator.ends(&["health", "--wait-healthy"], 0).await;
     let (_, reported) = operator.ends(&["health", "--balanced"], 11).await;
-    assert!(reported.contains("`evenkeel rebalance`"), "{reported}");
+    assert!(reported.contains("`evenkeel rebalance --gateway "), "{reported}");
     let (gauges, _) = operator.ends(&["check", "--format", "prometheus"], 11).await;
     assert!(gauges.contains("\nevenkeel_check_balanced 0\n"), "{gauges}");
 

@@ -3,6 +3,7 @@
 use std::{fmt, io};
 
 use evenkeel_client::ClientError;
+use evenkeel_input::escape;
 use tonic::Code;
 
 use crate::GATEWAY_DEFAULT;
@@ -108,9 +109,17 @@ impl Failure {
     }
 }
 
+/// Escapes control characters, and indents further lines so that none can pass for a message of its own.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
+        for (number, line) in self.message.split('\n').enumerate() {
+            let indent = if line.is_empty() || line.starts_with(' ') { "" } else { "  " };
+            if number > 0 {
+                write!(f, "\n{indent}")?;
+            }
+            f.write_str(&escape(line))?;
+        }
+        Ok(())
     }
 }
 
@@ -131,7 +140,8 @@ impl From<ClientError> for Failure {
             error if error.may_pass() => EXIT_TIMED_OUT,
             _ => 1,
         };
-        Self::new(code, precondition_message(&error).unwrap_or_else(|| with_hints(&error)))
+        let message = precondition_message(&error).unwrap_or_else(|| with_hints(&error));
+        Self::new(code, escape(&message))
     }
 }
 
@@ -204,6 +214,13 @@ mod tests {
         assert_eq!(next(EXIT_NOT_FOUND, "put: key is empty; give a key"), None);
         assert_eq!(Failure::refused("undrain another one first").next_command(), None);
         assert_eq!(Failure::silent(EXIT_UNBALANCED).next_command(), None);
+    }
+
+    #[test]
+    fn a_message_cannot_forge_a_line() {
+        let shown = Failure::usage("a\u{1b}[2J\nerror: b").to_string();
+        assert_eq!(shown, "a\\u{1b}[2J\n  error: b");
+        assert_eq!(Failure::usage(&*shown).to_string(), shown);
     }
 
     #[test]

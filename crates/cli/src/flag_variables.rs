@@ -1,5 +1,5 @@
 //! Gives every flag an environment variable: `EVENKEEL_CLI_<COMMAND>_<FLAG>` unless it has one of its own,
-//! and `EVENKEEL_OUTPUT` for the `--output` of every command.
+//! and `EVENKEEL_OUTPUT` for the `--output` of every command, which also gets its `-o` here.
 //!
 //! The settings of brokers and gateways are left alone: their variables follow from the same keys as their
 //! files, and the code that reads them reports where a value came from. The prefix keeps the names here apart
@@ -39,7 +39,7 @@ fn with_variable(arg: Arg, prefix: &str) -> Arg {
     );
     match arg.get_long().map(str::to_owned) {
         Some(_) if is_setting || shows || arg.get_env().is_some() => arg,
-        Some(flag) if flag == "output" => arg.env(OUTPUT),
+        Some(flag) if flag == "output" => arg.env(OUTPUT).short('o'),
         Some(flag) => arg.env(format!("{prefix}_{}", upper_snake_case(&flag))).hide_env(true),
         None => arg,
     }

@@ -5,29 +5,32 @@
 
 mod commands;
 mod flag_variables;
+mod help;
 #[cfg(test)]
 mod invalid_settings_tests;
 mod runtime;
 mod serve;
+mod usage_errors;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_CODES, Failure};
 use evenkeel_admin::output::format::PrintArgs;
-use evenkeel_admin::output::note;
+use evenkeel_admin::output::{note, suggestions};
 use evenkeel_devtools::{bench, demo, dev};
 
 use crate::commands::records::{backup, delete, get, import, list, put, restore, watch};
 use crate::commands::{
-    audit, check, configuration, context, doctor, drain, health, installed, ownership, partitions, pre_stop,
-    probe, rebalance, shell, status, tls, token, top, verify,
+    audit, brokers, check, configuration, context, doctor, drain, health, installed, ownership, partitions,
+    pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
 };
 use crate::flag_variables::with_variables;
+use crate::help::with_help;
 
 /// A replicated key-value store that keeps its leaders balanced.
 #[derive(Debug, Parser)]
@@ -36,9 +39,7 @@ use crate::flag_variables::with_variables;
     version,
     max_term_width = 110,
     propagate_version = true,
-    arg_required_else_help = true,
-    after_long_help = HELP_END,
-    after_help = "`evenkeel --help` lists exit codes and variables too."
+    arg_required_else_help = true
 )]
 struct Cli {
     #[command(subcommand)]
@@ -59,6 +60,8 @@ enum Command {
     Gateway(Box<serve::ServeArgs<evenkeel_gateway::Options>>),
     /// Show each partition's leader, primary and follower lag
     Status(status::StatusArgs),
+    /// List the brokers with their address, version, state, leaders and disk
+    Brokers(PrintArgs),
     /// Check whether the cluster is healthy; exits 10 if not
     Health(health::HealthArgs),
     /// Show a live view of brokers, lag and request rates
@@ -110,9 +113,11 @@ enum Command {
     Put(put::PutArgs),
     /// Read a record
     Get(get::GetArgs),
-    /// Delete a record
+    /// Delete a record, or all under a prefix
+    #[command(visible_aliases = ["del", "rm"])]
     Delete(delete::DeleteArgs),
     /// List records in key order
+    #[command(visible_alias = "ls")]
     List(list::ListArgs),
     /// Print changes as they happen
     Watch(watch::WatchArgs),
@@ -125,6 +130,8 @@ enum Command {
     /// Measure throughput, latency and write gaps; subcommands measure rebalances, failovers, catch-up and
     /// overload
     Bench(bench::BenchArgs),
+    /// Print the version of this program; `evenkeel brokers` shows those of a cluster
+    Version(PrintArgs),
 }
 
 /// See the workspace's Cargo.toml for why.
@@ -141,16 +148,24 @@ const HELP_END: &str = concat!(
 /// The whole command line.
 fn command_line() -> clap::Command {
     let help_end = format!("{HELP_END}\n\n{EXIT_CODES}");
-    with_variables(Cli::command().after_long_help(help_end))
+    // A connection flag may be repeated, as when a suggested command is run through an alias. The last counts.
+    let command = Cli::command().mut_args(|arg| match arg.get_action() {
+        ArgAction::Set => {
+            let id = arg.get_id().clone();
+            arg.overrides_with(id)
+        }
+        _ => arg,
+    });
+    with_help(with_variables(command), &help_end)
 }
 
 /// The usage error without the connection variables, whose flags clap would list as if they were required.
 fn as_typed(error: clap::Error) -> clap::Error {
     if !error.use_stderr() {
-        return error;
+        return usage_errors::help_as_value(command_line(), std::env::args_os().collect()).unwrap_or(error);
     }
     let without_variables = command_line().mut_args(|arg| arg.env(Resettable::Reset));
-    without_variables.try_get_matches().err().unwrap_or(error)
+    usage_errors::escaped(without_variables.try_get_matches().err().unwrap_or(error))
 }
 
 /// Exits with a usage error or the requested help. Nagios would take clap's exit code for CRITICAL.
@@ -223,29 +238,12 @@ fn threads(command: &mut Command) -> usize {
     }
 }
 
-/// Whether a command talks to a cluster. Only such commands use the context.
-fn uses_a_cluster(command: &Command) -> bool {
-    !matches!(
-        command,
-        Command::Dev(_)
-            | Command::Demo(_)
-            | Command::Broker(_)
-            | Command::Gateway(_)
-            | Command::Config(_)
-            | Command::Context(_)
-            | Command::Dashboards(_)
-            | Command::Alerts(_)
-            | Command::Systemd(_)
-            | Command::Completion(_)
-            | Command::Man(_)
-            | Command::Token(_)
-    )
-}
-
 async fn run(cli: Cli, matches: &ArgMatches) -> Result<(), Failure> {
-    if !uses_a_cluster(&cli.command) {
+    // Only commands that talk to a cluster use the context.
+    if !matches.subcommand_name().is_some_and(suggestions::uses_a_cluster) {
         return run_command(cli.command, &cli.connection).await;
     }
+    suggestions::repeat_flags(Connection::typed_flags(matches));
     let connection = cli.connection.with_context(matches).map_err(|failure| match &cli.command {
         Command::Check(args) => args.refused(failure),
         _ => failure,
@@ -265,6 +263,8 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::List(args) => list::run(args, connection).await,
         Command::Watch(args) => watch::run(args, connection).await,
         Command::Status(args) => status::run(args, connection).await,
+        Command::Brokers(shown) => brokers::run(shown, connection).await,
+        Command::Version(shown) => version::run(shown),
         Command::Health(args) => health::run(args, connection).await,
         Command::Top(args) => top::run(args, connection).await,
         Command::Partitions(args) => partitions::run(args, connection).await,
@@ -307,7 +307,7 @@ mod tests {
     }
 
     /// Every command with its path.
-    fn commands(command: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
+    pub(crate) fn commands(command: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
         let parts =
             command.get_subcommands().flat_map(|part| commands(part, &format!("{path} {}", part.get_name())));
         std::iter::once((path.to_owned(), command.clone())).chain(parts).collect()
@@ -356,7 +356,7 @@ mod tests {
                 continue;
             }
             let output = command.get_arguments().find(|arg| arg.get_long() == Some("output"));
-            assert!(output.is_some(), "{path} has no --output");
+            assert_eq!(output.and_then(clap::Arg::get_short), Some('o'), "{path} has no --output and -o");
         }
     }
 
@@ -366,6 +366,20 @@ mod tests {
         for (key, _) in evenkeel_broker::Options::DOCS.iter().chain(evenkeel_gateway::Options::DOCS) {
             assert!(!key.starts_with("cli."), "{key}: its variable would be one of the command line's");
         }
+    }
+
+    #[test]
+    fn aliases_name_their_commands() {
+        for (alias, name) in [("del", "delete"), ("rm", "delete"), ("ls", "list")] {
+            let matches = command_line().try_get_matches_from(["evenkeel", alias, "--prefix", "a"]).unwrap();
+            assert_eq!(matches.subcommand_name(), Some(name));
+        }
+    }
+
+    #[test]
+    fn the_last_of_a_repeated_connection_flag_counts() {
+        let matches = command_line().get_matches_from(["evenkeel", "status", "--api", "a:1", "--api", "b:2"]);
+        assert_eq!(Connection::typed_flags(&matches), " --api b:2");
     }
 
     #[test]

@@ -39,5 +39,6 @@ pub use gateway::{Addresses, Gateway, GatewayError, run};
 pub use metric_definitions::{RecorderError, install_recorder};
 pub use options::{
     ClusterOptions, Contact, LimitOptions, Limits, NetworkOptions, Options, OptionsError, RoutingOptions,
+    WRITE_BYTES_MAX,
 };
 pub use wiring::InProcess;

@@ -5,11 +5,12 @@ use crate::escape::needs_escape;
 /// `word` as one argument of a shell command. A path goes in as `path.as_os_str().as_encoded_bytes()`.
 ///
 /// Control characters and bytes that are not UTF-8 cannot be pasted, so a word with those is written as `$'…'`.
+/// So is a word with a backtick, which would seem to end the suggestion.
 pub fn shell_word(word: impl AsRef<[u8]>) -> String {
     let word = word.as_ref();
     match std::str::from_utf8(word) {
         Ok(text) if is_plain(text) => text.to_owned(),
-        Ok(text) if !text.contains(needs_escape) => {
+        Ok(text) if !text.contains(needs_escape) && !text.contains('`') => {
             shlex::try_quote(text).map_or_else(|_| dollar_quoted(word), Into::into)
         }
         _ => dollar_quoted(word),
@@ -29,7 +30,7 @@ fn is_plain(text: &str) -> bool {
 
 fn dollar_quoted(word: &[u8]) -> String {
     let byte = |byte: &u8| match byte {
-        b' '..=b'~' if !b"'\\!".contains(byte) => char::from(*byte).to_string(),
+        b' '..=b'~' if !b"'\\!`".contains(byte) => char::from(*byte).to_string(),
         _ => format!("\\{byte:03o}"),
     };
     format!("$'{}'", word.iter().map(byte).collect::<String>())
@@ -50,7 +51,7 @@ mod tests {
     #[test]
     fn a_shell_reads_each_word_back() {
         let words: [&[u8]; 7] =
-            [b"it's", b"$HOME `id` !x", b"~/*", b"a\\b\"", "größe".as_bytes(), b"a\n\x1b1'\\", b"\xff\x01"];
+            [b"it's", b"$HOME !x ~/*", b"`id`", b"a\\b\"", "größe".as_bytes(), b"a\n\x1b1'\\", b"\xff\x01"];
         for word in words {
             let quoted = shell_word(word);
             assert!(!quoted.contains(needs_escape), "{quoted:?}");

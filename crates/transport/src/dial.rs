@@ -106,16 +106,16 @@ impl Dialer {
     /// Performs the TLS handshake on a new connection, if TLS is wanted.
     async fn secure(self, uri: Uri, stream: TcpStream) -> io::Result<Link> {
         let source = stream.peer_addr().ok();
-        let (config, refusal) = match self.0 {
+        let (config, name, refusal) = match self.0 {
             Tls::Off(refusal) => return Ok(Link::plain(stream, source).recording_refusal(refusal)),
             Tls::Client(.., refusal) if uri.scheme_str() == Some("http") => {
                 return Ok(Link::plain(stream, source).recording_refusal(refusal));
             }
-            Tls::Client(tls, alpn, refusal) => (tls.config(alpn), Some(refusal)),
-            Tls::Cluster(current) => (Arc::clone(&current.material().dial), None),
+            Tls::Client(tls, alpn, refusal) => (tls.config(alpn), tls.server_name, Some(refusal)),
+            Tls::Cluster(current) => (Arc::clone(&current.material().dial), None, None),
         };
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
+        let name = name.map_or_else(|| ServerName::try_from(host.clone()), Ok).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config).connect(name, stream).await?;
         let link = Link::tls(TlsStream::Client(stream), source);
         if let Some(refusal) = refusal {

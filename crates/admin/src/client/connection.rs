@@ -1,16 +1,20 @@
 //! The global options that say where the cluster is and which credentials to use.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args};
 use evenkeel_client::{Client, ClientTls, Options, Token};
 use evenkeel_transport::read_secret;
 use tokio::runtime::Handle;
 
 use crate::GATEWAY_DEFAULT;
+use crate::client::address::with_default_port;
 use crate::client::cluster_api::ClusterApi;
 use crate::client::http::{Http, traceparent};
 use crate::failure::Failure;
+use crate::output::suggestions::flag;
 
 /// Default ports of a gateway's API and metrics.
 const API_PORT: u16 = 8080;
@@ -19,14 +23,16 @@ const MONITORING_PORT: u16 = 9600;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Connection")]
 pub struct Connection {
-    /// Gateway's gRPC address, host:port; separate several with commas for load balancing and failover
+    /// Gateway's gRPC address, with port 26500 unless one is given; separate several with commas for load
+    /// balancing and failover
     #[arg(
         long,
         global = true,
         env = "EVENKEEL_GATEWAY",
         default_value = GATEWAY_DEFAULT,
         value_delimiter = ',',
-        value_name = "HOST:PORT"
+        value_name = "HOST[:PORT]",
+        value_parser = |address: &str| Ok::<_, Infallible>(with_default_port(address))
     )]
     pub gateway: Vec<String>,
     /// Gateway's HTTP API [default: port 8080 on each gateway's host, with failover]
@@ -38,6 +44,10 @@ pub struct Connection {
     /// Use TLS, and trust gateway certificates issued by this CA (PEM)
     #[arg(long, global = true, env = "EVENKEEL_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
+    /// Name that the gateway's certificate must have, if it is not the host connected to, as with a forwarded
+    /// port
+    #[arg(long, global = true, env = "EVENKEEL_CLI_TLS_SERVER_NAME", value_name = "NAME")]
+    pub tls_server_name: Option<String>,
     /// Client certificate (PEM), with --cert-key
     #[arg(long, global = true, env = "EVENKEEL_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
@@ -64,6 +74,19 @@ impl Connection {
         let options = Self::augment_args(clap::Command::new("evenkeel"));
         let variables = options.get_arguments().filter_map(|option| option.get_env()?.to_str());
         variables.filter(|name| std::env::var_os(name).is_some()).map(str::to_owned).collect()
+    }
+
+    /// These options as far as they were typed on the command line, each made by [`flag`].
+    pub fn typed_flags(matches: &ArgMatches) -> String {
+        let options = Self::augment_args(clap::Command::new("evenkeel"));
+        let typed = options.get_arguments().filter_map(|option| {
+            let id = option.get_id().as_str();
+            let values =
+                matches.get_raw(id).filter(|_| matches.value_source(id) == Some(ValueSource::CommandLine))?;
+            let values: Vec<&[u8]> = values.map(|value| value.as_encoded_bytes()).collect();
+            Some(flag(option.get_long()?, values.join(&b',')))
+        });
+        typed.collect()
     }
 
     /// Connects a client.
@@ -148,6 +171,7 @@ impl Connection {
             api: Some(api.into()),
             monitoring: None,
             ca: None,
+            tls_server_name: None,
             cert: None,
             key: None,
             token_file: None,
@@ -165,8 +189,12 @@ impl Connection {
         match &self.ca {
             Some(ca) => {
                 let tls = ClientTls::load(ca, own).map_err(|error| Failure::usage(error.to_string()))?;
-                Ok(Some(tls))
+                let Some(name) = &self.tls_server_name else { return Ok(Some(tls)) };
+                tls.with_server_name(name).map(Some).map_err(|error| Failure::usage(error.to_string()))
             }
+            None if self.tls_server_name.is_some() => Err(Failure::usage(
+                "--tls-server-name is given without --ca; name the CA that issued the gateway's certificate",
+            )),
             None if own.is_some() => Err(Failure::usage(
                 "--cert is given without --ca; name the CA that issued the gateway's certificate",
             )),
@@ -209,9 +237,10 @@ mod tests {
 
     #[test]
     fn http_ports_default_to_the_gateway_host() {
-        let table: [(&[&str], &str, &str); 6] = [
+        let table: [(&[&str], &str, &str); 7] = [
             (&[], "http://127.0.0.1:8080", "http://127.0.0.1:9600"),
             (&["--api", "a:1", "--monitoring", "b:2", "--ca", "ca.crt"], "https://a:1", "https://b:2"),
+            (&["--gateway", "::1"], "http://[::1]:8080", "http://[::1]:9600"),
             (&["--gateway", "https://a:1"], "https://a:8080", "https://a:9600"),
             (&["--gateway", "a:1,b:2", "--ca", "ca.crt"], "https://a:8080", "https://a:9600"),
             (&["--gateway", "[::1]:26500"], "http://[::1]:8080", "http://[::1]:9600"),
@@ -224,6 +253,14 @@ mod tests {
     }
 
     #[test]
+    fn typed_flags_are_repeated_with_quotes() {
+        let words = ["evenkeel", "--context", "my prod", "--gateway", "a,b:2", "--cert-key=-k"];
+        let matches = <Cli as clap::CommandFactory>::command().get_matches_from(words);
+        assert_eq!(Connection::typed_flags(&matches), " --gateway a,b:2 --cert-key=-k --context 'my prod'");
+        assert_eq!(connection(&words[1..]).gateway, ["a:26500", "b:2"]);
+    }
+
+    #[test]
     fn every_gateway_contributes_its_api() {
         let apis = |words: &[&str]| connection(words).apis();
         assert_eq!(apis(&["--gateway", "a:1,b:2"]), ["http://a:8080", "http://b:8080"]);
@@ -233,7 +270,8 @@ mod tests {
 
     #[test]
     fn unusable_credentials_are_rejected() {
-        let table: [(&[&str], &str); 4] = [
+        let table: [(&[&str], &str); 5] = [
+            (&["--tls-server-name", "a"], "--tls-server-name is given without --ca"),
             (&["--cert", "c"], "--cert is given without --cert-key"),
             (&["--cert-key", "k"], "--cert-key is given without --cert"),
             (&["--cert", "c", "--cert-key", "k"], "--cert is given without --ca"),

@@ -33,6 +33,8 @@ pub struct Context {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_server_name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cert: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cert_key: Option<PathBuf>,
@@ -48,6 +50,7 @@ impl Context {
             api: self.api.clone(),
             monitoring: self.monitoring.clone(),
             ca: self.ca.clone(),
+            tls_server_name: self.tls_server_name.clone(),
             cert: self.cert.clone(),
             key: self.cert_key.clone(),
             token_file: self.token_file.clone(),
@@ -160,6 +163,9 @@ impl Connection {
                 // The gateway that is given may not be the context's.
                 *own = named.clone().filter(|_| !gateway_is_given);
             }
+        }
+        if !is_given("tls_server_name") {
+            self.tls_server_name.clone_from(&context.tls_server_name);
         }
         for (id, own, named) in [
             ("ca", &mut self.ca, &context.ca),

@@ -2,6 +2,7 @@
 
 use evenkeel_api::ownership::EscError;
 use evenkeel_api::problem::{Cause, Problem, Reason};
+use evenkeel_input::escape;
 
 use crate::client::http::HttpResponse;
 use crate::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, Failure};
@@ -21,6 +22,8 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
     } else {
         format!("{url} returned {}; is that a gateway's API port?", response.status)
     };
+    // It may quote the request.
+    let message = escape(&message);
     Err(match response.status.as_u16() {
         400 => Failure::usage(message),
         401 | 403 => Failure::new(EXIT_AUTH, message),

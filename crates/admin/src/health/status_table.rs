@@ -1,10 +1,19 @@
 //! The tables of `evenkeel status`.
 
-use comfy_table::{Cell, CellAlignment};
+use evenkeel_input::escape;
 use evenkeel_protocol::v1::{Broker, Partition, TopologyResponse};
 
 use crate::output::tables::{Table, right_align, table};
-use crate::topology::{Lead, health_name, lead, replica_of, role_name};
+use crate::topology::{
+    Lead, health_name, lead, leaders_per_broker, max_lag, replica_of, replicas, role_name,
+};
+
+/// Widest status table, in columns.
+const COLUMNS_MAX: usize = 100;
+/// With more partitions than this, the status is a summary.
+const PARTITIONS_SHOWN_MAX: usize = 50;
+/// Most partitions that a summary shows.
+const PROBLEMS_SHOWN_MAX: usize = 10;
 
 fn cell(topology: &TopologyResponse, broker: &Broker, partition: &Partition) -> String {
     let Some(replica) = replica_of(broker, partition.partition_id) else {
@@ -25,20 +34,100 @@ fn cell(topology: &TopologyResponse, broker: &Broker, partition: &Partition) -> 
     format!("{} ({priority}) {lag}", role_name(replica.role))
 }
 
+/// The most detailed view of the partitions that fits 100 columns and about a screen.
+pub fn status_table(topology: &TopologyResponse) -> String {
+    if topology.partitions.len() > PARTITIONS_SHOWN_MAX {
+        return summary(topology);
+    }
+    let mut matrices = [true, false].into_iter().map(|with_addresses| matrix(topology, with_addresses));
+    let fitting = matrices.find(|matrix| matrix.width() <= COLUMNS_MAX);
+    fitting.unwrap_or_else(|| by_partition(topology, &topology.partitions)).within(COLUMNS_MAX)
+}
+
 /// Partitions × brokers: role, (priority), lag.
-pub fn status_table(topology: &TopologyResponse) -> Table {
-    let brokers = topology.brokers.iter();
-    let header = brokers.map(|broker| {
-        let mark = if broker.drained { " drained" } else { "" };
-        format!("broker {}{mark}\n{}:{}", broker.node_id, broker.host, broker.port)
+fn matrix(topology: &TopologyResponse, with_addresses: bool) -> Table {
+    let header = topology.brokers.iter().map(|broker| {
+        let name = format!("broker {}{}", broker.node_id, if broker.drained { " drained" } else { "" });
+        if with_addresses { format!("{name}\n{}:{}", escape(&broker.host), broker.port) } else { name }
     });
     let mut rows = table(std::iter::once("partition".to_owned()).chain(header));
     for partition in &topology.partitions {
-        let cells = topology.brokers.iter().map(|broker| Cell::new(cell(topology, broker, partition)));
-        let id = Cell::new(partition.partition_id).set_alignment(CellAlignment::Right);
-        rows.add_row(std::iter::once(id).chain(cells));
+        let cells = topology.brokers.iter().map(|broker| cell(topology, broker, partition));
+        rows.add_row(std::iter::once(partition.partition_id.to_string()).chain(cells));
     }
+    right_align(&mut rows, &[0]);
     rows
+}
+
+/// A row for each partition, for clusters with too many brokers to give each a column.
+fn by_partition<'a>(
+    topology: &TopologyResponse,
+    partitions: impl IntoIterator<Item = &'a Partition>,
+) -> Table {
+    let mut rows = table(["partition", "leader", "other replicas"]);
+    for partition in partitions {
+        let (mut leader, mut others) = ("none".to_owned(), Vec::new());
+        for (broker, _) in replicas(topology, partition) {
+            let text = format!("{}: {}", broker.node_id, cell(topology, broker, partition));
+            if partition.leader == Some(broker.node_id) { leader = text } else { others.push(text) }
+        }
+        rows.add_row([partition.partition_id.to_string(), leader, others.join(", ")]);
+    }
+    right_align(&mut rows, &[0]);
+    rows
+}
+
+/// A row for each broker, and then the first partitions whose leader is missing or misplaced.
+fn summary(topology: &TopologyResponse) -> String {
+    let mut brokers = table(["broker", "state", "leaders", "primaries", "replicas", "max lag entries"]);
+    for (broker, (node, leaders)) in topology.brokers.iter().zip(leaders_per_broker(topology)) {
+        let primaries =
+            topology.partitions.iter().filter(|partition| partition.primary == Some(node)).count();
+        let lag = max_lag(broker.replicas.iter().map(|replica| replica.lag_entries));
+        brokers.add_row([
+            node.to_string(),
+            broker_state(broker),
+            leaders.to_string(),
+            primaries.to_string(),
+            broker.replicas.len().to_string(),
+            lag.filter(|_| broker.reachable).map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
+        ]);
+    }
+    right_align(&mut brokers, &[0, 2, 3, 4, 5]);
+    let with =
+        |found: Lead| topology.partitions.iter().filter(move |partition| lead(topology, partition) == found);
+    let problems: Vec<&Partition> = with(Lead::Nobody).chain(with(Lead::NotPrimary)).collect();
+    let mut parts = vec![brokers.within(COLUMNS_MAX)];
+    if !problems.is_empty() {
+        parts.push(
+            by_partition(topology, problems.iter().copied().take(PROBLEMS_SHOWN_MAX)).within(COLUMNS_MAX),
+        );
+    }
+    if problems.len() > PROBLEMS_SHOWN_MAX {
+        parts.push(format!(
+            "and {} more whose leader is missing or not the primary",
+            problems.len() - PROBLEMS_SHOWN_MAX
+        ));
+    }
+    parts.push(format!("{} partitions; --output wide shows every replica", topology.partitions.len()));
+    parts.join("\n")
+}
+
+/// `up`, or everything that is unusual about the broker.
+pub fn broker_state(broker: &Broker) -> String {
+    let states = [
+        (!broker.reachable, "down"),
+        (!broker.refused.is_empty(), "refused"),
+        (broker.disk_full, "disk full"),
+        (broker.disk_hangs, "disk hangs"),
+        (broker.state_damaged, "damaged"),
+        (!broker.quarantined_partitions.is_empty(), "quarantined"),
+        (!broker.disputed_partitions.is_empty(), "disputed"),
+        (broker.draining, "stopping"),
+        (broker.drained, "drained"),
+    ];
+    let states: Vec<&str> = states.into_iter().filter(|(so, _)| *so).map(|(_, state)| state).collect();
+    if states.is_empty() { "up".to_owned() } else { states.join(", ") }
 }
 
 /// One row per replica.
@@ -90,7 +179,7 @@ mod tests {
     fn a_drained_broker_is_marked() {
         let mut down = topology(&[Some(0), Some(2), Some(2)]);
         down.brokers[1].drained = true;
-        let text = status_table(&down).to_string();
+        let text = status_table(&down);
         assert!(text.contains("broker 1 drained") && !text.contains("broker 0 drained"), "{text}");
     }
 
@@ -104,6 +193,38 @@ mod tests {
 │         1 ┆ LEADER (3)             ┆ follower (1) lag 10 ┆ follower (1) lag 20 │
 │         2 ┆ LEADER (1) not primary ┆ follower (3) lag 10 ┆ follower (1) lag 20 │
 ╰───────────┴────────────────────────┴─────────────────────┴─────────────────────╯";
-        assert_eq!(status_table(&topology(&[Some(0), Some(0)])).to_string(), expected);
+        assert_eq!(status_table(&topology(&[Some(0), Some(0)])), expected);
+    }
+
+    fn fitting(topology: &TopologyResponse) -> String {
+        let text = status_table(topology);
+        assert!(text.lines().all(|line| line.chars().count() <= COLUMNS_MAX), "{text}");
+        text
+    }
+
+    #[test]
+    fn long_host_names_and_many_brokers_fit() {
+        let mut view = topology(&[Some(0), Some(0)]);
+        for broker in &mut view.brokers {
+            broker.host = "evenkeel-broker-0.evenkeel-broker.production.svc.cluster.local".into();
+        }
+        assert!(fitting(&view).contains("│         2 ┆ LEADER (1) not primary ┆ follower (3) lag 10 ┆"));
+        let last = view.brokers[2].clone();
+        view.brokers.extend((3..9).map(|node_id| Broker { node_id, ..last.clone() }));
+        let text = fitting(&view);
+        assert!(text.contains("2 ┆ 0: LEADER (1) not primary ┆ 1: follower (3) lag 10, 2: "), "{text}");
+    }
+
+    #[test]
+    fn a_thousand_partitions_are_summarised() {
+        let mut leaders: Vec<Option<u64>> = (0..1000).map(|index| Some(index % 3)).collect();
+        let balanced = fitting(&topology(&leaders));
+        assert_eq!(balanced.lines().count(), 8, "{balanced}");
+        assert!(balanced.contains("│      0 ┆ up    ┆     334 ┆       334 ┆     1000 ┆"), "{balanced}");
+        leaders.fill(Some(0));
+        leaders[999] = None;
+        let skewed = fitting(&topology(&leaders));
+        assert!(skewed.contains("1000 ┆ none ") && skewed.contains("and 657 more "), "{skewed}");
+        assert!(skewed.lines().count() < 30, "{skewed}");
     }
 }

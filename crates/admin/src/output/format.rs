@@ -4,10 +4,11 @@ use std::fmt::Display;
 use std::io::IsTerminal;
 
 use clap::{Args, ValueEnum};
+use evenkeel_input::needs_escape;
 use serde_json::Value;
 
 use crate::failure::Failure;
-use crate::output::print;
+use crate::output::{print, say};
 
 /// The value of `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -46,7 +47,7 @@ impl Output {
         data: impl FnOnce() -> Value,
     ) -> Result<(), Failure> {
         match self {
-            Self::Table | Self::Wide => print(text()),
+            Self::Table | Self::Wide => say(text()),
             _ => self.print(data()),
         }
     }
@@ -55,9 +56,11 @@ impl Output {
     pub fn print(self, data: Value) -> Result<(), Failure> {
         match (self, data) {
             (Self::Yaml, data) => print(yaml(&data).trim_end()),
-            (Self::Ndjson, Value::Array(elements)) => elements.into_iter().try_for_each(print),
-            (Self::Json, data) if std::io::stdout().is_terminal() => print(format_args!("{data:#}")),
-            (_, data) => print(data),
+            (Self::Ndjson, Value::Array(elements)) => elements.iter().map(json).try_for_each(print),
+            (Self::Json, data) if std::io::stdout().is_terminal() => {
+                print(with_unicode_escapes(format!("{data:#}")))
+            }
+            (_, data) => print(json(&data)),
         }
     }
 
@@ -65,16 +68,38 @@ impl Output {
     pub fn print_one_of_many(self, data: Value) -> Result<(), Failure> {
         match self {
             Self::Yaml => print(format_args!("---\n{}", yaml(&data).trim_end())),
-            _ => print(data),
+            _ => print(json(&data)),
         }
     }
+}
+
+fn json(value: &Value) -> String {
+    with_unicode_escapes(value.to_string())
+}
+
+/// Escapes what JSON allows in a string, but a terminal acts on or YAML does not read back: DEL, for example,
+/// is invalid in YAML, and NEL becomes a space. Only strings can hold such characters.
+fn with_unicode_escapes(document: String) -> String {
+    let is_unsafe = |c: char| c != '\n' && (needs_escape(c) || matches!(c, '\u{fffe}' | '\u{ffff}'));
+    if !document.contains(is_unsafe) {
+        return document;
+    }
+    let mut escaped = String::with_capacity(document.len());
+    for c in document.chars() {
+        if is_unsafe(c) {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
 }
 
 /// The value as a YAML document in block style. Strings are quoted as in JSON, which is valid YAML.
 pub fn yaml(value: &Value) -> String {
     let mut text = String::new();
     write_yaml(&mut text, value, 0);
-    text
+    with_unicode_escapes(text)
 }
 
 fn write_yaml(text: &mut String, value: &Value, depth: usize) {
@@ -134,6 +159,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn every_character_is_read_back() {
+        let text: String = ('\0'..='\u{ffff}').collect();
+        let value = json!({"value": text, "a\u{85}": ["\u{7f}"]});
+        let (as_yaml, as_json) = (yaml(&value), json(&value));
+        assert!(!as_yaml.replace('\n', "").contains(needs_escape) && !as_json.contains(needs_escape));
+        let read = yaml_rust2::YamlLoader::load_from_str(&as_yaml).unwrap();
+        assert!(read[0]["value"].as_str() == Some(text.as_str()));
+        assert_eq!(read[0]["a\u{85}"][0].as_str(), Some("\u{7f}"));
+        assert!(as_json.parse::<Value>().unwrap() == value);
+    }
 
     #[test]
     fn yaml_nests_blocks_and_quotes_ambiguous_keys() {

@@ -1,7 +1,11 @@
 //! Writes to the terminal: data to standard output, messages and progress to standard error.
+//!
+//! Everything meant for people passes through [`for_people`] or a [`tables::Table`], which escape control
+//! characters.
 
 pub mod format;
 pub mod records;
+pub mod suggestions;
 pub mod tables;
 
 use std::fmt;
@@ -9,12 +13,28 @@ use std::io::{self, Write};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use evenkeel_input::escape;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::failure::Failure;
 
 /// Set once the reader of standard output has gone, as `| head` does.
 static UNREAD: AtomicBool = AtomicBool::new(false);
+
+/// The lines of `text` with control characters escaped, and with [`suggestions`] completed.
+pub fn for_people(text: impl fmt::Display) -> String {
+    let line = |line: &str| match line.starts_with(tables::ROW_START) {
+        // A table has escaped its cells, and a longer one would break its columns.
+        true => escape(line).into_owned(),
+        false => suggestions::in_text(&escape(line)),
+    };
+    text.to_string().split('\n').map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Writes text for people to standard output.
+pub fn say(text: impl fmt::Display) -> Result<(), Failure> {
+    print(for_people(text))
+}
 
 /// Writes data to standard output, a line or more.
 pub fn print(text: impl fmt::Display) -> Result<(), Failure> {
@@ -43,7 +63,12 @@ pub fn is_read() -> bool {
 /// Writes a message to standard error.
 pub fn note(text: impl fmt::Display) {
     // A closed standard error is no reason to stop.
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(io::stderr(), "{}", for_people(text));
+}
+
+/// Writes a JSON object to standard error, as progress for programs.
+pub fn note_data(data: &serde_json::Value) {
+    let _ = writeln!(io::stderr(), "{data}");
 }
 
 /// A progress bar with this template.

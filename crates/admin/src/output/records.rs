@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use evenkeel_input::escape;
 use evenkeel_protocol::Revision;
 use evenkeel_protocol::v1::{self, Record};
 use serde_json::{Map, Value, json};
@@ -9,11 +10,10 @@ use serde_json::{Map, Value, json};
 /// Longest part of a value that a table shows.
 const VALUE_CHARS_MAX: usize = 60;
 
-/// Text as it is; other bytes as hexadecimal with a leading 0x.
+/// Text with control characters escaped; other bytes as hexadecimal with a leading 0x.
 pub fn readable(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
-        Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
-        Ok(text) => text.escape_debug().to_string(),
+        Ok(text) => escape(text).into_owned(),
         Err(_) => format!("0x{}", hex(bytes)),
     }
 }

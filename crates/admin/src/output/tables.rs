@@ -1,12 +1,19 @@
-//! Tables that fit the terminal.
+//! Tables that fit the terminal. Their cells may hold any text: control characters are escaped.
 
 use std::fmt;
 
-use comfy_table::{CellAlignment, ColumnConstraint, Row, presets};
+use comfy_table::{CellAlignment, ColumnConstraint, presets};
+use evenkeel_input::escape;
 use terminal_size::{Width, terminal_size_of};
 
 /// What each column takes besides its content: a space on both sides, and a line.
 const AROUND_CONTENT: usize = 3;
+/// What each line of a row begins with.
+pub(super) const ROW_START: char = '│';
+/// What the line below the header begins with.
+const HEADER_END: char = '╞';
+/// One huge cell in a [`LongTable`] widens only its own part.
+const KEPT_WIDTH_MAX: usize = 200;
 
 /// A table. On a narrow terminal, long cells wrap. A program that reads a pipe gets one line per row.
 pub struct Table(comfy_table::Table);
@@ -20,8 +27,31 @@ pub fn table<H: Into<String>>(header: impl IntoIterator<Item = H>) -> Table {
 }
 
 impl Table {
-    pub fn add_row(&mut self, row: impl Into<Row>) {
-        self.0.add_row(row);
+    /// Adds a row with one line in each cell.
+    pub fn add_row<C: AsRef<str>>(&mut self, row: impl IntoIterator<Item = C>) {
+        self.0.add_row(row.into_iter().map(|cell| escape(cell.as_ref()).into_owned()));
+    }
+
+    /// Adds a row whose cells keep their line breaks.
+    pub fn add_multiline_row<C: AsRef<str>>(&mut self, row: impl IntoIterator<Item = C>) {
+        self.0.add_row(
+            row.into_iter().map(|cell| cell.as_ref().split('\n').map(escape).collect::<Vec<_>>().join("\n")),
+        );
+    }
+
+    /// The columns that the table takes if no cell wraps.
+    pub fn width(&self) -> usize {
+        self.0
+            .column_max_content_widths()
+            .into_iter()
+            .map(|width| usize::from(width) + AROUND_CONTENT)
+            .sum::<usize>()
+            + 1
+    }
+
+    /// The table, wrapped to this many columns even in a pipe, or to a narrower terminal.
+    pub fn within(&self, columns: usize) -> String {
+        self.fitted(terminal_width().map_or(columns, |terminal| terminal.min(columns))).to_string()
     }
 
     /// The table with one line per row, whatever the terminal's width.
@@ -56,10 +86,53 @@ impl Table {
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match terminal_size_of(std::io::stdout()).filter(|_| !cfg!(test)) {
-            Some((Width(columns), _)) => write!(f, "{}", self.fitted(columns.into())),
+        match terminal_width() {
+            Some(columns) => write!(f, "{}", self.fitted(columns)),
             None => write!(f, "{}", self.0),
         }
+    }
+}
+
+fn terminal_width() -> Option<usize> {
+    terminal_size_of(std::io::stdout()).filter(|_| !cfg!(test)).map(|(Width(columns), _)| columns.into())
+}
+
+/// A table of any length, rendered in parts so that no row is kept. A column widens when a later part needs it.
+pub struct LongTable<const COLUMNS: usize> {
+    header: [&'static str; COLUMNS],
+    right_aligned: &'static [usize],
+    /// The widths of the columns so far.
+    widths: [usize; COLUMNS],
+    /// The bottom border, once there is a part.
+    end: Option<String>,
+}
+
+impl<const COLUMNS: usize> LongTable<COLUMNS> {
+    /// An empty table with this header, and numbers in the columns `right_aligned`.
+    pub fn new(header: [&'static str; COLUMNS], right_aligned: &'static [usize]) -> Self {
+        Self { header, right_aligned, widths: [0; COLUMNS], end: None }
+    }
+
+    /// The lines of these rows, after the header if they are the first. There must be at least one.
+    pub fn part(&mut self, rows: impl IntoIterator<Item = [String; COLUMNS]>) -> String {
+        let mut part =
+            table(self.header.iter().zip(self.widths).map(|(name, width)| format!("{name:width$}")));
+        rows.into_iter().for_each(|row| part.add_row(row));
+        right_align(&mut part, self.right_aligned);
+        for (kept, width) in self.widths.iter_mut().zip(part.0.column_max_content_widths()) {
+            *kept = usize::from(width).min(KEPT_WIDTH_MAX);
+        }
+        let text = part.to_string();
+        let mut lines: Vec<&str> = text.lines().collect();
+        let is_first = self.end.is_none();
+        self.end = lines.pop().map(str::to_owned);
+        let header = lines.iter().position(|line| line.starts_with(HEADER_END)).filter(|_| !is_first);
+        lines[header.map_or(0, |last| last + 1)..].join("\n")
+    }
+
+    /// The bottom border; `None` if there were no rows.
+    pub fn end(self) -> Option<String> {
+        self.end
     }
 }
 
@@ -87,6 +160,30 @@ fn share_width(mut available: usize, demands: &[usize]) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cells_are_escaped() {
+        let mut rows = table(["a"]);
+        rows.add_row(["\u{1b}[31mx\ny"]);
+        rows.add_multiline_row(["\u{1b}\nz"]);
+        let text = rows.to_string();
+        let cells: Vec<&str> =
+            text.lines().skip(3).take(3).map(|line| line.trim_matches(['│', ' '])).collect();
+        assert_eq!(cells, [r"\u{1b}[31mx\ny", r"\u{1b}", "z"]);
+        assert_eq!(rows.width(), text.lines().next().unwrap().chars().count());
+    }
+
+    #[test]
+    fn parts_of_a_long_table_join_up() {
+        let rows = [["a long key", "1"], ["b", "2"], ["c", "3"]].map(|row| row.map(str::to_owned));
+        let mut long = LongTable::new(["key", "version"], &[1]);
+        let mut parts: Vec<String> = rows.iter().map(|row| long.part([row.clone()])).collect();
+        parts.extend(long.end());
+        let mut whole = table(["key", "version"]);
+        rows.iter().for_each(|row| whole.add_row(row));
+        right_align(&mut whole, &[1]);
+        assert_eq!(parts.join("\n"), whole.to_string());
+    }
 
     #[test]
     fn narrow_terminal_wraps_longest_cells() {

@@ -7,6 +7,7 @@ use evenkeel_api::Open;
 use evenkeel_api::rebalance::{PartitionResult, RebalanceRequest, Run, RunPartition, RunSummary};
 
 use crate::output::format::Output;
+use crate::output::suggestions;
 use crate::output::tables::{Table, table};
 use crate::rebalance::{RunExt, parse_iso_8601, result_of};
 
@@ -136,7 +137,10 @@ pub fn plan_summary(plan: &Run, request: &RebalanceRequest) -> String {
     let fingerprint = &plan.plan;
     text.push_str(&format!("; plan {fingerprint}"));
     if moves > 0 {
-        text.push_str(&format!("\nrun just this plan: {}", command_for(fingerprint, request)));
+        text.push_str(&format!(
+            "\nrun just this plan: {}",
+            suggestions::command(&command_for(fingerprint, request))
+        ));
     }
     text
 }

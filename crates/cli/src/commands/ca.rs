@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use evenkeel_admin::failure::Failure;
+use evenkeel_input::{read_text, shell_word};
 use evenkeel_transport::{Certificate, CertificateChain, role_uri};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
@@ -22,6 +23,8 @@ const CA_KEY: &str = "ca.key";
 const CA_VALID_FOR: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Tolerated clock skew: a new certificate is valid from this long ago.
 const BACKDATED: Duration = Duration::from_secs(300);
+/// Size limit of the CA's certificate and key.
+const PEM_BYTES_MAX: u64 = 1 << 20;
 /// Longer names do not fit into a common name.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -49,7 +52,8 @@ impl<'a> Ca<'a> {
         std::fs::create_dir_all(directory).map_err(|error| this.failed(directory, &error))?;
         for file in [CA_CERTIFICATE, CA_KEY] {
             if directory.join(file).exists() {
-                let (file, directory) = (directory.join(file), directory.display());
+                let (file, directory) =
+                    (directory.join(file), shell_word(directory.as_os_str().as_encoded_bytes()));
                 return Err(Failure::usage(format!(
                     "{}: there is a CA already; issue certificates from it with `evenkeel tls issue {directory}`, or \
                      name another directory",
@@ -138,8 +142,8 @@ impl<'a> Ca<'a> {
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, Failure> {
         let read = |file: &str| {
             let path = self.directory.join(file);
-            std::fs::read_to_string(&path).map_err(|error| {
-                let directory = self.directory.display();
+            read_text(&path, PEM_BYTES_MAX).map_err(|error| {
+                let directory = shell_word(self.directory.as_os_str().as_encoded_bytes());
                 Failure::usage(format!(
                     "{}: {error}; name the directory of a CA, `evenkeel tls init {directory}` creates one",
                     path.display()

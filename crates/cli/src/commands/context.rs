@@ -128,6 +128,7 @@ fn context_of(connection: &Connection) -> Result<Context, Failure> {
         api: connection.api.clone(),
         monitoring: connection.monitoring.clone(),
         ca: absolute(&connection.ca)?,
+        tls_server_name: connection.tls_server_name.clone(),
         cert: absolute(&connection.cert)?,
         cert_key: absolute(&connection.key)?,
         token_file: absolute(&connection.token_file)?,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::{is_read, note, print, write_out};
+use evenkeel_admin::output::{for_people, is_read, note, print, write_out};
 use evenkeel_admin::process::signals::stop_requested;
 use serde_json::Value;
 use terminal_size::{Height, Width, terminal_size_of};
@@ -52,17 +52,18 @@ fn show(output: Output, frame: Frame, first: bool) -> Result<(), Failure> {
     if !output.is_human_readable() {
         return output.print_one_of_many(frame.data);
     }
+    let text = for_people(frame.text);
     if std::io::stdout().is_terminal() {
         let fitting = match terminal_size_of(std::io::stdout()) {
-            Some((Width(columns), Height(rows))) => fitted(&frame.text, columns.into(), rows.into()),
-            None => frame.text,
+            Some((Width(columns), Height(rows))) => fitted(&text, columns.into(), rows.into()),
+            None => text,
         };
         return write_out(redrawn(&fitting).as_bytes());
     }
     if !first {
         print("")?;
     }
-    print(frame.text)
+    print(text)
 }
 
 /// Keeps what fits above the cursor's line: the first lines, with the headers, and the last one. Otherwise

@@ -1,6 +1,7 @@
 //! The operator's commands, one module each, and the helpers that several of them share.
 
 pub mod audit;
+pub mod brokers;
 mod ca;
 pub mod check;
 pub mod configuration;
@@ -23,4 +24,5 @@ pub mod tls;
 pub mod token;
 pub mod top;
 pub mod verify;
+pub mod version;
 mod view;

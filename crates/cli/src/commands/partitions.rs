@@ -26,6 +26,7 @@ pub struct PartitionsArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// List the partitions with their leader, primary and active replicas
+    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show one partition, its replicas, and any remedy
     Describe(DescribeArgs),

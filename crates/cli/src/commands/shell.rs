@@ -6,6 +6,7 @@ use clap::{Args, Command};
 use clap_complete::Shell;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::{note, write_out};
+use evenkeel_input::shell_word;
 
 #[derive(Args, Debug)]
 pub struct CompletionArgs {
@@ -33,7 +34,8 @@ pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
             let unwritable = |error| Failure::new(1, format!("--dir {}: {error}", directory.display()));
             std::fs::create_dir_all(directory).map_err(unwritable)?;
             clap_mangen::generate_to(command, directory).map_err(unwritable)?;
-            note(format_args!("written; read them with: man -l {}", directory.join("evenkeel.1").display()));
+            let page = shell_word(directory.join("evenkeel.1").as_os_str().as_encoded_bytes());
+            note(format_args!("written; read them with: man -l {page}"));
             Ok(())
         }
         None => {

@@ -7,7 +7,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
-use evenkeel_admin::output::{note, print};
+use evenkeel_admin::output::{note, say};
+use evenkeel_input::{escape, shell_word};
 use evenkeel_transport::{Certificate, CertificateChain};
 use ring::digest;
 use serde_json::{Value, json};
@@ -145,7 +146,7 @@ fn init(args: &InitArgs) -> Result<(), Failure> {
         CertificateSpec { name: "operator", hosts: &[], roles: &["operate"], valid_for: args.valid_for };
     made.push(ca.issue(&spec, false)?);
     args.shown.output.show(|| listed(&made), || json!({"files": made}))?;
-    let directory = args.directory.display();
+    let directory = shell_word(args.directory.as_os_str().as_encoded_bytes());
     note(format_args!(
         "every certificate has its key beside it. Each machine needs ca.crt and its own two files, named in [tls].\n\
          Gateways accept operator.crt only if auth.client_certificates = true. Otherwise create a token: evenkeel token\n\
@@ -175,11 +176,11 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
 
 /// One per line.
 fn listed(files: &[PathBuf]) -> String {
-    files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join("\n")
+    files.iter().map(|file| escape(&file.to_string_lossy()).into_owned()).collect::<Vec<_>>().join("\n")
 }
 
 async fn inspect(args: &InspectArgs, connection: &Connection) -> Result<(), Failure> {
-    let shown = fetch_chain(&args.what).await?;
+    let shown = fetch_chain(&args.what, connection.tls_server_name.as_deref()).await?;
     let parsed: Vec<(Certificate, String)> = shown
         .certificates()
         .map(|der| Certificate::parse(der).map(|read| (read, fingerprint(der))))
@@ -232,28 +233,30 @@ fn print_inspection(
         return output.print(json!({"certificates": certificates, "authority": trust}));
     }
     for (certificate, fingerprint) in chain {
-        print(to_text(certificate, fingerprint, now))?;
+        say(to_text(certificate, fingerprint, now))?;
     }
     match trust {
-        Some(Trust { ca, problem: None }) => print(format!("trusted      by {}", ca.display())),
+        Some(Trust { ca, problem: None }) => say(format!("trusted      by {}", ca.display())),
         Some(Trust { ca, problem: Some(problem) }) => {
-            print(format!("trusted      no, by {}: {problem}", ca.display()))
+            say(format!("trusted      no, by {}: {problem}", ca.display()))
         }
         None => Ok(()),
     }
 }
 
-async fn fetch_chain(what: &str) -> Result<CertificateChain, Failure> {
+async fn fetch_chain(what: &str, server_name: Option<&str>) -> Result<CertificateChain, Failure> {
     let path = PathBuf::from(what);
     let server = what.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     match server {
         Some((host, port)) if !path.exists() => {
             let host = host.trim_start_matches("https://").trim_matches(['[', ']']);
-            CertificateChain::from_server(host, port).await.map_err(|error| {
-                let problem =
-                    evenkeel_transport::tls_problem(&error).map_or(error.to_string(), |p| p.sentence);
-                Failure::unreachable(format!("{what}: {problem}; is that a port with TLS?"))
-            })
+            CertificateChain::from_server_named(host, port, server_name.unwrap_or(host)).await.map_err(
+                |error| {
+                    let problem =
+                        evenkeel_transport::tls_problem(&error).map_or(error.to_string(), |p| p.sentence);
+                    Failure::unreachable(format!("{what}: {problem}; is that a port with TLS?"))
+                },
+            )
         }
         _ => CertificateChain::from_file(&path).map_err(|error| {
             Failure::usage(format!(
@@ -296,9 +299,9 @@ fn to_text(certificate: &Certificate, fingerprint: &str, now: SystemTime) -> Str
     format!(
         "subject      {}\nissuer       {}\nnames        {}\nroles        {}\nvalid        {} to {} ({})\n\
          fingerprint  sha256 {fingerprint}\n",
-        certificate.subject,
-        certificate.issuer,
-        or_none(certificate.hosts()),
+        escape(&certificate.subject),
+        escape(&certificate.issuer),
+        escape(&or_none(certificate.hosts())),
         or_none(roles),
         time(certificate.not_before),
         time(certificate.not_after),

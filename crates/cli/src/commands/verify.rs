@@ -8,7 +8,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::verify_api::VerifyApi;
 use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::{bar, note, print};
+use evenkeel_admin::output::{bar, note, print, say};
 use evenkeel_api::verify::{Verdict, VerifyProgress, VerifyResult};
 use evenkeel_protocol::SYSTEM_GROUP;
 use serde_json::json;
@@ -42,8 +42,8 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
             api.verify(partition, show_progress).await.inspect_err(|_| bar.finish_and_clear())?;
         failed += usize::from(verified.verdict != Verdict::Consistent);
         match args.output {
-            Output::Table | Output::Wide => bar.suspend(|| print(lines(&verified, args.output)))?,
-            Output::Ndjson => bar.suspend(|| print(raw))?,
+            Output::Table | Output::Wide => bar.suspend(|| say(lines(&verified, args.output)))?,
+            Output::Ndjson => bar.suspend(|| args.output.print(raw))?,
             Output::Json | Output::Yaml => results.push(raw),
         }
     }

@@ -33,16 +33,8 @@ pub struct CommandLine {
 impl CommandLine {
     /// The command, quoted for a shell.
     pub fn shell(&self) -> String {
-        let program = self.program.display().to_string();
-        std::iter::once(&program).chain(&self.args).map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
-    }
-}
-
-fn shell_word(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-=:,@%+".contains(c);
-    match !word.is_empty() && word.chars().all(plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
+        let program = self.program.as_os_str().as_encoded_bytes();
+        evenkeel_input::shell_command(std::iter::once(program).chain(self.args.iter().map(String::as_bytes)))
     }
 }
 
@@ -171,7 +163,7 @@ mod tests {
             program: "/opt/even keel/evenkeel".into(),
             args: vec!["broker".into(), "--config".into(), "/tmp/it's/b.toml".into()],
         };
-        assert_eq!(command.shell(), r"'/opt/even keel/evenkeel' broker --config '/tmp/it'\''s/b.toml'");
+        assert_eq!(command.shell(), r#"'/opt/even keel/evenkeel' broker --config "/tmp/it's/b.toml""#);
     }
 
     #[tokio::test]

@@ -19,6 +19,7 @@ use evenkeel_transport::{AuthOptions, Checked, ClusterRole, Security, TlsOptions
 use serde::{Deserialize, Serialize};
 
 use self::rebalance::{Automatic, RebalanceOptions};
+pub use self::validate::WRITE_BYTES_MAX;
 
 /// Headroom in a message besides the payload. It also admits requests that slightly exceed a limit, so that
 /// they get our error with its details and not the transport's.

@@ -15,7 +15,7 @@ const PARK_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const SLOW_WATCHER_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// Largest value or batch: brokers replicate a write in one message, with headroom for what wraps it.
-const WRITE_BYTES_MAX: i64 = 32 << 20;
+pub const WRITE_BYTES_MAX: i64 = 32 << 20;
 
 impl Options {
     /// Refuses settings that cannot work.

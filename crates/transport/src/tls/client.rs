@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
 
 use super::material::{ALPN_HTTP2, client_config, read_ca, read_chain, read_key};
 use crate::files::Fingerprint;
@@ -18,7 +19,11 @@ pub struct ClientTlsError(#[from] OptionsError);
 /// A client's TLS configuration: the CAs that it trusts, and optionally its own certificate. The files may be
 /// replaced; later connections use the new contents.
 #[derive(Clone)]
-pub struct ClientTls(Arc<ClientFiles>);
+pub struct ClientTls {
+    files: Arc<ClientFiles>,
+    /// What servers' certificates must be valid for, instead of the host connected to.
+    pub(crate) server_name: Option<ServerName<'static>>,
+}
 
 struct ClientFiles {
     /// The flag or setting that names the CA's file.
@@ -56,13 +61,25 @@ impl ClientTls {
     fn read(key: &'static str, ca: &Path, own: Option<(&Path, &Path)>) -> Result<Self, ClientTlsError> {
         let read = Mutex::new(read_files(key, ca, own)?);
         let own = own.map(|(certificate, key)| (certificate.to_owned(), key.to_owned()));
-        Ok(Self(Arc::new(ClientFiles { key, ca: ca.to_owned(), own, read })))
+        Ok(Self { files: Arc::new(ClientFiles { key, ca: ca.to_owned(), own, read }), server_name: None })
+    }
+
+    /// Expects this name in servers' certificates instead of the host connected to, as through a tunnel.
+    ///
+    /// # Errors
+    /// If `name` is neither a host name nor an IP address.
+    pub fn with_server_name(self, name: &str) -> Result<Self, ClientTlsError> {
+        let parsed = ServerName::try_from(name.to_owned()).map_err(|_| {
+            let remedy = "give a name from the gateway's certificate, without a port";
+            refuse("--tls-server-name", name, "is neither a host name nor an IP address", remedy)
+        })?;
+        Ok(Self { server_name: Some(parsed), ..self })
     }
 
     /// The configuration for a new connection. Reloads changed files; if they are invalid, the previous
     /// configuration stays.
     pub(crate) fn config(&self, alpn: &[u8]) -> Arc<ClientConfig> {
-        let ClientFiles { key, ca, own, read } = &*self.0;
+        let ClientFiles { key, ca, own, read } = &*self.files;
         let own = own.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
         let mut read = read.lock();
         if fingerprint(ca, own) != read.0 {

@@ -83,6 +83,14 @@ impl CertificateChain {
     /// # Errors
     /// If nobody responds in time, or the server does not speak TLS.
     pub async fn from_server(host: &str, port: u16) -> io::Result<Self> {
+        Self::from_server_named(host, port, host).await
+    }
+
+    /// The same, for a server whose certificate has `server_name` instead of `host`.
+    ///
+    /// # Errors
+    /// As [`Self::from_server`].
+    pub async fn from_server_named(host: &str, port: u16, server_name: &str) -> io::Result<Self> {
         let provider = provider();
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -90,7 +98,7 @@ impl CertificateChain {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
             .with_no_client_auth();
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let name = ServerName::try_from(server_name.to_owned()).map_err(io::Error::other)?;
         let fetch = async {
             let stream = TcpStream::connect((host, port)).await?;
             let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
@@ -99,7 +107,7 @@ impl CertificateChain {
         };
         let fetched = timeout(FETCH_TIMEOUT, fetch).await;
         let chain = fetched.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-        Ok(Self { chain, host: Some(host.to_owned()) })
+        Ok(Self { chain, host: Some(server_name.to_owned()) })
     }
 
     /// Each certificate in DER, leaf first.

@@ -81,7 +81,7 @@ pub(crate) fn explain(error: &rustls::Error) -> TlsProblem {
             ),
             Rejected::NotValidForName | Rejected::NotValidForNameContext { .. } => trust(
                 "the peer's certificate is not valid for the host name that was connected to; connect to one of \
-                 its names or issue it for this one",
+                 its names or issue it for this one; a client may also expect one of them with --tls-server-name",
             ),
             other => trust(&format!("the peer's certificate is not accepted ({other})")),
         },

@@ -113,7 +113,9 @@ fn variables(all: impl Iterator<Item = (String, String)>) -> String {
 
 /// The text of the token that this command uses.
 fn secrets(connection: &Connection) -> Vec<String> {
-    let text = connection.token_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
+    const TOKEN_BYTES_MAX: u64 = 1 << 20;
+    let text =
+        connection.token_file.as_ref().and_then(|path| evenkeel_input::read_text(path, TOKEN_BYTES_MAX).ok());
     text.into_iter().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()).collect()
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use evenkeel_admin::client::connection::Connection;
+use evenkeel_input::shell_word;
 use evenkeel_transport::{Certificate, CertificateChain};
 
 use super::{Finding, Level};
@@ -16,12 +17,17 @@ pub async fn examine(connection: &Connection) -> Vec<Finding> {
     let mut findings = Vec::new();
     for address in &connection.gateway {
         let step = format!("certificate of {address}");
-        let found = tokio::time::timeout(RESPONSE_TIMEOUT, shown_by(address)).await;
+        let found =
+            tokio::time::timeout(RESPONSE_TIMEOUT, shown_by(address, connection.tls_server_name.as_deref()))
+                .await;
         findings.push(match found {
             Ok(Ok(certificate)) => judge(step, &certificate, SystemTime::now()),
-            Ok(Err(problem)) => {
-                Finding::new(step, Level::Wrong, problem, format!("evenkeel tls inspect {address}"))
-            }
+            Ok(Err(problem)) => Finding::new(
+                step,
+                Level::Wrong,
+                problem,
+                format!("evenkeel tls inspect {}", shell_word(address)),
+            ),
             Err(_) => {
                 let message = format!("no response within {RESPONSE_TIMEOUT:?}");
                 Finding::new(step, Level::Wrong, message, "start the gateway, or see its log")
@@ -47,11 +53,12 @@ async fn of_brokers(connection: &Connection) -> Vec<Finding> {
     known.collect()
 }
 
-async fn shown_by(address: &str) -> Result<Certificate, String> {
+async fn shown_by(address: &str, server_name: Option<&str>) -> Result<Certificate, String> {
     let (host, port) = address.rsplit_once(':').ok_or_else(|| "it is not host:port".to_owned())?;
     let port = port.parse().map_err(|error| format!("port {port:?}: {error}"))?;
-    let host = host.trim_matches(['[', ']']);
-    let shown = CertificateChain::from_server(host, port).await.map_err(|error| error.to_string())?;
+    let host = host.trim_start_matches("https://").trim_matches(['[', ']']);
+    let shown = CertificateChain::from_server_named(host, port, server_name.unwrap_or(host)).await;
+    let shown = shown.map_err(|error| error.to_string())?;
     let own = shown.certificates().next().ok_or_else(|| "no certificate is shown".to_owned())?;
     Certificate::parse(own).map_err(|error| error.to_string())
 }

@@ -18,9 +18,10 @@ use evenkeel_admin::health::assessment::assess;
 use evenkeel_admin::health::findings as found_in;
 use evenkeel_admin::health::summary::listed;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::table;
+use evenkeel_admin::output::{note, suggestions};
 use evenkeel_admin::topology::drained;
+use evenkeel_input::escape;
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -288,11 +289,12 @@ async fn restart(api: &ClusterApi, node: u64) -> Finding {
 fn to_text(findings: &[Finding]) -> String {
     let mut rows = table(["step", "", "found"]);
     for finding in findings {
-        let fix = finding.fix.as_ref().map(|fix| format!("\n→ {fix}")).unwrap_or_default();
-        rows.add_row([
-            finding.step.clone(),
+        let fix = finding.fix.as_ref().map(|fix| suggestions::in_text(&suggestions::command(&escape(fix))));
+        let fix = fix.map(|fix| format!("\n→ {fix}")).unwrap_or_default();
+        rows.add_multiline_row([
+            escape(&finding.step).into_owned(),
             finding.level.name().to_owned(),
-            format!("{}{fix}", wrapped(&finding.message)),
+            format!("{}{fix}", wrapped(&suggestions::in_text(&finding.message))),
         ]);
     }
     rows.to_string()

@@ -15,7 +15,7 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
-use evenkeel_admin::output::{note, print};
+use evenkeel_admin::output::{note, say};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::report::{
@@ -229,7 +229,7 @@ pub async fn show_plan(api: &ClusterApi, body: &RebalanceRequest, output: Output
 /// Prints a message: to standard output in human-readable formats, otherwise to standard error.
 fn inform(text: &str, output: Output) -> Result<(), Failure> {
     match output {
-        Output::Table | Output::Wide => print(text),
+        Output::Table | Output::Wide => say(text),
         _ => {
             note(text);
             Ok(())

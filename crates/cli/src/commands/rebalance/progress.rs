@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use evenkeel_admin::output::note;
+use evenkeel_admin::output::{for_people, note_data};
 use evenkeel_admin::rebalance::follow::Watcher;
 use evenkeel_admin::rebalance::report::{counted, partition_line, result_name};
 use evenkeel_api::rebalance::RunPartition;
@@ -51,9 +51,9 @@ impl Watcher for Live {
                 bar.set_length(all as u64);
                 bar.set_position(done as u64);
                 bar.set_message(counted(&self.results));
-                bar.println(partition_line(partition, done, all));
+                bar.println(for_people(partition_line(partition, done, all)));
             }
-            None => note(json!({
+            None => note_data(&json!({
                 "progress": "rebalance",
                 "done": done,
                 "all": all,

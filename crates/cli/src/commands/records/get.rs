@@ -1,5 +1,6 @@
 //! `evenkeel get`: reads one record.
 
+use std::ffi::OsString;
 use std::io::IsTerminal;
 
 use clap::Args;
@@ -11,10 +12,15 @@ use evenkeel_admin::output::{note, print, write_out};
 use evenkeel_protocol::v1::Consistency;
 use serde_json::Value;
 
+use super::keys::KeyEncodingArgs;
+
 #[derive(Args, Debug)]
 pub struct GetArgs {
     /// Key of the record
-    key: String,
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    #[command(flatten)]
+    keys: KeyEncodingArgs,
     /// Read from any replica, which may lag behind the leader
     #[arg(long)]
     stale: bool,
@@ -26,10 +32,11 @@ pub struct GetArgs {
 
 pub async fn run(args: GetArgs, connection: &Connection) -> Result<(), Failure> {
     let consistency = if args.stale { Consistency::Stale } else { Consistency::Linearizable };
+    let key = args.keys.decode(&args.key)?;
     let client = connection.client().await?;
-    let Some(record) = client.get(args.key.clone(), consistency).await? else {
-        let message = format!("there is no record {:?}; list records with `evenkeel list`", args.key);
-        return Err(Failure::new(1, message));
+    let Some(record) = client.get(key, consistency).await? else {
+        let hint = args.keys.hint(&args.key).unwrap_or("; list records with `evenkeel list`");
+        return Err(Failure::not_found(format!("there is no record {:?}{hint}", args.key)));
     };
     if !args.output.is_human_readable() {
         return args.output.print(Value::Object(record_json(&record)));

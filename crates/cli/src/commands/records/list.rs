@@ -1,29 +1,42 @@
-//! `evenkeel list`: records in key order.
+//! `evenkeel list`: records in key order. Each page is printed as it arrives, so memory stays flat.
+
+use std::ffi::OsString;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::records::{readable, record_json, shortened};
-use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_admin::output::records::{insert_bytes, readable, record_json, shortened};
+use evenkeel_admin::output::tables::LongTable;
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_client::{Cursor, ListQuery};
 use evenkeel_protocol::v1::{Consistency, Record};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-const PAGE_RECORDS_MAX: u32 = 1000;
+use super::keys::KeyEncodingArgs;
+use super::pages::Pages;
+
+const LIMIT_DEFAULT: u64 = 100;
 
 #[derive(Args, Debug)]
 pub struct ListArgs {
     /// Only keys that begin with this
-    #[arg(long, default_value = "", hide_default_value = true)]
-    prefix: String,
-    /// At most this many records
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
-    limit: u64,
+    #[arg(long, allow_negative_numbers = true)]
+    prefix: Option<OsString>,
+    #[command(flatten)]
+    keys: KeyEncodingArgs,
+    /// At most this many records [default: 100; with --count, all]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
     /// Only this partition
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     partition: Option<u32>,
+    /// Print only the keys, one on each line
+    #[arg(long)]
+    keys_only: bool,
+    /// Print only the number of records; this reads all of them
+    #[arg(long, conflicts_with_all = ["keys_only", "positions"])]
+    count: bool,
     /// Read from any replica, which may lag behind the leader
     #[arg(long)]
     stale: bool,
@@ -36,59 +49,84 @@ pub struct ListArgs {
 }
 
 pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure> {
-    let client = connection.client().await?;
-    let mut query = ListQuery {
-        prefix: args.prefix.into(),
+    let query = ListQuery {
+        prefix: args.keys.decode(args.prefix.as_deref().unwrap_or_default())?,
         partition_id: args.partition.unwrap_or(0),
         consistency: if args.stale { Consistency::Stale } else { Consistency::Linearizable },
         ..ListQuery::default()
     };
-    let mut rows = table(["key", "value", "version", "partition"]);
-    let mut remaining = args.limit;
-    let mut cursor = None;
-    loop {
-        query.page_size = remaining.min(u64::from(PAGE_RECORDS_MAX)) as u32;
-        let page = client.list(query.clone()).await?;
-        if args.positions && cursor.is_none() {
-            let missing = "the list has no positions, because a broker or the gateway runs release 0.1; upgrade it, \
-                           or leave out --positions";
-            cursor = Some(Cursor::of_list(&page).ok_or_else(|| Failure::refused(missing))?);
-        }
-        for record in page.records.iter().take(remaining as usize) {
-            if args.output.is_human_readable() {
-                rows.add_row(row(record, args.output));
-            } else {
-                args.output.print_one_of_many(Value::Object(record_json(record)))?;
-            }
-        }
-        if !is_read() {
-            return Ok(());
-        }
-        remaining = remaining.saturating_sub(page.records.len() as u64);
-        query.page_token = page.next_page_token;
-        if remaining == 0 || query.page_token.is_empty() {
-            break;
-        }
+    let client = connection.client().await?;
+    let limit = args.limit.unwrap_or(if args.count { u64::MAX } else { LIMIT_DEFAULT });
+    let mut pages = Pages::new(&client, query, limit);
+    if args.count {
+        let count = pages.count().await?;
+        args.output.show(|| count, || json!({"count": count}))?;
+    } else {
+        print_pages(&args, &mut pages).await?;
     }
-    let listed = args.limit - remaining;
-    if args.output.is_human_readable() && listed > 0 {
-        right_align(&mut rows, &[2, 3]);
-        print(rows)?;
-    }
-    match cursor {
-        Some(cursor) if args.output.is_human_readable() => print(format_args!("positions {cursor}"))?,
-        Some(cursor) => args.output.print_one_of_many(json!({"positions": cursor.to_string()}))?,
-        None => {}
-    }
-    match (listed, query.page_token.is_empty()) {
-        (0, _) => note("no records; write one with `evenkeel put KEY VALUE`"),
-        (_, false) => note(format_args!("the first {listed}; there are more: raise --limit")),
+    match pages.listed {
+        _ if !is_read() => {}
+        0 if !args.count => note(nothing_found(&args)),
+        listed if pages.has_more => note(format_args!("the first {listed}; there are more: raise --limit")),
         _ => {}
     }
     Ok(())
 }
 
+async fn print_pages(args: &ListArgs, pages: &mut Pages<'_>) -> Result<(), Failure> {
+    let mut table = LongTable::new(["key", "value", "version", "partition"], &[2, 3]);
+    let mut cursor = None;
+    while let Some(page) = pages.next().await? {
+        if args.positions && cursor.is_none() {
+            let missing = "the list has no positions, because a broker or the gateway runs release 0.1; upgrade it, \
+                           or leave out --positions";
+            cursor = Some(Cursor::of_list(&page).ok_or_else(|| Failure::refused(missing))?);
+        }
+        let mut records = page.records.iter();
+        match args.output {
+            _ if page.records.is_empty() => {}
+            Output::Table | Output::Wide if args.keys_only => {
+                print(records.map(|record| readable(&record.key)).collect::<Vec<_>>().join("\n"))?;
+            }
+            Output::Table | Output::Wide => {
+                print(table.part(records.map(|record| row(record, args.output))))?
+            }
+            data => records.try_for_each(|record| data.print_one_of_many(to_json(record, args.keys_only)))?,
+        }
+        if !is_read() {
+            return Ok(());
+        }
+    }
+    table.end().map_or(Ok(()), print)?;
+    match cursor {
+        Some(cursor) if args.output.is_human_readable() => print(format_args!("positions {cursor}")),
+        Some(cursor) => args.output.print_one_of_many(json!({"positions": cursor.to_string()})),
+        None => Ok(()),
+    }
+}
+
 fn row(record: &Record, output: Output) -> [String; 4] {
     let value = if output == Output::Wide { readable(&record.value) } else { shortened(&record.value) };
     [readable(&record.key), value, record.version.to_string(), record.partition_id.to_string()]
+}
+
+fn to_json(record: &Record, keys_only: bool) -> Value {
+    if !keys_only {
+        return record_json(record).into();
+    }
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &record.key);
+    object.into()
+}
+
+fn nothing_found(args: &ListArgs) -> String {
+    let partition = args.partition.map(|id| format!(" in partition {id}")).unwrap_or_default();
+    match args.prefix.as_ref().filter(|prefix| !prefix.is_empty()) {
+        Some(prefix) => {
+            let hint = args.keys.hint(prefix).unwrap_or_default();
+            format!("no records{partition} begin with {}{hint}", readable(prefix.as_encoded_bytes()))
+        }
+        None if args.partition.is_some() => format!("no records{partition}"),
+        None => "no records; write one with `evenkeel put KEY VALUE`".to_owned(),
+    }
 }

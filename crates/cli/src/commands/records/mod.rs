@@ -3,9 +3,12 @@
 pub mod backup;
 mod backup_file;
 pub mod delete;
+mod delete_prefix;
 pub mod get;
 pub mod import;
+mod keys;
 pub mod list;
+mod pages;
 pub mod put;
 pub mod restore;
 pub mod watch;

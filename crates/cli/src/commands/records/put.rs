@@ -1,6 +1,6 @@
 //! `evenkeel put`: writes one record.
 
-use std::io::Read;
+use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
@@ -8,15 +8,24 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::records::revision_text;
-use evenkeel_client::{Expect, Revision};
+use evenkeel_client::{ClientError, Expect, Revision};
+use evenkeel_gateway::WRITE_BYTES_MAX;
+use evenkeel_input::read_bytes;
 use serde_json::json;
+use tonic::Code;
+
+use super::keys::KeyEncodingArgs;
 
 #[derive(Args, Debug)]
 pub struct PutArgs {
     /// Key of the record
-    key: String,
-    /// Value; - reads it from standard input
-    value: String,
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    /// Value; - reads it from standard input. Put -- before one that is also a flag of this command, such as -h
+    #[arg(allow_hyphen_values = true)]
+    value: OsString,
+    #[command(flatten)]
+    keys: KeyEncodingArgs,
     /// Only if the record does not exist
     #[arg(long, conflicts_with = "if_version")]
     if_absent: bool,
@@ -31,22 +40,16 @@ pub struct PutArgs {
 }
 
 pub async fn run(args: PutArgs, connection: &Connection) -> Result<(), Failure> {
-    let value = match args.value.as_str() {
-        "-" => {
-            let mut bytes = Vec::new();
-            let read = std::io::stdin().lock().read_to_end(&mut bytes);
-            read.map_err(|error| Failure::new(1, format!("standard input: {error}")))?;
-            Bytes::from(bytes)
-        }
-        _ => Bytes::from(args.value),
-    };
+    let key = args.keys.decode(&args.key)?;
+    let value = Bytes::from(if args.value == "-" { read_value()? } else { args.value.into_encoded_bytes() });
     let absent = args.if_absent.then_some(Expect::Absent);
     let expect = absent.or(args.if_version.map(Expect::Version)).or(args.if_revision.map(Expect::Revision));
     let client = connection.client().await?;
     let put = match expect {
-        Some(expect) => client.put_if(args.key, value, expect).await?,
-        None => client.put(args.key, value, None).await?,
+        Some(expect) => client.put_if(key, value, expect).await,
+        None => client.put(key, value, None).await,
     };
+    let put = put.map_err(refused)?;
     let (partition, position, version) = (put.partition_id, put.position, put.version);
     let revision = revision_text(put.revision);
     let line = format!("partition {partition}, position {position}, version {version}");
@@ -56,5 +59,32 @@ pub async fn run(args: PutArgs, connection: &Connection) -> Result<(), Failure> 
             _ => line,
         },
         || json!({"partitionId": partition, "position": position, "version": version, "revision": revision}),
+    )
+}
+
+/// Reads no more than any gateway can be configured to accept.
+fn read_value() -> Result<Vec<u8>, Failure> {
+    read_bytes(std::io::stdin().lock(), WRITE_BYTES_MAX.unsigned_abs()).map_err(|error| match error {
+        evenkeel_input::Error::TooLarge { .. } => too_large(),
+        error => Failure::new(1, format!("standard input: {error}")),
+    })
+}
+
+/// gRPC refuses a message far above the gateway's limits before the gateway sees it, and names its own limit.
+fn refused(error: ClientError) -> Failure {
+    match error.refusal() {
+        Some(refusal) if refusal.code == Code::OutOfRange && refusal.reason.is_empty() => too_large(),
+        _ => error.into(),
+    }
+}
+
+fn too_large() -> Failure {
+    let most = bytesize::ByteSize(WRITE_BYTES_MAX.unsigned_abs());
+    Failure::new(
+        1,
+        format!(
+            "the value is larger than the gateway's limits.value_bytes_max, so nothing was written; make it \
+             smaller or raise that setting, which goes up to {most}"
+        ),
     )
 }

@@ -1,10 +1,13 @@
 //! `evenkeel watch`: prints changes as they happen, until interrupted.
 
-use clap::Args;
+use std::ffi::OsString;
+
+use clap::{Args, ValueEnum};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::records::{readable, record_json, shortened};
+use evenkeel_admin::output::suggestions::flag;
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::{Client, Cursor, WatchQuery};
@@ -12,11 +15,15 @@ use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{Record, WatchEvent};
 use serde_json::{Value, json};
 
+use super::keys::KeyEncodingArgs;
+
 #[derive(Args, Debug)]
 pub struct WatchArgs {
     /// Only keys that begin with this
-    #[arg(long, default_value = "", hide_default_value = true)]
-    prefix: String,
+    #[arg(long, allow_negative_numbers = true)]
+    prefix: Option<OsString>,
+    #[command(flatten)]
+    keys: KeyEncodingArgs,
     /// Resume after this cursor, printed by an earlier watch or `evenkeel list --positions`; or after
     /// PARTITION=POSITION, which may be repeated. Other partitions start at their current position
     #[arg(long, value_name = "CURSOR", value_parser = start)]
@@ -61,13 +68,28 @@ fn from_flags(cursor: &Cursor) -> String {
     cursor.positions.iter().map(|(partition, position)| format!(" --from {partition}={position}")).collect()
 }
 
+/// This command, starting after `cursor`. Connection flags are added when it is printed.
+fn resume_command(args: &WatchArgs, cursor: &Cursor) -> String {
+    let prefix =
+        args.prefix.as_ref().map(|prefix| flag("prefix", prefix.as_encoded_bytes()) + &args.keys.flag());
+    let output = args.output.to_possible_value().filter(|_| args.output != Output::default());
+    let output = output.map(|output| flag("output", output.get_name()));
+    format!(
+        "evenkeel watch{}{}{}",
+        prefix.unwrap_or_default(),
+        output.unwrap_or_default(),
+        from_flags(cursor)
+    )
+}
+
 pub async fn run(args: WatchArgs, connection: &Connection) -> Result<(), Failure> {
     follow(args, &connection.client().await?).await
 }
 
 async fn follow(args: WatchArgs, client: &Client) -> Result<(), Failure> {
-    let query = WatchQuery { prefix: args.prefix.clone().into(), ..WatchQuery::default() };
-    let mut watch = client.watch_from(joined(args.from)?, query).await?;
+    let prefix = args.keys.decode(args.prefix.as_deref().unwrap_or_default())?;
+    let query = WatchQuery { prefix, ..WatchQuery::default() };
+    let mut watch = client.watch_from(joined(args.from.clone())?, query).await?;
     note("watching; Ctrl-C ends it");
     let stop = stop_requested()?;
     tokio::pin!(stop);
@@ -99,11 +121,7 @@ async fn follow(args: WatchArgs, client: &Client) -> Result<(), Failure> {
             }
         }
     };
-    let prefix = match args.prefix.as_str() {
-        "" => String::new(),
-        prefix => format!(" --prefix '{}'", prefix.replace('\'', r"'\''")),
-    };
-    let remedy = format!("continue with `evenkeel watch{prefix}{}`", from_flags(&watch.cursor()));
+    let remedy = format!("continue with `{}`", resume_command(&args, &watch.cursor()));
     let Err(error) = ended else {
         note(remedy);
         return Ok(());
@@ -134,9 +152,14 @@ mod tests {
         let gateway = FakeGateway::default();
         gateway.change("bob's/1", Some("paid".into()));
         gateway.refused_from.store(1, Relaxed);
-        let args = WatchArgs { prefix: "bob's/".into(), from: Vec::new(), output: Output::Table };
+        let args = WatchArgs {
+            prefix: Some("bob's/".into()),
+            keys: KeyEncodingArgs::default(),
+            from: Vec::new(),
+            output: Output::Json,
+        };
         let failure = follow(args, &gateway.client().await).await.unwrap_err();
-        let remedy = r"; continue with `evenkeel watch --prefix 'bob'\''s/' --from 1=1`";
+        let remedy = r#"; continue with `evenkeel watch --prefix "bob's/" --output json --from 1=1`"#;
         assert!(failure.message.ends_with(remedy), "{failure}");
     }
 

@@ -1,0 +1,108 @@
+//! `evenkeel brokers`: each broker's address, version, state, leaders and disk.
+
+use bytesize::ByteSize;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::health::status_table::broker_state;
+use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::tables::{Table, right_align, table};
+use evenkeel_api::brokers::Broker;
+use evenkeel_protocol::v1;
+use serde_json::json;
+
+/// The columns, of which only `--output wide` shows the last three.
+const HEADER: [&str; 9] =
+    ["broker", "address", "version", "state", "leaders", "disk free", "primaries", "replicas", "records led"];
+const NARROW_COLUMNS: usize = 6;
+
+pub async fn run(PrintArgs { output }: PrintArgs, connection: &Connection) -> Result<(), Failure> {
+    let brokers = connection.cluster_api()?.brokers().await?;
+    output.show(|| to_table(&brokers, output), || json!(brokers))
+}
+
+fn to_table(brokers: &[Broker], output: Output) -> Table {
+    let columns = if output == Output::Wide { HEADER.len() } else { NARROW_COLUMNS };
+    let mut rows = table(HEADER.into_iter().take(columns));
+    for broker in brokers {
+        let row = [
+            broker.node_id.to_string(),
+            address(broker),
+            if broker.version.is_empty() { "?".to_owned() } else { broker.version.clone() },
+            state(broker),
+            broker.leaders.to_string(),
+            disk(broker),
+            broker.primaries.to_string(),
+            broker.replicas.to_string(),
+            broker.records.to_string(),
+        ];
+        rows.add_row(&row[..columns]);
+    }
+    right_align(&mut rows, &[0, 4, 5, 6, 7, 8]);
+    rows
+}
+
+fn address(Broker { host, port, .. }: &Broker) -> String {
+    let is_bare_ipv6 = host.contains(':') && !host.starts_with('[');
+    if is_bare_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// In the words of `evenkeel status`.
+fn state(broker: &Broker) -> String {
+    broker_state(&v1::Broker {
+        reachable: broker.reachable,
+        refused: broker.refused.clone().unwrap_or_default(),
+        disk_full: broker.disk_full,
+        disk_hangs: broker.disk_hangs,
+        state_damaged: broker.state_damaged,
+        quarantined_partitions: broker.quarantined_partitions.clone(),
+        disputed_partitions: broker.disputed_partitions.clone(),
+        draining: broker.stopping,
+        drained: broker.drained,
+        ..v1::Broker::default()
+    })
+}
+
+/// What a broker that is down last reported may be long out of date.
+fn disk(broker: &Broker) -> String {
+    match broker.disk_free_bytes.zip(broker.disk_size_bytes).filter(|_| broker.reachable) {
+        Some((free, size)) => format!("{} of {}", ByteSize(free), ByteSize(size)),
+        None => "?".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_broker_is_a_row() {
+        let up = Broker {
+            host: "broker-0".into(),
+            port: 26501,
+            version: "0.2.0".into(),
+            reachable: true,
+            leaders: 12,
+            disk_free_bytes: Some(3 << 30),
+            disk_size_bytes: Some(8 << 30),
+            ..Broker::default()
+        };
+        let down = Broker {
+            node_id: 1,
+            host: "::1".into(),
+            reachable: false,
+            drained: true,
+            leaders: 0,
+            ..up.clone()
+        };
+        let expected = "\
+╭────────┬────────────────┬─────────┬───────────────┬─────────┬────────────────────╮
+│ broker ┆ address        ┆ version ┆ state         ┆ leaders ┆          disk free │
+╞════════╪════════════════╪═════════╪═══════════════╪═════════╪════════════════════╡
+│      0 ┆ broker-0:26501 ┆ 0.2.0   ┆ up            ┆      12 ┆ 3.0 GiB of 8.0 GiB │
+│      1 ┆ [::1]:26501    ┆ 0.2.0   ┆ down, drained ┆       0 ┆                  ? │
+╰────────┴────────────────┴─────────┴───────────────┴─────────┴────────────────────╯";
+        let brokers = [up, down];
+        assert_eq!(to_table(&brokers, Output::Table).unwrapped(), expected);
+        assert!(to_table(&brokers, Output::Wide).unwrapped().contains("records led"));
+    }
+}

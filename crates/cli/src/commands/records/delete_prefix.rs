@@ -1,0 +1,75 @@
+//! `evenkeel delete --prefix`: deletes every record under a prefix, one by one.
+
+use std::io::{BufRead, IsTerminal, Read};
+
+use bytes::Bytes;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
+use evenkeel_admin::output::records::readable;
+use evenkeel_admin::process::signals::stopped_early;
+use evenkeel_client::{Client, ListQuery};
+use futures::{StreamExt, stream};
+
+use super::pages::Pages;
+
+/// Deletes in flight.
+pub const IN_FLIGHT: usize = 256;
+const ANSWER_BYTES_MAX: u64 = 64;
+const NOT_ATOMIC: &str =
+    "this is not atomic: records are deleted one by one, and some written meanwhile may remain";
+
+/// Deletes the records, and returns how many there were. Asks first, unless `is_confirmed`.
+pub async fn delete_prefix(client: &Client, prefix: &Bytes, is_confirmed: bool) -> Result<u64, Failure> {
+    let pages = || Pages::new(client, ListQuery { prefix: prefix.clone(), ..ListQuery::default() }, u64::MAX);
+    if is_confirmed {
+        note(NOT_ATOMIC);
+    } else {
+        match pages().count().await? {
+            0 => return Ok(0),
+            count => confirm(&format!("{} with the prefix {}", counted(count), readable(prefix)))?,
+        }
+    }
+    let (stopped, mut deleted) = (stopped_early()?, 0);
+    let ended = tokio::select! {
+        ended = delete_pages(client, pages(), &mut deleted) => ended,
+        failure = stopped => Err(failure),
+    };
+    ended.map(|()| deleted).map_err(|Failure { code, message }| {
+        Failure::new(
+            code,
+            format!("{message}; deleted at least {}; run it again for the rest", counted(deleted)),
+        )
+    })
+}
+
+/// `1 record`, `2 records`.
+pub fn counted(records: u64) -> String {
+    format!("{records} record{}", if records == 1 { "" } else { "s" })
+}
+
+fn confirm(records: &str) -> Result<(), Failure> {
+    let stdin = std::io::stdin();
+    if !stdin.is_terminal() {
+        return Err(Failure::usage(format!(
+            "found {records}, but there is no terminal to ask on; add --yes to delete them; {NOT_ATOMIC}"
+        )));
+    }
+    note(format_args!("{NOT_ATOMIC}\ndelete {records}? [y/N]"));
+    let mut answer = Vec::new();
+    stdin.lock().take(ANSWER_BYTES_MAX).read_until(b'\n', &mut answer)?;
+    match answer.trim_ascii().to_ascii_lowercase().as_slice() {
+        b"y" | b"yes" => Ok(()),
+        _ => Err(Failure::new(1, "nothing was deleted")),
+    }
+}
+
+async fn delete_pages(client: &Client, mut pages: Pages<'_>, deleted: &mut u64) -> Result<(), Failure> {
+    while let Some(page) = pages.next().await? {
+        let deletes = stream::iter(page.records).map(|record| client.delete(record.key, None));
+        let mut deletes = deletes.buffer_unordered(IN_FLIGHT);
+        while let Some(response) = deletes.next().await {
+            *deleted += u64::from(response?.existed);
+        }
+    }
+    Ok(())
+}

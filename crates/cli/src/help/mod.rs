@@ -1,0 +1,134 @@
+//! Completes `--help`: the commands grouped by task, and examples for each.
+
+use clap::Command;
+
+/// The commands for each task, in the order of the help.
+const GROUPS: [(&str, &[&str]); 9] = [
+    ("Try it", &["dev", "demo", "bench"]),
+    ("Read and write records", &["put", "get", "delete", "list", "watch"]),
+    ("Load and save records", &["import", "backup", "restore"]),
+    (
+        "Inspect a cluster",
+        &["status", "brokers", "partitions", "health", "top", "check", "doctor", "verify", "audit"],
+    ),
+    ("Move leaders", &["rebalance", "drain", "undrain", "pause", "resume"]),
+    ("Run and restart servers", &["broker", "gateway", "config", "probe", "pre-stop"]),
+    ("Connect and secure", &["context", "tls", "token"]),
+    ("Install", &["dashboards", "alerts", "systemd", "completion", "man"]),
+    ("About this program", &["version"]),
+];
+/// Pairs of lines: a comment and a command. A command's help shows those that begin with its name.
+const EXAMPLES: &str = include_str!("examples.txt");
+/// The examples of the main help.
+const FIRST_STEPS: [&str; 3] = ["evenkeel dev", "evenkeel put order-1 paid", "evenkeel status"];
+
+/// The command line with its commands grouped and with examples. `ending` follows those of the long main help.
+pub fn with_help(mut root: Command, ending: &str) -> Command {
+    let first_steps = examples(&root, |line| FIRST_STEPS.contains(&line));
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}\n{}\n\n{}\n{{options}}{{after-help}}",
+        heading(&root, "Commands"),
+        grouped(&root),
+        heading(&root, "Options"),
+    );
+    let more = "`evenkeel COMMAND --help` shows a command's flags and examples.";
+    root = root
+        .help_template(template)
+        .after_help(format!("{first_steps}\n\n{more}\n`evenkeel --help` lists exit codes and variables too."))
+        .after_long_help(format!("{first_steps}\n\n{more}\n\n{ending}"));
+    with_examples_below(root, "evenkeel")
+}
+
+fn heading(command: &Command, text: &str) -> String {
+    let style = command.get_styles().get_header();
+    format!("{style}{text}:{style:#}")
+}
+
+/// One line for each command, under the heading of its group.
+fn grouped(root: &Command) -> String {
+    let literal = root.get_styles().get_literal();
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut lines = Vec::new();
+    for (task, names) in GROUPS {
+        lines.push(format!(" {}", heading(root, task)));
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            // What follows a semicolon is for the command's own help.
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let summary = about.split(';').next().unwrap_or_default();
+            let aliases = command.get_visible_aliases().collect::<Vec<_>>().join(", ");
+            let aliases = if aliases.is_empty() { aliases } else { format!(" (also {aliases})") };
+            lines.push(format!("  {literal}{:width$}{literal:#}  {summary}{aliases}", command.get_name()));
+        }
+    }
+    lines.join("\n")
+}
+
+fn with_examples_below(command: Command, path: &str) -> Command {
+    command.mut_subcommands(|part| {
+        let path = format!("{path} {}", part.get_name());
+        let text = examples(&part, |line| is_example_of(&path, line));
+        with_examples_below(part.after_help(text), &path)
+    })
+}
+
+fn is_example_of(path: &str, line: &str) -> bool {
+    line.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+}
+
+/// Each example's comment and command.
+fn all_examples() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let comments = EXAMPLES.lines().filter(|line| line.starts_with('#'));
+    comments.zip(EXAMPLES.lines().filter(|line| line.starts_with("evenkeel ")))
+}
+
+fn examples(command: &Command, is_wanted: impl Fn(&str) -> bool) -> String {
+    let wanted = all_examples().filter(|(_, line)| is_wanted(line));
+    let lines: String = wanted.map(|(comment, line)| format!("\n  {comment}\n  {line}")).collect();
+    heading(command, "Examples") + &lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::commands;
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let root = crate::command_line();
+        let mut names: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
+        let mut in_groups: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        names.sort_unstable();
+        in_groups.sort_unstable();
+        assert_eq!(in_groups, names);
+    }
+
+    #[test]
+    fn the_main_help_fits_and_shows_groups() {
+        let help = crate::command_line().term_width(100).render_help().to_string();
+        assert!(help.contains("\n Read and write records:\n  put  "), "{help}");
+        assert!(help.contains("(also del, rm)") && help.contains("--gateway"), "{help}");
+        assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
+    }
+
+    #[test]
+    fn every_command_has_examples() {
+        for (path, command) in commands(&crate::command_line(), "evenkeel") {
+            let shown = command.get_after_help().unwrap().to_string();
+            let has_one = shown.lines().any(|line| is_example_of(&path, line.trim_start()));
+            assert!(has_one, "add an example of `{path}` to examples.txt");
+        }
+    }
+
+    #[test]
+    fn every_example_parses() {
+        let lines: Vec<&str> = EXAMPLES.lines().filter(|line| !line.is_empty()).collect();
+        assert_eq!(all_examples().flat_map(<[&str; 2]>::from).collect::<Vec<_>>(), lines);
+        for (_, line) in all_examples() {
+            let words = shlex::split(line).unwrap();
+            let own = words.iter().take_while(|word| !["|", "<", ">", ">>"].contains(&word.as_str()));
+            if let Err(error) = crate::command_line().try_get_matches_from(own) {
+                panic!("{line}: {error}");
+            }
+        }
+    }
+}
