@@ -377,6 +377,11 @@ mod tests {
     }
 
     #[test]
+    fn a_policy_may_be_spelled_as_in_the_api() {
+        Cli::try_parse_from(["evenkeel", "rebalance", "--policy", "EVEN_COUNT"]).unwrap();
+    }
+
+    #[test]
     fn the_last_of_a_repeated_connection_flag_counts() {
         let matches = command_line().get_matches_from(["evenkeel", "status", "--api", "a:1", "--api", "b:2"]);
         assert_eq!(Connection::typed_flags(&matches), " --api b:2");

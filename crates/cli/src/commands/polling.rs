@@ -63,12 +63,12 @@ pub async fn poll_until<T>(
 }
 
 fn between(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
-    match humantime::parse_duration(text) {
+    match evenkeel_input::parse_duration(text) {
         Ok(duration) if (least..=most).contains(&duration) => Ok(duration),
         Ok(_) => {
             Err(format!("give {} to {}", humantime::format_duration(least), humantime::format_duration(most)))
         }
-        Err(error) => Err(format!("{error}; write a duration such as 500ms or 2m")),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -83,9 +83,10 @@ mod tests {
     #[test]
     fn durations_are_bounded() {
         assert_eq!(parse_timeout("90s"), Ok(Duration::from_secs(90)));
+        assert_eq!(parse_timeout("PT1M30S"), Ok(Duration::from_secs(90)));
         assert_eq!(parse_timeout("2days"), Err("give 1ms to 1day".to_owned()));
         assert_eq!(parse_interval("1ms"), Err("give 100ms to 1day".to_owned()));
-        assert!(parse_timeout("soon").unwrap_err().contains("write a duration such as 500ms"));
+        assert!(parse_timeout("soon").unwrap_err().contains("a duration such as 500ms"));
     }
 
     #[tokio::test(start_paused = true)]

@@ -106,7 +106,7 @@ enum CertificateRole {
 const VALID_FOR_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 fn duration(text: &str) -> Result<Duration, String> {
-    let given = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let given = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
     match given {
         given if given < Duration::from_secs(1) || given > VALID_FOR_MAX => {
             Err("give a second to ten years, such as 90d".into())

@@ -24,6 +24,7 @@ use evenkeel_admin::rebalance::report::{
 };
 use evenkeel_admin::rebalance::{RunExt, iso_8601};
 use evenkeel_api::rebalance::{Policy, RebalanceRequest, Run};
+use evenkeel_input::{parse_duration, parse_size};
 use serde_json::{Value, json};
 
 use crate::commands::rebalance::progress::Live;
@@ -88,7 +89,7 @@ struct StatusPart {
 #[derive(Args, Clone, Debug, Default)]
 pub struct RunArgs {
     /// How to choose leaders [default: primary]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     policy: Option<PolicyArg>,
     /// Only these partitions; several, comma-separated
     #[arg(long = "partition", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
@@ -109,7 +110,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
     leader_wait: Option<Duration>,
     /// Largest lag of a new leader at the start of a transfer, such as 1048576 or 8MiB
-    #[arg(long, value_name = "BYTES", value_parser = size)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     lag_threshold: Option<u64>,
     /// Start only if the plan still has this fingerprint, which a dry run shows
     #[arg(long, value_name = "FINGERPRINT")]
@@ -122,6 +123,7 @@ enum PolicyArg {
     /// The highest-priority replica that is caught up
     Primary,
     /// The same number of leaders on each broker, with the fewest moves
+    #[value(alias = "even_count")]
     EvenCount,
     /// The same number of records led by each broker
     Records,
@@ -150,16 +152,11 @@ fn check_targets(targets: &[(u32, u64)]) -> Result<(), Failure> {
 }
 
 fn up_to_a_day(text: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(text) {
+    match parse_duration(text) {
         Ok(given) if !given.is_zero() && given <= DURATION_MAX => Ok(given),
         Ok(_) => Err("give more than 0 and at most 1d".to_owned()),
-        Err(error) => Err(format!("{error}; write a duration such as 500ms or 2s")),
+        Err(error) => Err(error.to_string()),
     }
-}
-
-fn size(text: &str) -> Result<u64, String> {
-    let parsed: Result<bytesize::ByteSize, _> = text.parse();
-    parsed.map(|size| size.as_u64()).map_err(|_| "write a size such as 1048576 or 8MiB".to_owned())
 }
 
 impl RunArgs {

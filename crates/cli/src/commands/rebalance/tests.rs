@@ -98,21 +98,21 @@ fn sizes_accept_units() {
     for (given, bytes) in
         [("0", 0), ("1048576", 1 << 20), ("8MiB", 8 << 20), ("1.5 KiB", 1_536), ("2kB", 2_000)]
     {
-        assert_eq!(size(given), Ok(bytes), "{given}");
+        assert_eq!(parse_size(given), Ok(bytes), "{given}");
     }
     for bad in ["", "-1", "8 parsecs", "MiB"] {
-        assert!(size(bad).is_err(), "{bad}");
+        assert!(parse_size(bad).is_err(), "{bad}");
     }
 }
 
 #[test]
 fn durations_are_up_to_a_day() {
     for (given, millis) in
-        [("2s", 2_000), ("500ms", 500), ("1m 30s", 90_000), ("1s500ms", 1_500), ("1d", 86_400_000)]
+        [("PT2S", 2_000), ("500ms", 500), ("1m 30s", 90_000), ("1s500ms", 1_500), ("1d", 86_400_000)]
     {
         assert_eq!(up_to_a_day(given), Ok(Duration::from_millis(millis)));
     }
-    for bad in ["", "2", "0s", "25h", "PT2S"] {
+    for bad in ["", "2", "0s", "25h", "P2D"] {
         assert!(up_to_a_day(bad).is_err(), "{bad}");
     }
 }
