@@ -132,7 +132,11 @@ async fn two_gateways_agree_on_records_and_topology() {
     assert_eq!(json["partitionsCount"], 4);
     assert_eq!(json["replicationFactor"], 3);
     assert_eq!(json["gatewayVersion"], grpc.gateway_version);
+    assert_eq!(json["clusterId"], cluster.topology().await.cluster_uuid);
+    assert_eq!(json["lastCompletedChangeId"], "-1");
     for (node, (port, _)) in cluster.ports.brokers.iter().enumerate() {
+        assert_eq!(json["brokers"][node]["brokerId"], node.to_string());
+        assert_eq!(json["brokers"][node]["partitions"][0]["state"], "active");
         assert_eq!(json["brokers"][node]["host"], "127.0.0.1");
         assert_eq!(json["brokers"][node]["port"], *port);
     }

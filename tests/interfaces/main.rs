@@ -1,9 +1,10 @@
-//! What the gateway serves to programs that are not ours: Zeebe's Python client and a validator of OpenAPI
-//! documents, both unmodified from PyPI, in front of real processes.
+//! What the gateway serves to programs that are not ours: Zeebe's Python client, Camunda's SDK and a
+//! validator of OpenAPI documents, all unmodified from PyPI, in front of real processes.
 //!
 //! Tests that need Python and packages from PyPI run only with `--include-ignored`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
+mod camunda_sdk;
 mod exporting;
 #[path = "../cluster/harness/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]

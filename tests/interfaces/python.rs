@@ -1,18 +1,19 @@
-//! Python with the packages that `requirements.txt` names, in a virtual environment below the build
+//! Python with the packages that a requirements file names, in a virtual environment below the build
 //! directory.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
+
+use parking_lot::Mutex;
 
 /// Names an interpreter to use instead of the first `python3` in the path.
 const INTERPRETER: &str = "EVENKEEL_PYTHON";
 
 /// The environment's interpreter. The environment is made if it does not exist or contains something else.
-fn make() -> Result<PathBuf, String> {
+fn make(requirements: &str) -> Result<PathBuf, String> {
     let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let made = scratch.join("python");
-    let wanted = std::fs::read(file("requirements.txt")).map_err(|error| error.to_string())?;
+    let made = scratch.join(format!("python-{}", requirements.trim_end_matches(".txt")));
+    let wanted = std::fs::read(file(requirements)).map_err(|error| error.to_string())?;
     let python = made.join("bin/python");
     if std::fs::read(made.join("requirements.txt")).is_ok_and(|has| has == wanted) && python.exists() {
         return Ok(python);
@@ -32,7 +33,7 @@ fn make() -> Result<PathBuf, String> {
             "--no-input",
             "--requirement",
         ])
-        .arg(file("requirements.txt")))?;
+        .arg(file(requirements)))?;
     std::fs::write(growing.path().join("requirements.txt"), wanted).map_err(|error| error.to_string())?;
     if made.exists() {
         std::fs::remove_dir_all(&made).map_err(|error| error.to_string())?;
@@ -56,10 +57,17 @@ pub fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/interfaces").join(name)
 }
 
-/// The interpreter. Fails the test if there is none, or if PyPI cannot be reached.
+/// The interpreter with the packages of `requirements.txt`.
 pub fn python() -> PathBuf {
-    static MADE: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    MADE.get_or_init(make).clone().unwrap_or_else(|error| {
+    python_with("requirements.txt")
+}
+
+/// The interpreter with the packages that this file names. Fails the test if there is none, or if PyPI cannot
+/// be reached.
+pub fn python_with(requirements: &str) -> PathBuf {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _making = ONE_AT_A_TIME.lock();
+    make(requirements).unwrap_or_else(|error| {
         panic!("this test needs Python 3.10 or newer with venv, and pip must reach PyPI: {error}")
     })
 }

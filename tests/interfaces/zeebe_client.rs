@@ -65,6 +65,20 @@ fn is_healthy(topology: &Value) -> bool {
     partitions.all(|partition| partition["health"] == "healthy")
 }
 
+/// `/v2/topology` without the fields that Zeebe has only in its REST API.
+fn as_in_grpc(mut topology: Value) -> Value {
+    let remove = |object: &mut Value, field| object.as_object_mut().unwrap().remove(field).unwrap();
+    remove(&mut topology, "clusterId");
+    remove(&mut topology, "lastCompletedChangeId");
+    for broker in topology["brokers"].as_array_mut().unwrap() {
+        remove(broker, "brokerId");
+        for partition in broker["partitions"].as_array_mut().unwrap() {
+            remove(partition, "state");
+        }
+    }
+    topology
+}
+
 /// Waits until pyzeebe counts this, everything that it lists is healthy, and `/v2/topology` shows exactly the
 /// same.
 async fn counted(pyzeebe: &mut Pyzeebe, cluster: &Cluster, what: &str, expected: &[(u64, usize)]) -> Value {
@@ -74,7 +88,7 @@ async fn counted(pyzeebe: &mut Pyzeebe, cluster: &Cluster, what: &str, expected:
         if leaders(&shown) != expected || !is_healthy(&shown) {
             return Err(format!("{:?} instead of {expected:?}, or unhealthy: {shown}", leaders(&shown)));
         }
-        let rest = http(Method::GET, &cluster.api("/v2/topology")).await?.json();
+        let rest = as_in_grpc(http(Method::GET, &cluster.api("/v2/topology")).await?.json());
         if rest == shown { Ok(shown) } else { Err(format!("pyzeebe {shown}, but /v2/topology {rest}")) }
     })
     .await

@@ -13,10 +13,22 @@ use crate::partitions::{Partition, ReplicaHealth, Role};
 pub struct Topology {
     /// Only the reachable brokers.
     pub brokers: Vec<TopologyBroker>,
+    /// The cluster's UUID; null until it has one.
+    #[schema(required)]
+    pub cluster_id: Option<String>,
     pub cluster_size: u32,
     pub partitions_count: u32,
     pub replication_factor: u32,
     pub gateway_version: String,
+    /// The id of the last completed membership change, or `-1` if there has been none.
+    #[serde(default = "no_change_id")]
+    #[schema(required)]
+    pub last_completed_change_id: String,
+}
+
+/// Zeebe's `lastCompletedChangeId` for a cluster whose membership has never changed.
+pub fn no_change_id() -> String {
+    "-1".to_owned()
 }
 
 /// A broker in Zeebe's format.
@@ -24,6 +36,10 @@ pub struct Topology {
 #[serde(rename_all = "camelCase")]
 pub struct TopologyBroker {
     pub node_id: u64,
+    /// The node id as a string.
+    #[serde(default)]
+    #[schema(required)]
+    pub broker_id: String,
     pub host: String,
     pub port: u32,
     pub partitions: Vec<TopologyReplica>,
@@ -39,6 +55,18 @@ pub struct TopologyReplica {
     pub role: Open<Role>,
     #[schema(value_type = ReplicaHealth)]
     pub health: Open<ReplicaHealth>,
+    #[serde(default)]
+    #[schema(required, value_type = MembershipState)]
+    pub state: Open<MembershipState>,
+}
+
+/// A replica's place in its partition's membership, whatever its role and health.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum MembershipState {
+    /// It is a member, and is neither joining nor leaving.
+    #[default]
+    Active,
 }
 
 /// The data of a `snapshot` event: the whole cluster.

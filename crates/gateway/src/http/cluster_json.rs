@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use evenkeel_api::brokers::{Broker, Disagreement, SettingValue};
 use evenkeel_api::partitions::{self as api, Partition, ReplicaHealth, Role};
-use evenkeel_api::topology::{self, ClusterSnapshot, TopologyBroker, TopologyReplica};
+use evenkeel_api::topology::{self, ClusterSnapshot, MembershipState, TopologyBroker, TopologyReplica};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, ReplicaView, Topology};
 use evenkeel_controller::clock::timestamp;
 use evenkeel_protocol::{NodeId, PartitionId, v1};
@@ -20,9 +20,11 @@ pub(super) fn zeebe_topology(topology: &Topology) -> topology::Topology {
         partition_id: view.partition.0,
         role: if view.role == v1::Role::Candidate { Role::Follower } else { role(view) }.into(),
         health: health(view).into(),
+        state: MembershipState::Active.into(),
     };
     let broker = |view: &BrokerView| TopologyBroker {
         node_id: view.node.0,
+        broker_id: view.node.to_string(),
         host: view.host.clone(),
         port: view.port,
         partitions: view.replicas.iter().map(replica).collect(),
@@ -30,10 +32,12 @@ pub(super) fn zeebe_topology(topology: &Topology) -> topology::Topology {
     };
     topology::Topology {
         brokers: topology.brokers.iter().filter(|view| view.reachable).map(broker).collect(),
+        cluster_id: topology.cluster_uuid.map(|uuid| uuid.to_string()),
         cluster_size: topology.cluster_size,
         partitions_count: topology.partitions_count,
         replication_factor: topology.replication_factor,
         gateway_version: GATEWAY_VERSION.into(),
+        last_completed_change_id: topology::no_change_id(),
     }
 }
 
