@@ -27,8 +27,14 @@ async fn a_broker_behind_the_purged_log_gets_a_snapshot() {
     cluster.wait_until_snapshot_needed(2).await;
     cluster.restart(2);
     cluster.wait_until_caught_up(2).await;
-    let installed = cluster.scrape_broker(2).await.unwrap().sum("atomix_snapshot_replication_count", &[]);
+    let installed = cluster.scrape_broker(2).await.unwrap().sum("evenkeel_snapshots_installed_total", &[]);
     assert!(installed >= 1.0, "the log alone cannot have brought it up to date");
+    wait_until("no snapshot in flight", async || {
+        let in_flight = cluster.scrape_broker(2).await?.values("atomix_snapshot_replication_count", &[]);
+        let are_zero = !in_flight.is_empty() && in_flight.iter().all(|count| *count == 0.0);
+        if are_zero { Ok(()) } else { Err(format!("{in_flight:?}")) }
+    })
+    .await;
 
     // As the broker itself has them, without asking the leader.
     let mut expected =
@@ -98,7 +104,7 @@ async fn snapshots_beyond_the_concurrency_limit_queue() {
     cluster.wait_until_snapshot_needed(2).await;
     cluster.restart(2);
     wait_until("a snapshot of every partition", async || {
-        match cluster.scrape_broker(2).await?.sum("atomix_snapshot_replication_count", &[]) {
+        match cluster.scrape_broker(2).await?.sum("evenkeel_snapshots_installed_total", &[]) {
             installed if installed >= f64::from(PARTITIONS) => Ok(()),
             installed => Err(format!("{installed} of {PARTITIONS}")),
         }

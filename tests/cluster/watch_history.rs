@@ -56,7 +56,7 @@ async fn lead_from_a_snapshot(cluster: &mut Cluster, empty_its_disk: bool) -> Ve
     cluster.wait_until_caught_up(REBUILT).await;
     cluster.give(1, REBUILT as u64).await;
     let scrape = cluster.scrape_broker(REBUILT).await.unwrap();
-    assert!(scrape.sum("atomix_snapshot_replication_count", &[("partition", "1")]) >= 1.0);
+    assert!(scrape.sum("evenkeel_snapshots_installed_total", &[("partition", "1")]) >= 1.0);
     positions
 }
 

@@ -53,8 +53,8 @@ const LABELS: &[(&str, &str)] = &[
          atomix_snapshot_replication_duration_milliseconds evenkeel_elections_won_total
          evenkeel_leaderships_loaded_total evenkeel_leaderships_unloaded_total evenkeel_partition_priority
          evenkeel_partition_records evenkeel_partition_resting evenkeel_read_confirmations_total
-         evenkeel_replica_diverged evenkeel_replica_rebuilding evenkeel_role_changes_total zeebe_health
-         zeebe_leader_transition_latency",
+         evenkeel_replica_diverged evenkeel_replica_rebuilding evenkeel_role_changes_total
+         evenkeel_snapshots_installed_total zeebe_health zeebe_leader_transition_latency",
     ),
     (
         "follower partition partitionGroupName",

@@ -9,7 +9,7 @@ use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::{ClusterVersion, NodeId, SYSTEM_GROUP};
 use evenkeel_raft_storage::DiskSpace;
 use metrics::{
-    Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+    Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
@@ -93,11 +93,12 @@ fn describe() {
     describe_gauge!("atomix_election_latency_in_ms", "Duration of the last election that this replica won.");
     describe_counter!("atomix_raft_messages_send_total", "Raft messages sent.");
     describe_counter!("atomix_raft_messages_received_total", "Raft messages received.");
-    describe_gauge!("atomix_snapshot_replication_count", "Snapshots received by this replica.");
+    describe_gauge!("atomix_snapshot_replication_count", "Snapshots that this replica is receiving now.");
     describe_gauge!(
         "atomix_snapshot_replication_duration_milliseconds",
-        "Duration of the last snapshot received."
+        "Time taken to receive and install the last snapshot; 0 before the first."
     );
+    describe_counter!("evenkeel_snapshots_installed_total", "Snapshots that this replica received and installed.");
     describe_gauge!(
         "zeebe_health",
         "Health of the replica: 1 healthy, 0 without leader or a leader that accepts no writes, -1 dead."
@@ -258,17 +259,24 @@ pub struct ReplicaMetrics {
     appends_received: Counter,
     heartbeat_gap: Histogram,
     read_confirmations: Counter,
+    snapshots_in_flight: Gauge,
+    snapshot_milliseconds: Gauge,
+    snapshots_installed: Counter,
     /// When the replica's last campaign began; read when it wins.
     campaigned_at: Mutex<Option<Instant>>,
 }
 
 impl ReplicaMetrics {
     pub fn new(partition: u32) -> Self {
+        let labels = partition_labels(partition);
         Self {
             partition,
             appends_received: messages_received(partition, "AppendRequest"),
-            heartbeat_gap: histogram!("atomix_heartbeat_time_in_s", &partition_labels(partition)),
-            read_confirmations: counter!("evenkeel_read_confirmations_total", &partition_labels(partition)),
+            heartbeat_gap: histogram!("atomix_heartbeat_time_in_s", &labels),
+            read_confirmations: counter!("evenkeel_read_confirmations_total", &labels),
+            snapshots_in_flight: gauge!("atomix_snapshot_replication_count", &labels),
+            snapshot_milliseconds: gauge!("atomix_snapshot_replication_duration_milliseconds", &labels),
+            snapshots_installed: counter!("evenkeel_snapshots_installed_total", &labels),
             campaigned_at: Mutex::default(),
         }
     }
@@ -291,6 +299,12 @@ impl ReplicaMetrics {
         self.read_confirmations.increment(1);
     }
 
+    /// Counts a snapshot as in flight until the result is dropped.
+    pub fn snapshot_began(&self) -> SnapshotInFlight<'_> {
+        self.snapshots_in_flight.increment(1.0);
+        SnapshotInFlight(self)
+    }
+
     pub fn election_began(&self) {
         *self.campaigned_at.lock() = Some(clock::now());
     }
@@ -305,6 +319,23 @@ impl ReplicaMetrics {
     }
 }
 
+/// A snapshot that a replica is receiving. It may fail or be cancelled at any point.
+#[must_use]
+pub struct SnapshotInFlight<'a>(&'a ReplicaMetrics);
+
+impl SnapshotInFlight<'_> {
+    pub fn installed(self, took: Duration) {
+        self.0.snapshot_milliseconds.set(took.as_secs_f64() * 1e3);
+        self.0.snapshots_installed.increment(1);
+    }
+}
+
+impl Drop for SnapshotInFlight<'_> {
+    fn drop(&mut self) {
+        self.0.snapshots_in_flight.decrement(1.0);
+    }
+}
+
 fn messages_received(partition: u32, kind: &'static str) -> Counter {
     let [group, part] = partition_labels(partition);
     counter!("atomix_raft_messages_received_total", &[group, part, ("type", kind.to_owned())])
@@ -312,12 +343,6 @@ fn messages_received(partition: u32, kind: &'static str) -> Counter {
 
 pub fn heartbeat_missed(partition: u32) {
     counter!("atomix_heartbeat_miss_count_total", &partition_labels(partition)).increment(1);
-}
-
-pub fn snapshot_received(partition: u32, took: Duration) {
-    gauge!("atomix_snapshot_replication_count", &partition_labels(partition)).increment(1.0);
-    gauge!("atomix_snapshot_replication_duration_milliseconds", &partition_labels(partition))
-        .set(took.as_secs_f64() * 1e3);
 }
 
 pub fn leader_transition(partition: u32, took: Duration) {
@@ -484,5 +509,35 @@ pub fn set_replica_gauges(partition: u32, replica: &ReplicaGauges, others: impl 
         let labels = [group, part, ("follower", other.to_string())];
         gauge!("atomix_non_replicated_entries", &labels).set(lag.map_or(0.0, |l| l.1 as f64));
         gauge!("evenkeel_non_replicated_bytes", &labels).set(lag.map_or(0.0, |l| l.2));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_counts_as_in_flight_until_it_ends() {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let replica = metrics::with_local_recorder(&recorder, || ReplicaMetrics::new(1));
+        let names = [
+            "atomix_snapshot_replication_count",
+            "atomix_snapshot_replication_duration_milliseconds",
+            "evenkeel_snapshots_installed_total",
+        ];
+        let scrape = || {
+            let text = recorder.handle().render();
+            names.map(|name| {
+                let line = text.lines().find(|line| line.starts_with(name)).unwrap();
+                line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap()
+            })
+        };
+        assert_eq!(scrape(), [0.0, 0.0, 0.0]);
+        let aborted = replica.snapshot_began();
+        assert_eq!(scrape(), [1.0, 0.0, 0.0]);
+        drop(aborted);
+        assert_eq!(scrape(), [0.0, 0.0, 0.0]);
+        replica.snapshot_began().installed(Duration::from_millis(250));
+        assert_eq!(scrape(), [0.0, 250.0, 1.0]);
     }
 }

@@ -17,7 +17,6 @@ use tonic::{Status, Streaming};
 
 use crate::disk::free_space::FreeSpace;
 use crate::election::elector::Elector;
-use crate::metric_definitions::snapshot_received;
 use crate::registry::Registry;
 use crate::replication::wire;
 
@@ -54,6 +53,7 @@ pub async fn receive(
         last_log_id: header.last_log_id.as_ref().map(wire::log_id_from_wire),
         last_membership,
     };
+    let in_flight = replica.metrics().snapshot_began();
     let receiver = with_timeout("begin", store.snapshot_receiver(group)).await?.map_err(disk)?;
     let heard = || {
         elector.heard(replica.partition());
@@ -62,7 +62,7 @@ pub async fn receive(
     let snapshot = SnapshotOf::<TypeConfig, Snapshot> { meta, snapshot };
     let response = with_timeout("install", replica.raft().install_full_snapshot(vote, snapshot)).await?;
     let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
-    snapshot_received(group, began.elapsed());
+    in_flight.installed(began.elapsed());
     tracing::info!(partition = group, took_ms = began.elapsed().as_millis(), "installed a snapshot");
     Ok(pb::SnapshotResult { vote: Some(wire::vote_to_wire(&response.vote)) })
 }
