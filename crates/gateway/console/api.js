@@ -27,8 +27,8 @@ let unauthorized = () => {};
 // Called whenever the gateway does not know who asks, or knows that they may not even look.
 export const onUnauthorized = (callback) => (unauthorized = callback);
 
-async function send(method, path, { body, signal, headers = {} } = {}) {
-  const all = { ...headers };
+async function send(method, path, { body, signal } = {}) {
+  const all = {};
   const given = token.get();
   if (given) all.authorization = `Bearer ${given}`;
   if (body !== undefined) all["content-type"] = "application/json";
@@ -83,7 +83,8 @@ export function stream(path, take, state = () => {}, alive = () => {}) {
       };
       try {
         heard();
-        const response = await send("GET", path, { signal: attempt.signal, headers: { accept: "text/event-stream" } });
+        // With Accept: text/event-stream, the gateway would take this for an EventSource and send errors as events.
+        const response = await send("GET", path, { signal: attempt.signal });
         clearTimeout(noticed);
         state("live");
         pause = RETRY_MS_MIN;

@@ -19,6 +19,7 @@ mod console;
 mod entity_tags;
 mod errors;
 mod esc;
+mod event_streams;
 mod exporting;
 mod grpc_problem;
 mod openapi;

@@ -27,7 +27,7 @@ use super::operation::{Operation, delete, get, integer_from, one_of, put, string
 use super::query::{Parameters, decoded};
 use super::records_json::{page_token, record_json, revision_text, token_text};
 use super::state::{HttpState, SharedState};
-use super::{grpc_problem, watches};
+use super::{event_streams, grpc_problem, watches};
 use crate::admission::responses::with_permit_in_bytes;
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
@@ -287,7 +287,7 @@ async fn remove(State(state): State<SharedState>, uri: Uri, method: Method, head
 async fn list_or_watch(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) -> Response {
     let tags = TagKind::of_path(uri.path());
     let records = ready(&state, tags).await;
-    if watches::is_requested(&headers) {
+    if event_streams::are_accepted(&headers) {
         return watches::watch(records, &uri, &headers).await;
     }
     let listed = async {

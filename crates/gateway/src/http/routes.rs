@@ -17,7 +17,7 @@ use super::openapi::{self, Section};
 use super::operation::{Operation, Port, get};
 use super::state::HttpState;
 use super::{
-    actuator, audit, brokers, console, esc, exporting, openapi_page, partitions, rebalance, records,
+    actuator, audit, brokers, console, esc, event_streams, exporting, openapi_page, partitions, rebalance, records,
     restart_risk, topology, trace_names, verify,
 };
 
@@ -34,7 +34,7 @@ fn sections() -> Vec<Section> {
     let section = |name, description, modules: &[fn() -> Vec<Operation>]| Section {
         name,
         description,
-        operations: modules.iter().flat_map(|operations| operations()).collect(),
+        operations: modules.iter().flat_map(|operations| operations()).map(event_streams::adapt).collect(),
     };
     vec![
         section("Records", "Read, write, list and watch records.", &[records::operations]),

@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::audit::StartedOnly;
 use super::errors::{BAD_REQUEST, NOT_FOUND, UNAVAILABLE, problem_with};
+use super::event_streams::UNBUFFERED;
 use super::operation::{Operation, integer_from, post};
 use super::query::Parameters;
 use super::state::{SharedState, VERIFICATIONS_MAX};
@@ -77,7 +78,7 @@ async fn verify(
         unsent.poll_recv(cx).map(|line| line.map(|line| serde_json::to_string(&line).map(|json| json + "\n")))
     });
     let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
-    (headers, Extension(StartedOnly), Body::from_stream(body)).into_response()
+    (headers, [UNBUFFERED], Extension(StartedOnly), Body::from_stream(body)).into_response()
 }
 
 struct Verification {

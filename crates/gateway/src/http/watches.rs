@@ -18,7 +18,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{HeaderMap, Uri};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::records::WatchError;
@@ -32,6 +32,7 @@ use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
+use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
 use super::query::Parameters;
 use super::records_json::{deleted_json, record_json};
@@ -39,7 +40,6 @@ use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 
-const LAST_EVENT_ID: &str = "last-event-id";
 /// Keeps proxies from closing an idle stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// How long the response waits for all partitions to start. Until then its status can still report an error.
@@ -61,12 +61,6 @@ const LATE_ID_INTERVAL_MAX: Duration = Duration::from_millis(500);
 const ID_BYTES_MAX: usize = HEADER_BYTES_MAX - (16 << 10);
 
 type Changes = <RecordsService as Records>::WatchStream;
-
-/// Whether a list request accepts an event stream, and so is a watch.
-pub(super) fn is_requested(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    accepted.flat_map(|value| value.split(',')).any(|kind| kind.trim().starts_with("text/event-stream"))
-}
 
 /// Streams the changes of keys with a prefix, after `Last-Event-ID` or from now on.
 pub(super) async fn watch(records: &RecordsService, uri: &Uri, headers: &HeaderMap) -> Response {

@@ -6,6 +6,7 @@ mod changing_leaders;
 mod cluster_over_http;
 mod draining;
 mod esc;
+mod event_source;
 mod fake_cluster;
 mod following;
 mod grpc_tools;

@@ -1,0 +1,83 @@
+//! What a browser's `EventSource`, and every other client, gets from the routes with events.
+
+use bytes::Bytes;
+use http::Response;
+use http_body_util::{BodyExt, Empty};
+use hyper::body::Incoming;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use serde_json::Value;
+
+use crate::harness::{Harness, PATIENCE, http, until};
+
+const EVENTS: (&str, &str) = ("accept", "text/event-stream");
+const BROWSER: &[(&str, &str)] = &[EVENTS, ("cache-control", "no-cache")];
+
+async fn get(harness: &Harness, path: &str, headers: &[(&str, &str)]) -> Response<Incoming> {
+    let request = http::Request::get(format!("http://{}{path}", harness.addresses.api));
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    client.request(request.body(Empty::<Bytes>::new()).unwrap()).await.unwrap()
+}
+
+/// The whole body, which must end.
+async fn text(response: Response<Incoming>) -> String {
+    let body = tokio::time::timeout(PATIENCE, response.into_body().collect()).await.unwrap();
+    String::from_utf8(body.unwrap().to_bytes().to_vec()).unwrap()
+}
+
+fn assert_is_stream(response: &Response<Incoming>) {
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.headers()["content-type"], "text/event-stream");
+    assert_eq!(response.headers()["x-accel-buffering"], "no");
+}
+
+#[tokio::test]
+async fn a_transient_error_is_an_event_for_browsers_and_a_status_for_others() {
+    let harness = Harness::with_options(3, |options| options.limits.watchers_max = 2).await;
+    // A run that goes on, so that its streams stay open.
+    harness.cluster.set_leader(2, Some(0));
+    harness.until_leader(2, Some(0)).await;
+    let hold = harness.cluster.hold_step_downs();
+    http("POST", harness.addresses.api, "/cluster/v2/rebalance").await;
+    until("the leader to be asked", async || !harness.cluster.step_downs().is_empty()).await;
+
+    let mut open = Vec::new();
+    for (path, streams_max, status) in [
+        ("/cluster/v2/rebalance/1/events", 64, 503),
+        ("/cluster/v2/topology/events", 64, 503),
+        ("/v2/records", 2, 429),
+        // The same watchers are still there.
+        ("/v1/records", 0, 429),
+    ] {
+        for _ in 0..streams_max {
+            let stream = get(&harness, path, &[EVENTS]).await;
+            assert_is_stream(&stream);
+            open.push(stream);
+        }
+        let refused = get(&harness, path, &[EVENTS]).await;
+        assert_eq!(refused.status(), status, "{path}");
+        let problem: Value = serde_json::from_str(&text(refused).await).unwrap();
+
+        let deferred = get(&harness, path, &[BROWSER, &[("last-event-id", "1:0")]].concat()).await;
+        assert_is_stream(&deferred);
+        let event = text(deferred).await;
+        let field = |name| event.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        assert!((1_000..=1_500).contains(&field("retry: ").parse::<u32>().unwrap()), "{event}");
+        assert_eq!((field("event: "), field("id: ")), ("error", "1:0"));
+        assert_eq!(serde_json::from_str::<Value>(field("data: ")).unwrap(), problem);
+        assert!(event.ends_with("\n\n"), "{event}");
+    }
+    drop(open);
+    hold.cancel();
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn a_lasting_error_stops_a_browser() {
+    let harness = Harness::start(1).await;
+    for (path, status) in [("/cluster/v2/rebalance/7/events", 404), ("/v2/records?lastEventId=nonsense", 400)] {
+        assert_eq!(get(&harness, path, BROWSER).await.status(), status, "{path}");
+    }
+    harness.stop().await;
+}
