@@ -49,10 +49,11 @@ const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
 const RESET_STREAMS_MAX: usize = 1_024;
 /// Clients that vanished, or stopped in the middle of a header, are noticed within twice this time.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Longest health or reflection request: both name a service or two, and health needs no credentials.
+/// Longest health or reflection request: both name a service or two, and health needs no credentials. Also the
+/// longest compressed topology request, which has no fields.
 const SMALL_REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// Every service of the port. `stopping` ends topology watches.
+/// Every service of the port. `stopping` ends watches.
 pub(crate) fn routes(
     wired: &Wired,
     health: &HealthReporter,
@@ -73,10 +74,10 @@ pub(crate) fn routes(
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
-    Ok(add_reflection(health_routes(health), &bodies)?
-        .add_service(BodyLimiter::new(records, bodies.clone()).guarded(gatekeeper))
-        .add_service(BodyLimiter::new(ClusterServer::new(topology()), bodies.clone()))
-        .add_service(BodyLimiter::new(GatewayServer::new(topology()), bodies)))
+    Ok(add_reflection(health_routes(health, stopping), &bodies)?
+        .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper))
+        .add_service(BodyLimiter::new(ClusterServer::new(topology()), bodies.clone(), SMALL_REQUEST_BYTES_MAX))
+        .add_service(BodyLimiter::new(GatewayServer::new(topology()), bodies, SMALL_REQUEST_BYTES_MAX)))
 }
 
 /// Serves until `stopping`, and then until the calls in flight have ended.
@@ -105,21 +106,22 @@ pub(crate) async fn serve(
 
 /// Health checks are bounded per connection only: anonymous callers could exhaust any budget that they
 /// shared.
-fn health_routes(reporter: &HealthReporter) -> Routes {
-    let service =
-        HealthServer::new(PublicHealth::new(reporter)).max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
-    let service = BodyLimiter::new(service, Budget::new(Semaphore::MAX_PERMITS));
+fn health_routes(reporter: &HealthReporter, stopping: &CancellationToken) -> Routes {
+    let health = PublicHealth::new(reporter, stopping.clone());
+    let service = HealthServer::new(health).max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
+    let service = BodyLimiter::new(service, Budget::new(Semaphore::MAX_PERMITS), SMALL_REQUEST_BYTES_MAX);
     let router = Routes::new(InterceptedService::new(service, health::admit)).into_axum_router();
     Routes::from(router.route_layer(from_fn(health::count_errors)))
 }
 
 fn add_reflection(routes: Routes, bodies: &Budget) -> Result<Routes, tonic_reflection::server::Error> {
     let v1 = reflection("grpc.reflection.v1.ServerReflection").build_v1()?;
-    let v1 = BodyLimiter::new(v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX), bodies.clone());
+    let v1 = v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
+    let v1 = BodyLimiter::new(v1, bodies.clone(), SMALL_REQUEST_BYTES_MAX);
     // What grpcurl and others used before version 1 existed.
     let v1alpha = reflection("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?;
-    let v1alpha =
-        BodyLimiter::new(v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX), bodies.clone());
+    let v1alpha = v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
+    let v1alpha = BodyLimiter::new(v1alpha, bodies.clone(), SMALL_REQUEST_BYTES_MAX);
     let streams = Budget::new(REFLECTION_STREAMS_MAX);
     let admit = move |stream| admit_reflection(&streams, stream);
     Ok(routes
@@ -131,7 +133,9 @@ fn add_reflection(routes: Routes, bodies: &Budget) -> Result<Routes, tonic_refle
 fn reflection(itself: &str) -> tonic_reflection::server::Builder<'static> {
     let builder = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        // google.rpc, which tools need to show the details of errors.
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET);
     let served =
         HEALTH_NAMES.into_iter().filter(|name| !name.is_empty()).chain(["grpc.health.v1.Health", itself]);
     served.fold(builder, |builder, name| builder.with_service_name(name))

@@ -7,10 +7,13 @@ use std::time::Duration;
 use axum::middleware::Next;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_transport::{ANONYMOUS_REQUESTS_MAX, Connection};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
+use tonic_health::pb::health_check_response::ServingStatus::ServiceUnknown;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_health::server::{HealthReporter, HealthService};
@@ -57,18 +60,19 @@ pub(crate) async fn count_errors(request: axum::extract::Request, next: Next) ->
 pub(crate) struct PublicHealth {
     health: HealthService,
     watches: Budget,
+    stopping: CancellationToken,
 }
 
 impl PublicHealth {
-    pub(crate) fn new(reporter: &HealthReporter) -> Self {
+    pub(crate) fn new(reporter: &HealthReporter, stopping: CancellationToken) -> Self {
         let health = HealthService::from_health_reporter(reporter.clone());
-        Self { health, watches: Budget::new(HEALTH_WATCHES_MAX) }
+        Self { health, watches: Budget::new(HEALTH_WATCHES_MAX), stopping }
     }
 }
 
 #[tonic::async_trait]
 impl Health for PublicHealth {
-    type WatchStream = <HealthService as Health>::WatchStream;
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn check(
         &self,
@@ -89,7 +93,15 @@ impl Health for PublicHealth {
             // without health checks.
             Status::unimplemented(full)
         })?;
-        Ok(with_permit(self.health.watch(request).await?, Some(Arc::new(permit))))
+        let statuses = if HEALTH_NAMES.contains(&request.get_ref().service.as_str()) {
+            self.health.watch(request).await?.into_inner().boxed()
+        } else {
+            // The protocol keeps the call open, in case the service appears later.
+            let unknown = HealthCheckResponse { status: ServiceUnknown.into() };
+            let until_stopping = stream::pending().take_until(self.stopping.clone().cancelled_owned());
+            stream::iter([Ok(unknown)]).chain(until_stopping).boxed()
+        };
+        Ok(with_permit(Response::new(statuses), Some(Arc::new(permit))))
     }
 }
 

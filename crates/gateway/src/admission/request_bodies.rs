@@ -12,6 +12,8 @@
 //! Streams have a budget of their own, since they hold what waits to be written. Long messages queue for
 //! three quarters of it: many read at once would fill it before any of them is complete. Short ones never
 //! wait.
+//!
+//! A compressed message is [decompressed](super::gzip) first, and then counts like any other.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Either, Map, MaybeDone, Ready, maybe_done, ready};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
@@ -31,6 +34,7 @@ use tonic::codegen::Service;
 use tonic::server::NamedService;
 
 use super::budget::{Budget, Permit};
+use super::gzip::{self, Decompressor, MESSAGE_HEADER_BYTES};
 use super::limits::OPERATIONS_MAX;
 use super::message_parts::MessageParts;
 use super::responses::{MemoryPermit, hold_until_sent};
@@ -71,13 +75,15 @@ pub(crate) struct BodyLimiter<S> {
     /// How many bytes of that long messages may take.
     long_messages: Arc<Semaphore>,
     gatekeeper: Gatekeeper,
+    /// The limit for compressed requests. The service enforces its own on others.
+    message_bytes_max: usize,
 }
 
 impl<S> BodyLimiter<S> {
-    pub(crate) fn new(service: S, budget: Budget) -> Self {
+    pub(crate) fn new(service: S, budget: Budget, message_bytes_max: usize) -> Self {
         let streams_budget = Budget::new(budget.capacity());
         let long_messages = Arc::new(Semaphore::new(budget.capacity() - budget.capacity() / SHORT_SHARE));
-        Self { service, budget, streams_budget, long_messages, gatekeeper: Arc::new(|_| Ok(())) }
+        Self { service, budget, streams_budget, long_messages, gatekeeper: Arc::new(|_| Ok(())), message_bytes_max }
     }
 
     pub(crate) fn guarded(self, gatekeeper: Gatekeeper) -> Self {
@@ -106,17 +112,27 @@ where
         self.service.poll_ready(cx)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         if let Err(refusal) = (self.gatekeeper)(request.uri().path()) {
             return Either::Left(ready(Ok(Status::from(refusal).into_http())));
         }
+        let is_gzip = match gzip::take_encoding(request.headers_mut()) {
+            Ok(is_gzip) => is_gzip,
+            Err(status) => return Either::Left(ready(Ok(status.into_http()))),
+        };
         let long_messages = access::stays_open(request.uri().path()).then(|| Arc::clone(&self.long_messages));
         let budget = if long_messages.is_some() { &self.streams_budget } else { &self.budget };
         let admission = request.extensions().get::<MemoryPermit>().cloned();
+        let decompressor = is_gzip.then(|| Box::new(Decompressor::new(budget, self.message_bytes_max)));
         let bounded = |body| {
-            Body::new(BoundedBody { _admission: admission, ..BoundedBody::new(body, budget, long_messages) })
+            let body = BoundedBody::new(body, budget, long_messages);
+            Body::new(BoundedBody { decompressor, _admission: admission, ..body })
         };
-        let held: fn(ServiceResult<S::Error>) -> _ = |result| result.map(hold_until_sent).map(in_chunks);
+        let held: fn(ServiceResult<S::Error>) -> ServiceResult<S::Error> = if is_gzip {
+            |result| result.map(hold_until_sent).map(in_chunks).map(gzip::with_accepted_encodings)
+        } else {
+            |result| result.map(hold_until_sent).map(in_chunks)
+        };
         Either::Right(self.service.call(request.map(bounded)).map(held))
     }
 }
@@ -127,6 +143,8 @@ type LongMessagePermit = MaybeDone<BoxFuture<'static, Option<OwnedSemaphorePermi
 /// A body that is still arriving, and the memory that it holds until its service has read it.
 struct BoundedBody<B> {
     body: B,
+    /// Set if messages may be compressed.
+    decompressor: Option<Box<Decompressor>>,
     /// Deadline for the missing rest, set when it is first waited for.
     until: Option<Pin<Box<Sleep>>>,
     /// What has arrived since then, or since the deadline was last extended.
@@ -145,6 +163,7 @@ impl<B> BoundedBody<B> {
         let (memory, messages) = (budget.empty_permit(), MessageBytes::default());
         Self {
             body,
+            decompressor: None,
             until: None,
             received_bytes: 0,
             memory,
@@ -181,10 +200,41 @@ impl<B> BoundedBody<B> {
         }
         self.queued.as_mut().map_or(Poll::Ready(()), |queued| queued.poll_unpin(cx))
     }
-}
 
-/// Each message begins with a byte that says whether it is compressed, and its length.
-const MESSAGE_HEADER_BYTES: usize = 5;
+    fn holds_compressed_bytes(&self) -> bool {
+        self.decompressor.as_ref().is_some_and(|decompressor| !decompressor.is_empty())
+    }
+
+    /// Ready when the client has taken too long to send what is missing.
+    fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Refusal> {
+        // Between two messages there is no deadline.
+        if self.is_stream() && self.messages.begun() == 0 && !self.holds_compressed_bytes() {
+            return Poll::Pending;
+        }
+        let Self { until, received_bytes, .. } = self;
+        let until = until.get_or_insert_with(|| {
+            *received_bytes = 0;
+            Box::pin(sleep(REQUEST_WAIT_MAX))
+        });
+        loop {
+            ready!(until.as_mut().poll(cx));
+            if std::mem::take(received_bytes) < PROGRESS_BYTES_MIN {
+                return Poll::Ready(Refusal::RequestLate { waited: REQUEST_WAIT_MAX });
+            }
+            until.as_mut().reset(Instant::now() + REQUEST_WAIT_MAX);
+        }
+    }
+
+    /// Charges the budget for bytes that go to the service.
+    fn charge(&mut self, data: &[u8]) -> Result<(), Refusal> {
+        let is_stream = self.is_stream();
+        let counted = self.messages.take(data, is_stream)?;
+        if self.memory.try_grow(counted) {
+            return Ok(());
+        }
+        Err(Refusal::RequestBytesFull { bytes_max: self.memory.budget().capacity() })
+    }
+}
 
 /// Finds where messages begin and end in the bytes that carry them.
 #[derive(Debug, Default)]
@@ -247,58 +297,57 @@ fn too_many_parts() -> Refusal {
     Refusal::invalid("TOO_MANY_OPERATIONS", "operations", problem)
 }
 
+type FrameResult = Option<Result<Frame<Bytes>, Status>>;
+
+impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> BoundedBody<B> {
+    /// The next frame of the request as it would be without compression.
+    fn poll_uncompressed(&mut self, cx: &mut Context<'_>) -> Poll<FrameResult> {
+        loop {
+            if let Some(decompressor) = &mut self.decompressor {
+                // Little input can keep this task busy for long.
+                let turn = ready!(coop::poll_proceed(cx));
+                if let Some(chunk) = decompressor.pull()? {
+                    turn.made_progress();
+                    return Poll::Ready(Some(Ok(Frame::data(chunk))));
+                }
+            }
+            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx)? else {
+                return self.poll_deadline(cx).map(|late| Some(Err(late.into())));
+            };
+            let data = frame.as_ref().and_then(Frame::data_ref);
+            self.received_bytes += data.map_or(0, Bytes::len);
+            match (&mut self.decompressor, data) {
+                (Some(decompressor), Some(data)) => decompressor.push(data)?,
+                (Some(decompressor), None) if !decompressor.is_empty() => {
+                    let cut_off = Status::internal("the request ended in the middle of a message");
+                    return Poll::Ready(Some(Err(cut_off)));
+                }
+                _ => return Poll::Ready(frame.map(Ok)),
+            }
+        }
+    }
+}
+
 impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for BoundedBody<B> {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<FrameResult> {
         self.release_complete_messages();
         ready!(self.poll_queue(cx));
-        match Pin::new(&mut self.body).poll_frame(cx) {
-            Poll::Ready(Some(Ok(frame))) => {
-                let this = &mut *self;
-                let data = frame.data_ref().map_or(&[][..], Bytes::as_ref);
-                let counted = match this.messages.take(data, this.is_stream()) {
-                    Ok(counted) => counted,
-                    Err(refusal) => return Poll::Ready(Some(Err(refusal.into()))),
-                };
-                if !this.memory.try_grow(counted) {
-                    let full = Refusal::RequestBytesFull { bytes_max: this.memory.budget().capacity() };
-                    return Poll::Ready(Some(Err(full.into())));
-                }
-                this.received_bytes += data.len();
-                Poll::Ready(Some(Ok(frame)))
-            }
-            // Between two messages there is no deadline.
-            Poll::Pending if self.is_stream() && self.messages.begun() == 0 => Poll::Pending,
-            Poll::Pending => {
-                let Self { until, received_bytes, .. } = &mut *self;
-                let until = until.get_or_insert_with(|| {
-                    *received_bytes = 0;
-                    Box::pin(sleep(REQUEST_WAIT_MAX))
-                });
-                loop {
-                    ready!(until.as_mut().poll(cx));
-                    if std::mem::take(received_bytes) < PROGRESS_BYTES_MIN {
-                        let late = Refusal::RequestLate { waited: REQUEST_WAIT_MAX };
-                        return Poll::Ready(Some(Err(late.into())));
-                    }
-                    until.as_mut().reset(Instant::now() + REQUEST_WAIT_MAX);
-                }
-            }
-            other => other,
+        let frame = ready!(self.poll_uncompressed(cx)?);
+        if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
+            self.charge(data).map_err(Status::from)?;
         }
+        Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.body.is_end_stream() && !self.holds_compressed_bytes()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        if self.decompressor.is_some() { SizeHint::default() } else { self.body.size_hint() }
     }
 }
 
@@ -311,6 +360,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::admission::gzip::tests::compressed;
 
     type Parts = futures::stream::Iter<std::vec::IntoIter<Result<Frame<Bytes>, Status>>>;
 
@@ -363,7 +413,7 @@ mod tests {
     #[tokio::test]
     async fn streams_and_calls_have_separate_budgets() {
         const BYTES_MAX: usize = 100;
-        let mut limiter = BodyLimiter::new(Echo, Budget::new(BYTES_MAX));
+        let mut limiter = BodyLimiter::new(Echo, Budget::new(BYTES_MAX), usize::MAX);
         let mut sent = Vec::new();
         for path in [access::WRITE_STREAM, "/evenkeel.v1.Records/Put"] {
             let mut body = received(&mut limiter, path, [vec![0; BYTES_MAX], Vec::new()]);
@@ -470,7 +520,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_long_messages_queue() {
         for frees_memory in [true, false] {
-            let mut limiter = BodyLimiter::new(Echo, Budget::new(32 << 20));
+            let mut limiter = BodyLimiter::new(Echo, Budget::new(32 << 20), usize::MAX);
             let mut streams = [8, 8, 8, 8, 2].map(|mebibytes: u32| {
                 let length = (mebibytes << 20) - MESSAGE_HEADER_BYTES as u32;
                 let mut begun = [&[0][..], &length.to_be_bytes(), &vec![0; length as usize]].concat();
@@ -502,7 +552,7 @@ mod tests {
         let message = Bytes::from(message);
         let frame = |number| message.slice(number * FRAME_BYTES..(number + 1) * FRAME_BYTES);
         let frames: [Bytes; MESSAGE_BYTES / FRAME_BYTES] = std::array::from_fn(frame);
-        let mut limiter = BodyLimiter::new(Echo, Budget::new(8 * MESSAGE_BYTES));
+        let mut limiter = BodyLimiter::new(Echo, Budget::new(8 * MESSAGE_BYTES), usize::MAX);
         let mut streams: Vec<_> =
             (0..16).map(|_| received(&mut limiter, access::WRITE_STREAM, frames.clone())).collect();
         while !streams.is_empty() {
@@ -530,6 +580,49 @@ mod tests {
         }
         let stopped = timeout(2 * REQUEST_WAIT_MAX, body.frame()).await.unwrap().unwrap();
         assert_eq!(stopped.unwrap_err().code(), Code::DeadlineExceeded);
+    }
+
+    /// A request with gzip that sends these bytes, and then nothing.
+    fn compressed_request(limiter: &mut BodyLimiter<Echo>, path: &str, sent: Vec<u8>) -> Body {
+        let frames = futures::stream::iter([Ok::<_, Status>(Frame::data(Bytes::from(sent)))]);
+        let body = Body::new(StreamBody::new(frames.chain(futures::stream::pending())));
+        let request = http::Request::post(path).header("grpc-encoding", "gzip").body(body).unwrap();
+        limiter.call(request).now_or_never().unwrap().unwrap().into_body()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_compressed_message_is_bounded_like_any_other() {
+        const BATCH: &str = "/evenkeel.v1.Records/Batch";
+        let operations = vec![BatchOperation::default(); PARTS_MAX + 1];
+        let many_parts = compressed(&BatchRequest { operations, request_id: None }.encode_to_vec());
+        let large = compressed(&vec![0; 2 << 20]);
+        let table = [
+            (BATCH, many_parts, 256 << 20, Code::InvalidArgument),
+            (BATCH, large.clone(), 1 << 20, Code::ResourceExhausted),
+            (access::WRITE_STREAM, large.clone(), 1 << 20, Code::ResourceExhausted),
+            (access::WRITE_STREAM, large[..100].to_vec(), 1 << 20, Code::DeadlineExceeded),
+        ];
+        for (path, sent, budget, code) in table {
+            assert!(sent.len() < budget / 10);
+            let mut limiter = BodyLimiter::new(Echo, Budget::new(budget), 4 << 20);
+            let refused = compressed_request(&mut limiter, path, sent).collect().await.unwrap_err();
+            assert_eq!(refused.code(), code, "{path}: {refused}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_compressed_stream_holds_one_message_at_a_time_and_may_be_silent() {
+        const MESSAGES: usize = 8;
+        const MESSAGE_BYTES: usize = 512 << 10;
+        let mut limiter = BodyLimiter::new(Echo, Budget::new(2 * MESSAGE_BYTES), MESSAGE_BYTES);
+        let sent = compressed(&vec![0; MESSAGE_BYTES]).repeat(MESSAGES);
+        let mut stream = compressed_request(&mut limiter, access::WRITE_STREAM, sent);
+        let mut bytes = 0;
+        while let Ok(frame) = timeout(2 * REQUEST_WAIT_MAX, stream.frame()).await {
+            bytes += frame.unwrap().unwrap().into_data().unwrap().len();
+        }
+        assert_eq!(bytes, MESSAGES * (MESSAGE_HEADER_BYTES + MESSAGE_BYTES));
+        assert_eq!(limiter.streams_budget.available(), 2 * MESSAGE_BYTES);
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,21 +2,29 @@
 //! and what an error means.
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{GetRequest, ListRequest, PutRequest};
+use evenkeel_protocol::v1::batch_operation::Operation;
+use evenkeel_protocol::v1::cluster_client::ClusterClient;
+use evenkeel_protocol::v1::{
+    BatchOperation, BatchPut, GetRequest, ListRequest, PutRequest, StreamedWrite, StreamedWrites, TopologyRequest,
+};
 use evenkeel_transport::ANONYMOUS_REQUESTS_MAX;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use http::Request;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use prost::Message;
+use prost_types::FileDescriptorProto;
 use tokio::task::JoinSet;
 use tonic::body::Body;
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_types::StatusExt;
 
 use crate::harness::{Harness, put, until};
@@ -30,7 +38,7 @@ async fn reflection_names_every_service_in_both_versions() {
     let named_v1 = {
         use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
         use tonic_reflection::pb::v1::{
-            ServerReflectionRequest, server_reflection_request::MessageRequest,
+            ServerReflectionRequest,
             server_reflection_response::MessageResponse,
         };
         let request = ServerReflectionRequest {
@@ -85,6 +93,114 @@ async fn each_service_has_a_health_of_its_name_and_others_have_none() {
     }
     let unknown = health.clone().check(HealthCheckRequest { service: "nobody.Knows".to_owned() }).await;
     assert_eq!(unknown.unwrap_err().code(), Code::NotFound);
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn a_health_watch_of_an_unknown_service_says_so_and_stays_open() {
+    let harness = Harness::start(1).await;
+    let mut health = HealthClient::new(harness.channel.clone());
+    let watch = health.watch(HealthCheckRequest { service: "nobody.Knows".to_owned() }).await;
+    let mut watch = watch.unwrap().into_inner();
+    assert_eq!(watch.message().await.unwrap().unwrap().status(), ServingStatus::ServiceUnknown);
+    // After a round trip on the same connection, an end of the stream would have arrived.
+    health.check(HealthCheckRequest::default()).await.unwrap();
+    assert!(watch.message().now_or_never().is_none());
+    harness.stop().await;
+    assert_eq!(watch.message().await.unwrap(), None);
+}
+
+async fn reflected_file(harness: &Harness, asked: MessageRequest) -> FileDescriptorProto {
+    use tonic_reflection::pb::v1::ServerReflectionRequest;
+    use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+    use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
+    let request = ServerReflectionRequest { message_request: Some(asked), ..Default::default() };
+    let mut client = ServerReflectionClient::new(harness.channel.clone());
+    let responses = client.server_reflection_info(futures::stream::iter([request])).await.unwrap();
+    match responses.into_inner().next().await.unwrap().unwrap().message_response {
+        Some(MessageResponse::FileDescriptorResponse(files)) => {
+            FileDescriptorProto::decode(&*files.file_descriptor_proto[0]).unwrap()
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn reflection_describes_error_details_with_their_imports() {
+    let harness = Harness::start(1).await;
+    for message in ["Status", "ErrorInfo", "RetryInfo", "BadRequest", "PreconditionFailure"] {
+        let symbol = MessageRequest::FileContainingSymbol(format!("google.rpc.{message}"));
+        let file = reflected_file(&harness, symbol).await;
+        assert!(file.message_type.iter().any(|described| described.name() == message), "{message}");
+        for import in file.dependency {
+            let imported = reflected_file(&harness, MessageRequest::FileByFilename(import.clone())).await;
+            assert_eq!(imported.name(), import);
+        }
+    }
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn public_files_name_their_go_and_java_packages() {
+    let harness = Harness::start(1).await;
+    for service in SERVICES {
+        let file = reflected_file(&harness, MessageRequest::FileContainingSymbol(service.to_owned())).await;
+        let options = file.options.as_ref().unwrap();
+        assert!(options.go_package().contains('/'), "protoc-gen-go requires a path: {service}");
+        assert_eq!(options.java_package(), file.package(), "code generated from 0.1.0 is in this package");
+    }
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn requests_may_be_compressed_with_gzip() {
+    let harness = Harness::start(1).await;
+    let mut records = harness.records().send_compressed(Gzip);
+    let (key, value) = (harness.key(1, 1), Bytes::from("0123456789".repeat(50_000)));
+    let written = records.put(PutRequest { value: value.clone(), ..put(&key, "") }).await.unwrap();
+    assert_eq!(written.metadata().get("grpc-accept-encoding").unwrap(), "gzip,identity");
+    let read = records.get(GetRequest { key: key.clone(), ..Default::default() }).await.unwrap();
+    assert_eq!(read.into_inner().record.unwrap().value, value);
+
+    let operation = Operation::Put(BatchPut { key: key.clone(), value, precondition: None });
+    let operations = vec![BatchOperation { operation: Some(operation) }];
+    let message = |tag| StreamedWrites {
+        writes: vec![StreamedWrite { tag, operations: operations.clone(), ..Default::default() }],
+    };
+    let results = records.write_stream(futures::stream::iter([1, 2, 3].map(message))).await.unwrap();
+    results.into_inner().for_each(async |result| drop(result.unwrap())).await;
+    assert_eq!(harness.cluster.version(1, &key), Some(4));
+
+    let mut cluster = ClusterClient::new(harness.channel.clone()).send_compressed(Gzip);
+    assert_eq!(cluster.topology(TopologyRequest {}).await.unwrap().into_inner().partitions_count, 1);
+    let mut health = HealthClient::new(harness.channel.clone()).send_compressed(Gzip);
+    health.check(HealthCheckRequest::default()).await.unwrap();
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn compression_does_not_raise_the_size_limits() {
+    let harness = Harness::start(1).await;
+    for (bytes, code) in [(2 << 20, Code::InvalidArgument), (16 << 20, Code::OutOfRange)] {
+        let request = PutRequest { value: vec![0; bytes].into(), ..put(&harness.key(1, 1), "") };
+        for mut records in [harness.records(), harness.records().send_compressed(Gzip)] {
+            assert_eq!(records.put(request.clone()).await.unwrap_err().code(), code, "{bytes} bytes");
+        }
+    }
+    let mut health = HealthClient::new(harness.channel.clone()).send_compressed(Gzip);
+    let refused = health.check(HealthCheckRequest { service: "a".repeat(100_000) }).await.unwrap_err();
+    assert_eq!(refused.code(), Code::OutOfRange);
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn another_compression_is_refused_with_the_accepted_ones() {
+    let harness = Harness::start(1).await;
+    let mut request = tonic::Request::new(put(&harness.key(1, 1), "v"));
+    request.metadata_mut().insert("grpc-encoding", "snappy".parse().unwrap());
+    let refused = harness.records().put(request).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unimplemented);
+    assert_eq!(refused.metadata().get("grpc-accept-encoding").unwrap(), "gzip,identity");
     harness.stop().await;
 }
 
