@@ -14,6 +14,8 @@ mod current;
 mod layer;
 mod options;
 #[cfg(feature = "otlp")]
+mod resource;
+#[cfg(feature = "otlp")]
 #[path = "otlp.rs"]
 mod spans;
 #[cfg(not(feature = "otlp"))]

@@ -20,7 +20,7 @@ use opentelemetry_sdk::trace::{
 };
 
 use crate::traces::context::TraceContext;
-use crate::traces::{Service, StartError, TracesOptions};
+use crate::traces::{Service, StartError, TracesOptions, resource};
 
 /// Most spans that wait to be sent. Any more are dropped.
 const QUEUE_SPANS_MAX: usize = 8_192;
@@ -72,11 +72,9 @@ pub fn start(options: &TracesOptions, sample_ratio: f64, service: Service) -> Re
         .with_max_queue_size(QUEUE_SPANS_MAX)
         .with_scheduled_delay(SEND_AFTER)
         .build();
-    let resource = Resource::builder_empty()
-        .with_service_name(service.name)
-        .with_attribute(KeyValue::new("service.version", service.version))
-        .with_attribute(KeyValue::new("service.instance.id", service.instance))
-        .build();
+    let attributes = resource::attributes(service, |name| std::env::var(name).ok());
+    let attributes = attributes.into_iter().map(|(key, value)| KeyValue::new(key, value));
+    let resource = Resource::builder_empty().with_attributes(attributes).build();
     let provider = SdkTracerProvider::builder()
         .with_span_processor(BatchSpanProcessor::builder(exporter).with_batch_config(batches).build())
         .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(sample_ratio))))
