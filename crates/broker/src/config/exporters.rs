@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use evenkeel_raft_storage::{EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX};
 use evenkeel_transport::{ClientTls, ClientTlsError, Dialer};
-use http::Uri;
 use http::uri::Scheme;
+use http::{HeaderMap, Uri};
 use serde::{Deserialize, Serialize};
 
+use super::exporter_headers::{self, HeadersError};
 use super::validate::{self, DURATION_MAX, OptionsError};
 
 const KEY: &str = "exporters";
@@ -42,6 +43,12 @@ pub struct ExporterOptions {
     /// HTTP: PEM file with the CAs that may have issued an https receiver's certificate.
     #[serde(default)]
     pub ca_file: String,
+    /// HTTP: file with a bearer token for the receiver.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub token_file: String,
+    /// HTTP: file with more request headers, one `Name: value` on each line.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub headers_file: String,
     /// HTTP: the timeout of one request.
     #[serde(default = "request_timeout_default", with = "humantime_serde")]
     pub request_timeout: Duration,
@@ -60,6 +67,15 @@ impl ExporterOptions {
             "" => Ok(Dialer::plain()),
             file => Ok(ClientTls::trusting("exporters.ca_file", Path::new(file))?.http()),
         }
+    }
+
+    /// Reads `token_file` and `headers_file`.
+    pub(crate) fn headers(&self) -> Result<HeaderMap, HeadersError> {
+        exporter_headers::read(&self.token_file, &self.headers_file, self.url_has_user())
+    }
+
+    fn url_has_user(&self) -> bool {
+        self.url.parse::<Uri>().is_ok_and(|url| url.authority().is_some_and(|host| host.as_str().contains('@')))
     }
 }
 
@@ -93,13 +109,17 @@ fn batch_bytes_max_default() -> usize {
     1 << 20
 }
 
-/// Checks at startup that every `ca_file` is usable.
+/// Checks at startup that every `ca_file`, `token_file` and `headers_file` is usable.
 pub(crate) fn check_files(exporters: &[ExporterOptions]) -> Result<(), OptionsError> {
     for exporter in exporters.iter().filter(|exporter| exporter.kind == ExporterKind::Http) {
         exporter.dialer().map_err(|error| {
             let remedy = "name a PEM file with the CA of the receiver's certificate";
             let problem = format!("of exporter {:?} cannot be used ({error})", exporter.name);
             refuse(format!("{:?}", exporter.ca_file), problem, remedy)
+        })?;
+        exporter.headers().map_err(|HeadersError { field, path, problem }| {
+            let problem = format!("of exporter {:?} cannot be used ({problem})", exporter.name);
+            refuse(format!("{path:?}"), problem, format!("correct the file, or change {field}"))
         })?;
     }
     Ok(())
@@ -149,6 +169,13 @@ fn check_one(exporter: &ExporterOptions) -> Result<(), OptionsError> {
         }
         ExporterKind::JsonLines if !exporter.ca_file.is_empty() => {
             return Err(refuse("json-lines", of("has a ca_file"), "remove it, or set kind to \"http\""));
+        }
+        ExporterKind::JsonLines if !exporter.token_file.is_empty() || !exporter.headers_file.is_empty() => {
+            let problem = of("has a token_file or headers_file");
+            return Err(refuse("json-lines", problem, "remove it, or set kind to \"http\""));
+        }
+        ExporterKind::Http if !exporter.token_file.is_empty() && exporter.url_has_user() => {
+            return Err(refuse("http", of("has a token_file and a user in its url"), "remove one of them"));
         }
         ExporterKind::Http if !exporter.directory.is_empty() => {
             return Err(refuse("http", of("has a directory"), "remove it, or set kind to \"json-lines\""));
@@ -236,6 +263,14 @@ mod tests {
             (
                 format!("{hook}ca_file = \"ca.crt\""),
                 "exporters = http: of exporter \"hook\" is not encrypted; write",
+            ),
+            (
+                format!("{hook}token_file = \"token\""),
+                "exporters = http: of exporter \"hook\" has a token_file and a user in its url; remove",
+            ),
+            (
+                format!("{files}headers_file = \"headers\""),
+                "exporters = json-lines: of exporter \"files\" has a token_file or headers_file; remove",
             ),
             (
                 format!("{hook}batch_records_max = 0"),

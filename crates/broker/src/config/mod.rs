@@ -3,6 +3,7 @@
 //! Sizes are in bytes, and durations are strings such as `"100ms"`. Every key is also a flag and an
 //! environment variable (see `evenkeel-settings`). The help texts are in [`Settings::DOCS`].
 
+pub mod exporter_headers;
 pub mod exporters;
 pub(crate) mod shared;
 mod validate;

@@ -25,7 +25,7 @@ use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::sink::SharedFiles;
 use super::http::HttpExport;
@@ -58,6 +58,8 @@ struct Inner {
     files: Mutex<BTreeMap<(PartitionId, String), SharedFiles>>,
     /// By exporter: the client for its receiver. All partitions share it, and so need few connections.
     endpoints: Mutex<BTreeMap<String, HttpExport>>,
+    /// By exporter: the end of its receiver's latest `Retry-After`. It holds back all partitions.
+    retry_at: Mutex<BTreeMap<String, Instant>>,
     /// The exporters' positions in the partitions led here.
     reached: Mutex<BTreeMap<(PartitionId, String), Position>>,
 }
@@ -97,6 +99,7 @@ impl Exporting {
             permits,
             files: Mutex::default(),
             endpoints: Mutex::default(),
+            retry_at: Mutex::default(),
             reached: Mutex::default(),
         })))
     }

@@ -3,21 +3,22 @@
 //! Any 2xx acknowledges the batch. After another status or a timeout, the batch is sent again. Redirects are
 //! not followed. A receiver detects duplicates by partition, position and change. Over https the receiver
 //! needs a certificate from a CA in `ca_file`, which is reread after each failure. Credentials in the URL are
-//! sent as basic authentication.
+//! sent as basic authentication, and the headers from `token_file` and `headers_file` with every request.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use evenkeel_transport::{ClientTlsError, Dialer, tls_problem};
-use http::{HeaderValue, Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full, Limited};
+use evenkeel_transport::{Dialer, tls_problem};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
+use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use percent_encoding::percent_decode_str;
 
 use super::lines::Batch;
+use super::refusal::{Refusal, Secrets, origin};
 use crate::config::exporters::ExporterOptions;
 
 const EXPORTER: &str = "evenkeel-exporter";
@@ -28,11 +29,11 @@ const LAST: &str = "evenkeel-last-position";
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Why a batch was not accepted. Names the receiver as [`redacted`] does.
+/// Why a batch was not accepted. Names the receiver by its [`origin`].
 #[derive(Debug, thiserror::Error)]
 pub enum PostError {
-    #[error("{receiver} responded with {status}")]
-    Refused { receiver: String, status: StatusCode },
+    #[error("{receiver} responded with {refusal}")]
+    Refused { receiver: String, refusal: Refusal },
     #[error("{receiver} cannot be reached: {problem}")]
     Unreachable { receiver: String, problem: String },
     #[error("{receiver} did not respond in {}", humantime::format_duration(*.waited))]
@@ -44,14 +45,11 @@ pub enum PostError {
 impl PostError {
     /// Whether the receiver may accept a smaller batch.
     pub fn asks_for_less(&self) -> bool {
-        matches!(self, Self::Late { .. } | Self::Refused { status: StatusCode::PAYLOAD_TOO_LARGE, .. })
+        match self {
+            Self::Refused { refusal, .. } => refusal.status == StatusCode::PAYLOAD_TOO_LARGE,
+            other => matches!(other, Self::Late { .. }),
+        }
     }
-}
-
-/// The URL's origin. Its user, path or query may be secret.
-fn redacted(url: &Uri) -> String {
-    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
-    format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
 }
 
 /// The user and password that a URL names before its host, for HTTP's basic authentication.
@@ -93,48 +91,64 @@ pub struct HttpExport {
     client: Client<Dialer, Full<Bytes>>,
     name: String,
     url: String,
+    /// From `token_file` and `headers_file`.
+    headers: HeaderMap,
     timeout: Duration,
 }
 
 impl HttpExport {
-    /// Reads the trusted CAs.
-    ///
-    /// # Errors
-    /// When `ca_file` cannot be used.
-    pub fn new(options: &ExporterOptions) -> Result<Self, ClientTlsError> {
-        let client = Client::builder(TokioExecutor::new()).build(options.dialer()?);
+    /// `dialer` and `headers` come from the files that `options` names.
+    pub fn new(options: &ExporterOptions, dialer: Dialer, headers: HeaderMap) -> Self {
+        let client = Client::builder(TokioExecutor::new()).build(dialer);
         let (name, url) = (options.name.clone(), options.url.clone());
-        Ok(Self { client, name, url, timeout: options.request_timeout })
+        Self { client, name, url, headers, timeout: options.request_timeout }
     }
 
-    fn request(&self, batch: &Batch) -> Result<Request<Full<Bytes>>, http::Error> {
-        let url: Uri = self.url.parse()?;
-        let authorization = authorization(&url);
-        let mut request = Request::post(without_user(url)?)
+    /// The configured headers, and the credentials in the URL.
+    fn secret_headers(&self, url: &Uri) -> HeaderMap {
+        let mut headers = self.headers.clone();
+        headers.extend(authorization(url).map(|value| (header::AUTHORIZATION, value)));
+        headers
+    }
+
+    fn request(&self, url: &Uri, batch: &Batch) -> Result<Request<Full<Bytes>>, http::Error> {
+        let mut request = Request::post(without_user(url.clone())?)
             .header(header::CONTENT_TYPE, "application/x-ndjson")
             .header(EXPORTER, &self.name)
             .header(PARTITION, batch.partition.0)
             .header(FIRST, batch.first.0)
             .header(LAST, batch.up_to.0)
             .body(Full::new(batch.lines.clone()))?;
-        request.headers_mut().extend(authorization.map(|value| (header::AUTHORIZATION, value)));
+        request.headers_mut().extend(self.secret_headers(url));
         Ok(request)
     }
 
     pub async fn post(&self, batch: &Batch) -> Result<(), PostError> {
-        let request = self.request(batch)?;
-        let url = request.uri().clone();
-        let receiver = || redacted(&url);
+        let url: Uri = self.url.parse().map_err(http::Error::from)?;
+        let request = self.request(&url, batch)?;
+        let receiver = || origin(&url);
         let response = tokio::time::timeout(self.timeout, self.client.request(request))
             .await
             .map_err(|_| PostError::Late { receiver: receiver(), waited: self.timeout })?
             .map_err(|error| PostError::Unreachable { receiver: receiver(), problem: innermost(&error) })?;
-        let status = response.status();
-        // Drain the body so that the connection can be reused. Its content does not matter, nor whether it
-        // ends: without a length it ends with the connection, which some receivers leave open.
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
-        let _ = tokio::time::timeout(RESPONSE_BODY_TIMEOUT, body).await;
-        if status.is_success() { Ok(()) } else { Err(PostError::Refused { receiver: receiver(), status }) }
+        let (head, mut rest) = response.into_parts();
+        // Drain the body so that the connection can be reused. It need not end: without a length it ends with
+        // the connection, which some receivers leave open.
+        let mut body = Vec::new();
+        let drain = async {
+            while body.len() < RESPONSE_BYTES_MAX
+                && let Some(Ok(frame)) = rest.frame().await
+            {
+                body.extend_from_slice(&frame.into_data().unwrap_or_default());
+            }
+        };
+        let _ = tokio::time::timeout(RESPONSE_BODY_TIMEOUT, drain).await;
+        if head.status.is_success() {
+            return Ok(());
+        }
+        let secrets = Secrets::of(&url, &self.secret_headers(&url));
+        let refusal = Refusal::new(&head, &body, &secrets, SystemTime::now());
+        Err(PostError::Refused { receiver: receiver(), refusal })
     }
 }
 
@@ -148,7 +162,7 @@ mod tests {
 
     fn export_to(url: &str) -> HttpExport {
         let options = format!("name = \"a\"\nkind = \"http\"\nurl = \"{url}\"");
-        HttpExport::new(&toml::from_str(&options).unwrap()).unwrap()
+        HttpExport::new(&toml::from_str(&options).unwrap(), Dialer::plain(), HeaderMap::new())
     }
 
     fn batch() -> Batch {
@@ -195,18 +209,9 @@ mod tests {
 
     #[test]
     fn the_request_uri_has_no_password() {
-        let request = export_to("http://me:s3cret@localhost:8000/in").request(&batch()).unwrap();
+        let url = "http://me:s3cret@localhost:8000/in";
+        let request = export_to(url).request(&Uri::from_static(url), &batch()).unwrap();
         let logged = format!("{request:?}");
         assert!(logged.contains("http://localhost:8000/in") && !logged.contains("s3cret"), "{logged}");
-    }
-
-    #[test]
-    fn a_receivers_url_is_redacted() {
-        for (url, expected) in [
-            ("https://user:secret@hooks.example.net/secret?token=secret", "https://hooks.example.net"),
-            ("http://[::1]:8000/secret", "http://[::1]:8000"),
-        ] {
-            assert_eq!(redacted(&url.parse().unwrap()), expected);
-        }
     }
 }

@@ -4,3 +4,4 @@ pub mod exporter;
 mod http;
 mod json_lines;
 mod lines;
+mod refusal;

@@ -8,7 +8,7 @@
 //! the state database.
 //!
 //! A failed batch is retried with backoff, and nothing overtakes it. If it was too large or too slow for the
-//! receiver, it is resent in smaller batches.
+//! receiver, it is resent in smaller batches. A receiver's `Retry-After` holds back every partition.
 //!
 //! An exporter that lags by more than `data.changes_retained_max` skips to the oldest retained change. It
 //! reports the gap in the log, in `evenkeel_exporter_lost_positions_total`, and in a line to the sink.
@@ -71,7 +71,7 @@ impl Exporting {
             let progressed = export.after > began.1;
             failures = if progressed { 0 } else { failures + 1 };
             let healthy_for = if progressed { began.0.elapsed() } else { Duration::ZERO };
-            if should_log(&mut last_error, &error.to_string(), healthy_for) {
+            if should_log(&mut last_error, &error.kind(), healthy_for) {
                 tracing::warn!(%partition, exporter = name, "exporting: {error}; trying again");
             }
             export.subscription = None;
@@ -148,12 +148,21 @@ impl<'a> Export<'a> {
                     continue;
                 }
             }
+            if let Some(retry_at) = self.all.retry_at(self.exporter) {
+                self.subscription = None;
+                tokio::select! {
+                    () = sleep_until(retry_at + backoff(0, rand::random())) => {}
+                    _ = phases.changed() => {}
+                    () = sleep_until(self.due()), if self.is_uncommitted && phase == ExportingPhase::Exporting => {}
+                }
+                continue;
+            }
             let has_exported = self.step(&sink).await;
             // Other exporters may have evicted its position.
             self.is_uncommitted |= self.replica.reader().exported(&self.exporter.name).is_none();
             if !has_exported? {
                 let due = self.due();
-                // Without a subscription, it was paused while it waited for a permit.
+                // Without a subscription, it was paused or held back while it waited for a permit.
                 let Some(subscription) = &mut self.subscription else { continue };
                 tokio::select! {
                     () = subscription.woken() => {}
@@ -180,6 +189,11 @@ impl<'a> Export<'a> {
         let permit = self.all.permit(self.exporter).await?;
         // Exporting may have been paused during the wait for the permit.
         if *self.all.phase.borrow() == ExportingPhase::Paused {
+            return Ok(false);
+        }
+        // Another partition may have got a `Retry-After` meanwhile.
+        if self.all.retry_at(self.exporter).is_some() {
+            self.subscription = None;
             return Ok(false);
         }
         let (partition, after) = (self.replica.partition(), self.after);
@@ -625,6 +639,26 @@ mod tests {
             let _ = export.step(&sink).await;
         }
         assert_eq!(taken.load(Ordering::Relaxed), 10);
+    }
+
+    #[tokio::test]
+    async fn retry_after_holds_back_other_partitions_too() {
+        let fixture = Fixture::keeping(100).await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let exporting = fixture.posting_to(&listener);
+        let requests = Arc::new(AtomicUsize::new(0));
+        let counted = requests.clone();
+        let refuse = move |_: String| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            std::future::ready((StatusCode::TOO_MANY_REQUESTS, [("retry-after", "600")]))
+        };
+        tokio::spawn(async move { axum::serve(listener, Router::new().route("/", post(refuse))).await });
+        for partition in 0..PARTITIONS {
+            let mut export = Export { all: &exporting.0, exporter: &exporting.0.exporters[0], ..fixture.export() };
+            let exported = export.step(&Sink::Http).await;
+            assert_eq!(exported.ok(), (partition > 0).then_some(false));
+        }
+        assert_eq!(requests.load(Ordering::Relaxed), 1);
     }
 
     #[test]

@@ -8,12 +8,15 @@ use evenkeel_raft_storage::Offload;
 use evenkeel_transport::ClientTlsError;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 use super::Inner;
+use crate::config::exporter_headers::HeadersError;
 use crate::config::exporters::{ExporterKind, ExporterOptions};
 use crate::export::http::{HttpExport, PostError};
 use crate::export::json_lines::JsonLines;
 use crate::export::lines::Batch;
+use crate::export::refusal::Refusal;
 
 /// Why an export failed.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +27,8 @@ pub(super) enum ExportError {
     Post(#[from] PostError),
     #[error(transparent)]
     Trust(#[from] ClientTlsError),
+    #[error(transparent)]
+    Headers(#[from] HeadersError),
     #[error("reading changes: {0}")]
     Changes(io::Error),
     #[error("no majority confirms that this broker still leads")]
@@ -32,7 +37,22 @@ pub(super) enum ExportError {
     Stopping,
 }
 
+impl ExportError {
+    /// Equal for errors with the same cause. A receiver's text may differ in every response.
+    pub(super) fn kind(&self) -> String {
+        match self {
+            Self::Post(PostError::Refused { refusal, .. }) => refusal.status.to_string(),
+            other => other.to_string(),
+        }
+    }
+}
+
 impl Inner {
+    /// The time before which the exporter's receiver wants no requests, if it is still to come.
+    pub(super) fn retry_at(&self, exporter: &ExporterOptions) -> Option<Instant> {
+        self.retry_at.lock().get(&exporter.name).copied().filter(|at| *at > Instant::now())
+    }
+
     pub(super) async fn permit(
         &self,
         exporter: &ExporterOptions,
@@ -46,17 +66,24 @@ impl Inner {
         let endpoint = match known {
             Some(endpoint) => endpoint,
             None => {
-                let endpoint = HttpExport::new(exporter)?;
+                let endpoint = HttpExport::new(exporter, exporter.dialer()?, exporter.headers()?);
                 self.endpoints.lock().insert(exporter.name.clone(), endpoint.clone());
                 endpoint
             }
         };
         let posted = endpoint.post(batch).await;
-        if !matches!(posted, Ok(()) | Err(PostError::Refused { .. })) {
-            // Without a response, the next batch rereads `ca_file`.
+        let Err(error) = posted else { return Ok(()) };
+        let refusal = if let PostError::Refused { refusal, .. } = &error { Some(refusal) } else { None };
+        if let Some(wait) = refusal.and_then(|refusal| refusal.retry_after) {
+            let asked = Instant::now() + wait;
+            let mut retry_at = self.retry_at.lock();
+            retry_at.entry(exporter.name.clone()).and_modify(|at| *at = asked.max(*at)).or_insert(asked);
+        }
+        if refusal.is_none_or(Refusal::may_be_about_headers) {
+            // The next batch rereads `ca_file`, `token_file` and `headers_file`.
             self.endpoints.lock().remove(&exporter.name);
         }
-        Ok(posted?)
+        Err(error.into())
     }
 }
 
