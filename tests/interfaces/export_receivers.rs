@@ -34,7 +34,8 @@ async fn receiver(respond: fn(usize, &HeaderMap) -> Response) -> (Requests, Stri
 
 /// One broker that has a change to export.
 async fn exporting_to(url: &str, more_fields: &str) -> Cluster {
-    let exporter: toml::Table = format!("name = 'hook'\nkind = 'http'\nurl = '{url}'\n{more_fields}").parse().unwrap();
+    let exporter: toml::Table =
+        format!("name = 'hook'\nkind = 'http'\nurl = '{url}'\n{more_fields}").parse().unwrap();
     let cluster = Cluster::start(Spec::new(1, 1).broker("exporters", vec![exporter])).await;
     cluster.client().put("a", "1", None).await.unwrap();
     cluster
@@ -58,7 +59,8 @@ async fn no_request_comes_before_retry_after() {
     let (requests, url) = receiver(|earlier, _| match earlier {
         0 => (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "2")]).into_response(),
         1 => {
-            let dates = [("date", "Sun, 06 Nov 1994 08:49:00 GMT"), ("retry-after", "Sun, 06 Nov 1994 08:49:02 GMT")];
+            let dates =
+                [("date", "Sun, 06 Nov 1994 08:49:00 GMT"), ("retry-after", "Sun, 06 Nov 1994 08:49:02 GMT")];
             (StatusCode::SERVICE_UNAVAILABLE, dates).into_response()
         }
         _ => StatusCode::OK.into_response(),

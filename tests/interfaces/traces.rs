@@ -160,7 +160,8 @@ async fn unauthenticated_requests_are_not_traced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn opentelemetrys_variables_name_the_service() {
     let (collector, at) = Collector::start().await.unwrap();
-    let mut cluster = Cluster::start(Spec::new(1, 1).gateway("traces.endpoint", format!("http://{at}"))).await;
+    let mut cluster =
+        Cluster::start(Spec::new(1, 1).gateway("traces.endpoint", format!("http://{at}"))).await;
     let gateway = &mut cluster.gateways[0];
     gateway.kill();
     gateway.environment = vec![
@@ -169,7 +170,10 @@ async fn opentelemetrys_variables_name_the_service() {
     ];
     gateway.restart();
     let (url, parent) = (cluster.api("/v2/topology"), traceparent('a', "01"));
-    wait_until("the gateway", async || send(Method::GET, &url, &[("traceparent", &parent)], String::new()).await).await;
+    wait_until("the gateway", async || {
+        send(Method::GET, &url, &[("traceparent", &parent)], String::new()).await
+    })
+    .await;
     let span = &spans(&collector, &trace_id('a'), 1).await[0];
     assert_eq!((span.service.as_str(), span.instance.as_str()), ("orders", "pod 1"));
 }

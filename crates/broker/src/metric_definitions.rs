@@ -9,7 +9,8 @@ use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::{ClusterVersion, NodeId, SYSTEM_GROUP};
 use evenkeel_raft_storage::DiskSpace;
 use metrics::{
-    Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+    Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge,
+    histogram,
 };
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
@@ -98,7 +99,10 @@ fn describe() {
         "atomix_snapshot_replication_duration_milliseconds",
         "Time taken to receive and install the last snapshot; 0 before the first."
     );
-    describe_counter!("evenkeel_snapshots_installed_total", "Snapshots that this replica received and installed.");
+    describe_counter!(
+        "evenkeel_snapshots_installed_total",
+        "Snapshots that this replica received and installed."
+    );
     describe_gauge!(
         "zeebe_health",
         "Health of the replica: 1 healthy, 0 without leader or a leader that accepts no writes, -1 dead."

@@ -76,7 +76,11 @@ pub(crate) fn routes(
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
     Ok(add_reflection(health_routes(health, stopping), &bodies)?
         .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper))
-        .add_service(BodyLimiter::new(ClusterServer::new(topology()), bodies.clone(), SMALL_REQUEST_BYTES_MAX))
+        .add_service(BodyLimiter::new(
+            ClusterServer::new(topology()),
+            bodies.clone(),
+            SMALL_REQUEST_BYTES_MAX,
+        ))
         .add_service(BodyLimiter::new(GatewayServer::new(topology()), bodies, SMALL_REQUEST_BYTES_MAX)))
 }
 

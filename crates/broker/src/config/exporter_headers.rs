@@ -29,7 +29,11 @@ pub struct HeadersError {
 }
 
 /// Reads both files; an empty path means none. `url_has_user` is whether the URL has credentials, too.
-pub(super) fn read(token_file: &str, headers_file: &str, url_has_user: bool) -> Result<HeaderMap, HeadersError> {
+pub(super) fn read(
+    token_file: &str,
+    headers_file: &str,
+    url_has_user: bool,
+) -> Result<HeaderMap, HeadersError> {
     let is_authorized = url_has_user || !token_file.is_empty();
     let mut headers = parsed("headers_file", headers_file, |text| parse_headers(text, is_authorized))?;
     headers.extend(parsed("token_file", token_file, parse_token)?);
@@ -76,12 +80,15 @@ fn parse_headers(text: &str, is_authorized: bool) -> Result<HeaderMap, String> {
         let pair = line.split_once(':').and_then(|(name, value)| {
             Some((HeaderName::try_from(name.trim_end()).ok()?, secret_value(value.trim_start())?))
         });
-        let (name, value) = pair.ok_or_else(|| format!("line {number} is not `Name: value` in printable ASCII"))?;
+        let (name, value) =
+            pair.ok_or_else(|| format!("line {number} is not `Name: value` in printable ASCII"))?;
         if RESERVED.contains(&name) || name.as_str().starts_with("evenkeel-") {
             return Err(format!("line {number} sets a header that the exporter controls"));
         }
         if name == header::AUTHORIZATION && is_authorized {
-            return Err(format!("line {number} sets Authorization, and so does token_file or the user in url"));
+            return Err(format!(
+                "line {number} sets Authorization, and so does token_file or the user in url"
+            ));
         }
         headers.try_append(name, value).map_err(|_| "it has too many headers")?;
     }
@@ -112,7 +119,8 @@ mod tests {
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
             path.display().to_string()
         };
-        let read = read(&file("token", token), &file("headers", headers), false).map_err(|error| error.to_string())?;
+        let read = read(&file("token", token), &file("headers", headers), false)
+            .map_err(|error| error.to_string())?;
         assert!(!format!("{read:?}").contains("s3cret"));
         Ok(read.iter().map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap())).collect())
     }
@@ -124,7 +132,10 @@ mod tests {
             assert_eq!(read_from(Some(token), None, 0o600).unwrap(), "authorization: Bearer s3cret\n");
         }
         let headers = b"\xef\xbb\xbf# ours\r\nX-Api-Key: s3cret\r\n\r\nAuthorization:Splunk a:b";
-        assert_eq!(read_from(None, Some(headers), 0o640).unwrap(), "x-api-key: s3cret\nauthorization: Splunk a:b\n");
+        assert_eq!(
+            read_from(None, Some(headers), 0o640).unwrap(),
+            "x-api-key: s3cret\nauthorization: Splunk a:b\n"
+        );
     }
 
     #[test]

@@ -75,7 +75,9 @@ impl ExporterOptions {
     }
 
     fn url_has_user(&self) -> bool {
-        self.url.parse::<Uri>().is_ok_and(|url| url.authority().is_some_and(|host| host.as_str().contains('@')))
+        self.url
+            .parse::<Uri>()
+            .is_ok_and(|url| url.authority().is_some_and(|host| host.as_str().contains('@')))
     }
 }
 

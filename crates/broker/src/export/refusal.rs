@@ -14,7 +14,8 @@ use percent_encoding::percent_decode_str;
 /// A receiver that asks for longer is tried again after this time, because changes are not retained for ever.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10 * 60);
 /// HTTP's date format, and the two obsolete ones that a client must also accept.
-const DATE_FORMATS: [&str; 3] = ["%a, %d %b %Y %H:%M:%S GMT", "%A, %d-%b-%y %H:%M:%S GMT", "%a %b %e %H:%M:%S %Y"];
+const DATE_FORMATS: [&str; 3] =
+    ["%a, %d %b %Y %H:%M:%S GMT", "%A, %d-%b-%y %H:%M:%S GMT", "%a %b %e %H:%M:%S %Y"];
 const QUOTED_CHARS_MAX: usize = 200;
 /// Shorter parts of a URL or of a header's value are ordinary words, such as `events` or `Bearer`.
 const SECRET_PART_BYTES_MIN: usize = 8;
@@ -50,7 +51,8 @@ impl Refusal {
 
     /// Whether a changed token or header could end such refusals.
     pub fn may_be_about_headers(&self) -> bool {
-        let is_about_load = [StatusCode::PAYLOAD_TOO_LARGE, StatusCode::TOO_MANY_REQUESTS].contains(&self.status);
+        let is_about_load =
+            [StatusCode::PAYLOAD_TOO_LARGE, StatusCode::TOO_MANY_REQUESTS].contains(&self.status);
         !self.status.is_server_error() && !is_about_load
     }
 
@@ -58,7 +60,9 @@ impl Refusal {
     fn remedy(&self) -> Option<&'static str> {
         Some(match self.status.as_u16() {
             300..=399 => "redirects are not followed, so set the exporter's url to the final address",
-            _ if is_about_credentials(self.status) => "check the exporter's token_file, headers_file or the user in its url",
+            _ if is_about_credentials(self.status) => {
+                "check the exporter's token_file, headers_file or the user in its url"
+            }
             404 | 405 | 410 => "check that the exporter's url has the path that accepts a POST",
             413 => "batches shrink to one write; if that is still too large, raise the receiver's limit",
             408 | 425 | 429 => return None,
@@ -126,18 +130,22 @@ pub struct Secrets(Vec<String>);
 impl Secrets {
     /// The URL's password, the long parts of its path and query, and the values of sensitive headers.
     pub fn of(url: &Uri, headers: &HeaderMap) -> Self {
-        let user = url.authority().and_then(|authority| authority.as_str().rsplit_once('@')).map(|(user, _)| user);
+        let user =
+            url.authority().and_then(|authority| authority.as_str().rsplit_once('@')).map(|(user, _)| user);
         let password = user.map(|user| user.split_once(':').map_or(user, |(_, password)| password));
         let target = url.path_and_query().map_or("", |target| target.as_str());
         let in_url = long_parts(target, &['/', '?', '&', '=']).chain(password);
-        let in_url = in_url.flat_map(|part| [part.into(), percent_decode_str(part).decode_utf8_lossy().into_owned()]);
-        let values = headers.values().filter(|value| value.is_sensitive()).filter_map(|value| value.to_str().ok());
+        let in_url =
+            in_url.flat_map(|part| [part.into(), percent_decode_str(part).decode_utf8_lossy().into_owned()]);
+        let values =
+            headers.values().filter(|value| value.is_sensitive()).filter_map(|value| value.to_str().ok());
         let in_headers = values.flat_map(|value| {
             // The last word is the credential after a scheme.
             let credential = value.rsplit(' ').next().filter(|word| word.len() >= SECRET_VALUE_BYTES_MIN);
             long_parts(value, &[' ', ',', ';', '=']).chain(credential)
         });
-        let mut secrets: Vec<String> = in_url.chain(in_headers.map(String::from)).filter(|part| !part.is_empty()).collect();
+        let mut secrets: Vec<String> =
+            in_url.chain(in_headers.map(String::from)).filter(|part| !part.is_empty()).collect();
         // One secret may contain another.
         secrets.sort_by_key(|secret| Reverse(secret.len()));
         Self(secrets)
@@ -168,12 +176,18 @@ mod tests {
 
     fn refusal(status: u16, headers: &[(&str, &str)], body: &str) -> Refusal {
         let response = Response::builder().status(status);
-        let response = headers.iter().fold(response, |response, (name, value)| response.header(*name, *value));
+        let response =
+            headers.iter().fold(response, |response, (name, value)| response.header(*name, *value));
         let mut token = HeaderValue::from_static("Bearer t0ken");
         token.set_sensitive(true);
         let url = Uri::from_static("http://me:p%40ss@host/in/hook-s3cret?key=query-s3cret");
         let secrets = Secrets::of(&url, &HeaderMap::from_iter([(header::AUTHORIZATION, token)]));
-        Refusal::new(&response.body(()).unwrap().into_parts().0, body.as_bytes(), &secrets, date(NOW).unwrap())
+        Refusal::new(
+            &response.body(()).unwrap().into_parts().0,
+            body.as_bytes(),
+            &secrets,
+            date(NOW).unwrap(),
+        )
     }
 
     #[test]
@@ -196,7 +210,8 @@ mod tests {
             let wait = refusal(503, &[("retry-after", given)], "").retry_after;
             assert_eq!(wait, seconds.map(Duration::from_secs), "{given}");
         }
-        let slow_clock = [("date", "Sun, 06 Nov 1994 07:00:00 GMT"), ("retry-after", "Sun, 06 Nov 1994 07:00:05 GMT")];
+        let slow_clock =
+            [("date", "Sun, 06 Nov 1994 07:00:00 GMT"), ("retry-after", "Sun, 06 Nov 1994 07:00:05 GMT")];
         assert_eq!(refusal(429, &slow_clock, "").retry_after, Some(Duration::from_secs(5)));
     }
 
@@ -204,19 +219,28 @@ mod tests {
     fn a_refusal_says_why_without_secrets() {
         let moved = [("location", "https://you:other@new.host/in/hook-s3cret/?key=other")];
         let table = [
-            (refusal(308, &moved, ""), "308 Permanent Redirect to https://new.host/in/(removed)/; redirects are not"),
+            (
+                refusal(308, &moved, ""),
+                "308 Permanent Redirect to https://new.host/in/(removed)/; redirects are not",
+            ),
             (refusal(301, &[("location", "/v2/in")], ""), "301 Moved Permanently to /v2/in; redirects"),
             (
                 refusal(400, &[], "bad\r\n\u{1b}[0m t0ken p@ss query-s3cret\n"),
                 "400 Bad Request, saying \"bad \\u{1b}[0m (removed) (removed) (removed)\"; no batch is skipped",
             ),
             (refusal(401, &[], "t0k… has expired"), "401 Unauthorized; check the exporter's token_file"),
-            (refusal(429, &[("retry-after", "60")], ""), "429 Too Many Requests; waiting 1m as Retry-After asks"),
+            (
+                refusal(429, &[("retry-after", "60")], ""),
+                "429 Too Many Requests; waiting 1m as Retry-After asks",
+            ),
         ];
         for (refusal, expected) in table {
             assert!(refusal.to_string().starts_with(expected), "{refusal}");
         }
-        assert_eq!(refusal(500, &[], &"é".repeat(10_000)).body.unwrap().chars().count(), QUOTED_CHARS_MAX + 1);
+        assert_eq!(
+            refusal(500, &[], &"é".repeat(10_000)).body.unwrap().chars().count(),
+            QUOTED_CHARS_MAX + 1
+        );
     }
 
     #[test]

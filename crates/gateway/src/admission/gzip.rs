@@ -109,7 +109,9 @@ impl Decompressor {
 
     /// The first message with its header, if it is complete.
     fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some([_, length @ ..]) = self.received.first_chunk::<MESSAGE_HEADER_BYTES>() else { return Ok(None) };
+        let Some([_, length @ ..]) = self.received.first_chunk::<MESSAGE_HEADER_BYTES>() else {
+            return Ok(None);
+        };
         let length = u32::from_be_bytes(*length);
         self.check_length(length)?;
         let end = MESSAGE_HEADER_BYTES + length as usize;
@@ -164,7 +166,9 @@ impl Inflating {
         self.decoder.read_exact(&mut chunk[start..])?;
         self.missing -= bytes;
         // Reading the end verifies the checksum.
-        if self.missing == 0 && (self.decoder.read(&mut [0])? > 0 || self.decoder.get_ref().get_ref().has_remaining()) {
+        if self.missing == 0
+            && (self.decoder.read(&mut [0])? > 0 || self.decoder.get_ref().get_ref().has_remaining())
+        {
             return Err(io::Error::other("it is longer than its trailer says"));
         }
         Ok(())

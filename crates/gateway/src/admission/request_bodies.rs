@@ -83,7 +83,14 @@ impl<S> BodyLimiter<S> {
     pub(crate) fn new(service: S, budget: Budget, message_bytes_max: usize) -> Self {
         let streams_budget = Budget::new(budget.capacity());
         let long_messages = Arc::new(Semaphore::new(budget.capacity() - budget.capacity() / SHORT_SHARE));
-        Self { service, budget, streams_budget, long_messages, gatekeeper: Arc::new(|_| Ok(())), message_bytes_max }
+        Self {
+            service,
+            budget,
+            streams_budget,
+            long_messages,
+            gatekeeper: Arc::new(|_| Ok(())),
+            message_bytes_max,
+        }
     }
 
     pub(crate) fn guarded(self, gatekeeper: Gatekeeper) -> Self {

@@ -17,8 +17,8 @@ use super::openapi::{self, Section};
 use super::operation::{Operation, Port, get};
 use super::state::HttpState;
 use super::{
-    actuator, audit, brokers, console, esc, event_streams, exporting, openapi_page, partitions, rebalance, records,
-    restart_risk, topology, trace_names, verify,
+    actuator, audit, brokers, console, esc, event_streams, exporting, openapi_page, partitions, rebalance,
+    records, restart_risk, topology, trace_names, verify,
 };
 
 const INTENT_POLICY: IntentPolicy = IntentPolicy { input: route_input, refuse: refuse_unsupported };

@@ -76,7 +76,8 @@ async fn a_transient_error_is_an_event_for_browsers_and_a_status_for_others() {
 #[tokio::test]
 async fn a_lasting_error_stops_a_browser() {
     let harness = Harness::start(1).await;
-    for (path, status) in [("/cluster/v2/rebalance/7/events", 404), ("/v2/records?lastEventId=nonsense", 400)] {
+    for (path, status) in [("/cluster/v2/rebalance/7/events", 404), ("/v2/records?lastEventId=nonsense", 400)]
+    {
         assert_eq!(get(&harness, path, BROWSER).await.status(), status, "{path}");
     }
     harness.stop().await;

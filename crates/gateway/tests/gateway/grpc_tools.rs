@@ -5,7 +5,8 @@ use bytes::Bytes;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::{
-    BatchOperation, BatchPut, GetRequest, ListRequest, PutRequest, StreamedWrite, StreamedWrites, TopologyRequest,
+    BatchOperation, BatchPut, GetRequest, ListRequest, PutRequest, StreamedWrite, StreamedWrites,
+    TopologyRequest,
 };
 use evenkeel_transport::ANONYMOUS_REQUESTS_MAX;
 use futures::future::BoxFuture;
@@ -38,8 +39,7 @@ async fn reflection_names_every_service_in_both_versions() {
     let named_v1 = {
         use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
         use tonic_reflection::pb::v1::{
-            ServerReflectionRequest,
-            server_reflection_response::MessageResponse,
+            ServerReflectionRequest, server_reflection_response::MessageResponse,
         };
         let request = ServerReflectionRequest {
             message_request: Some(MessageRequest::ListServices(String::new())),

@@ -13,7 +13,10 @@ const ATTRIBUTES: &str = "OTEL_RESOURCE_ATTRIBUTES";
 
 /// `OTEL_SERVICE_NAME` overrides `OTEL_RESOURCE_ATTRIBUTES`, which overrides `service`. `variable` looks up
 /// the environment.
-pub(super) fn attributes(service: Service, variable: impl Fn(&str) -> Option<String>) -> BTreeMap<String, String> {
+pub(super) fn attributes(
+    service: Service,
+    variable: impl Fn(&str) -> Option<String>,
+) -> BTreeMap<String, String> {
     let mut attributes = BTreeMap::from([
         ("service.name".to_owned(), service.name.to_owned()),
         ("service.version".to_owned(), service.version.to_owned()),
@@ -52,13 +55,18 @@ mod tests {
             ("", "", "service.instance.id=0 service.name=ours service.version=1"),
             ("kv", "service.name=other", "service.instance.id=0 service.name=kv service.version=1"),
             ("", "service.name=other", "service.instance.id=0 service.name=other service.version=1"),
-            ("", " a = x%2Cy=z , service.instance.id=p,", "a=x,y=z service.instance.id=p service.name=ours service.version=1"),
+            (
+                "",
+                " a = x%2Cy=z , service.instance.id=p,",
+                "a=x,y=z service.instance.id=p service.name=ours service.version=1",
+            ),
             ("kv", "a=x,y", "service.instance.id=0 service.name=kv service.version=1"),
         ];
         for (name, list, expected) in table {
             let service = Service { name: "ours", version: "1", instance: "0".to_owned() };
             let variable = |asked: &str| Some(if asked == SERVICE_NAME { name } else { list }.to_owned());
-            let pairs: Vec<_> = attributes(service, variable).iter().map(|(key, value)| format!("{key}={value}")).collect();
+            let pairs: Vec<_> =
+                attributes(service, variable).iter().map(|(key, value)| format!("{key}={value}")).collect();
             assert_eq!(pairs.join(" "), expected);
         }
     }

@@ -654,7 +654,8 @@ mod tests {
         };
         tokio::spawn(async move { axum::serve(listener, Router::new().route("/", post(refuse))).await });
         for partition in 0..PARTITIONS {
-            let mut export = Export { all: &exporting.0, exporter: &exporting.0.exporters[0], ..fixture.export() };
+            let mut export =
+                Export { all: &exporting.0, exporter: &exporting.0.exporters[0], ..fixture.export() };
             let exported = export.step(&Sink::Http).await;
             assert_eq!(exported.ok(), (partition > 0).then_some(false));
         }
