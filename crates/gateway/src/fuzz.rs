@@ -2,10 +2,21 @@
 
 use evenkeel_controller::runs::RebalanceRequest;
 
+use crate::admission::budget::Budget;
+use crate::admission::gzip::Decompressor;
+
 /// Parses the bytes as the body of a rebalance request, and returns whether that worked.
 #[must_use]
 pub fn rebalance_body(bytes: &[u8]) -> bool {
     RebalanceRequest::parse(bytes).is_ok()
+}
+
+/// Decompresses the bytes as the body of a gRPC request with gzip.
+pub fn gzip_request(bytes: &[u8]) {
+    let mut decompressor = Decompressor::new(&Budget::new(1 << 20), 64 << 10);
+    if decompressor.push(bytes).is_ok() {
+        while let Ok(Some(_)) = decompressor.pull() {}
+    }
 }
 
 #[cfg(test)]
@@ -18,6 +29,7 @@ mod tests {
         #[test]
         fn arbitrary_bodies_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = super::rebalance_body(&bytes);
+            super::gzip_request(&[&[1, 0, 0, 0, bytes.len() as u8][..], &bytes].concat());
         }
 
         #[test]

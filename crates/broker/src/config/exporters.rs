@@ -50,7 +50,7 @@ pub struct ExporterOptions {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub headers_file: String,
     /// HTTP: the timeout of one request.
-    #[serde(default = "request_timeout_default", with = "humantime_serde")]
+    #[serde(default = "request_timeout_default", with = "evenkeel_input::serde_duration")]
     pub request_timeout: Duration,
     /// Maximum records in a batch.
     #[serde(default = "batch_records_max_default")]

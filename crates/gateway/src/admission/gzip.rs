@@ -52,7 +52,7 @@ pub(super) fn with_accepted_encodings<B>(mut response: http::Response<B>) -> htt
 }
 
 /// Turns the bytes of a request whose messages may be compressed into those of an uncompressed request.
-pub(super) struct Decompressor {
+pub(crate) struct Decompressor {
     /// Messages that have not begun to come out. The last may be incomplete.
     received: BytesMut,
     current: Option<Inflating>,
@@ -62,7 +62,7 @@ pub(super) struct Decompressor {
 }
 
 impl Decompressor {
-    pub(super) fn new(budget: &Budget, message_bytes_max: usize) -> Self {
+    pub(crate) fn new(budget: &Budget, message_bytes_max: usize) -> Self {
         Self { received: BytesMut::new(), current: None, memory: budget.empty_permit(), message_bytes_max }
     }
 
@@ -72,7 +72,7 @@ impl Decompressor {
     }
 
     /// Adds bytes from the client. Call it only after [`Self::pull`] has returned `None`.
-    pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), Status> {
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), Status> {
         self.charge(bytes.len())?;
         self.received.extend_from_slice(bytes);
         Ok(())
@@ -80,7 +80,7 @@ impl Decompressor {
 
     /// The next uncompressed bytes, or `None` if more must be pushed first. The last chunk of a message comes
     /// only after its checksum has been verified.
-    pub(super) fn pull(&mut self) -> Result<Option<Bytes>, Status> {
+    pub(crate) fn pull(&mut self) -> Result<Option<Bytes>, Status> {
         let mut chunk = Vec::new();
         let mut current = match self.current.take() {
             Some(current) => current,

@@ -6,7 +6,7 @@
 //! semaphores.
 
 pub(crate) mod budget;
-mod gzip;
+pub(crate) mod gzip;
 pub(crate) mod large_changes;
 pub(crate) mod limits;
 mod message_parts;
