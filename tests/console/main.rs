@@ -7,6 +7,7 @@
 mod accessibility;
 mod authentication;
 mod chromium;
+mod event_source;
 #[path = "../cluster/harness/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]
 mod harness;
