@@ -89,7 +89,7 @@ struct Decompressor {
 
 impl Decompressor {
     fn new(compression: Compression, input: impl Read + Send + 'static) -> io::Result<Self> {
-        let input = buffered(input);
+        let input = buffered(Marked(input));
         Ok(match compression {
             Compression::Gzip => Self { name: "gzip", decoder: Box::new(MultiGzDecoder::new(input)) },
             // The decoder refuses a window above 128 MiB, which bounds its memory.
@@ -101,11 +101,25 @@ impl Decompressor {
 impl Read for Decompressor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.decoder.read(buffer).map_err(|error| {
-            if error.raw_os_error().is_some() {
+            // The input's own errors pass through unchanged.
+            if error.get_ref().is_some_and(|inner| inner.is::<InputError>()) {
                 return error;
             }
             let message = format!("its {} data is damaged or incomplete ({error})", self.name);
             io::Error::new(io::ErrorKind::InvalidData, message)
         })
+    }
+}
+
+/// An error of the compressed input itself, which is no sign of damage.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct InputError(io::Error);
+
+struct Marked<R>(R);
+
+impl<R: Read> Read for Marked<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|error| io::Error::new(error.kind(), InputError(error)))
     }
 }
