@@ -17,7 +17,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::health::status_table::status_table;
 use evenkeel_admin::health::summary::{Intent, summarize};
 use evenkeel_admin::import::Job;
-use evenkeel_admin::import::json_lines::JsonLines;
+use evenkeel_admin::import::formats::{Reader, Selection};
 use evenkeel_admin::output::{note, print};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::RunExt;
@@ -50,7 +50,7 @@ const LOAD_PREFIX: &str = "demo-load-";
 
 #[derive(Args, Debug)]
 pub struct DemoArgs {
-    /// Records to import, as JSON Lines [default: a thousand generated ones]
+    /// Records to import, as JSON or CSV [default: a thousand generated ones]
     #[arg(long, value_name = "FILE", requires = "key")]
     file: Option<PathBuf>,
     /// Field of the file that holds the key
@@ -230,7 +230,7 @@ impl Demo {
         };
         self.step(format_args!("import {}", file.display()))?;
         let job = Job {
-            key_field: key.clone(),
+            selection: Selection::by_key(&key),
             skip_bad: false,
             writers: 32,
             bar: ProgressBar::hidden(),
@@ -238,9 +238,8 @@ impl Demo {
         };
         let began = Instant::now();
         job.file(client, &file).await?;
-        let open = std::fs::File::open(&file)?;
-        let lines = JsonLines::new(std::io::BufReader::new(open), &key).map_while(Result::ok);
-        let expected: BTreeMap<Bytes, Bytes> = lines.map(|line| (line.key, line.value)).collect();
+        let items = Reader::new(std::fs::File::open(&file)?, &job.selection).into_iter().flatten().flatten();
+        let expected: BTreeMap<Bytes, Bytes> = items.map(|item| (item.key, item.value)).collect();
         print(format_args!("{} records in {:.2} s", expected.len(), began.elapsed().as_secs_f64()))?;
         if expected.is_empty() {
             return Err(Failure::usage(format!("{} holds no record; give another --file", file.display())));

@@ -1,33 +1,39 @@
-//! Imports JSON Lines as records. An import can be resumed without bookkeeping, as [`writers`] explains.
+//! Imports a file as records. An import can be resumed without bookkeeping, as [`writers`] explains.
 //!
-//! A file is read twice. The first pass finds bad lines before anything is written, and the last line of each
-//! key. Only that line is imported, so duplicate keys do not overwrite each other on every rerun. If
-//! `--skip-bad` skips it as too large for the cluster, the file is read again for the previous line. Standard
-//! input and pipes can be read only once, so there duplicate keys are written in order.
+//! [`formats`] reads the records. A file is read twice: the [`survey`] finds bad records before anything is
+//! written, and the last record of each key. Only that one is imported, so duplicate keys do not overwrite each
+//! other on every rerun. If `--skip-bad` skips it as too large for the cluster, the file is read again for the
+//! previous one. Standard input and pipes can be read only once, so there duplicate keys are written in order.
 
-pub mod json_lines;
+mod external_sort;
+pub mod formats;
+pub mod item;
+pub mod survey;
 pub mod writers;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Seek};
+use std::io::{Read, Seek};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use evenkeel_client::Client;
+use evenkeel_input::escape;
 use indicatif::ProgressBar;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::failure::Failure;
-use crate::import::json_lines::{JsonLines, LastLines, Line, LineError};
-use crate::import::writers::{Tally, Writers};
+use crate::failure::{EXIT_USAGE, Failure};
+use crate::import::formats::{Reader, Selection};
+use crate::import::item::{Item, Place, ReadError, Scope};
+use crate::import::survey::{Rejection, Survey};
+use crate::import::writers::{Tally, TooLarge, Writers};
 use crate::output::note;
 
 /// An import of one input.
 #[derive(Debug)]
 pub struct Job {
-    pub key_field: String,
+    pub selection: Selection,
     pub skip_bad: bool,
     pub writers: usize,
     pub bar: ProgressBar,
@@ -35,147 +41,145 @@ pub struct Job {
 }
 
 impl Job {
-    /// Imports a file. Scans all of it first, unless it is a pipe.
+    /// Imports a file. Checks all of it first, unless it is a pipe.
     pub async fn file(&self, client: &Client, path: &Path) -> Result<(), Failure> {
-        let refuse = |error: std::io::Error| Failure::usage(format!("{}: {error}", path.display()));
-        let bad = |error: LineError| bad_line(&path.display().to_string(), &error);
+        let name = escape(&path.to_string_lossy()).into_owned();
+        let refuse = |error: std::io::Error| Failure::usage(format!("{name}: {error}"));
         let file = Arc::new(File::open(path).map_err(refuse)?);
-        if !file.metadata().map_err(refuse)?.is_file() {
-            return self.stream(client, BufReader::new(file), Arc::default()).await;
+        let metadata = file.metadata().map_err(refuse)?;
+        if !metadata.is_file() || metadata.len() == 0 {
+            return self.stream(client, &name, file).await;
         }
+        // Every pass reads the same bytes, even if the file grows meanwhile.
         let from_start = || {
             let mut file = Arc::clone(&file);
-            file.rewind().map_err(refuse)?;
-            Ok::<_, Failure>(BufReader::new(file))
+            file.rewind()?;
+            Reader::new(file.take(metadata.len()), &self.selection)
         };
-        let (lines, last) = self.scan(from_start()?).map_err(bad)?;
-        self.bar.set_length(lines);
-        let mut last = Arc::new(last);
-        self.stream(client, from_start()?, Arc::clone(&last)).await?;
+        let unreadable = |error: ReadError| failure(&name, &error, "");
+        let survey =
+            from_start().map_err(Rejection::from).and_then(|items| Survey::take(items, self.skip_bad));
+        let survey = survey.map_err(|rejection| rejected(&name, &rejection))?;
+        self.bar.set_length(survey.records);
+        let (tally, bar) = (Arc::clone(&self.tally), self.bar.clone());
+        let latest = survey.latest(self.reported(from_start().map_err(unreadable)?), move || {
+            tally.replaced_by_later_line.fetch_add(1, Relaxed);
+            bar.inc(1);
+        });
+        self.write(client, &name, latest).await?;
         loop {
-            last = Arc::new(self.rescan(from_start()?, &last).map_err(bad)?);
-            if last.is_empty() {
-                return Ok(());
+            let too_large = std::mem::take(&mut *self.tally.too_large.lock());
+            if too_large.is_empty() || self.tally.replaced_by_later_line.load(Relaxed) == 0 {
+                return self.conclude(&name);
             }
-            self.write_replaced(client, from_start()?, Arc::clone(&last)).await?;
+            let earlier = fallbacks(from_start().map_err(unreadable)?, &too_large).map_err(unreadable)?;
+            self.tally.replaced_by_later_line.fetch_sub(earlier.len() as u64, Relaxed);
+            self.bar.dec(earlier.len() as u64);
+            let items = from_start().map_err(unreadable)?.filter(move |item| match item {
+                Ok(item) => earlier.get(&xxh3_128(&item.key)) == Some(&item.place),
+                Err(error) => !error.is_skippable(),
+            });
+            self.write(client, &name, items).await?;
         }
     }
 
-    /// The records in `input`. Only `stream` reports skipped lines.
-    fn records<R: BufRead>(&self, input: R) -> impl Iterator<Item = Result<Line, LineError>> + use<R> {
-        let skip_bad = self.skip_bad;
-        JsonLines::new(input, &self.key_field)
-            .filter(move |line| !matches!(line, Err(error) if skip_bad && !fatal(error)))
-    }
-
-    /// How many records `input` holds, and the last line of each key that occurs again.
-    fn scan(&self, input: impl BufRead) -> Result<(u64, LastLines), LineError> {
-        let (mut lines, mut last) = (0, LastLines::new());
-        // Half a hash, to save memory. A collision only records a line needlessly.
-        let mut seen = HashSet::new();
-        for line in self.records(input) {
-            let line = line?;
-            let hash = xxh3_128(&line.key);
-            if !seen.insert(hash as u64) {
-                last.insert(hash, line.number);
-            }
-            lines += 1;
-        }
-        Ok((lines, last))
-    }
-
-    /// For each key whose line in `last` was left out as too large, the last earlier one that may fit.
-    fn rescan(&self, input: impl BufRead, last: &LastLines) -> Result<LastLines, LineError> {
-        let bytes_max: HashMap<u128, usize> = {
-            let too_large = self.tally.too_large.lock();
-            last.iter().filter_map(|(key, number)| Some((*key, *too_large.get(number)?))).collect()
-        };
-        let mut before = LastLines::new();
-        if bytes_max.is_empty() {
-            return Ok(before);
-        }
-        let last_read = self.tally.last_read.load(Relaxed);
-        for line in self.records(input) {
-            let line = line?;
-            if line.number > last_read {
-                break;
-            }
-            let key = xxh3_128(&line.key);
-            if bytes_max.get(&key).is_some_and(|bytes_max| line.value.len() <= *bytes_max) {
-                before.insert(key, line.number);
-            }
-        }
-        // A later one was appended after the file was looked through, and has been written.
-        before.retain(|key, number| *number < last[key]);
-        Ok(before)
-    }
-
-    /// Imports the lines of `input`, except for those that come before their key's line in `last`.
+    /// Imports the records of `input` in order, as they arrive. Errors refer to it by `name`.
     pub async fn stream(
         &self,
         client: &Client,
-        input: impl BufRead + Send + 'static,
-        last: Arc<LastLines>,
+        name: &str,
+        input: impl Read + Send + 'static,
     ) -> Result<(), Failure> {
-        let (skip_bad, tally, bar) = (self.skip_bad, Arc::clone(&self.tally), self.bar.clone());
-        let lines = JsonLines::new(input, &self.key_field).filter_map(move |line| match line {
-            Ok(line) => {
-                tally.last_read.store(line.number, Relaxed);
-                // Later lines were appended since the file was looked through.
-                let counts = last.get(&xxh3_128(&line.key)).is_none_or(|last| *last <= line.number);
-                if !counts {
-                    tally.replaced_by_later_line.fetch_add(1, Relaxed);
-                    bar.inc(1);
-                }
-                counts.then_some(Ok(line))
-            }
-            Err(error) if skip_bad && !fatal(&error) => {
-                tally.skipped.fetch_add(1, Relaxed);
-                bar.suspend(|| note(format_args!("skipped {error}")));
-                None
-            }
-            Err(error) => Some(Err(bad_line("input", &error))),
-        });
-        self.write(client, lines).await
+        let reader = Reader::new(input, &self.selection).map_err(|error| failure(name, &error, ""))?;
+        self.write(client, name, self.reported(reader)).await?;
+        self.conclude(name)
     }
 
-    /// Writes only these lines of `input`, which `stream` took to be replaced by later ones.
-    async fn write_replaced(
-        &self,
-        client: &Client,
-        input: impl BufRead + Send + 'static,
-        replaced: Arc<LastLines>,
-    ) -> Result<(), Failure> {
-        let count = replaced.len() as u64;
-        self.tally.replaced_by_later_line.fetch_sub(count, Relaxed);
-        self.bar.dec(count);
-        let lines = self.records(input).filter_map(move |line| match line {
-            Ok(line) => (replaced.get(&xxh3_128(&line.key)) == Some(&line.number)).then_some(Ok(line)),
-            Err(error) => Some(Err(bad_line("input", &error))),
-        });
-        self.write(client, lines).await
+    /// Prints the reader's remarks. With `--skip-bad`, also reports and drops the bad records.
+    fn reported(&self, mut reader: Reader) -> impl Iterator<Item = Result<Item, ReadError>> + use<> {
+        let (skip_bad, tally, bar) = (self.skip_bad, Arc::clone(&self.tally), self.bar.clone());
+        std::iter::from_fn(move || {
+            loop {
+                let next = reader.next();
+                if let Some(remark) = reader.take_remark() {
+                    bar.suspend(|| note(format_args!("note: {remark}")));
+                }
+                match next {
+                    Some(Err(error)) if skip_bad && error.is_skippable() => {
+                        tally.skipped.fetch_add(1, Relaxed);
+                        bar.suspend(|| note(format_args!("skipped {error}")));
+                    }
+                    next => return next,
+                }
+            }
+        })
     }
 
     async fn write(
         &self,
         client: &Client,
-        lines: impl Iterator<Item = Result<Line, Failure>> + Send + 'static,
+        name: &str,
+        items: impl Iterator<Item = Result<Item, ReadError>> + Send + 'static,
     ) -> Result<(), Failure> {
+        let name = name.to_owned();
+        // Nobody knows the rest of a pipe. Good records before a bad one are the only sign that it is isolated.
+        let items = items.enumerate().map(move |(good, item)| {
+            item.map_err(|error| {
+                let is_isolated = good > 0 && error.scope == Scope::Record;
+                failure(
+                    &name,
+                    &error,
+                    if is_isolated { "; correct it, or leave it out with --skip-bad" } else { "" },
+                )
+            })
+        });
         let (bar, tally) = (self.bar.clone(), Arc::clone(&self.tally));
-        Writers { count: self.writers, overwrite: true, skip_too_large: self.skip_bad, bar, tally }
-            .write(client, lines)
-            .await
+        let too_large = if self.skip_bad { TooLarge::Skip } else { TooLarge::SuggestSkipping };
+        Writers { count: self.writers, overwrite: true, too_large, bar, tally }.write(client, items).await
+    }
+
+    /// Fails if every record was skipped. An input without any is only worth a note: an empty batch is no error.
+    fn conclude(&self, name: &str) -> Result<(), Failure> {
+        match self.tally.counts() {
+            [0, 0, 0, _, 0] => self.bar.suspend(|| note(format_args!("note: {name} holds no records"))),
+            [0, 0, 0, ..] => {
+                return Err(Failure::new(1, format!("{name}: no record is usable; nothing was written")));
+            }
+            _ => {}
+        }
+        Ok(())
     }
 }
 
-/// Whether later lines cannot be read either.
-fn fatal(error: &LineError) -> bool {
-    matches!(error, LineError::Unreadable { .. })
+/// For each key whose record was skipped as too large, the last earlier record that may fit.
+fn fallbacks(
+    items: Reader,
+    too_large: &HashMap<u128, (Place, usize)>,
+) -> Result<HashMap<u128, Place>, ReadError> {
+    let mut earlier = HashMap::new();
+    for item in items.filter(|item| !item.as_ref().is_err_and(ReadError::is_skippable)) {
+        let item = item?;
+        let key = xxh3_128(&item.key);
+        let may_fit =
+            |(place, bytes_max): &(Place, usize)| item.place < *place && item.value.len() <= *bytes_max;
+        if too_large.get(&key).is_some_and(may_fit) {
+            earlier.insert(key, item.place);
+        }
+    }
+    Ok(earlier)
 }
 
-fn bad_line(input: &str, error: &LineError) -> Failure {
-    let remedy = if fatal(error) { "" } else { "; correct it, or leave such lines out with --skip-bad" };
-    Failure::new(1, format!("{input}: {error}{remedy}"))
+fn rejected(name: &str, rejection: &Rejection) -> Failure {
+    let advice = match rejection.isolated {
+        None => String::new(),
+        Some(1) => ". Correct it, or leave it out with --skip-bad".to_owned(),
+        Some(bad) => format!(". Correct the {bad} bad records, or leave them out with --skip-bad"),
+    };
+    failure(name, &rejection.error, &format!("; nothing was written{advice}"))
+}
+
+fn failure(name: &str, error: &ReadError, advice: &str) -> Failure {
+    Failure::new(if error.scope == Scope::Flags { EXIT_USAGE } else { 1 }, format!("{name}: {error}{advice}"))
 }
 
 #[cfg(test)]
@@ -188,7 +192,7 @@ mod tests {
 
     fn job(skip_bad: bool) -> Job {
         Job {
-            key_field: "id".into(),
+            selection: Selection::by_key("id"),
             skip_bad,
             writers: 4,
             bar: ProgressBar::hidden(),
@@ -253,26 +257,6 @@ mod tests {
         }
         assert_eq!(versions(&gateway), [1, 1]);
         assert_eq!(gateway.records.lock()[&b"1"[..]].value, "{\"id\":1,\"v\":\"new\"}");
-    }
-
-    #[tokio::test]
-    async fn appended_line_is_imported() {
-        let gateway = FakeGateway::default();
-        let text = "{\"id\":1,\"v\":1}\n{\"id\":1,\"v\":2}\n{\"id\":1,\"v\":3}\n";
-        let before = text.len() / 3 * 2;
-        let job = job(false);
-        let (_, last) = job.scan(&text.as_bytes()[..before]).unwrap();
-        job.stream(&gateway.client().await, text.as_bytes(), last.into()).await.unwrap();
-        assert_eq!(gateway.records.lock()[&b"1"[..]].value, "{\"id\":1,\"v\":3}");
-    }
-
-    #[test]
-    fn only_duplicate_keys_are_remembered() {
-        let (lines, last) = job(false).scan(numbered(1000).as_bytes()).unwrap();
-        assert_eq!((lines, last.len()), (1000, 0));
-        let text = [numbered(1000), numbered(1)].concat();
-        let (_, last) = job(false).scan(text.as_bytes()).unwrap();
-        assert_eq!(last, [(xxh3_128(b"0"), 1001)].into());
     }
 
     #[tokio::test]
@@ -352,29 +336,6 @@ mod tests {
         assert!(records.values().all(|record| record.value.ends_with(b"\"new\"}")), "{records:?}");
     }
 
-    #[test]
-    fn earlier_line_is_used_unless_one_was_appended() {
-        let job = job(true);
-        job.tally.too_large.lock().insert(2, 20);
-        let last = LastLines::from([(xxh3_128(b"1"), 2)]);
-        let text = "{\"id\":1,\"v\":1}\n{\"id\":1,\"v\":\"too large\"}\n{\"id\":1,\"v\":3}\n";
-        for (last_read, counts) in [(2, LastLines::from([(xxh3_128(b"1"), 1)])), (3, LastLines::new())] {
-            job.tally.last_read.store(last_read, Relaxed);
-            assert_eq!(job.rescan(text.as_bytes(), &last).unwrap(), counts);
-        }
-    }
-
-    #[test]
-    fn skip_bad_is_suggested_only_where_it_helps() {
-        let unreadable = LineError::Unreadable { number: 7, detail: "Input/output error".into() };
-        assert_eq!(
-            bad_line("a.jsonl", &unreadable).message,
-            "a.jsonl: line 7: cannot be read: Input/output error"
-        );
-        let too_long = LineError::TooLong { number: 7, bytes_max: 4 };
-        assert!(bad_line("a.jsonl", &too_long).message.ends_with("with --skip-bad"));
-    }
-
     #[tokio::test]
     async fn a_pipe_is_read_once_and_written() {
         let gateway = FakeGateway::default();
@@ -391,7 +352,67 @@ mod tests {
     async fn standard_input_is_written_in_order() {
         let gateway = FakeGateway::default();
         let text = "{\"id\":1,\"v\":1}\n{\"id\":1,\"v\":2}\n{\"id\":1,\"v\":3}\n".as_bytes();
-        job(false).stream(&gateway.client().await, text, Arc::default()).await.unwrap();
+        job(false).stream(&gateway.client().await, "input", text).await.unwrap();
         assert_eq!(gateway.records.lock()[&b"1"[..]].value, "{\"id\":1,\"v\":3}");
+    }
+
+    #[tokio::test]
+    async fn skip_bad_is_advised_only_for_isolated_records() {
+        let gateway = FakeGateway::default();
+        let client = gateway.client().await;
+        let cases: [(&[u8], bool); 7] = [
+            (b"{\"id\":1}\nnonsense\n{\"id\":2}\n", true),
+            (b"id,n\n1,a\n,b\n2,c\n", true),
+            (b"{\"name\":1}\n{\"name\":2}\n", false),
+            (b"{\"id\":1}\n{\"id\":\"Zo\xeb\"}\n{\"id\":2}\n", false),
+            (b"[{\"id\":1},{\"id\":2},{\"id\"", false),
+            (b"{\"id\":1}{\"id\":2}{\"id\" 3}{\"id\":4}", false),
+            (b"id,n\n1,a\n2,\"b\n3,c\n", false),
+        ];
+        for (text, is_advised) in cases {
+            let file = file("");
+            std::fs::write(file.path(), text).unwrap();
+            let from_file = job(false).file(&client, file.path()).await.unwrap_err().message;
+            assert!(from_file.contains("; nothing was written"), "{from_file}");
+            let from_pipe = job(false).stream(&client, "input", text).await.unwrap_err().message;
+            for message in [from_file, from_pipe] {
+                assert_eq!(message.contains("--skip-bad"), is_advised, "{message}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn skipping_every_record_is_a_failure() {
+        let gateway = FakeGateway::default();
+        gateway.value_bytes_max.store(4, Relaxed);
+        let client = gateway.client().await;
+        for text in ["{\"ID\":1}\n", "{\"id\":\"too large\"}\n"] {
+            let from_file = job(true).file(&client, file(text).path()).await;
+            for result in [from_file, job(true).stream(&client, "input", text.as_bytes()).await] {
+                assert!(result.unwrap_err().message.ends_with("; nothing was written"), "{text}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_empty_batch_succeeds() {
+        for text in ["", "\n \n", "[]", "id,name\n"] {
+            let (result, counts) = import(&FakeGateway::default(), text).await;
+            assert_eq!((result.is_ok(), counts), (true, [0; 5]), "{text:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failed_import_counts_the_writes_that_were_in_flight() {
+        let gateway = FakeGateway::default();
+        gateway.value_bytes_max.store(64, Relaxed);
+        let text = format!("{}{{\"id\":\"{}\"}}\n{{\"id\":\"last\"}}\n", numbered(200), "x".repeat(64));
+        let job = Job { writers: 64, ..job(false) };
+        let failure = job.file(&gateway.client().await, file(&text).path()).await.unwrap_err();
+        assert!(
+            failure.message.starts_with("line 201: ") && failure.message.contains("--skip-bad"),
+            "{failure}"
+        );
+        assert_eq!(job.tally.counts()[0], gateway.records.lock().len() as u64);
     }
 }

@@ -1,4 +1,4 @@
-//! Concurrent, resumable writing of lines as records, for `import` and `restore`.
+//! Concurrent, resumable writing of records, for `import` and `restore`.
 //!
 //! The cluster itself records the progress. A line is written on condition that its key does not exist. If it
 //! does, the record is read: the same value means that an earlier run wrote it. So a run that was killed at
@@ -22,16 +22,19 @@ use evenkeel_protocol::v1::Consistency;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Code;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::failure::Failure;
-use crate::import::json_lines::Line;
+use crate::import::item::{Item, Place};
 use crate::output::records::readable;
 use crate::output::{bar, note};
 
+/// Most writes in flight, and the default: a write spends most of its time waiting for a commit, so throughput
+/// rises with their number. Large records reach `IN_FLIGHT_BYTES_MAX` first.
+pub const IN_FLIGHT_MAX: u16 = 1024;
 /// Most lines that wait for one writer.
 const QUEUE_LINES_MAX: usize = 16;
 /// Most bytes read but not yet acknowledged; a larger line goes alone. A write's deadline also runs while it
@@ -41,9 +44,9 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// Most attempts to update a record that another writer keeps changing.
 const CONTENDED_ATTEMPTS_MAX: u32 = 10;
 
-/// A progress bar for lines, whose number is set once it is known.
+/// A progress bar for records, whose number is set once it is known.
 pub fn lines_bar() -> ProgressBar {
-    bar("{bar:30} {pos}/{len} lines  {per_sec}  {elapsed} of {duration}")
+    bar("{bar:30} {pos}/{len} records  {per_sec}  {elapsed} of {duration}")
 }
 
 /// How many lines had which outcome.
@@ -54,11 +57,9 @@ pub struct Tally {
     pub updated: AtomicU64,
     pub replaced_by_later_line: AtomicU64,
     pub skipped: AtomicU64,
-    /// Skipped lines that are too large for this cluster, by number, each with the longest value that another
-    /// line with the same key may have.
-    pub too_large: Mutex<HashMap<u64, usize>>,
-    /// The last line that an import has read. Lines appended later are not written.
-    pub last_read: AtomicU64,
+    /// Skipped records whose values are too large for this cluster, by the hash of their key. Each has its place,
+    /// and the longest value that another record with that key may have.
+    pub too_large: Mutex<HashMap<u128, (Place, usize)>>,
 }
 
 impl Tally {
@@ -81,28 +82,40 @@ impl Tally {
     }
 }
 
+/// What happens to a record that is too large for the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TooLarge {
+    /// It is reported and left out.
+    Skip,
+    /// It ends the work, and the error names `--skip-bad`.
+    SuggestSkipping,
+    /// It ends the work.
+    Fail,
+}
+
 /// A pool of writers for one input.
 #[derive(Clone, Debug)]
 pub struct Writers {
     pub count: usize,
     /// Whether a record with another value is updated; otherwise it ends the work.
     pub overwrite: bool,
-    /// Whether a line that is too large for this cluster is left out; otherwise it ends the work.
-    pub skip_too_large: bool,
+    pub too_large: TooLarge,
     pub bar: ProgressBar,
     pub tally: Arc<Tally>,
 }
 
 impl Writers {
-    /// Writes these lines, in order for each key, up to the first one that cannot be read or written.
+    /// Writes these lines, in order for each key, up to the first one that cannot be read or written. Writes
+    /// in flight at a failure are awaited, so that the tally says what was written.
     ///
     /// Nothing may catch SIGINT here: a shell ends a loop over several files only if the command dies of it.
     pub async fn write(
         &self,
         client: &Client,
-        lines: impl Iterator<Item = Result<Line, Failure>> + Send + 'static,
+        lines: impl Iterator<Item = Result<Item, Failure>> + Send + 'static,
     ) -> Result<(), Failure> {
         let read_first = Arc::new(AtomicBool::new(false));
+        let running = Arc::new(RwLock::new(()));
         let pipeline = client.pipeline(self.count);
         let mut writers = JoinSet::new();
         let mut queues = Vec::with_capacity(self.count);
@@ -113,6 +126,7 @@ impl Writers {
                 client: client.clone(),
                 pipeline: pipeline.clone(),
                 read_first: Arc::clone(&read_first),
+                running: Arc::clone(&running),
                 shared: self.clone(),
             };
             writers.spawn(writer.write(lines));
@@ -125,27 +139,24 @@ impl Writers {
         });
         // The first failure ends the others: a writer that ends closes its queue, and when the reader ends,
         // all queues close.
-        let mut failure = None;
         while let Some(result) = writers.join_next().await {
             let result = result.map_err(|error| Failure::new(1, format!("a writer stopped: {error}")));
-            if let Err(error) = result.and_then(|result| result) {
-                failure.get_or_insert(error);
-                writers.abort_all();
+            if let Err(failure) = result.and_then(|result| result) {
+                let _stopped = running.write().await;
+                writers.shutdown().await;
+                return Err(failure);
             }
         }
-        match failure {
-            Some(failure) => Err(failure),
-            None => reader.await.map_err(|_| Failure::new(1, "the reader stopped"))?,
-        }
+        reader.await.map_err(|_| Failure::new(1, "the reader stopped"))?
     }
 }
 
 /// A line, and its permit from the in-flight budget.
-type Queued = (Line, OwnedSemaphorePermit);
+type Queued = (Item, OwnedSemaphorePermit);
 
 /// Gives each line to the writer of its key, so that writes of one key stay in order.
 async fn dispatch(
-    lines: impl Iterator<Item = Result<Line, Failure>>,
+    lines: impl Iterator<Item = Result<Item, Failure>>,
     queues: &[mpsc::Sender<Queued>],
 ) -> Result<(), Failure> {
     let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
@@ -167,22 +178,26 @@ struct Writer {
     pipeline: Pipeline,
     /// Whether lines seem to exist already: a read is cheaper than a failed precondition.
     read_first: Arc<AtomicBool>,
+    /// Held for reading while a record is written. The lock is fair, so taking it for writing lets the writes in
+    /// flight finish, and no other begin.
+    running: Arc<RwLock<()>>,
     shared: Writers,
 }
 
 impl Writer {
     async fn write(self, mut lines: mpsc::Receiver<Queued>) -> Result<(), Failure> {
         while let Some((line, _permit)) = lines.recv().await {
-            let number = line.number;
-            self.write_line(line).await.map_err(|failure| {
-                Failure::new(failure.code, format!("line {number}: {}", failure.message))
-            })?;
+            let _running = self.running.read().await;
+            let place = line.place;
+            self.write_line(line)
+                .await
+                .map_err(|failure| Failure::new(failure.code, format!("{place}: {}", failure.message)))?;
             self.shared.bar.inc(1);
         }
         Ok(())
     }
 
-    async fn write_line(&self, line: Line) -> Result<(), Failure> {
+    async fn write_line(&self, line: Item) -> Result<(), Failure> {
         let tally = &self.shared.tally;
         let mut read = self.read_first.load(Relaxed);
         for _ in 0..CONTENDED_ATTEMPTS_MAX {
@@ -231,13 +246,22 @@ impl Writer {
     }
 
     /// Decides whether a refusal ends the work.
-    fn refused(&self, line: &Line, error: ClientError) -> Result<(), Failure> {
-        let Writers { skip_too_large, bar, tally, .. } = &self.shared;
+    fn refused(&self, line: &Item, error: ClientError) -> Result<(), Failure> {
+        let Writers { too_large, bar, tally, .. } = &self.shared;
         let bytes_max = error.refusal().and_then(|refusal| value_bytes_max(refusal, line.value.len()));
-        let Some(bytes_max) = bytes_max.filter(|_| *skip_too_large) else { return Err(error.into()) };
+        let bytes_max = match (bytes_max, too_large) {
+            (None, _) | (_, TooLarge::Fail) => return Err(error.into()),
+            (Some(_), TooLarge::SuggestSkipping) => {
+                let Failure { code, message } = error.into();
+                return Err(Failure::new(code, format!("{message}; --skip-bad leaves such records out")));
+            }
+            (Some(bytes_max), TooLarge::Skip) => bytes_max,
+        };
         tally.skipped.fetch_add(1, Relaxed);
-        tally.too_large.lock().insert(line.number, bytes_max);
-        bar.suspend(|| note(format_args!("skipped line {}: {error}", line.number)));
+        if bytes_max > 0 {
+            tally.too_large.lock().insert(xxh3_128(&line.key), (line.place, bytes_max));
+        }
+        bar.suspend(|| note(format_args!("skipped {}: {error}", line.place)));
         Ok(())
     }
 }
@@ -291,12 +315,12 @@ mod tests {
         let seen = Arc::clone(&in_flight_max);
         let lines = (0..64u64).map(move |number| {
             seen.fetch_max(number.saturating_sub(puts.load(Relaxed)), Relaxed);
-            Ok(Line { number, key: number.to_string().into(), value: value.clone() })
+            Ok(Item { place: Place::line(number), key: number.to_string().into(), value: value.clone() })
         });
         let writers = Writers {
             count: 64,
             overwrite: false,
-            skip_too_large: false,
+            too_large: TooLarge::Fail,
             bar: ProgressBar::hidden(),
             tally: Arc::default(),
         };

@@ -17,7 +17,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
@@ -64,7 +64,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Args, Debug)]
 pub struct BackupArgs {
-    /// File to write atomically; - writes to standard output
+    /// File to write atomically; - writes to standard output, which must not be a terminal
     file: String,
     /// Output format of the summary
     #[arg(long, value_enum, default_value_t)]
@@ -79,6 +79,12 @@ struct Counts {
 }
 
 pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
+    if args.file == "-" && io::stdout().is_terminal() {
+        return Err(Failure::usage(
+            "standard output is a terminal, which would mix messages into the backup; name a file, as in \
+             `evenkeel backup records.jsonl`, or redirect the output. With docker, kubectl or ssh, leave out -t",
+        ));
+    }
     let client = connection.client().await?;
     let bar = bar("{pos} records  {per_sec}  {elapsed}");
     let written = match args.file.as_str() {

@@ -10,6 +10,8 @@
 //! {"checksum":"…","event":"end","lines":6}            of the lines before, by 128-bit XXH3
 //! ```
 //!
+//! The checksum covers each line with one LF, so it survives other line ends and added blank lines.
+//!
 //! Only the last line of a key counts. Only keys that changed after they were listed have several lines,
 //! unless a partition was started over. A reader remembers those keys and no others, so its memory does not
 //! grow with the number of records.
@@ -20,8 +22,9 @@ use std::io::{self, BufRead, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use evenkeel_admin::import::json_lines::{LastLines, Line, LineError, Lines, in_line};
+use evenkeel_admin::import::item::{Item, Place, json_problem};
 use evenkeel_admin::output::records::insert_bytes;
+use evenkeel_input::{Error as InputError, Lines};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Record;
 use evenkeel_protocol::v1::watch_event::Kind;
@@ -56,7 +59,7 @@ impl Header {
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(
-        "line 1: not how a backup begins; `evenkeel backup` writes backups, `evenkeel import` takes other JSON Lines"
+        "line 1: not how a backup begins; `evenkeel backup` writes backups, `evenkeel import` takes other JSON and CSV"
     )]
     NoBackup,
     #[error(
@@ -70,7 +73,7 @@ pub enum BackupError {
     #[error("line {number}: {problem}: the file is damaged; take another one to `evenkeel restore`")]
     Damaged { number: u64, problem: String },
     #[error(transparent)]
-    Unreadable(#[from] LineError),
+    Unreadable(#[from] InputError),
 }
 
 /// Writes a backup, line by line.
@@ -167,12 +170,8 @@ enum Entry {
 }
 
 impl Entry {
-    fn parse(number: u64, text: &[u8]) -> Result<Self, BackupError> {
+    fn new(number: u64, fields: Fields) -> Result<Self, BackupError> {
         let damaged = |problem: String| BackupError::Damaged { number, problem };
-        if !text.ends_with(b"\n") {
-            return Err(BackupError::CutShort { number });
-        }
-        let fields: Fields = serde_json::from_slice(text).map_err(|error| damaged(in_line(&error)))?;
         let missing = |name: &str| damaged(format!("no {name}"));
         let bytes = |name: &str, text: Option<String>, encoded: Option<String>| match (text, encoded) {
             (Some(text), None) => Ok(Bytes::from(text)),
@@ -199,14 +198,95 @@ impl Entry {
     }
 }
 
+/// One pass over a backup, which verifies it on the way.
+struct Entries<R> {
+    lines: Lines<R>,
+    checksum: Xxh3,
+    /// How many lines the checksum covers.
+    count: u64,
+    /// The number of the last line that was read. Blank lines make it differ from `count`.
+    number: u64,
+}
+
+impl<R: BufRead> Entries<R> {
+    fn begin(input: R) -> Result<(Header, Self), BackupError> {
+        let (mut lines, mut checksum) = (Lines::new(input, LINE_BYTES_MAX), Xxh3::new());
+        let line = lines.next_line()?.ok_or(BackupError::NoBackup)?;
+        let (header, number) = (parse_header(line.text)?, line.number);
+        add_line(&mut checksum, line.text);
+        Ok((header, Self { lines, checksum, count: 1, number }))
+    }
+
+    /// The next entry with its line's number. `None` once the last line has confirmed all others.
+    fn next_entry(&mut self) -> Result<Option<(u64, Entry)>, BackupError> {
+        let line = match self.lines.next_line() {
+            Ok(Some(line)) => line,
+            Ok(None) => return Err(BackupError::CutShort { number: self.number }),
+            Err(InputError::NotUtf8 { line, column, .. }) => {
+                return Err(self.incomplete(line, format!("not UTF-8 at column {column}")));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let number = line.number;
+        self.number = number;
+        let fields = match serde_json::from_str(line.text) {
+            Ok(fields) => fields,
+            Err(error) => {
+                let problem = format!("{} at column {}", json_problem(&error), error.column());
+                let is_incomplete = error.is_eof();
+                return Err(if is_incomplete {
+                    self.incomplete(number, problem)
+                } else {
+                    BackupError::Damaged { number, problem }
+                });
+            }
+        };
+        match Entry::new(number, fields)? {
+            Entry::End { lines, checksum } => self.verify(lines, &checksum).map(|()| None),
+            entry => {
+                add_line(&mut self.checksum, line.text);
+                self.count += 1;
+                Ok(Some((number, entry)))
+            }
+        }
+    }
+
+    /// The error for a line that ends too early: the file was cut short, unless another line follows.
+    fn incomplete(&mut self, number: u64, problem: String) -> BackupError {
+        match self.lines.next_line() {
+            Ok(None) => BackupError::CutShort { number },
+            _ => BackupError::Damaged { number, problem },
+        }
+    }
+
+    fn verify(&mut self, count: u64, checksum: &str) -> Result<(), BackupError> {
+        let found = hex(self.checksum.digest128());
+        let problem = if count != self.count {
+            format!("there are {} lines before it, not {count}", self.count)
+        } else if checksum != found {
+            format!("a line before it has changed: their checksum is {found}, not {checksum}")
+        } else if self.lines.next_line()?.is_some() {
+            "something follows the end of the backup".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(BackupError::Damaged { number: self.number, problem })
+    }
+}
+
+fn add_line(checksum: &mut Xxh3, text: &str) {
+    checksum.update(text.as_bytes());
+    checksum.update(b"\n");
+}
+
 /// A verified backup, and which of its lines are current.
 #[derive(Debug)]
 pub struct Checked {
     pub header: Header,
     /// How many lines there are, without the first and the last.
     pub lines: u64,
-    /// The last lines of keys that changed after they were listed.
-    last: LastLines,
+    /// The last lines of keys that changed after they were listed, by a hash that is too long to collide.
+    last: HashMap<u128, u64>,
     /// For each partition that was started over, the line before which nothing counts.
     restarts: HashMap<u32, u64>,
 }
@@ -217,22 +297,10 @@ impl Checked {
     /// # Errors
     /// If anything in it is not as it was written.
     pub fn read(input: impl BufRead, mut on_line: impl FnMut()) -> Result<Self, BackupError> {
-        let mut lines = Lines::new(input, LINE_BYTES_MAX);
-        let mut checksum = Xxh3::new();
-        let header = match lines.next_line() {
-            Some(line) => {
-                let (_, text) = line?;
-                checksum.update(text);
-                parse_header(text)?
-            }
-            None => return Err(BackupError::NoBackup),
-        };
-        let mut checked = Self { header, lines: 0, last: LastLines::new(), restarts: HashMap::new() };
-        loop {
-            let before = checked.lines + 1;
-            let Some(line) = lines.next_line() else { return Err(BackupError::CutShort { number: before }) };
-            let (number, text) = line?;
-            match Entry::parse(number, text)? {
+        let (header, mut entries) = Entries::begin(input)?;
+        let mut checked = Self { header, lines: 0, last: HashMap::new(), restarts: HashMap::new() };
+        while let Some((number, entry)) = entries.next_entry()? {
+            match entry {
                 Entry::Record { key, is_change: false, .. } => {
                     // Listed again, since its partition was started over.
                     if let Some(last) = checked.last.get_mut(&xxh3_128(&key)) {
@@ -245,54 +313,40 @@ impl Checked {
                 Entry::Anew { partition } => {
                     checked.restarts.insert(partition, number);
                 }
-                Entry::End { lines: expected, checksum: sum } => {
-                    let found = hex(checksum.digest128());
-                    let problem = if expected != before {
-                        format!("there are {before} lines before it, not {expected}")
-                    } else if sum != found {
-                        format!("a line before it has changed: their checksum is {found}, not {sum}")
-                    } else if lines.next_line().is_some() {
-                        "something follows the end of the backup".to_owned()
-                    } else {
-                        return Ok(checked);
-                    };
-                    return Err(BackupError::Damaged { number, problem });
-                }
+                Entry::End { .. } => {}
             }
-            checksum.update(text);
             checked.lines += 1;
             on_line();
         }
+        Ok(checked)
     }
 
-    /// The records as they were at the moment of the backup. Reads the same input once more, which may have
-    /// been cut short since, and calls `on_other` for each line that does not count.
+    /// The records as they were at the moment of the backup, up to the first error. Reads the same input once
+    /// more, which may have changed since, and calls `on_other` for each line that does not count.
     pub fn records(
         self,
         input: impl BufRead,
         mut on_other: impl FnMut(),
-    ) -> impl Iterator<Item = Result<Line, BackupError>> {
-        let mut lines = Lines::new(input, LINE_BYTES_MAX);
-        // The last line so far, for an error that is reported once.
-        let mut before = Some(1);
+    ) -> impl Iterator<Item = Result<Item, BackupError>> {
+        // A beginning that was valid in the first pass has been cut off.
+        let mut state =
+            Some(Entries::begin(input).map(|(_, entries)| entries).map_err(|error| match error {
+                BackupError::NoBackup => BackupError::CutShort { number: 1 },
+                other => other,
+            }));
         std::iter::from_fn(move || {
             loop {
-                let Some(line) = lines.next_line() else {
-                    return before.take().map(|number| Err(BackupError::CutShort { number }));
+                let next = match state.as_mut()? {
+                    Ok(entries) => entries.next_entry(),
+                    Err(_) => return state.take()?.err().map(Err),
                 };
-                let (number, text) = match line {
-                    Ok((1, _)) => continue,
-                    Ok(line) => line,
-                    Err(error) => return Some(Err(error.into())),
-                };
-                before = Some(number);
-                match Entry::parse(number, text) {
-                    Ok(Entry::Record { key, value, .. }) if self.counts(number, &key) => {
-                        return Some(Ok(Line { number, key, value }));
+                match next {
+                    Ok(Some((number, Entry::Record { key, value, .. }))) if self.counts(number, &key) => {
+                        return Some(Ok(Item { place: Place::line(number), key, value }));
                     }
-                    Ok(Entry::End { .. }) => return None,
-                    Ok(_) => on_other(),
-                    Err(error) => return Some(Err(error)),
+                    Ok(Some(_)) => on_other(),
+                    Ok(None) => state = None,
+                    Err(error) => state = Some(Err(error)),
                 }
             }
         })
@@ -306,8 +360,8 @@ impl Checked {
     }
 }
 
-fn parse_header(text: &[u8]) -> Result<Header, BackupError> {
-    let value: Value = serde_json::from_slice(text).map_err(|_| BackupError::NoBackup)?;
+fn parse_header(text: &str) -> Result<Header, BackupError> {
+    let value: Value = serde_json::from_str(text).map_err(|_| BackupError::NoBackup)?;
     match value["evenkeelBackup"].as_u64().and_then(|format| u32::try_from(format).ok()) {
         Some(FORMAT) => {}
         Some(found) => return Err(BackupError::OtherFormat { found }),
@@ -320,6 +374,9 @@ fn parse_header(text: &[u8]) -> Result<Header, BackupError> {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_input::Stream;
+    use rand::prelude::*;
+
     use super::*;
 
     fn header() -> Header {
@@ -393,10 +450,11 @@ mod tests {
     fn truncated_file_is_rejected() {
         let file = written(|backup| {
             for key in [b"a", b"b"] {
-                backup.record(&record(key, b"1")).unwrap();
+                backup.record(&record(key, "ü".as_bytes())).unwrap();
             }
         });
-        for length in 0..file.len() {
+        // The last byte is the final newline, which may be missing.
+        for length in 0..file.len() - 1 {
             let problem = problem(&file[..length]);
             let number = file[..length].iter().filter(|byte| **byte == b'\n').count() + 1;
             let cut_short = format!("line {number}: the file ends here");
@@ -410,10 +468,11 @@ mod tests {
     fn truncation_after_the_check_is_detected() {
         let file = written(|backup| {
             for key in [b"a", b"b"] {
-                backup.record(&record(key, b"1")).unwrap();
+                backup.record(&record(key, "ü".as_bytes())).unwrap();
             }
         });
-        for length in 0..file.len() {
+        // The last byte is the final newline, which may be missing.
+        for length in 0..file.len() - 1 {
             let checked = Checked::read(&file[..], || {}).unwrap();
             let problem = checked.records(&file[..length], || {}).find_map(Result::err);
             assert!(matches!(problem, Some(BackupError::CutShort { .. })), "{length} bytes: {problem:?}");
@@ -436,5 +495,46 @@ mod tests {
     fn other_formats_are_named() {
         assert!(problem(b"{\"id\":1}\n").contains("`evenkeel import`"));
         assert!(problem(b"{\"evenkeelBackup\":2,\"new\":true}\n").contains("a backup of format 2"));
+    }
+
+    #[test]
+    fn a_resaved_backup_gives_the_same_records_and_still_shows_a_lost_line() {
+        for seed in 0..200 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let text = |random: &mut StdRng| -> String {
+                (0..4).filter_map(|_| ['a', ' ', '\r', '\n', 'ü', '\u{feff}', '😀'].choose(random)).collect()
+            };
+            let file = written(|backup| {
+                for _ in 0..5 {
+                    backup
+                        .record(&record(text(&mut random).as_bytes(), text(&mut random).as_bytes()))
+                        .unwrap();
+                    backup.change(Kind::Put, &record(b"k", text(&mut random).as_bytes())).unwrap();
+                }
+            });
+            let mut lines: Vec<&str> = str::from_utf8(&file).unwrap().lines().collect();
+            let same = resaved(&lines, &mut random);
+            let stream = |bytes: &[u8]| Stream::new(io::Cursor::new(bytes.to_vec())).unwrap();
+            let records = Checked::read(stream(&same), || {}).unwrap().records(stream(&same), || {});
+            let records = records.map(|item| item.map(|item| (item.key.into(), item.value.into())).unwrap());
+            assert_eq!(records.collect::<Vec<(Vec<u8>, Vec<u8>)>>(), read(&file), "seed {seed}");
+            lines.remove(random.random_range(0..lines.len()));
+            assert!(Checked::read(stream(&resaved(&lines, &mut random)), || {}).is_err(), "seed {seed}");
+        }
+    }
+
+    /// The lines with random line ends, blank lines, encoding and compression.
+    fn resaved(lines: &[&str], random: &mut StdRng) -> Vec<u8> {
+        let mut text = if random.random() { "\u{feff}".to_owned() } else { String::new() };
+        for line in lines {
+            text.extend([*line, *["\n", "\r\n", "\n\n", " \r\n\t\r\n"].choose(random).unwrap()]);
+        }
+        let text = if random.random() { text.trim_end() } else { &text };
+        let bytes: Vec<u8> = if random.random() {
+            text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+        } else {
+            text.into()
+        };
+        if random.random() { zstd::encode_all(&bytes[..], 1).unwrap() } else { bytes }
     }
 }

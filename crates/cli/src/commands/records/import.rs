@@ -1,30 +1,36 @@
-//! `evenkeel import`: writes JSON Lines as records.
+//! `evenkeel import`: writes JSON, a table or another store's export as records.
 
-use std::io::BufReader;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::Job;
-use evenkeel_admin::import::writers::{Tally, lines_bar};
+use evenkeel_admin::import::formats::{Format, Selection};
+use evenkeel_admin::import::writers::{IN_FLIGHT_MAX, Tally, lines_bar};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::print;
 use serde_json::json;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// JSON Lines file; - reads standard input
-    file: String,
-    /// Field that holds the key: a string, or a number as written
+    /// JSON, CSV, TSV or an export, plain or compressed with gzip or zstd; - reads standard input
+    file: PathBuf,
+    /// Field or column that holds the key; user.id names a nested field. Exports need none
     #[arg(long, value_name = "FIELD")]
-    key: String,
-    /// Skip lines that are invalid or too large for this cluster, instead of stopping at the first
+    key: Option<String>,
+    /// Field or column that holds the value [default: the whole object or row, as JSON]
+    #[arg(long, value_name = "FIELD", requires = "key")]
+    value: Option<String>,
+    /// Format of the file [default: detected from its content]
+    #[arg(long, value_enum, ignore_case = true)]
+    format: Option<Format>,
+    /// Skip records that are invalid or too large for this cluster, instead of stopping at the first
     #[arg(long)]
     skip_bad: bool,
-    /// Writes in flight
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    /// Most writes in flight; they never exceed 4 MiB together
+    #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
     in_flight: u16,
     /// Output format of the summary
     #[arg(long, value_enum, default_value_t)]
@@ -35,15 +41,16 @@ pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failur
     let client = connection.client_for(usize::from(args.in_flight)).await?;
     let bar = lines_bar();
     let job = Job {
-        key_field: args.key,
+        selection: Selection { format: args.format, key: args.key, value: args.value },
         skip_bad: args.skip_bad,
         writers: usize::from(args.in_flight),
         bar: bar.clone(),
         tally: Arc::default(),
     };
-    let result = match args.file.as_str() {
-        "-" => job.stream(&client, BufReader::new(std::io::stdin()), Arc::default()).await,
-        file => job.file(&client, Path::new(file)).await,
+    let result = if args.file.as_os_str() == "-" {
+        job.stream(&client, "standard input", std::io::stdin()).await
+    } else {
+        job.file(&client, &args.file).await
     };
     bar.finish_and_clear();
     result.map_err(|failure| with_resume_hint(failure, &job.tally))?;
@@ -64,7 +71,7 @@ fn with_resume_hint(failure: Failure, tally: &Tally) -> Failure {
         return failure;
     }
     let message = format!(
-        "{}; so far: {}. Run it again to resume: it writes only lines that differ from their records, even if \
+        "{}; so far: {}. A rerun resumes: it writes only the records that differ from the input, even if \
          others have changed these since",
         failure.message,
         tally.summary()

@@ -1,20 +1,23 @@
 //! `evenkeel restore`: writes the records of a backup into a cluster, whatever its partitions.
 //!
 //! The file is read twice: the first pass verifies it and finds the current lines, and the second writes
-//! them. [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
+//! them. A pipe is copied to a temporary file during the first pass.
+//! [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
 use std::fs::File;
-use std::io::{BufReader, Seek};
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::import::writers::{Tally, Writers, lines_bar};
+use evenkeel_admin::import::writers::{IN_FLIGHT_MAX, Tally, TooLarge, Writers, lines_bar};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::records::readable;
 use evenkeel_admin::output::{bar, note};
 use evenkeel_client::{Client, ListQuery};
+use evenkeel_input::{Stream, escape};
 use indicatif::ProgressBar;
 use serde_json::json;
 
@@ -22,13 +25,13 @@ use crate::commands::records::backup_file::{BackupError, Checked};
 
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// File that `evenkeel backup` wrote
+    /// File that `evenkeel backup` wrote, plain or compressed with gzip or zstd; - reads standard input
     file: String,
     /// Also restore into a cluster that has records: those with the same keys are replaced, others stay
     #[arg(long)]
     overwrite: bool,
-    /// Writes in flight
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    /// Most writes in flight; they never exceed 4 MiB together
+    #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
     in_flight: u16,
     /// Output format of the summary
     #[arg(long, value_enum, default_value_t)]
@@ -59,17 +62,18 @@ struct Restore<'a> {
 
 impl Restore<'_> {
     async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let mut file = self.open()?;
+        let (first_pass, mut file) = self.open()?;
         self.refuse_records(client).await?;
         let checking = bar("checking  {pos} lines  {per_sec}  {elapsed}");
-        let checked = Checked::read(BufReader::new(&file), || checking.inc(1));
+        let input = Stream::new(first_pass).map_err(BackupError::from);
+        let checked = input.and_then(|input| Checked::read(input, || checking.inc(1)));
         checking.finish_and_clear();
         let checked = checked.map_err(|error| unusable(self.file, &error))?;
         note(format_args!(
             "restoring {} lines of the backup of {}, begun at {}{}",
             checked.lines,
-            checked.header.brokers.join(", "),
-            checked.header.begun_at,
+            escape(&checked.header.brokers.join(", ")),
+            escape(&checked.header.begun_at),
             if self.overwrite { "; records with the same keys are replaced, others stay" } else { "" }
         ));
         file.rewind()?;
@@ -86,16 +90,20 @@ impl Restore<'_> {
         })
     }
 
-    fn open(&self) -> Result<File, Failure> {
-        let unusable = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", self.file));
-        let file = File::open(if self.file == "-" { "/dev/stdin" } else { self.file });
-        let file = file.map_err(|error| unusable(&error))?;
-        let is_file = file.metadata().map_err(|error| unusable(&error))?.is_file();
-        if is_file {
-            Ok(file)
-        } else {
-            Err(unusable(&"a backup is read twice; give `evenkeel restore` a file"))
+    /// The input of the first pass, and a file that has the same content once that is read.
+    fn open(&self) -> Result<(Box<dyn Read + Send>, File), Failure> {
+        let refuse = |error: io::Error| Failure::usage(format!("{}: {error}", escape(self.file)));
+        let file = match self.file {
+            "-" => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+            path => File::open(path),
+        };
+        let mut file = file.map_err(refuse)?;
+        if file.metadata().map_err(refuse)?.is_file() {
+            file.rewind().map_err(refuse)?;
+            return Ok((Box::new(file.try_clone().map_err(refuse)?), file));
         }
+        let copy = tempfile::tempfile().map_err(uncopyable).map_err(refuse)?;
+        Ok((Box::new(Copying { pipe: file, copy: copy.try_clone().map_err(refuse)? }), copy))
     }
 
     /// Refuses a cluster that has records, unless they may be overwritten.
@@ -125,16 +133,40 @@ impl Restore<'_> {
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
         let (name, other) = (self.file.to_owned(), bar.clone());
-        let records = checked.records(BufReader::new(file), move || other.inc(1));
+        let input = Stream::new(file).map_err(|error| unusable(&name, &error.into()))?;
+        let records = checked.records(input, move || other.inc(1));
         let lines = records.map(move |line| line.map_err(|error| unusable(&name, &error)));
         let (bar, tally) = (bar.clone(), Arc::clone(self.tally));
         let (count, overwrite) = (self.writers, self.overwrite);
-        Writers { count, overwrite, skip_too_large: false, bar, tally }.write(client, lines).await
+        Writers { count, overwrite, too_large: TooLarge::Fail, bar, tally }.write(client, lines).await
     }
 }
 
+/// Copies what is read from a pipe. The check reads through it, so a pipe that holds no backup is refused at its
+/// first line, and not when the disk is full.
+struct Copying {
+    pipe: File,
+    copy: File,
+}
+
+impl Read for Copying {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.pipe.read(buffer)?;
+        self.copy.write_all(&buffer[..length]).map_err(uncopyable)?;
+        Ok(length)
+    }
+}
+
+fn uncopyable(error: io::Error) -> io::Error {
+    io::Error::other(format!(
+        "a pipe is copied to {} before it is restored: {error}; set TMPDIR to another folder, or name a file",
+        std::env::temp_dir().display()
+    ))
+}
+
 fn unusable(file: &str, error: &BackupError) -> Failure {
-    Failure::new(1, format!("{file}: {error}"))
+    let name = if file == "-" { "standard input" } else { file };
+    Failure::new(1, escape(&format!("{name}: {error}")))
 }
 
 #[cfg(test)]

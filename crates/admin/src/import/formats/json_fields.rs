@@ -1,0 +1,150 @@
+//! Takes a key and a value from a JSON object.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde_json::value::RawValue;
+
+use super::selection::{Format, NAMES_SHOWN_MAX, name_list};
+use crate::import::item::json_problem;
+
+/// How many levels of nested fields an error lists.
+const LEVELS_SHOWN_MAX: usize = 3;
+
+/// A key and a value, or what is wrong with the object.
+type Pair = Result<(Bytes, Bytes), String>;
+
+/// The members of an object, each as it was written.
+pub struct Object<'a> {
+    text: &'a str,
+    fields: BTreeMap<String, &'a RawValue>,
+}
+
+impl<'a> Object<'a> {
+    pub fn parse(text: &'a str) -> Result<Self, String> {
+        Ok(Self { text, fields: serde_json::from_str(text).map_err(not_json)? })
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.fields.contains_key(name)
+    }
+
+    /// Whether this is the first line of a backup.
+    pub fn begins_a_backup(&self) -> bool {
+        self.has("evenkeelBackup")
+    }
+
+    /// Whether this is the cursor with which `evenkeel list --positions` ends.
+    pub fn is_list_cursor(&self) -> bool {
+        self.fields.len() == 1 && self.has("positions")
+    }
+
+    /// The store whose exports have such objects.
+    pub fn origin(&self) -> Option<Format> {
+        let has_key = self.has("key") || self.has("keyBase64");
+        if self.has("header") && self.has("kvs") {
+            Some(Format::Etcd)
+        } else if has_key && self.has("flags") && self.has("value") {
+            Some(Format::Consul)
+        } else if (has_key && self.has("partitionId") && self.has("version")) || self.is_list_cursor() {
+            Some(Format::Evenkeel)
+        } else {
+            None
+        }
+    }
+
+    /// The key from the field `key`, and the value from the field `value` or else the whole object.
+    pub fn select(&self, key: &str, value: Option<&str>) -> Pair {
+        let bad_key =
+            |found| Err(format!("field {key:?} is {found}; a key is a non-empty string or a number"));
+        let found = self.require(key)?;
+        match found.as_bytes() {
+            b"\"\"" => bad_key("empty"),
+            b"null" => bad_key("null"),
+            b"true" | b"false" => bad_key("true or false"),
+            [b'[', ..] => bad_key("a list"),
+            [b'{', ..] => bad_key("an object"),
+            _ => Ok((content(found)?, content(value.map_or(Ok(self.text), |value| self.require(value))?)?)),
+        }
+    }
+
+    /// etcd encodes both, and leaves an empty value out.
+    pub fn of_etcd(&self) -> Pair {
+        let value = if self.has("value") { self.decoded("value")? } else { Bytes::new() };
+        Ok((self.decoded("key")?, value))
+    }
+
+    /// Consul encodes only the value.
+    pub fn of_consul(&self) -> Pair {
+        let value = if self.require("value")? == "null" { Bytes::new() } else { self.decoded("value")? };
+        Ok((self.string("key")?.into(), value))
+    }
+
+    /// `evenkeel list` encodes only what is not text.
+    pub fn of_evenkeel(&self) -> Pair {
+        if self.has("event") {
+            return Err("a change from `evenkeel watch`, not a record from `evenkeel list`".to_owned());
+        }
+        let bytes = |name, encoded| {
+            if self.has(encoded) { self.decoded(encoded) } else { self.string(name).map(Bytes::from) }
+        };
+        Ok((bytes("key", "keyBase64")?, bytes("value", "valueBase64")?))
+    }
+
+    fn string(&self, name: &str) -> Result<String, String> {
+        serde_json::from_str(self.require(name)?).map_err(|_| format!("field {name:?} is not a string"))
+    }
+
+    fn decoded(&self, name: &str) -> Result<Bytes, String> {
+        let decoded = STANDARD.decode(self.string(name)?);
+        decoded.map(Bytes::from).map_err(|_| format!("field {name:?} is not base64"))
+    }
+
+    fn require(&self, path: &str) -> Result<&'a str, String> {
+        self.find(path).ok_or_else(|| format!("no field {path:?}; it has {}", self.field_list()))
+    }
+
+    /// A field whose own name has a dot wins over a nested one.
+    fn find(&self, path: &str) -> Option<&'a str> {
+        self.fields.get(path).map(|field| field.get()).or_else(|| {
+            path.match_indices('.').find_map(|(dot, _)| {
+                Self::parse(self.fields.get(&path[..dot])?.get()).ok()?.find(&path[dot + 1..])
+            })
+        })
+    }
+
+    /// The fields as `--key` takes them, for a message.
+    pub fn field_list(&self) -> String {
+        name_list(self.paths(LEVELS_SHOWN_MAX))
+    }
+
+    /// Returns one more than a message shows, so that it can tell that there are more.
+    fn paths(&self, levels: usize) -> Vec<String> {
+        let mut paths = Vec::new();
+        for (name, field) in self.fields.iter().take(NAMES_SHOWN_MAX + 1) {
+            match Self::parse(field.get()) {
+                Ok(inner) if levels > 1 && !inner.fields.is_empty() => {
+                    paths.extend(inner.paths(levels - 1).iter().map(|path| format!("{name}.{path}")));
+                }
+                _ => paths.push(name.clone()),
+            }
+        }
+        paths.truncate(NAMES_SHOWN_MAX + 1);
+        paths
+    }
+}
+
+/// The text of a string, and anything else as it was written: parsing would round large numbers.
+fn content(json: &str) -> Result<Bytes, String> {
+    if json.starts_with('"') {
+        serde_json::from_str::<String>(json).map(Bytes::from).map_err(not_json)
+    } else {
+        Ok(Bytes::copy_from_slice(json.as_bytes()))
+    }
+}
+
+fn not_json(error: serde_json::Error) -> String {
+    format!("not JSON: {}", json_problem(&error))
+}

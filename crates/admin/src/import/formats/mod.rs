@@ -1,0 +1,174 @@
+//! Reads records from JSON, tables and other stores' exports, in one pass and one record at a time.
+//!
+//! `layout` tells JSON from tables. `json_values` and `rows` split the input, and `json_fields` and `table`
+//! take a key and a value from each part.
+
+mod cursor;
+mod json_fields;
+mod json_values;
+mod layout;
+mod rows;
+mod selection;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::io::{self, BufRead, Read};
+
+use evenkeel_input::Stream;
+
+use self::json_fields::Object;
+use self::json_values::JsonValues;
+use self::layout::Layout;
+pub use self::selection::{Format, Selection};
+use self::table::Table;
+use crate::import::item::{Item, ReadError, Scope};
+
+/// A table's header, or the first JSON object, must be within this many bytes and lines.
+const HEAD_BYTES_MAX: usize = 1 << 20;
+const HEAD_LINES_MAX: usize = 1000;
+
+/// The part that was read to detect the layout, and then the rest.
+type Input = io::Chain<io::Cursor<Vec<u8>>, io::Take<Stream>>;
+
+/// The records of one input. It continues after an error that [is skippable](ReadError::is_skippable).
+pub struct Reader {
+    /// `None` after an error that ends the input.
+    source: Option<Source>,
+    remark: Option<String>,
+}
+
+enum Source {
+    Json(Box<Json>),
+    Table(Box<Table<Input>>),
+}
+
+impl Reader {
+    /// Reads as much of `input` as it takes to detect its compression, encoding and format.
+    ///
+    /// # Errors
+    /// If the input is in no format that is known, or `selection` does not fit it.
+    pub fn new(input: impl Read + Send + 'static, selection: &Selection) -> Result<Self, ReadError> {
+        if let Some(format) = selection.format.filter(|format| format.is_export() && selection.key.is_some())
+        {
+            let problem =
+                format!("--format {format} has its own keys and values; leave out --key and --value");
+            return Err(ReadError::new(Scope::Flags, problem));
+        }
+        let (layout, input) = detect_layout(Stream::new(input)?, selection)?;
+        let mut remark = None;
+        let source = match layout {
+            Layout::Table { header, has_title } => {
+                remark = has_title
+                    .then(|| format!("the header is line {}; the text above it is ignored", header.line));
+                let key = selection.key.as_deref().unwrap_or_default();
+                Source::Table(Box::new(Table::new(input, header, key, selection.value.as_deref())?))
+            }
+            Layout::Json | Layout::Etcd => {
+                let is_etcd = matches!(layout, Layout::Etcd);
+                let format = if is_etcd { Some(Format::Etcd) } else { selection.format };
+                let selection = Selection { format, ..selection.clone() };
+                Source::Json(Box::new(Json {
+                    values: JsonValues::new(input, is_etcd),
+                    selection,
+                    is_first: true,
+                }))
+            }
+        };
+        Ok(Self { source: Some(source), remark })
+    }
+
+    /// Something that the user should know about how the input is read. It is returned once.
+    pub fn take_remark(&mut self) -> Option<String> {
+        self.remark.take()
+    }
+}
+
+impl Iterator for Reader {
+    type Item = Result<Item, ReadError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let next = match self.source.as_mut()? {
+            Source::Json(json) => json.next_item(&mut self.remark),
+            Source::Table(table) => table.next_item(),
+        };
+        if next.as_ref().is_err_and(|error| !error.is_skippable()) {
+            self.source = None;
+        }
+        next.transpose()
+    }
+}
+
+fn detect_layout(mut stream: Stream, selection: &Selection) -> Result<(Layout, Input), ReadError> {
+    let (mut head, mut lines) = (Vec::new(), 0);
+    loop {
+        let more = stream.fill_buf()?;
+        let (length, has_ended) = (more.len(), more.is_empty());
+        lines += more.iter().filter(|byte| **byte == b'\n').count();
+        head.extend_from_slice(more);
+        stream.consume(length);
+        let is_all = has_ended || head.len() >= HEAD_BYTES_MAX || lines >= HEAD_LINES_MAX;
+        if let Some(layout) = layout::detect(&head, is_all, selection)? {
+            // A terminal reports its end only once.
+            let rest = stream.take(if has_ended { 0 } else { u64::MAX });
+            return Ok((layout, io::Cursor::new(head).chain(rest)));
+        }
+    }
+}
+
+struct Json {
+    values: JsonValues<Input>,
+    selection: Selection,
+    is_first: bool,
+}
+
+impl Json {
+    fn next_item(&mut self, remark: &mut Option<String>) -> Result<Option<Item>, ReadError> {
+        while let Some((place, text)) = self.values.next_object()? {
+            let bad = |problem: String| ReadError::at(Scope::Record, place, problem);
+            let object = Object::parse(text).map_err(bad)?;
+            if std::mem::take(&mut self.is_first) {
+                *remark = recognise(&object, &mut self.selection)?;
+            }
+            let pair = match (self.selection.format, &self.selection.key) {
+                (Some(Format::Etcd), _) => object.of_etcd(),
+                (Some(Format::Consul), _) => object.of_consul(),
+                (Some(Format::Evenkeel), _) if object.is_list_cursor() => continue,
+                (Some(Format::Evenkeel), _) => object.of_evenkeel(),
+                (_, Some(key)) => object.select(key, self.selection.value.as_deref()),
+                (_, None) => {
+                    let problem =
+                        format!("name the key's field with --key; {place} has {}", object.field_list());
+                    return Err(ReadError::new(Scope::Flags, problem));
+                }
+            };
+            let (key, value) = pair.map_err(bad)?;
+            if key.is_empty() {
+                return Err(bad("its key is empty".to_owned()));
+            }
+            return Ok(Some(Item { place, key, value }));
+        }
+        Ok(None)
+    }
+}
+
+/// Completes `selection` from the first object. Returns a remark if the flags look like a mistake.
+fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<Option<String>, ReadError> {
+    if first.begins_a_backup() {
+        return Err(ReadError::new(Scope::Input, "it is a backup; give it to `evenkeel restore`"));
+    }
+    let (None, Some(origin)) = (selection.format, first.origin()) else { return Ok(None) };
+    let advice = format!("--format {origin}, without --key, imports its keys and values");
+    match (origin, &selection.key) {
+        // Its records are inside this object, and are only streamed if the format is known beforehand.
+        (Format::Etcd, key) if key.as_ref().is_none_or(|key| first.select(key, None).is_err()) => {
+            Err(ReadError::new(Scope::Flags, format_args!("it is an export of etcd; {advice}")))
+        }
+        (_, None) => {
+            selection.format = Some(origin);
+            Ok(None)
+        }
+        (Format::Evenkeel, Some(_)) if selection.value.is_some() => Ok(None),
+        (_, Some(_)) => Ok(Some(format!("this looks like an export, but is read as plain JSON; {advice}"))),
+    }
+}

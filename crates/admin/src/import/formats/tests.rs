@@ -1,0 +1,339 @@
+//! What each kind of input gives, and that the variants of a file give the clean file's records.
+
+use std::io::Write;
+
+use rand::prelude::*;
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Each record as `key=value`, and each error as its scope and message.
+fn read_with(input: impl AsRef<[u8]>, selection: &Selection) -> Vec<String> {
+    let error = |error: ReadError| format!("{:?} {error}", error.scope);
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    match Reader::new(io::Cursor::new(input.as_ref().to_vec()), selection) {
+        Ok(items) => items
+            .map(|item| item.map_or_else(error, |item| text(&item.key) + "=" + &text(&item.value)))
+            .collect(),
+        Err(refusal) => vec![error(refusal)],
+    }
+}
+
+fn read(input: impl AsRef<[u8]>) -> Vec<String> {
+    read_with(input, &Selection::by_key("id"))
+}
+
+fn field(key: &str, value: &str) -> Selection {
+    Selection { value: Some(value.to_owned()), ..Selection::by_key(key) }
+}
+
+fn remark(input: &'static str, key: &str) -> Option<String> {
+    let mut reader = Reader::new(input.as_bytes(), &Selection::by_key(key)).unwrap();
+    reader.next().unwrap().unwrap();
+    reader.take_remark()
+}
+
+#[test]
+fn a_line_is_stored_as_written_under_a_string_or_number() {
+    let text = "{\"id\":\"a\", \"n\":1}\r\n\n  {\"id\":-1.50}  \n{\"id\":\"\\u0041\"},\n\u{feff}{\"id\": 20000000000000000001 }";
+    let expected = [
+        r#"a={"id":"a", "n":1}"#,
+        r#"-1.50={"id":-1.50}"#,
+        r#"A={"id":"\u0041"}"#,
+        r#"20000000000000000001={"id": 20000000000000000001 }"#,
+    ];
+    assert_eq!(read(text), expected);
+}
+
+#[test]
+fn a_bad_line_spoils_no_other() {
+    for (bad, expected) in [
+        ("{", "not JSON: EOF while parsing an object at column 1"),
+        (r#"{"id":7,"a":"#, "not JSON: EOF while parsing a value at column 12"),
+        (r#"{"id":7,"a":"b"#, "not JSON: EOF while parsing a string at column 14"),
+        (r#"{"id":7}, "a":1}"#, "not JSON: trailing characters at column 9"),
+        (r#"log: {"id":7}"#, "not JSON: expected value at column 1"),
+        (r#"[INFO] {"id":7}"#, "not a JSON object"),
+        ("[1]", "not a JSON object"),
+        ("7", "not a JSON object"),
+        (r#"{"name":1,"x":{"y":2}}"#, r#"no field "id"; it has name, x.y"#),
+        (r#"{"\u001b[31m":1,"a\nb":2}"#, r#"no field "id"; it has \u{1b}[31m, a\nb"#),
+        (r#"{"id":null}"#, r#"field "id" is null; a key is a non-empty string or a number"#),
+        (r#"{"id":""}"#, r#"field "id" is empty; a key is a non-empty string or a number"#),
+    ] {
+        let error = |line| format!("Record line {line}: {expected}");
+        let text = format!("{bad}\n{{\"id\":1}}\n{bad}\n{{\"id\":2}}\n{bad}");
+        assert_eq!(
+            read(text),
+            [error(1), r#"1={"id":1}"#.into(), error(3), r#"2={"id":2}"#.into(), error(5)]
+        );
+    }
+}
+
+#[test]
+fn broken_json_of_several_lines_ends_the_input() {
+    for (text, expected) in [
+        (
+            "{\n \"a\": 1\n \"b\": {\"id\":1}\n}\n{\"id\":2}",
+            "line 3: not JSON: expected `,` or `}` at column 2",
+        ),
+        ("{\n \"id\": 1 2\n}", "line 2: not JSON: expected `,` or `}` at column 10"),
+        ("[\n {\"id\" 1},\n {\"id\":2}\n]", "line 2: not JSON: expected `:` at column 8"),
+    ] {
+        assert_eq!(read(text), [format!("Input {expected}")]);
+    }
+    assert_eq!(read("[{\"id\":1},\n")[1], "Input line 2: the input ends inside its JSON: it was cut short");
+}
+
+#[test]
+fn a_bad_element_is_named_and_skipped() {
+    let expected = [r#"1={"id":1}"#, "Record line 1, record 2: not a JSON object", r#"3={"id":3}"#];
+    assert_eq!(read(r#"[{"id":1},null,{"id":3}]"#), expected);
+}
+
+#[test]
+fn another_encoding_is_named_with_its_place() {
+    for (text, place) in [
+        (
+            &b"{\"id\":1}\n  {\"id\":\"\xc3\xa4\xeb\"}"[..],
+            "line 2 is not UTF-8: it has the byte 0xEB in column 11",
+        ),
+        (b"{\n \"id\": \"\xeb\"\n}", "line 2 is not UTF-8: it has the byte 0xEB in column 9"),
+        (b"id,name\n1,a\n2,Zo\xeb\n", "line 3 is not UTF-8: it has the byte 0xEB in column 5"),
+        (b"id,Gr\xf6\xdfe\n1,2\n", "line 1 is not UTF-8: it has the byte 0xF6 in column 6"),
+    ] {
+        assert!(read(text).last().unwrap().contains(place), "{:?}", read(text));
+    }
+}
+
+#[test]
+fn an_endless_record_is_refused() {
+    for start in ["{\"id\":\"", "id\n"] {
+        let input = start.as_bytes().chain(io::repeat(b'x'));
+        let error = Reader::new(input, &Selection::by_key("id")).unwrap().next().unwrap().unwrap_err();
+        assert!(error.message.ends_with("longer than the limit of 33 MiB"), "{error}");
+    }
+    let zeros = Reader::new(io::repeat(0), &Selection::by_key("id")).err().unwrap();
+    assert_eq!(zeros.message, "it is binary, not JSON or CSV");
+}
+
+#[test]
+fn a_record_is_read_without_waiting_for_the_next() {
+    struct NotYetWritten;
+    impl Read for NotYetWritten {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            panic!("the rest of the pipe was waited for")
+        }
+    }
+    for text in ["{\"id\":\"first\"}\n", "id,name\nfirst,a\n"] {
+        let mut reader = Reader::new(text.as_bytes().chain(NotYetWritten), &Selection::by_key("id")).unwrap();
+        assert_eq!(reader.next().unwrap().unwrap().key, "first");
+    }
+}
+
+#[test]
+fn nested_fields_give_keys_and_values() {
+    let text = r#"{"user":{"id":"u1","tags":[1, 2],"a.b":{"c":"d\n"}},"x.y":"flat","x":{"y":"nested"}}"#;
+    assert_eq!(read_with(text, &field("user.id", "user.tags")), ["u1=[1, 2]"]);
+    assert_eq!(read_with(text, &field("x.y", "user.a.b.c")), ["flat=d\n"]);
+    let missing = r#"Record line 1: no field "user.name"; it has user.a.b.c, user.id, user.tags, x.y, x.y"#;
+    assert_eq!(read_with(text, &field("user.id", "user.name")), [missing]);
+}
+
+#[test]
+fn exports_give_their_own_keys_and_values() {
+    let etcd = json!({"header": {"cluster_id": 1, "kvs": []}});
+    let etcd = etcd
+        .to_string()
+        .replace("}}", r#"},"kvs":[{"key":"L2E=","version":1,"value":"MQ=="},{"key":"L2I="}],"count":2}"#);
+    let consul = "[\n\t{\n\t\t\"key\": \"/a\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"MQ==\"\n\t},{\"key\":\"/b\",\"value\":\"\"}]";
+    let own = "{\"key\":\"/a\",\"partitionId\":8,\"valueBase64\":\"MQ==\",\"version\":1}\n\
+               {\"keyBase64\":\"L2I=\",\"value\":\"\"}\n{\"positions\":\"x\"}\n";
+    for (text, format) in [(etcd.as_str(), Format::Etcd), (consul, Format::Consul), (own, Format::Evenkeel)] {
+        for format in [Some(format), None] {
+            assert_eq!(
+                read_with(text, &Selection { format, ..Selection::default() }),
+                ["/a=1", "/b="],
+                "{text}"
+            );
+        }
+    }
+    let as_format =
+        |text, format| read_with(text, &Selection { format: Some(format), ..Selection::default() });
+    let sorted = format!("{:#}", etcd.parse::<Value>().unwrap());
+    assert_eq!(as_format(sorted.as_str(), Format::Etcd), ["/a=1", "/b="]);
+    assert_eq!(as_format(own, Format::Etcd), ["Input line 1: not the output of `etcdctl get -w json`"]);
+    assert_eq!(
+        as_format(r#"{"key":"a","value":"1"}"#, Format::Consul),
+        [r#"Record line 1: field "value" is not base64"#]
+    );
+    assert!(
+        as_format(r#"{"event":"delete","key":"a","value":""}"#, Format::Evenkeel)[0].starts_with("Record ")
+    );
+    assert!(read(&etcd)[0].starts_with("Flags it is an export of etcd; --format etcd"));
+    assert!(remark(own, "key").unwrap().contains("--format evenkeel"));
+    assert!(remark(consul, "key").unwrap().contains("--format consul"));
+}
+
+#[test]
+fn tables_are_read_as_spreadsheets_save_them() {
+    for text in [
+        "id,name\n007,Zoë\nb,\n",
+        "id;name\r\n;\r\n007;Zoë\r\nb;\r\n",
+        "id\tname\r007\tZoë\rb\t",
+        "sep=:\nid:name\n007:Zoë\nb:\n",
+        "\"sep=;\"\n\"id\";\"name\"\n\"007\";\"Zoë\"\n\"b\";\"\"\n",
+        "People, as of today\n\nid|name\n007|Zoë\n  \nb|\n",
+        "id, name\n007, \"Zoë\" \nb, \n",
+        "id,name,,\n007,Zoë,,,\nb,\n",
+        "id,name\n007,Zoë\n\u{feff}id,name\nb,\n",
+    ] {
+        assert_eq!(read(text), [r#"007={"id":"007","name":"Zoë"}"#, r#"b={"id":"b","name":""}"#], "{text}");
+    }
+    assert_eq!(
+        read(",\"unit\nprice\",id\n0, 5\" ,a"),
+        [r#"a={"column 1":"0","unit\nprice":" 5\" ","id":"a"}"#]
+    );
+    assert_eq!(read("id\na\nid\n"), [r#"a={"id":"a"}"#, r#"id={"id":"id"}"#]);
+    assert!(remark("People\nid,name\n1,a\n", "id").unwrap().starts_with("the header is line 2"));
+    assert_eq!(remark("sep=,\n,\nid,name\n1,a\n", "id"), None);
+}
+
+#[test]
+fn a_bad_table_is_never_misread() {
+    for (text, expected) in [
+        ("id,n\n\n1,\"a\n2,b\n", "Input line 3: a quote is never closed"),
+        ("id,n\n1,\"a\n2,\"b\"\n", "Input line 2: a quote is not closed in its cell"),
+        (
+            "id,n\n1,\"a\"b\n",
+            "Record line 2: text follows a closing quote; write a quote within quotes as \"\"",
+        ),
+        ("id,n\r\n1,2,5\r\n", "Record line 2: it has 3 cells, but the header has 2"),
+        ("id,n\n1;2\n", "Record line 2: it has 1 cell, but the header has 2"),
+        ("id,n\n,2\n", "Record line 2: column \"id\" is empty, so the row has no key"),
+        ("id,n,n\n1,2,3\n", "Input line 1: two columns are named n; rename one"),
+        (
+            "Title\nID;n\n1;2\n",
+            "Input not JSON, and no table with a column \"id\": line 2 has the columns ID, n",
+        ),
+    ] {
+        assert_eq!(read(text), [expected]);
+    }
+    assert_eq!(read_with("id,n\n", &field("id", "m")), ["Input line 1: no column \"m\"; it has id, n"]);
+}
+
+/// Rows of a key and two more cells, with every character that a format must quote or escape.
+fn random_rows(random: &mut StdRng) -> Vec<[String; 3]> {
+    let characters: Vec<char> = "ab1 ,;|\t\"\\\n\r{}[]:ë😀".chars().collect();
+    let count = random.random_range(1..8);
+    let mut text =
+        || (0..random.random_range(0..6)).filter_map(|_| characters.choose(random)).collect::<String>();
+    (0..count).map(|row| [format!("k{row}{}", text()), text(), text()]).collect()
+}
+
+fn as_json(objects: &[Value], random: &mut StdRng) -> String {
+    let joined = |is_pretty: bool, between: &str| {
+        let text = |object: &Value| if is_pretty { format!("{object:#}") } else { object.to_string() };
+        objects.iter().map(text).collect::<Vec<_>>().join(between)
+    };
+    let text = match random.random_range(0..6) {
+        0 => joined(false, "\n \n"),
+        1 => joined(random.random(), ""),
+        2 => joined(true, "\n"),
+        3 => format!("[\n{}\n]", joined(false, ",\n")),
+        4 => format!("{:#}", json!(objects)),
+        _ => json!(objects).to_string(),
+    };
+    let text = text + ["", "\n", "\n\n"].choose(random).unwrap();
+    text.replace('\n', ["\n", "\r\n"].choose(random).unwrap())
+}
+
+fn as_table(rows: &[[String; 3]], random: &mut StdRng) -> String {
+    let separator = *[",", ";", "\t", "|"].choose(random).unwrap();
+    let end = *["\n", "\r\n", "\r"].choose(random).unwrap();
+    let quotes_all: bool = random.random();
+    let cell = |text: &String| {
+        let is_quoted = quotes_all || text.contains(separator) || text.contains(['"', '\r', '\n']);
+        if is_quoted { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.clone() }
+    };
+    let mut lines = Vec::new();
+    lines.extend(random.random::<bool>().then(|| format!("sep={separator}")));
+    lines.extend(random.random::<bool>().then(|| format!("A title{}", separator.repeat(2))));
+    for row in [["id", "name", "note"].map(String::from)].iter().chain(rows) {
+        lines.push(row.iter().map(cell).collect::<Vec<_>>().join(separator));
+        lines.extend(random.random_bool(0.2).then(|| separator.repeat(random.random_range(0..4))));
+    }
+    lines.join(end) + if random.random() { end } else { "" }
+}
+
+/// The text in a random encoding, perhaps compressed.
+fn saved(text: &str, random: &mut StdRng) -> Vec<u8> {
+    let text = if random.random() { format!("\u{feff}{text}") } else { text.to_owned() };
+    let bytes: Vec<u8> = match random.random_range(0..4) {
+        0 => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        1 => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        _ => text.into(),
+    };
+    if random.random() {
+        return bytes;
+    }
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(&bytes).unwrap();
+    gzip.finish().unwrap()
+}
+
+/// Delivers a few bytes at a time, as a slow pipe does.
+struct Trickle(io::Cursor<Vec<u8>>, usize);
+
+impl Read for Trickle {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = buffer.len().min(self.1);
+        self.0.read(&mut buffer[..length])
+    }
+}
+
+#[test]
+fn variants_give_the_clean_files_records() {
+    let records = |input: Trickle, seed| -> Vec<_> {
+        let items =
+            Reader::new(input, &Selection::by_key("id")).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let items = items.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        items.into_iter().map(|item| (item.key, item.value)).collect()
+    };
+    for seed in 0..500 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let rows = random_rows(random);
+        let objects: Vec<Value> =
+            rows.iter().map(|[id, name, note]| json!({"id": id, "name": name, "note": note})).collect();
+        let expected: Vec<_> = rows
+            .iter()
+            .zip(&objects)
+            .map(|(row, object)| (row[0].clone().into(), object.to_string().into()))
+            .collect();
+        let clean = objects.iter().map(|object| format!("{object}\n")).collect();
+        for text in [clean, as_json(&objects, random), as_table(&rows, random)] {
+            let input =
+                Trickle(io::Cursor::new(saved(&text, random)), *[1, 7, usize::MAX].choose(random).unwrap());
+            assert_eq!(records(input, seed), expected, "seed {seed}: {text:?}");
+        }
+    }
+}
+
+#[test]
+fn damaged_input_ends_without_a_panic() {
+    for seed in 0..1000 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let rows = random_rows(random);
+        let objects: Vec<Value> =
+            rows.iter().map(|[id, name, _]| json!({"id": id, "a": {"b": [name]}})).collect();
+        let mut bytes =
+            if random.random() { as_json(&objects, random) } else { as_table(&rows, random) }.into_bytes();
+        for _ in 0..random.random_range(1..4) {
+            *bytes.choose_mut(random).unwrap() = *b"\"\\{}[],\n\r\xef\0".choose(random).unwrap();
+        }
+        let Ok(reader) = Reader::new(io::Cursor::new(bytes.clone()), &Selection::by_key("id")) else {
+            continue;
+        };
+        assert!(reader.take(bytes.len() + 1).count() <= bytes.len(), "seed {seed}");
+    }
+}
