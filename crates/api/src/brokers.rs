@@ -51,6 +51,10 @@ pub struct Broker {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub drained_since: Option<Option<String>>,
+    /// Only in the list of brokers, for a drained one with a partition that no other replica can take over now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub drain_advice: Option<DrainAdvice>,
     /// It is transferring its leaderships before it stops.
     pub stopping: bool,
     /// The number of partitions that it leads.
@@ -81,6 +85,16 @@ pub struct Broker {
     /// Its replicas of these partitions differ from others, and no majority agrees.
     #[serde(default)]
     pub disputed_partitions: Vec<u32>,
+}
+
+/// What lets a drain finish.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DrainAdvice {
+    /// For people.
+    pub remedy: String,
+    /// Whether more partitions may move without an operator, once a broker is back or has caught up.
+    pub waiting_helps: bool,
 }
 
 /// A broker with the partitions that it replicates.

@@ -18,6 +18,10 @@ pub struct RestartRisk {
     pub recovered: bool,
     /// One sentence for people.
     pub verdict: String,
+    /// What is left to recover, with the remedy. Absent once the broker has recovered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub recovery: Option<String>,
     /// Every group in which the broker has a replica, in order.
     pub partitions: Vec<GroupRisk>,
 }

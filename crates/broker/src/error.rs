@@ -34,11 +34,9 @@ pub enum BrokerError {
     #[error("{what}. {remedy}")]
     Unreadable { what: String, remedy: String },
     #[error(
-        "partition {partition} could not be recovered now: broker {missing} does not report an intact replica. Start it, and run this \
-         command again once `evenkeel probe restart {me}` says that a restart is safe; if it has lost nothing and is just not running, \
-         add --others-are-whole"
+        "partition {partition} could not be recovered now: broker {missing} does not report an intact replica. {remedy}"
     )]
-    NotElsewhere { partition: u32, me: NodeId, missing: String },
+    NotElsewhere { partition: u32, missing: String, remedy: String },
     #[error("--rely-on: {0}")]
     RelyOn(String),
     #[error(transparent)]

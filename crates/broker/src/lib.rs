@@ -37,7 +37,7 @@ mod stop;
 pub mod transfer;
 
 pub use broker::{Surroundings, run, run_on};
-pub use config::{Options, OptionsError, Validated};
+pub use config::{Options, OptionsError, PARTITIONS_MAX, Validated};
 pub use error::BrokerError;
 pub use evenkeel_raft_storage::{Affected, Wiped};
 pub use membership::rebuild::{Others, rebuild};

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::lag::{LagVerdict, judge_lag};
-use crate::restart_risk::{GroupHealth, ReplicaHealth};
+use crate::quorum::Quorum;
 use evenkeel_protocol::internal::v1::{BrokerStatus, FollowerLag, ReplicaStatus};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
@@ -14,6 +14,86 @@ use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 /// A broker whose total lag exceeds this multiple of the per-replica limit has not caught up, however little
 /// each replica lags. Even under full load, less than this is in flight to a broker.
 const BROKER_LAG_FACTOR: u64 = 8;
+
+/// The health of one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaHealth {
+    /// Its broker does not respond.
+    Unreachable,
+    /// Its broker is stopping.
+    Stopping,
+    /// The process at its broker's address belongs to another cluster, or has other settings.
+    Refused,
+    /// Its broker responds, but its disk does not.
+    DiskHangs,
+    /// It differs from the majority, and takes no part until it is rebuilt.
+    Quarantined,
+    /// Its broker responds, but the replica is starting or has lost its data.
+    Inactive,
+    /// It votes, with this lag, but its disk has no space even for replicated entries.
+    DiskFull(LagVerdict),
+    /// It stores replicated entries, with this lag, but has too little disk space to accept writes as leader.
+    DiskLow(LagVerdict),
+    /// It is fully active, with this lag. A leader has none.
+    Active(LagVerdict),
+}
+
+impl ReplicaHealth {
+    /// Its lag, if it is active.
+    fn lag(self) -> Option<LagVerdict> {
+        match self {
+            Self::Unreachable | Self::Stopping | Self::Refused | Self::DiskHangs => None,
+            Self::Quarantined | Self::Inactive => None,
+            Self::DiskFull(lag) | Self::DiskLow(lag) | Self::Active(lag) => Some(lag),
+        }
+    }
+
+    pub(crate) fn is_active(self) -> bool {
+        self.lag().is_some()
+    }
+
+    pub(crate) fn has_caught_up(self) -> bool {
+        self.lag() == Some(LagVerdict::WithinLimit)
+    }
+}
+
+/// What is known about one group: a partition, or the system group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupHealth {
+    /// Its id.
+    pub id: PartitionId,
+    /// Its leader, if there is one.
+    pub leader: Option<NodeId>,
+    /// Its whole replica set.
+    pub replicas: Vec<(NodeId, ReplicaHealth)>,
+    /// Brokers with a corrupt state database. They stop by themselves as soon as the others can do without
+    /// them.
+    pub damaged: BTreeSet<NodeId>,
+}
+
+impl GroupHealth {
+    /// Whether its active replicas are a quorum.
+    pub fn has_quorum(&self) -> bool {
+        self.quorum().is_met(|node| self.is_active(node))
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.replicas.iter().map(|(node, _)| *node)
+    }
+
+    pub(crate) fn quorum(&self) -> Quorum {
+        Quorum::of(self.nodes())
+    }
+
+    /// `None` if the broker has no replica of it.
+    pub(crate) fn health_of(&self, node: NodeId) -> Option<ReplicaHealth> {
+        self.replicas.iter().find(|(replica, _)| *replica == node).map(|(_, health)| *health)
+    }
+
+    pub(crate) fn is_active(&self, node: NodeId) -> bool {
+        self.health_of(node).is_some_and(ReplicaHealth::is_active)
+    }
+}
 
 /// The groups that appear in the statuses, in order. A replica that lags by more than `lag_bytes_max` has not
 /// caught up.
@@ -45,8 +125,9 @@ pub fn health_of_groups(statuses: &[BrokerStatus], lag_bytes_max: u64) -> Vec<Gr
     let health_of = |id: u32, group: &Group<'_>, node: NodeId| match by_node.get(&node) {
         None => ReplicaHealth::Unreachable,
         Some(broker) if broker.status.draining => ReplicaHealth::Stopping,
-        Some(broker) if broker.status.disk_hangs => ReplicaHealth::Inactive,
+        Some(broker) if broker.status.disk_hangs => ReplicaHealth::DiskHangs,
         Some(broker) => match broker.replicas.get(&id) {
+            Some(replica) if replica.quarantined => ReplicaHealth::Quarantined,
             Some(replica) if replica.role() != Role::Inactive => {
                 // If the broker as a whole lags too far, any lag counts.
                 let bytes_max = if lags_overall(node) { 0 } else { lag_bytes_max };
@@ -178,7 +259,7 @@ mod tests {
             (
                 vec![leads(&both), BrokerStatus { disk_hangs: true, ..follower(1) }, follower(2)],
                 Some(0),
-                [UP_TO_DATE, ReplicaHealth::Inactive, UP_TO_DATE],
+                [UP_TO_DATE, ReplicaHealth::DiskHangs, UP_TO_DATE],
             ),
             (
                 vec![

@@ -3,7 +3,9 @@
 //! [`placement`] assigns each partition its [`ReplicaSet`], and [`Quorum`] answers every question about a
 //! majority. [`judge_lag`] decides whether a replica lags too far to lead, [`freeze_left`] bounds how long
 //! leader transfers pause writes, and [`restart_risk()`] judges what restarting a broker would cost.
+//! [`advice`] derives what an operator should do next.
 
+pub mod advice;
 mod freeze;
 mod group_health;
 mod lag;
@@ -15,8 +17,8 @@ pub mod topology;
 
 pub use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 pub use freeze::{FREEZE_MS_MAX, freeze_left};
-pub use group_health::health_of_groups;
+pub use group_health::{GroupHealth, ReplicaHealth, health_of_groups};
 pub use lag::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 pub use quorum::Quorum;
 pub use replica_set::{Member, ReplicaSet};
-pub use restart_risk::{GroupHealth, ReplicaHealth, restart_risk};
+pub use restart_risk::restart_risk;

@@ -45,6 +45,15 @@ impl Quorum {
         !self.is_met(|node| !blocks(node))
     }
 
+    /// Whether the other voters for which `is_intact` holds suffice for the one on `node` to recover its lost
+    /// data. Of two voters, both took part in every decision, so the other suffices although it is no quorum.
+    pub fn can_recover(&self, node: NodeId, is_intact: impl Fn(NodeId) -> bool) -> bool {
+        let mut others =
+            self.voters.iter().chain(&self.next_voters).filter(|other| **other != node).peekable();
+        self.is_met(|other| other != node && is_intact(other))
+            || others.peek().is_some() && others.all(|other| is_intact(*other))
+    }
+
     /// How many of the nodes for which `is_up` holds may fail, whichever they are, with a quorum left.
     /// Negative if they are no quorum now.
     pub fn margin(&self, is_up: impl Fn(NodeId) -> bool) -> i64 {

@@ -18,89 +18,49 @@ use std::collections::BTreeSet;
 use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
-use crate::lag::LagVerdict;
+use crate::advice::{Action, Advice, Brokers, Goal, advise};
+use crate::group_health::{GroupHealth, ReplicaHealth};
 use crate::quorum::Quorum;
 
 /// How many partitions a sentence lists before it only says how many more there are.
 const PARTITIONS_NAMED_MAX: usize = 8;
-
-/// The health of one replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicaHealth {
-    /// Its broker does not respond.
-    Unreachable,
-    /// Its broker is stopping.
-    Stopping,
-    /// Its broker responds, but the replica has stopped, is recovering, or its disk hangs.
-    Inactive,
-    /// It votes, with this lag, but its disk has no space even for replicated entries.
-    DiskFull(LagVerdict),
-    /// It stores replicated entries, with this lag, but has too little disk space to accept writes as leader.
-    DiskLow(LagVerdict),
-    /// It is fully active, with this lag. A leader has none.
-    Active(LagVerdict),
-}
-
-impl ReplicaHealth {
-    /// Its lag, if it is active.
-    fn lag(self) -> Option<LagVerdict> {
-        match self {
-            Self::Unreachable | Self::Stopping | Self::Inactive => None,
-            Self::DiskFull(lag) | Self::DiskLow(lag) | Self::Active(lag) => Some(lag),
-        }
-    }
-
-    fn is_active(self) -> bool {
-        self.lag().is_some()
-    }
-
-    fn has_caught_up(self) -> bool {
-        self.lag() == Some(LagVerdict::WithinLimit)
-    }
-}
-
-/// What is known about one group: a partition, or the system group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupHealth {
-    /// Its id.
-    pub id: PartitionId,
-    /// Its leader, if there is one.
-    pub leader: Option<NodeId>,
-    /// Its whole replica set.
-    pub replicas: Vec<(NodeId, ReplicaHealth)>,
-    /// Brokers with a corrupt state database. They stop by themselves as soon as the others can do without
-    /// them.
-    pub damaged: BTreeSet<NodeId>,
-}
+/// How many different remedies a verdict lists. Each group has its own.
+const DETAILS_NAMED_MAX: usize = 4;
 
 /// Judges a restart of `node`. Groups without a replica on it are ignored.
 #[must_use]
 pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
-    let partitions: Vec<GroupRisk> = groups.iter().filter_map(|group| group_risk(node, group)).collect();
+    let brokers = Brokers::of(groups);
+    let partitions: Vec<GroupRisk> =
+        groups.iter().filter_map(|group| group_risk(node, group, &brokers)).collect();
     let safe = partitions.iter().all(|group| group.reason.is_none());
-    let mut verdict = verdict(node, &partitions);
-    if !safe && groups.iter().any(|group| group.replicas.contains(&(node, ReplicaHealth::Unreachable))) {
+    let behind = partitions.iter().filter(|group| !group.recovered).count();
+    let silent = format!("broker {node} does not answer: if it is down, just start it");
+    let verdict = match (brokers.down.contains(&node), safe) {
+        (false, _) => verdict(node, &partitions),
+        (true, true) => format!("{silent}; all {} groups have a majority without it", partitions.len()),
         // A slow broker looks the same, so this is no reason to call a restart safe.
-        verdict.push_str(&format!("; broker {node} does not answer: if it is down, just start it"));
-    }
-    RestartRisk {
-        node_id: node.0,
-        safe,
-        recovered: partitions.iter().all(|group| group.recovered),
-        verdict,
-        partitions,
-    }
+        (true, false) => format!("{}; {silent}", verdict(node, &partitions)),
+    };
+    let recovery = (behind > 0).then(|| {
+        format!(
+            "broker {node} has not recovered: {behind} of its {} replicas have not caught up; {}",
+            partitions.len(),
+            advise(groups, &brokers, Goal::Recovery(&[node]))
+        )
+    });
+    RestartRisk { node_id: node.0, safe, recovered: behind == 0, verdict, recovery, partitions }
 }
 
-fn group_risk(node: NodeId, group: &GroupHealth) -> Option<GroupRisk> {
-    let (_, own) = group.replicas.iter().find(|(replica, _)| *replica == node)?;
+fn group_risk(node: NodeId, group: &GroupHealth, brokers: &Brokers) -> Option<GroupRisk> {
+    let own = group.health_of(node)?;
     // Nobody else may rely on a broker that may stop at the same moment.
     let relied_on = |(replica, health): &(NodeId, ReplicaHealth)| {
         (*replica, if group.damaged.contains(replica) { ReplicaHealth::Inactive } else { *health })
     };
     let others: Vec<(NodeId, ReplicaHealth)> =
         group.replicas.iter().filter(|(replica, _)| *replica != node).map(relied_on).collect();
-    let quorum = Quorum::of(group.replicas.iter().map(|(replica, _)| *replica));
+    let quorum = group.quorum();
     let has_caught_up_quorum = is_quorum(&quorum, &others, ReplicaHealth::has_caught_up);
     let count = |holds: fn(ReplicaHealth) -> bool| others.iter().filter(|(_, health)| holds(*health)).count();
     let reason = if others.is_empty() {
@@ -130,7 +90,7 @@ fn group_risk(node: NodeId, group: &GroupHealth) -> Option<GroupRisk> {
         working_elsewhere: count(ReplicaHealth::is_active),
         caught_up_elsewhere: count(ReplicaHealth::has_caught_up),
         reason: reason.map(Into::into),
-        detail: reason.map(|reason| detail(reason, node, &others, group.replicas.len())),
+        detail: reason.map(|reason| detail(reason, node, group, brokers)),
     })
 }
 
@@ -151,54 +111,26 @@ fn have_disk_space(quorum: &Quorum, replicas: &[(NodeId, ReplicaHealth)]) -> boo
         })
 }
 
-fn detail(reason: RiskReason, node: NodeId, others: &[(NodeId, ReplicaHealth)], replicas: usize) -> String {
-    let nodes = |wanted: fn(ReplicaHealth) -> bool| -> Vec<String> {
-        let found = others.iter().filter(|(_, health)| wanted(*health));
-        found.map(|(node, _)| node.to_string()).collect()
-    };
-    match reason {
-        RiskReason::OnlyReplica => {
-            format!("broker {node} has the only replica; only a replication factor of 3 or more avoids that")
-        }
-        RiskReason::TwoReplicas => {
-            "a majority takes both of its two replicas; only a replication factor of 3 or more avoids that"
-                .to_owned()
-        }
+fn detail(reason: RiskReason, node: NodeId, group: &GroupHealth, brokers: &Brokers) -> String {
+    const FIXED: &str = "only a new cluster with a replication factor of 3 or more avoids that";
+    let what = match reason {
+        RiskReason::OnlyReplica => return format!("broker {node} has the only replica; {FIXED}"),
+        RiskReason::TwoReplicas => return format!("a majority takes both of its two replicas; {FIXED}"),
         RiskReason::NoMajority => {
-            let down = nodes(|health| matches!(health, ReplicaHealth::Unreachable | ReplicaHealth::Stopping));
-            let inactive = nodes(|health| health == ReplicaHealth::Inactive);
-            let mut remedies = Vec::new();
-            if !down.is_empty() {
-                remedies.push(format!("start broker {} first", down.join(", ")));
-            }
-            if !inactive.is_empty() {
-                remedies.push(format!(
-                    "wait until the replica on broker {} is active, or see that broker's log",
-                    inactive.join(", ")
-                ));
-            }
-            format!("no majority of its {replicas} replicas would be left: {}", remedies.join(" and "))
+            format!("no majority of its {} replicas would be left", group.replicas.len())
         }
-        RiskReason::NoLeader => {
-            "it has no leader: wait for its election, which takes half a second".to_owned()
-        }
-        RiskReason::OthersFull => {
-            let full =
-                nodes(|health| matches!(health, ReplicaHealth::DiskFull(_) | ReplicaHealth::DiskLow(_)));
-            format!(
-                "its other replicas have too little disk space for writes: free space on broker {} first",
-                full.join(", ")
-            )
-        }
-        RiskReason::OthersLag => {
-            let lagging = nodes(|health| health.is_active() && !health.has_caught_up());
-            let first = match lagging.is_empty() {
-                true => format!("start broker {} first", nodes(|health| !health.is_active()).join(", ")),
-                false => format!("wait until broker {} has caught up", lagging.join(", ")),
-            };
-            format!("too few of its other replicas hold what was acknowledged: {first}")
-        }
-    }
+        RiskReason::NoLeader => "it has no leader".to_owned(),
+        RiskReason::OthersFull => "its other replicas have too little disk space for writes".to_owned(),
+        RiskReason::OthersLag => "too few of its other replicas hold what was acknowledged".to_owned(),
+    };
+    let advice = advise([group], brokers, Goal::Restart(node));
+    format!("{what}: {advice}{}", if ends_with_an_action(&advice) { " first" } else { "" })
+}
+
+/// Whether "first" can follow the advice.
+fn ends_with_an_action(advice: &Advice) -> bool {
+    let is_short = matches!(advice.actions.keys().last(), Some(Action::Start | Action::FreeSpace));
+    is_short && *advice == Advice { actions: advice.actions.clone(), ..Advice::default() }
 }
 
 fn verdict(node: NodeId, partitions: &[GroupRisk]) -> String {
@@ -236,7 +168,7 @@ fn verdict(node: NodeId, partitions: &[GroupRisk]) -> String {
         at_risk.len(),
         partitions.len(),
         named(&at_risk),
-        details.into_iter().collect::<Vec<_>>().join("; ")
+        details.into_iter().take(DETAILS_NAMED_MAX).collect::<Vec<_>>().join("; ")
     )
 }
 

@@ -1,4 +1,5 @@
 use super::*;
+use crate::lag::LagVerdict;
 
 const UP_TO_DATE: ReplicaHealth = ReplicaHealth::Active(LagVerdict::WithinLimit);
 const LATE: ReplicaHealth = ReplicaHealth::Active(LagVerdict::TooHigh);
@@ -130,4 +131,15 @@ fn an_unreachable_broker_may_start_at_once() {
         assert!(!safe && verdict.ends_with(&start), "{verdict}");
     }
     assert!(restart_risk(NodeId(2), &groups).verdict.ends_with("start broker 0, 1 first"));
+}
+
+#[test]
+fn a_broker_that_is_down_is_not_called_safe_to_restart() {
+    let risk =
+        restart_risk(NodeId(0), &[group(1, Some(1), &[ReplicaHealth::Unreachable, UP_TO_DATE, UP_TO_DATE])]);
+    assert!(
+        risk.safe && risk.verdict.starts_with("broker 0 does not answer: if it is down, just start it; all")
+    );
+    let expected = "broker 0 has not recovered: 1 of its 1 replicas have not caught up; start broker 0";
+    assert_eq!(risk.recovery.as_deref(), Some(expected));
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::advice::{Goal, Situation};
 use evenkeel_cluster::topology::{Event, SharedTopology};
 use evenkeel_controller::cluster::{Brokers, SystemGroup, Unavailable, Written};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
@@ -20,6 +21,7 @@ use tonic::{Status, Streaming};
 
 use crate::records::router::Router;
 use crate::refusals::Refusal;
+use crate::topology::formats::to_v1;
 
 pub(crate) struct ControllerAdapter {
     router: Arc<Router>,
@@ -34,6 +36,27 @@ impl ControllerAdapter {
     fn client(&self, node: NodeId) -> Result<BrokerClient<PrefixedChannel>, Status> {
         let unknown = || Status::not_found(format!("broker {node} is not in cluster.brokers; add it there"));
         self.router.links.get(node).map(|link| link.client()).ok_or_else(unknown)
+    }
+
+    fn unavailable(&self, refusal: Refusal) -> Unavailable {
+        let detail = refusal.to_string();
+        match refusal {
+            Refusal::Unavailable { .. } => Unavailable::NoLeader(self.lost_quorum().unwrap_or(detail)),
+            Refusal::ReadTimedOut { .. } => Unavailable::TimedOut(self.lost_quorum().unwrap_or(detail)),
+            Refusal::OutcomeUnknown { .. } => Unavailable::OutcomeUnknown,
+            Refusal::BrokerMisbehaved { .. } => Unavailable::BadResponse(detail),
+            _ => Unavailable::Refused(detail),
+        }
+    }
+
+    /// Says that the system group has no quorum, and the remedy, if so. No retry would help then.
+    fn lost_quorum(&self) -> Option<String> {
+        let topology = self.router.topology.borrow().clone();
+        let situation = Situation::of(&to_v1(&topology));
+        situation.lacks_system_quorum().then(|| {
+            let advice = situation.advice_for(|group| group.id == SYSTEM_GROUP, Goal::Leader);
+            format!("it has no majority of its replicas; {advice}")
+        })
     }
 }
 
@@ -77,7 +100,7 @@ impl SystemGroup for ControllerAdapter {
             let request = request.clone();
             async move { broker.get(request, until).await }
         });
-        Ok(found.await.map_err(unavailable)?.record)
+        Ok(found.await.map_err(|refusal| self.unavailable(refusal))?.record)
     }
 
     async fn list(&self, request: BrokerListRequest, deadline: Instant) -> Result<Page, Unavailable> {
@@ -85,7 +108,7 @@ impl SystemGroup for ControllerAdapter {
             let request = request.clone();
             async move { broker.list(request).await }
         });
-        page.await.map_err(unavailable)
+        page.await.map_err(|refusal| self.unavailable(refusal))
     }
 
     async fn write(
@@ -100,18 +123,7 @@ impl SystemGroup for ControllerAdapter {
             Err(Refusal::PreconditionFailed { operation, current_version }) => {
                 Ok(Written::Conflict { operation: operation as usize, current_version })
             }
-            Err(refusal) => Err(unavailable(refusal)),
+            Err(refusal) => Err(self.unavailable(refusal)),
         }
-    }
-}
-
-fn unavailable(refusal: Refusal) -> Unavailable {
-    let detail = refusal.to_string();
-    match refusal {
-        Refusal::Unavailable { .. } => Unavailable::NoLeader(detail),
-        Refusal::ReadTimedOut { .. } => Unavailable::TimedOut(detail),
-        Refusal::OutcomeUnknown { .. } => Unavailable::OutcomeUnknown,
-        Refusal::BrokerMisbehaved { .. } => Unavailable::BadResponse(detail),
-        _ => Unavailable::Refused(detail),
     }
 }

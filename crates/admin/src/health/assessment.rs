@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
+use evenkeel_cluster::advice::{Goal, Situation};
+use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, ReplicaHealth, judge_lag};
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
 use serde_json::{Value, json};
 
 use crate::health::findings::{self, Finding};
-use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, listed, quorum_remedy, summarize};
+use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, listed, summarize};
 use crate::topology::{
     damaged, drained, full, hanging, leaders_per_broker, max_lag, misplaced, quorum_margin, replicas,
     takes_no_writes,
@@ -99,8 +100,10 @@ impl Assessment {
 pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
     let partitions = &topology.partitions;
     let leaderless = named(partitions, |partition| partition.leader.is_none());
-    let checks = [divergence_problems, availability_problems, broker_problems, replica_problems];
-    let problems: Vec<Problem> = checks.iter().flat_map(|check| check(topology)).collect();
+    let situation = Situation::of(topology);
+    let checks = [availability_problems, broker_problems, replica_problems];
+    let mut problems = divergence_problems(topology);
+    problems.extend(checks.iter().flat_map(|check| check(topology, &situation)));
     let followers = || partitions.iter().flat_map(|partition| followers(topology, partition));
     Assessment {
         state: problems.iter().map(|problem| problem.state).max().unwrap_or(State::Healthy),
@@ -131,27 +134,25 @@ fn divergence_problems(topology: &TopologyResponse) -> Vec<Problem> {
     all.map(|(state, Finding { what, fix })| Problem { state, what, fix }).collect()
 }
 
-/// Partitions that cannot be read or written.
-fn availability_problems(topology: &TopologyResponse) -> Vec<Problem> {
+/// Partitions that cannot be read or written, and a system group that cannot decide.
+fn availability_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
     let partitions = &topology.partitions;
     let mut problems = Vec::new();
     let mut add = |what, fix: &str| problems.push(problem(State::Unhealthy, what, fix));
     if topology.partitions_count == 0 {
         add(
             "the gateway knows no partition yet".to_owned(),
-            "start the brokers, and see `cluster.brokers` in `evenkeel config print gateway`",
+            "start the brokers; if they run, correct `cluster.brokers` of the gateway",
         );
     }
-    let lost: Vec<&Partition> = partitions.iter().filter(|p| quorum_margin(topology, p) < 0).collect();
+    let lost = named(partitions, |partition| quorum_margin(topology, partition) < 0);
     let leaderless = named(partitions, |partition| partition.leader.is_none());
+    // One remedy for all groups, so that one command repairs the system group too.
+    let remedy = situation.advice(Goal::Leader).to_string();
     if !lost.is_empty() {
-        let ids: Vec<u32> = lost.iter().map(|partition| partition.partition_id).collect();
-        add(format!("{} without a quorum", counted(&ids, topology)), &quorum_remedy(topology, &lost));
+        add(format!("{} without a quorum", counted(&lost, topology)), &remedy);
     } else if !leaderless.is_empty() {
-        add(
-            format!("{} without leader", counted(&leaderless, topology)),
-            "wait for the election, half a second; then see the brokers' logs",
-        );
+        add(format!("{} without leader", counted(&leaderless, topology)), &remedy);
     }
     let unwritable = named(partitions, |partition| takes_no_writes(topology, partition));
     if !unwritable.is_empty() {
@@ -160,19 +161,22 @@ fn availability_problems(topology: &TopologyResponse) -> Vec<Problem> {
             "fix the disks and brokers named below; writes then resume automatically",
         );
     }
+    if situation.lacks_system_quorum() {
+        problems.push(problem(State::Degraded, SYSTEM_GROUP_LOST.to_owned(), remedy));
+    }
     problems
 }
 
-fn broker_problems(topology: &TopologyResponse) -> Vec<Problem> {
-    // A damaged broker exits by itself, and merely starting it does not help.
-    let is_down = |broker: &&Broker| !broker.reachable && !broker.state_damaged && broker.refused.is_empty();
-    let down: BTreeSet<u64> = topology.brokers.iter().filter(is_down).map(|broker| broker.node_id).collect();
+fn broker_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
+    let down: BTreeSet<u64> = situation.brokers.down.iter().map(|node| node.0).collect();
+    let start =
+        format!("{}; if it runs, see its log and the network", situation.advice_for(|_| false, Goal::Health));
     let full_remedy = "free space on it or enlarge it; until then the broker leads only if no other can";
     let checks = [
         (full(topology), "the disk of broker", "is full", full_remedy),
         (hanging(topology), "the disk of broker", "hangs", HANGING_REMEDY),
         (damaged(topology), "broker", "has found damage in its state database", DAMAGED_REMEDY),
-        (down, "broker", "is unreachable", "start it, or see its log"),
+        (down, "broker", "is unreachable", start.as_str()),
     ];
     let found = checks.into_iter().filter(|(nodes, ..)| !nodes.is_empty());
     found
@@ -182,13 +186,14 @@ fn broker_problems(topology: &TopologyResponse) -> Vec<Problem> {
         .collect()
 }
 
-fn replica_problems(topology: &TopologyResponse) -> Vec<Problem> {
+fn replica_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
+    let is_inactive = |(_, health): &(_, ReplicaHealth)| *health == ReplicaHealth::Inactive;
+    let recovery = match situation.advice_for(|group| group.replicas.iter().any(is_inactive), Goal::Health) {
+        advice if advice.is_empty() => "see the brokers' logs".to_owned(),
+        advice => advice.to_string(),
+    };
     let checks = [
-        (
-            inactive_replicas(topology),
-            "inactive replicas",
-            "wait while they recover from their peers, which must be running; otherwise see the brokers' logs",
-        ),
+        (inactive_replicas(topology), "inactive replicas", recovery.as_str()),
         (
             followers_with(topology, LagVerdict::TooHigh),
             "replicas that lag too far to lead",
@@ -273,7 +278,7 @@ fn counted(ids: &[u32], topology: &TopologyResponse) -> String {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::Health;
+    use evenkeel_protocol::v1::{Health, SystemGroup};
 
     use super::*;
     use crate::testing::topology;
@@ -340,8 +345,21 @@ mod tests {
         idle.brokers[1].replicas[0].role = Role::Inactive.into();
         let lost = assess(&idle, &Intent::default()).problems.swap_remove(0);
         assert_eq!(lost.what, "1 partition(s) (1) without a quorum");
-        assert!(lost.fix.starts_with("most replicas are inactive"), "no broker is down: {lost:?}");
+        assert_eq!(lost.fix, "wait until broker 1, 2 has caught up", "no broker is down, and one leads");
         assert_eq!(judged(&TopologyResponse::default()).0, State::Unhealthy);
+    }
+
+    #[test]
+    fn a_system_group_without_a_quorum_is_named_with_its_remedy() {
+        let mut view = topology(&[Some(0), Some(1), Some(2)]);
+        view.system_group =
+            Some(SystemGroup { leader: None, replicas: vec![0, 1, 2], active_replicas: vec![2] });
+        let found = assess(&view, &Intent::default());
+        let [Problem { state: State::Degraded, what, fix }] = &found.problems[..] else {
+            panic!("{found:?}")
+        };
+        assert!(what == SYSTEM_GROUP_LOST && fix.contains("--partition 0 --rely-on 2`"), "{found:?}");
+        assert!(found.verdict.starts_with(&format!("{what}: {fix}")), "{found:?}");
     }
 
     #[test]

@@ -1,5 +1,9 @@
 //! Findings about a cluster's identity, version, settings and diverged replicas. Pure.
 
+use std::collections::BTreeSet;
+
+use evenkeel_cluster::advice::{Goal, Situation};
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Broker, Disagreement, TopologyResponse};
 
 /// Most partitions that a message lists.
@@ -62,22 +66,17 @@ pub fn refused(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
 }
 
 pub fn quarantined(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
-    topology.brokers.iter().filter(|broker| !broker.quarantined_partitions.is_empty()).map(|broker| {
+    topology.brokers.iter().filter(|broker| !broker.quarantined_partitions.is_empty()).map(move |broker| {
         let (node, partitions) = (broker.node_id, &broker.quarantined_partitions);
-        let flags = match partitions.len() {
-            ..=PARTITIONS_NAMED_MAX => {
-                partitions.iter().map(|id| format!("--partition {id}")).collect::<Vec<_>>().join(" ")
-            }
-            _ => "--all".to_owned(),
-        };
+        let diverged: BTreeSet<u32> = partitions.iter().copied().collect();
+        let advice = Situation::of(topology)
+            .advice_for(|group| diverged.contains(&group.id.0), Goal::Recovery(&[NodeId(node)]));
         Finding {
             what: format!(
                 "broker {node} has diverged from the majority in partition {}",
                 shortened(partitions)
             ),
-            fix: format!(
-                "stop broker {node}, run `evenkeel broker rebuild --config FILE {flags}`, and start it again"
-            ),
+            fix: advice.to_string(),
         }
     })
 }
@@ -96,8 +95,13 @@ pub fn disputed(topology: &TopologyResponse) -> Option<Finding> {
             shortened(&partitions),
             joined(&nodes)
         ),
-        fix: "start any broker that is down; if all run, see docs/runbooks/EvenkeelReplicaDiverged.md"
-            .to_owned(),
+        // A broker that is down may have the deciding replica.
+        fix: match Situation::of(topology).advice_for(|_| false, Goal::Health) {
+            start if start.is_empty() => "see docs/runbooks/EvenkeelReplicaDiverged.md".to_owned(),
+            start => {
+                format!("{start}; if that decides nothing, see docs/runbooks/EvenkeelReplicaDiverged.md")
+            }
+        },
     })
 }
 
@@ -121,13 +125,13 @@ mod tests {
     }
 
     #[test]
-    fn rebuild_hint_uses_all_for_many_partitions() {
-        let fix = |quarantined_partitions| {
-            let broker = Broker { node_id: 2, quarantined_partitions, ..Default::default() };
-            quarantined(&topology(vec![broker])).next().unwrap().fix
-        };
-        assert!(fix(vec![0, 4]).contains("rebuild --config FILE --partition 0 --partition 4`"));
-        assert!(fix((1..=11).collect()).contains("rebuild --config FILE --all`"));
+    fn a_diverged_replica_is_rebuilt_only_while_the_others_run() {
+        let mut view = crate::testing::topology(&[Some(0), Some(1), Some(0)]);
+        view.brokers[2].quarantined_partitions = vec![1, 3];
+        let fix = |view: &TopologyResponse| quarantined(view).next().unwrap().fix;
+        assert!(fix(&view).contains("rebuild --config FILE --partition 1 --partition 3`"), "{}", fix(&view));
+        view.brokers[1].reachable = false;
+        assert_eq!(fix(&view), "start broker 1");
     }
 
     #[test]

@@ -1,28 +1,26 @@
 //! A one-line summary of a cluster, with remedies. It recommends only what can work now: no rebalance while
 //! the preferred leaders are down or lag, or while ownership is paused.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use evenkeel_cluster::advice::{Goal, Situation};
 use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 use evenkeel_protocol::v1::{Broker, Partition, Replica, TopologyResponse};
+use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
 
 use crate::health::findings;
 use crate::topology::{
-    Lead, damaged, drained, full, hanging, lead, leaders_per_broker, quorum_margin, replicas, takes_no_writes,
+    Lead, damaged, drained, full, hanging, lead, leaders_per_broker, replicas, takes_no_writes,
 };
 
 /// Remedy for a broker with corrupt state. On restart it reads everything first, and may refuse to run.
 pub const DAMAGED_REMEDY: &str =
     "see its log and docs/runbooks/EvenkeelStateDamaged.md before you start or restart it";
+/// The consequence of a system group without a quorum.
+pub const SYSTEM_GROUP_LOST: &str =
+    "the system group has no majority, so rebalances, drains and pauses are refused";
 /// Remedy for a disk that hangs.
 pub const HANGING_REMEDY: &str = "see docs/runbooks/EvenkeelDiskHangs.md";
-/// Remedy for partitions without a quorum although their brokers run. That also happens during startup.
-const NO_QUORUM_REMEDY: &str =
-    "most replicas are inactive, see docs/runbooks/EvenkeelPartitionLeaderless.md if that lasts";
-/// Remedy for leaderless partitions with a quorum of running replicas. The gateway cannot tell whether these
-/// reach each other.
-const ELECTION_REMEDY: &str = "wait for their election, it takes half a second, and see \
-     docs/runbooks/EvenkeelPartitionLeaderless.md if that lasts";
 
 /// What operators have requested that the topology does not show, as reported by the gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +42,7 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
         .iter()
         .filter(|partition| lead(topology, partition) == Lead::NotPrimary)
         .collect();
+    let situation = Situation::of(topology);
     let mut parts = faults(topology);
     if total == 0 {
         parts.push("the gateway knows no partition yet: are the brokers running?".to_owned());
@@ -52,7 +51,10 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
             0 => "no partition has a leader, reads and writes wait".to_owned(),
             _ => format!("{} of {total} partitions have no leader", total - led),
         };
-        parts.push(format!("{what}: {}", election_remedy(topology)));
+        parts.push(format!("{what}: {}", situation.advice_for(|group| group.leader.is_none(), Goal::Leader)));
+    } else if situation.lacks_system_quorum() {
+        let advice = situation.advice_for(|group| group.id == SYSTEM_GROUP, Goal::Leader);
+        parts.push(format!("{SYSTEM_GROUP_LOST}: {advice}"));
     }
     if !misplaced.is_empty() {
         let count = misplaced.len();
@@ -76,7 +78,7 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
         parts.push("ownership is paused; `evenkeel resume` allows rebalances again".to_owned());
     }
     // Without any leader there is nothing to rebalance.
-    if let Some(reason) = intent.unknown.as_ref().filter(|_| led > 0) {
+    if let Some(reason) = intent.unknown.as_ref().filter(|_| led > 0 && !situation.lacks_system_quorum()) {
         parts.push(format!("whether ownership is paused is unknown: {reason}"));
     }
     parts.join("; ")
@@ -105,49 +107,34 @@ fn faults(topology: &TopologyResponse) -> Vec<String> {
     faults
 }
 
-/// The next step for a misplaced partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NextStep {
-    Rebalance,
-    /// This broker has to catch up first.
-    Wait(u64),
-    /// This broker has to be started first.
-    Start(u64),
-}
-
 /// How to return misplaced partitions to their primaries.
 pub fn advice(topology: &TopologyResponse, misplaced: &[&Partition], intent: &Intent) -> String {
     if let Some(id) = intent.running {
         return format!("rebalance {id} is running, see `evenkeel rebalance status --watch`");
     }
-    let (mut movable, mut wait, mut start) = (0, BTreeSet::new(), BTreeSet::new());
-    for partition in misplaced {
-        match next_step(topology, partition) {
-            NextStep::Rebalance => movable += 1,
-            NextStep::Wait(node) => wait.extend([node]),
-            NextStep::Start(node) => start.extend([node]),
-        }
-    }
-    let mut first = Vec::new();
-    if !start.is_empty() {
-        first.push(format!("start broker {}", listed(&start)));
-    }
-    if !wait.is_empty() {
-        first.push(format!("wait until broker {} has caught up", listed(&wait)));
-    }
+    let awaited: BTreeMap<u32, u64> = misplaced
+        .iter()
+        .filter_map(|partition| Some((partition.partition_id, awaited_broker(topology, partition)?)))
+        .collect();
+    let nodes: Vec<NodeId> =
+        awaited.values().copied().collect::<BTreeSet<_>>().into_iter().map(NodeId).collect();
+    let first =
+        Situation::of(topology).advice_for(|group| awaited.contains_key(&group.id.0), Goal::Recovery(&nodes));
+    let movable = misplaced.len() - awaited.len();
     let rebalance = match intent.paused {
         true => "`evenkeel resume`, since ownership is paused, and then run `evenkeel rebalance`",
         false => "run `evenkeel rebalance`",
     };
     match (movable, first.is_empty()) {
         (_, true) => rebalance.to_owned(),
-        (0, false) => format!("{}, then {rebalance}", first.join(" and ")),
-        (_, false) => format!("{rebalance}, which moves {movable}; for the others {}", first.join(" and ")),
+        (0, false) => format!("{first}, then {rebalance}"),
+        (_, false) => format!("{rebalance}, which moves {movable}; for the others {first}"),
     }
 }
 
-/// A rebalance transfers leadership to a reachable, caught-up replica with a higher priority than the leader.
-fn next_step(topology: &TopologyResponse, partition: &Partition) -> NextStep {
+/// The broker that a misplaced partition waits for. `None` if a rebalance would move it now: it transfers
+/// leadership to a reachable, caught-up replica with a higher priority than the leader.
+fn awaited_broker(topology: &TopologyResponse, partition: &Partition) -> Option<u64> {
     let leader = partition.leader;
     let is_ineligible = |broker: &Broker| broker.state_damaged || broker.drained;
     let own = replicas(topology, partition).find(|(broker, _)| Some(broker.node_id) == leader);
@@ -163,41 +150,10 @@ fn next_step(topology: &TopologyResponse, partition: &Partition) -> NextStep {
         broker.reachable && lag == LagVerdict::WithinLimit
     };
     match better.first() {
-        _ if better.iter().any(able) => NextStep::Rebalance,
-        Some((broker, _)) if broker.reachable => NextStep::Wait(broker.node_id),
-        Some((broker, _)) => NextStep::Start(broker.node_id),
+        _ if better.iter().any(able) => None,
+        Some((broker, _)) => Some(broker.node_id),
         // The gateway has not heard from the primary's broker yet, so it lists no replica for it.
-        None => NextStep::Start(partition.primary.unwrap_or_default()),
-    }
-}
-
-/// Remedy for leaderless partitions.
-fn election_remedy(topology: &TopologyResponse) -> String {
-    let leaderless = topology.partitions.iter().filter(|partition| partition.leader.is_none());
-    let lost: Vec<&Partition> =
-        leaderless.filter(|partition| quorum_margin(topology, partition) < 0).collect();
-    match lost.is_empty() {
-        true => ELECTION_REMEDY.to_owned(),
-        false => quorum_remedy(topology, &lost),
-    }
-}
-
-/// How to restore the quorum of these partitions. Without one there is no election to wait for.
-pub fn quorum_remedy(topology: &TopologyResponse, lost: &[&Partition]) -> String {
-    let mut start = BTreeSet::new();
-    for partition in lost {
-        let mut holders: Vec<&Broker> = replicas(topology, partition).map(|(broker, _)| broker).collect();
-        if holders.is_empty() {
-            // No known broker has a replica, so the brokers that do are down.
-            holders.extend(&topology.brokers);
-        }
-        // Merely starting a damaged broker does not help.
-        let down = holders.iter().filter(|broker| !broker.reachable && !broker.state_damaged);
-        start.extend(down.map(|broker| broker.node_id));
-    }
-    match start.is_empty() {
-        true => NO_QUORUM_REMEDY.to_owned(),
-        false => format!("start broker {}", listed(&start)),
+        None => partition.primary,
     }
 }
 
@@ -336,7 +292,7 @@ mod tests {
     #[test]
     fn leaderless_partitions_need_brokers_or_an_election() {
         let mut leaderless = topology(&[Some(0), None, Some(2)]);
-        let wait = "1 of 3 partitions have no leader: wait for their election, it takes half a second, and see \
+        let wait = "1 of 3 partitions have no leader: wait for the election, it takes half a second, and see \
                     docs/runbooks/EvenkeelPartitionLeaderless.md if that lasts";
         assert_eq!(summary(&leaderless), wait);
         leaderless.brokers[1].reachable = false;
@@ -360,7 +316,8 @@ mod tests {
         assert!(summary(&rebuilding).starts_with(start), "{}", summary(&rebuilding));
         rebuilding.brokers[1].reachable = true;
         rebuilding.brokers[1].replicas[1].role = Role::Inactive.into();
-        assert_eq!(summary(&rebuilding), format!("1 of 3 partitions have no leader: {NO_QUORUM_REMEDY}"));
+        let lost = summary(&rebuilding);
+        assert!(lost.contains("`evenkeel broker rebuild --config FILE --partition 2 --rely-on 2`"), "{lost}");
     }
 
     #[test]

@@ -292,6 +292,9 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
         Some("DRAINED") if result_of(partition) == Some(PartitionResult::Cancelled) => {
             "that broker is drained: name another, or `evenkeel undrain` it first"
         }
+        Some("NO_CANDIDATE") if result_of(partition) == Some(PartitionResult::Unreachable) => {
+            "no other replica can take over from its drained leader; the detail says why"
+        }
         Some("PRIORITY_ELECTION_DISABLED") => "set raft.priority_election = true on the brokers",
         Some("NO_PRIMARY") => "give one replica the single highest priority, or choose another --policy",
         _ => "",

@@ -24,7 +24,7 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// partitions together.
 const LOG_ENTRIES_MAX: u64 = 4_000_000;
 /// Most partitions of one cluster.
-const PARTITIONS_MAX: u32 = 100_000;
+pub const PARTITIONS_MAX: u32 = 100_000;
 /// Longest interval or time-out that makes sense in a cluster that fails over in milliseconds.
 pub const DURATION_MAX: Duration = Duration::from_secs(600);
 

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use evenkeel_cluster::{Quorum, ReplicaSet};
+use evenkeel_cluster::advice::{Brokers, Goal, Rebuild as Rebuilding, advise};
+use evenkeel_cluster::{GroupHealth, LagVerdict, Quorum, ReplicaHealth, ReplicaSet};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Dialer, NodeId, PartitionId};
 use evenkeel_raft_storage::{Affected, DataDirectory, Rebuild, Wiped};
@@ -114,8 +115,11 @@ fn check_others(
         let (whole, missing): (Vec<_>, Vec<_>) = of_others.partition(remembers);
         let Others::LostBut(left) = others else {
             if !can_recover(members, me, |node| remembers(&node)) {
+                let (down, emptied): (Vec<_>, Vec<_>) =
+                    missing.iter().partition(|node| !intact_replicas.contains_key(node));
+                let remedy = remedy(forgetting, me, &down, &emptied, intact_replicas);
                 let missing = nodes(missing.into_iter());
-                return Err(BrokerError::NotElsewhere { partition: partition.0, me, missing });
+                return Err(BrokerError::NotElsewhere { partition: partition.0, missing, remedy });
             }
             continue;
         };
@@ -154,6 +158,57 @@ fn check_others(
     Ok(())
 }
 
+/// What to do if a partition has too few intact replicas, because those on `down` do not respond and those on
+/// `emptied` have no data. It covers the case that the others need a rebuild too, since each would otherwise
+/// send the operator to the next.
+fn remedy(
+    forgetting: &[&(PartitionId, ReplicaSet)],
+    me: NodeId,
+    down: &[NodeId],
+    emptied: &[NodeId],
+    intact_replicas: &IntactReplicas,
+) -> String {
+    let if_lost = |(id, members): &&(PartitionId, ReplicaSet)| {
+        let health = |node: NodeId| match intact_replicas.get(&node) {
+            Some(groups) if groups.contains(&id.0) => ReplicaHealth::Active(LagVerdict::NotReplicating),
+            None if node != me && !down.contains(&node) => ReplicaHealth::Unreachable,
+            _ => ReplicaHealth::Inactive,
+        };
+        let mut replicas: Vec<_> = members.nodes().map(|node| (node, health(node))).collect();
+        replicas.sort_unstable_by_key(|(node, _)| *node);
+        GroupHealth { id: *id, leader: None, replicas, damaged: BTreeSet::new() }
+    };
+    let recovers = |group: &GroupHealth| {
+        let is_intact =
+            |node| group.replicas.contains(&(node, ReplicaHealth::Active(LagVerdict::NotReplicating)));
+        Quorum::of(group.replicas.iter().map(|(node, _)| *node)).can_recover(me, is_intact)
+    };
+    let groups: Vec<GroupHealth> = forgetting.iter().map(if_lost).filter(|group| !recovers(group)).collect();
+    let advice = advise(&groups, &Brokers::default(), Goal::Rebuild(me));
+    // This command discards all damaged replicas at once, and takes one set of survivors for them.
+    let is_partial =
+        |rebuild: &Rebuilding| rebuild.brokers.contains(&me) && rebuild.partitions.len() < forgetting.len();
+    let last_resort = if advice.rebuild.as_ref().is_some_and(is_partial) {
+        "move the damaged data directories away, start all brokers, those with data first, and follow `evenkeel health`"
+            .to_owned()
+    } else {
+        advice.to_string()
+    };
+    if down.is_empty() {
+        return format!(
+            "If this broker still starts, start it, follow `evenkeel health` until broker {} has caught up, and rebuild \
+             it then. Otherwise, {last_resort}",
+            nodes(emptied.iter().copied())
+        );
+    }
+    let start =
+        advise([], &Brokers { down: down.iter().copied().collect(), ..Brokers::default() }, Goal::Health);
+    format!(
+        "First {start}, then run this command again. If it cannot run now but its replicas are intact, add \
+         --others-are-whole. If they are lost too, {last_resort}"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use evenkeel_cluster::Member;
@@ -187,6 +242,18 @@ mod tests {
                 (Err(error), Some(part)) if error.to_string().contains(part) => {}
                 (other, _) => panic!("{name}: {other:?}"),
             }
+        }
+        // With the other broker lost too, the way out is the command that `--rely-on` accepts above.
+        for (members, advised) in
+            [(set(&[0, 1, 2]), "Otherwise, "), (set(&[0, 2, 3]), "First start broker 3, then")]
+        {
+            let group = (PartitionId(8), members);
+            let text =
+                check_others(&[&group], NodeId(0), &Others::Asked, &intact_replicas).unwrap_err().to_string();
+            let command =
+                "stop broker 0, run `evenkeel broker rebuild --config FILE --partition 8 --rely-on 2`";
+            assert!(text.contains(advised) && text.contains(command), "{text}");
+            check_others(&[&group], NodeId(0), &left(&[2]), &intact_replicas).unwrap();
         }
         // One vote besides theirs is enough, so that they need each other's.
         let five = (PartitionId(9), set(&[0, 1, 2, 3, 4]));

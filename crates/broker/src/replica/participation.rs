@@ -23,8 +23,7 @@ use parking_lot::Mutex;
 /// Whether the other replicas for which `is_intact` holds suffice for the one on `node` to recover. Of two
 /// replicas, both took part in every decision, so the other one suffices although it is no quorum.
 pub fn can_recover(set: &ReplicaSet, node: NodeId, is_intact: impl Fn(NodeId) -> bool) -> bool {
-    set.quorum().is_met(|other| other != node && is_intact(other))
-        || set.nodes().all(|other| other == node || is_intact(other))
+    set.size() == 1 || set.quorum().can_recover(node, is_intact)
 }
 
 /// Orders votes by leader, whether or not a majority has granted them.

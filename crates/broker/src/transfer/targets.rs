@@ -46,8 +46,7 @@ pub fn successor(partition: PartitionId, me: NodeId, replicas: &[ReplicaView], p
     let others: Vec<&ReplicaView> = replicas.iter().filter(|r| r.node != me).collect();
     if others.is_empty() {
         let detail = format!(
-            "partition {partition}: broker {me} holds the only replica; raise cluster.replication_factor to \
-             keep the partition available while a broker is stopped"
+            "partition {partition}: broker {me} holds the only replica, so it is unavailable until this broker is back"
         );
         return Err((Code::Unreachable, detail));
     }

@@ -81,14 +81,15 @@ async fn restart(args: &RestartArgs, api: &ClusterApi) -> Result<(), Failure> {
         false => api.restart_risk(args.broker).await,
     };
     let awaited = |(risk, _): &(RestartRisk, Value)| {
-        objection(args, risk).filter(|_| !is_permanently_unsafe(risk)).map(|_| risk.verdict.clone())
+        let is_awaited = objection(args, risk).is_some() && !is_hopeless(args, risk);
+        is_awaited.then(|| verdict(args, risk))
     };
     match poll_until(args.wait.then_some(args.timeout), ask, awaited).await {
         Ok((risk, raw)) => {
-            args.output.show(|| to_text(args.output, &risk), || raw)?;
+            args.output.show(|| to_text(args, &risk), || raw)?;
             match objection(args, &risk) {
                 None => Ok(()),
-                Some(reason) if is_permanently_unsafe(&risk) => {
+                Some(reason) if is_hopeless(args, &risk) => {
                     let message = format!("{reason}, and --wait would not change that");
                     Err(Failure::new(EXIT_UNHEALTHY, message))
                 }
@@ -102,13 +103,30 @@ async fn restart(args: &RestartArgs, api: &ClusterApi) -> Result<(), Failure> {
 
 /// Why the broker is not safe to restart or has not recovered, if so.
 fn objection(args: &RestartArgs, risk: &RestartRisk) -> Option<String> {
-    if !risk.safe {
-        return Some(format!("broker {} is not safe to restart now", args.broker));
+    if awaits_recovery(args, risk) {
+        return Some(format!("broker {} has not recovered yet", args.broker));
     }
-    (args.recovered && !risk.recovered).then(|| {
-        let behind = risk.partitions.iter().filter(|group| !group.recovered).count();
-        format!("broker {} has not recovered yet: {behind} of its replicas have not caught up", args.broker)
-    })
+    (!risk.safe).then(|| format!("broker {} is not safe to restart now", args.broker))
+}
+
+fn awaits_recovery(args: &RestartArgs, risk: &RestartRisk) -> bool {
+    args.recovered && !risk.recovered
+}
+
+/// Whether waiting cannot change the answer.
+fn is_hopeless(args: &RestartArgs, risk: &RestartRisk) -> bool {
+    is_permanently_unsafe(risk) && !awaits_recovery(args, risk)
+}
+
+/// The answer to what was asked, with the remedy.
+fn verdict(args: &RestartArgs, risk: &RestartRisk) -> String {
+    if !awaits_recovery(args, risk) {
+        return risk.verdict.clone();
+    }
+    // Gateways of release 0.1.0 give no remedy.
+    risk.recovery
+        .clone()
+        .unwrap_or_else(|| format!("broker {} has not recovered; see `evenkeel health`", args.broker))
 }
 
 fn unsafe_now(args: &RestartArgs, reason: String) -> Failure {
@@ -122,18 +140,21 @@ fn unsafe_now(args: &RestartArgs, reason: String) -> Failure {
     let recovered = if args.recovered { " --recovered" } else { "" };
     Failure::new(
         EXIT_UNHEALTHY,
-        format!("{reason}; `evenkeel probe restart {} --wait{recovered}` waits until it is", args.broker),
+        format!(
+            "{reason}; after the remedy above, `evenkeel probe restart {} --wait{recovered}` waits for it",
+            args.broker
+        ),
     )
 }
 
-fn to_text(output: Output, risk: &RestartRisk) -> String {
+fn to_text(args: &RestartArgs, risk: &RestartRisk) -> String {
     let shown: Vec<&GroupRisk> = risk
         .partitions
         .iter()
-        .filter(|group| output == Output::Wide || group.pauses || group.reason.is_some())
+        .filter(|group| args.output == Output::Wide || group.pauses || group.reason.is_some())
         .collect();
     if shown.is_empty() {
-        return risk.verdict.clone();
+        return verdict(args, risk);
     }
     let mut rows = table([
         "partition",
@@ -166,7 +187,7 @@ fn to_text(output: Output, risk: &RestartRisk) -> String {
         ]);
     }
     right_align(&mut rows, &[0, 2, 3, 4]);
-    format!("{rows}\n{}", risk.verdict)
+    format!("{rows}\n{}", verdict(args, risk))
 }
 
 #[cfg(test)]
@@ -177,6 +198,7 @@ mod tests {
     use evenkeel_admin::failure::EXIT_TIMED_OUT;
     use evenkeel_admin::process::free_ports::free_ports;
     use evenkeel_admin::testing::{risk_json, serve_http};
+    use evenkeel_api::restart_risk::RiskReason;
     use serde_json::json;
 
     use super::*;
@@ -194,6 +216,23 @@ mod tests {
         let (timeout, output) = (Duration::from_secs(2), Output::default());
         let args = RestartArgs { broker: 1, wait: true, timeout, recovered: false, output };
         assert_eq!(restart(&args, &api).await.unwrap_err().code, EXIT_UNHEALTHY);
+    }
+
+    #[test]
+    fn recovery_is_reported_and_awaited_before_safety() {
+        let (timeout, output) = (Duration::ZERO, Output::default());
+        let args = RestartArgs { broker: 1, wait: true, timeout, recovered: true, output };
+        let down = RestartRisk {
+            safe: true,
+            verdict: "safe to restart".into(),
+            recovery: Some("start broker 1".into()),
+            ..RestartRisk::default()
+        };
+        assert_eq!(to_text(&args, &down), "start broker 1");
+        let of_two = GroupRisk { reason: Some(RiskReason::TwoReplicas.into()), ..GroupRisk::default() };
+        let behind = RestartRisk { safe: false, partitions: vec![of_two], ..down };
+        assert!(!is_hopeless(&args, &behind));
+        assert!(is_hopeless(&args, &RestartRisk { recovered: true, ..behind }));
     }
 
     #[tokio::test]

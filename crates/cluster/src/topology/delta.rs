@@ -74,6 +74,11 @@ impl Group {
     }
 }
 
+/// The brokers of the replicas that vote.
+fn active(replicas: &[(NodeId, ReplicaView)]) -> Vec<NodeId> {
+    replicas.iter().filter(|(_, replica)| replica.role != Role::Inactive).map(|(node, _)| *node).collect()
+}
+
 impl BrokerView {
     fn replica(&self, partition: PartitionId) -> Option<&ReplicaView> {
         let at = self.replicas.binary_search_by_key(&partition, |replica| replica.partition).ok()?;
@@ -148,6 +153,7 @@ impl Topology {
             "only the leader of the highest epoch is shown"
         );
         if view.id == SYSTEM_GROUP {
+            self.system_active = active(&replicas);
             self.system = Some(view).filter(|view| !view.replicas.is_empty());
             return;
         }
@@ -176,7 +182,8 @@ impl Topology {
 
     pub(super) fn shows(&self, group: &Group) -> bool {
         if group.view.id == SYSTEM_GROUP {
-            return self.system.as_ref() == Some(&group.view).filter(|view| !view.replicas.is_empty());
+            return self.system.as_ref() == Some(&group.view).filter(|view| !view.replicas.is_empty())
+                && self.system_active == active(&group.replicas);
         }
         let shown =
             self.brokers.iter().filter_map(|broker| Some((broker.node, broker.replica(group.view.id)?)));

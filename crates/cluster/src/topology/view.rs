@@ -208,6 +208,8 @@ pub struct Topology {
     pub partitions: Vec<PartitionView>,
     /// The system group. Requests are routed to it like to a partition, but it is not shown as one.
     pub system: Option<PartitionView>,
+    /// The reachable brokers whose replica of the system group votes.
+    pub system_active: Vec<NodeId>,
 }
 
 /// A published [`Topology`].

@@ -166,7 +166,7 @@ impl Explanation<'_, '_> {
                 let leader = leader.map_or_else(String::new, |node| node.to_string());
                 if others.is_empty() {
                     return format!(
-                        "broker {leader} is drained but holds the only replica; raise cluster.replication_factor"
+                        "broker {leader} is drained but holds the only replica, so it keeps leading"
                     );
                 }
                 format!("broker {leader} is drained but nobody can take over: {}", self.with_remedy(others))
@@ -195,6 +195,8 @@ impl Explanation<'_, '_> {
             }
             Remedy::Time => "wait until it takes entries from the leader, then ask again",
             Remedy::Repair => "start it or restore its connection, then ask again",
+            // The planner treats those like drained ones.
+            Remedy::Undrain => "undrain one, unless it is stopping or damaged",
         };
         format!("{obstacles}; {remedy}")
     }
@@ -203,7 +205,7 @@ impl Explanation<'_, '_> {
     fn obstacles(&self, nodes: impl IntoIterator<Item = NodeId>) -> (String, Remedy) {
         let lag_bytes_max = self.evaluator.request.replication_lag_bytes_max;
         let mut text = Vec::new();
-        let mut best_remedy = Remedy::Repair;
+        let mut best_remedy = None;
         for node in nodes.into_iter().collect::<BTreeSet<_>>() {
             let Some(replica) = self.constraints.partition.replicas.iter().find(|r| r.node == node) else {
                 continue;
@@ -212,7 +214,7 @@ impl Explanation<'_, '_> {
             let (what, best) = match obstacle(replica, self.evaluator.brokers, lag_bytes_max) {
                 None => continue,
                 Some(Obstacle::Unreachable) => ("is unreachable".to_owned(), Remedy::Repair),
-                Some(Obstacle::Drained) => ("is drained".to_owned(), Remedy::Repair),
+                Some(Obstacle::Drained) => ("is drained".to_owned(), Remedy::Undrain),
                 Some(Obstacle::NotReplicating) => {
                     ("has not responded to this leader yet".to_owned(), Remedy::Time)
                 }
@@ -220,16 +222,17 @@ impl Explanation<'_, '_> {
                     (format!("lags by {} (at most {lag_bytes_max})", lag_text(lag)), Remedy::LessLag)
                 }
             };
-            best_remedy = best_remedy.max(best);
+            best_remedy = best_remedy.max(Some(best));
             text.push(format!("broker {node} (priority {}) {what}", replica.priority));
         }
-        (text.join(", "), best_remedy)
+        (text.join(", "), best_remedy.unwrap_or(Remedy::Repair))
     }
 }
 
 /// What would make a replica eligible. Later variants are easier.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Remedy {
+    Undrain,
     Repair,
     Time,
     LessLag,

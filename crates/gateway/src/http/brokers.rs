@@ -4,10 +4,11 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use evenkeel_api::brokers::{Broker, BrokerDetail, BrokerList, Drained, Undrained};
+use evenkeel_api::brokers::{Broker, BrokerDetail, BrokerList, DrainAdvice, Drained, Undrained};
 use evenkeel_api::problem::{Cause, Reason};
-use evenkeel_cluster::topology::BrokerView;
-use evenkeel_controller::triggers::drain::{NotDrained, Undrainable};
+use evenkeel_cluster::advice::{Goal, Situation};
+use evenkeel_cluster::topology::{BrokerView, Topology};
+use evenkeel_controller::triggers::drain::{DrainedBrokers, NotDrained, Undrainable};
 use evenkeel_protocol::NodeId;
 
 use super::cluster_json;
@@ -15,6 +16,7 @@ use super::errors::{BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, problem_with
 use super::operation::{Operation, delete, get, integer_from, put, string};
 use super::rebalance::{not_started, with_location};
 use super::state::SharedState;
+use crate::topology::formats::to_v1;
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -55,6 +57,7 @@ async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
         let since = drained.0.get(&view.node).map(|drained| drained.since.clone());
         Broker {
             drained: since.is_some(),
+            drain_advice: since.as_ref().and_then(|_| drain_advice(&topology, &drained, view.node)),
             drained_since: Some(since),
             ..cluster_json::broker(&topology, view)
         }
@@ -66,6 +69,15 @@ async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
         disagreements: topology.disagreements.iter().map(cluster_json::disagreement).collect(),
     })
     .into_response()
+}
+
+/// `None` if nothing keeps the broker's partitions from moving.
+fn drain_advice(topology: &Topology, drained: &DrainedBrokers, node: NodeId) -> Option<DrainAdvice> {
+    topology.partitions.iter().find(|partition| partition.leader == Some(node))?;
+    let mut situation = Situation::of(&to_v1(topology));
+    situation.brokers.drained = drained.0.keys().copied().collect();
+    let advice = situation.advice(Goal::Drain(node));
+    (!advice.is_empty()).then(|| DrainAdvice { remedy: advice.to_string(), waiting_helps: advice.may_pass() })
 }
 
 async fn show(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
@@ -104,7 +116,9 @@ fn not_drained(uri: &Uri, error: &NotDrained) -> Response {
         NotDrained::Undrainable(Undrainable::Unknown(node)) => {
             (StatusCode::NOT_FOUND, Cause { node_id: Some(node.0), ..Reason::UnknownBroker.into() })
         }
-        NotDrained::Undrainable(Undrainable::LastOne(_)) => (StatusCode::CONFLICT, Reason::LastBroker.into()),
+        NotDrained::Undrainable(Undrainable::LastOne { .. } | Undrainable::OnlyOne(_)) => {
+            (StatusCode::CONFLICT, Reason::LastBroker.into())
+        }
         NotDrained::NotStarted(error) => return not_started(uri, error),
         NotDrained::Store(error) => return store_failed(uri, error),
     };

@@ -65,6 +65,7 @@ pub(super) fn broker(topology: &Topology, broker: &BrokerView) -> Broker {
         reachable: broker.reachable,
         drained: broker.drained,
         drained_since: None,
+        drain_advice: None,
         stopping: broker.stopping,
         leaders: led().count(),
         primaries: topology.partitions.iter().filter(|p| p.preferred_leader == Some(broker.node)).count(),

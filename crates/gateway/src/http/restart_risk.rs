@@ -114,7 +114,7 @@ fn respond(node: NodeId, statuses: &[BrokerStatus], uri: &Uri) -> Response {
         None => {
             let detail = format!(
                 "broker {node} is unreachable, and no reachable broker reports a replica of it, so its replicas \
-                 are not known; start the brokers, then retry"
+                 are not known; start it, or another broker of its partitions"
             );
             problem_with(StatusCode::SERVICE_UNAVAILABLE, uri, detail, Reason::NotKnown)
         }

@@ -59,6 +59,11 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         cluster_uuid: ClusterUuid::to_wire(topology.cluster_uuid),
         cluster_version: topology.cluster_version.to_string(),
         disagreements: topology.disagreements.clone(),
+        system_group: topology.system.as_ref().map(|group| v1::SystemGroup {
+            leader: group.leader.map(|node| node.0),
+            replicas: group.replicas.iter().map(|node| node.0).collect(),
+            active_replicas: topology.system_active.iter().map(|node| node.0).collect(),
+        }),
     }
 }
 

@@ -17,7 +17,7 @@ use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::RunExt;
 use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::report::{hints, run_table};
-use evenkeel_api::brokers::Broker;
+use evenkeel_api::brokers::{Broker, DrainAdvice};
 use evenkeel_api::rebalance::Run;
 use serde_json::{Value, json};
 
@@ -35,7 +35,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 pub struct DrainArgs {
     /// Broker's node id
     broker: u64,
-    /// Retry until the broker leads nothing, for at most 15 minutes, while lagging replicas catch up
+    /// Retry until the broker leads nothing, for at most 15 minutes, unless waiting cannot help
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -76,24 +76,34 @@ async fn drain_with_retries(
 ) -> Result<Option<Value>, Failure> {
     let (began, mut pause) = (Instant::now(), ATTEMPT_PAUSE);
     loop {
-        match drain_once(api, broker, output).await {
-            Err(failure)
-                if wait
-                    && matches!(failure.code, EXIT_TRANSFERS_FAILED | EXIT_ALREADY_ACTIVE)
-                    && began.elapsed() < WAIT_TIMEOUT =>
-            {
-                note(format_args!("{failure}; retrying"));
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(ATTEMPT_PAUSE_MAX);
+        let (failure, may_pass) = match drain_once(api, broker, output).await {
+            Ok(Attempt::Finished(run)) => return Ok(run),
+            Ok(Attempt::StillLeads(state)) => {
+                let paused = api.is_paused().await.unwrap_or(false);
+                let may_pass = state.drain_advice.as_ref().is_none_or(|advice| advice.waiting_helps);
+                (still_leads(&state, paused), may_pass)
             }
-            ended => return ended,
+            Err(failure) if failure.code == EXIT_ALREADY_ACTIVE => (failure, true),
+            Err(failure) => return Err(failure),
+        };
+        if !(wait && may_pass && began.elapsed() < WAIT_TIMEOUT) {
+            return Err(failure);
         }
+        note(format_args!("{failure}; retrying"));
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(ATTEMPT_PAUSE_MAX);
     }
 }
 
-/// Drains once. Succeeds if the broker no longer leads anything, and returns the run that moved its
-/// leaderships. Human-readable formats also print the run.
-async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Option<Value>, Failure> {
+/// The outcome of an accepted drain.
+enum Attempt {
+    /// The broker leads nothing. With the run that moved its leaderships, if one was needed.
+    Finished(Option<Value>),
+    StillLeads(Box<Broker>),
+}
+
+/// Drains once. Human-readable formats also print the run.
+async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Attempt, Failure> {
     let mut attempt = 1;
     let id = loop {
         match api.drain(broker).await {
@@ -117,28 +127,33 @@ async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Opt
             if output.is_human_readable() {
                 print(run_table(&run))?;
             }
-            for hint in hints(&run) {
-                if output.is_human_readable() { print(hint)? } else { note(hint) }
-            }
             (run, Some(raw))
         }
         None => (Run::default(), None),
     };
-    match leaders_left(api, broker, &run).await? {
-        0 => Ok(raw),
-        left => Err(still_leads(broker, left)),
+    let left = still_leading(api, broker, &run).await?;
+    // Advice from the cluster's state is more exact than a remedy for a result.
+    if left.as_ref().is_none_or(|state| state.drain_advice.is_none()) {
+        for hint in hints(&run) {
+            if output.is_human_readable() { print(hint)? } else { note(hint) }
+        }
     }
+    Ok(left.map_or(Attempt::Finished(raw), |state| Attempt::StillLeads(Box::new(state))))
 }
 
-fn still_leads(broker: u64, left: usize) -> Failure {
-    Failure::new(
-        EXIT_TRANSFERS_FAILED,
-        format!(
-            "broker {broker} is drained but still leads {left} partition(s): no other replica can take over yet, or \
-             a rebalance is running or paused; they move after that, and \
-             `evenkeel drain {broker} --wait` waits for it"
-        ),
-    )
+fn still_leads(state: &Broker, paused: bool) -> Failure {
+    let Broker { node_id, leaders, drain_advice, .. } = state;
+    let wait = format!("`evenkeel drain {node_id} --wait` waits until they have moved");
+    let resume = "ownership is paused: run `evenkeel resume`";
+    let remedy = match (drain_advice, paused) {
+        (Some(DrainAdvice { remedy, waiting_helps: true }), false) => format!("{remedy}; {wait}"),
+        (Some(DrainAdvice { remedy, waiting_helps: false }), false) => remedy.clone(),
+        (Some(DrainAdvice { remedy, .. }), true) => format!("{remedy}; also, {resume}"),
+        (None, true) => format!("{resume}; {wait}"),
+        (None, false) => wait,
+    };
+    let message = format!("broker {node_id} is drained but still leads {leaders} partition(s); {remedy}");
+    Failure::new(EXIT_TRANSFERS_FAILED, message)
 }
 
 /// An unknown node id is a usage error.
@@ -153,13 +168,13 @@ async fn state_of(api: &ClusterApi, broker: u64) -> Result<Option<Broker>, Failu
     Ok(api.brokers().await?.into_iter().find(|known| known.node_id == broker))
 }
 
-/// How many partitions the broker leads after the run. The gateway that is asked may learn of the last
-/// transfers later than the one that carried out the run.
-async fn leaders_left(api: &ClusterApi, broker: u64, run: &Run) -> Result<usize, Failure> {
+/// The broker, if it still leads after the run. The gateway that is asked may learn of the last transfers
+/// later than the one that carried out the run.
+async fn still_leading(api: &ClusterApi, broker: u64, run: &Run) -> Result<Option<Broker>, Failure> {
     let began = Instant::now();
     loop {
-        let left = state_of(api, broker).await?.map_or(0, |broker| broker.leaders);
-        if left == 0 || !run.succeeded() || began.elapsed() > LEADERS_KNOWN_TIMEOUT {
+        let left = state_of(api, broker).await?.filter(|broker| broker.leaders > 0);
+        if left.is_none() || !run.succeeded() || began.elapsed() > LEADERS_KNOWN_TIMEOUT {
             return Ok(left);
         }
         tokio::time::sleep(LEADERS_POLL_INTERVAL).await;

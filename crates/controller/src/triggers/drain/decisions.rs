@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::advice::{Brokers, Goal, advise};
+use evenkeel_cluster::topology::{BrokerView, Integrity, Topology};
+use evenkeel_cluster::{GroupHealth, LagVerdict, ReplicaHealth};
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -38,10 +40,11 @@ pub enum Undrainable {
     #[error("broker {0} is not in cluster.brokers; GET /cluster/v2/brokers lists those that are")]
     Unknown(NodeId),
     #[error(
-        "broker {0} is the last one that is reachable and is not drained: nobody would be left to lead; undrain another \
-         one first"
+        "broker {node} is the last one that is reachable and is not drained, so nobody would be left to lead; first {remedy}"
     )]
-    LastOne(NodeId),
+    LastOne { node: NodeId, remedy: String },
+    #[error("broker {0} is the only one, so nobody would be left to lead; it can be stopped without a drain")]
+    OnlyOne(NodeId),
 }
 
 /// Whether draining `node` leaves somebody to lead.
@@ -53,9 +56,32 @@ pub(super) fn may_drain(
     if topology.broker(node).is_none() {
         return Err(Undrainable::Unknown(node));
     }
-    let others = topology.brokers.iter().filter(|broker| broker.node != node);
-    let eligible = others.filter(|broker| broker.is_healthy() && !drained.contains(broker.node));
-    if eligible.count() == 0 { Err(Undrainable::LastOne(node)) } else { Ok(()) }
+    let mut others = topology.brokers.iter().filter(|broker| broker.node != node);
+    if others.any(|broker| broker.is_healthy() && !drained.contains(broker.node)) {
+        return Ok(());
+    }
+    // Any broker could succeed it, as if they all held one partition.
+    let health = |broker: &BrokerView| match broker {
+        BrokerView { reachable: false, integrity: Integrity { refused: Some(_), .. }, .. } => {
+            ReplicaHealth::Refused
+        }
+        BrokerView { reachable: false, .. } => ReplicaHealth::Unreachable,
+        BrokerView { stopping: true, .. } => ReplicaHealth::Stopping,
+        _ => ReplicaHealth::Active(LagVerdict::WithinLimit),
+    };
+    let damaged = topology.brokers.iter().filter(|broker| broker.facts.state_damaged);
+    let all = GroupHealth {
+        id: PartitionId(1),
+        leader: Some(node),
+        replicas: topology.brokers.iter().map(|broker| (broker.node, health(broker))).collect(),
+        damaged: damaged.map(|broker| broker.node).collect(),
+    };
+    let brokers = Brokers { drained: drained.0.keys().copied().collect(), ..Brokers::default() };
+    let advice = advise([&all], &brokers, Goal::Drain(node));
+    Err(match advice.only_replica {
+        Some(_) => Undrainable::OnlyOne(node),
+        None => Undrainable::LastOne { node, remedy: advice.to_string() },
+    })
 }
 
 /// Where the cluster differs from the list.
@@ -111,7 +137,7 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_cluster::topology::{BrokerView, PartitionView};
+    use evenkeel_cluster::topology::PartitionView;
 
     use super::*;
 
@@ -202,7 +228,11 @@ mod tests {
         let view = topology(&three, &[]);
         assert_eq!(may_drain(&view, &drained(&[]), NodeId(1)), Ok(()));
         assert_eq!(may_drain(&view, &drained(&[1]), NodeId(1)), Ok(()), "asked for twice");
-        assert_eq!(may_drain(&view, &drained(&[0]), NodeId(1)), Err(Undrainable::LastOne(NodeId(1))));
+        let last = |remedy: &str| Err(Undrainable::LastOne { node: NodeId(1), remedy: remedy.into() });
+        assert_eq!(may_drain(&view, &drained(&[0]), NodeId(1)), last("start broker 2"));
+        assert_eq!(may_drain(&view, &drained(&[0, 2]), NodeId(1)), last("run `evenkeel undrain 0`"));
+        let alone = topology(&three[..1], &[]);
+        assert_eq!(may_drain(&alone, &drained(&[]), NodeId(0)), Err(Undrainable::OnlyOne(NodeId(0))));
         assert_eq!(may_drain(&view, &drained(&[]), NodeId(7)), Err(Undrainable::Unknown(NodeId(7))));
     }
 }

@@ -1,0 +1,108 @@
+//! Words advice for people.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+
+use evenkeel_protocol::{NodeId, PartitionId};
+
+use super::{Action, Advice, Rebuild};
+
+/// More partitions than this are written as ranges.
+const SINGLE_PARTITIONS_MAX: usize = 10;
+
+impl Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut steps: Vec<String> =
+            self.actions.iter().map(|(action, nodes)| step(*action, nodes)).collect();
+        if self.awaits_election {
+            steps.push(
+                "wait for the election, it takes half a second, and see \
+                 docs/runbooks/EvenkeelPartitionLeaderless.md if that lasts"
+                    .to_owned(),
+            );
+        }
+        let mut clauses = vec![steps.join(" and ")];
+        clauses.extend(self.rebuild.as_ref().map(ToString::to_string));
+        if !self.lost.is_empty() {
+            clauses.push(format!(
+                "unless the brokers are just starting, no replica has the data of partition {}: restore a backup \
+                 into a new cluster, see docs/operations/backup.md",
+                ranges(&self.lost)
+            ));
+        }
+        clauses.extend(self.only_replica.map(|node| {
+            format!(
+                "a partition with one replica cannot move, and is unavailable while broker {node} is stopped; \
+                 `evenkeel undrain {node}` ends the drain"
+            )
+        }));
+        clauses.retain(|clause| !clause.is_empty());
+        f.write_str(&clauses.join("; "))
+    }
+}
+
+fn step(action: Action, nodes: &BTreeSet<NodeId>) -> String {
+    let all = listed(nodes);
+    match action {
+        Action::Start => format!("start broker {all}"),
+        Action::StartAgain => format!("start broker {all} again once it has stopped"),
+        Action::Reconfigure => format!("correct the address, settings or volume of broker {all}"),
+        Action::RepairDamage => {
+            format!("repair broker {all} as docs/runbooks/EvenkeelStateDamaged.md describes")
+        }
+        Action::RepairDisk => {
+            format!("repair the disk of broker {all} as docs/runbooks/EvenkeelDiskHangs.md describes")
+        }
+        Action::FreeSpace => format!("free space on broker {all}"),
+        Action::Undrain => {
+            let commands: Vec<String> =
+                nodes.iter().map(|node| format!("`evenkeel undrain {node}`")).collect();
+            format!("run {}", commands.join(" and "))
+        }
+        Action::AwaitCatchUp => format!("wait until broker {all} has caught up"),
+    }
+}
+
+impl Display for Rebuild {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { brokers, partitions, rely_on } = self;
+        if !rely_on.is_empty() {
+            write!(f, "only broker {} has the data; unless the others are just starting, ", listed(rely_on))?;
+        }
+        write!(f, "stop broker {}, run `evenkeel broker rebuild --config FILE", listed(brokers))?;
+        // Never --all, which would discard intact replicas too.
+        if partitions.len() > SINGLE_PARTITIONS_MAX {
+            write!(f, " --partition {}", ranges(partitions))?;
+        } else {
+            partitions.iter().try_for_each(|id| write!(f, " --partition {id}"))?;
+        }
+        for node in rely_on {
+            write!(f, " --rely-on {node}")?;
+        }
+        f.write_str(if brokers.len() == 1 {
+            "`, and start it again"
+        } else {
+            "` on each, and start them again"
+        })?;
+        if !rely_on.is_empty() {
+            f.write_str(
+                "; writes that only the lost replicas had are gone, see docs/operations/disaster-recovery.md",
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// `0-12,15`.
+fn ranges(partitions: &BTreeSet<PartitionId>) -> String {
+    let ids: Vec<u32> = partitions.iter().map(|id| id.0).collect();
+    let range = |run: &[u32]| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        single => listed(single),
+    };
+    ids.chunk_by(|id, next| id + 1 == *next).map(range).collect::<Vec<_>>().join(",")
+}
+
+fn listed<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
