@@ -4,6 +4,7 @@
 //! once. Every wait is for a condition, with a deadline that reports what was last seen.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
+mod advice;
 mod automatic;
 mod backup;
 mod bad_configuration;
@@ -50,6 +51,7 @@ mod revisions;
 mod run_outcomes;
 mod run_takeover;
 mod runs;
+mod saved_settings;
 mod security;
 mod streaming;
 mod upgrading;

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 use crate::Open;
 
-/// The settings of a rebalance. Durations are in ISO 8601, and at most `P1D`.
+/// The settings of a rebalance. Durations are written as `PT10S` or `10s`, and are at most a day.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RebalanceRequest {

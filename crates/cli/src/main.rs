@@ -10,6 +10,7 @@ mod help;
 mod invalid_settings_tests;
 mod runtime;
 mod serve;
+mod server_settings;
 mod usage_errors;
 
 use std::ffi::OsString;

@@ -4,6 +4,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use evenkeel_input::escape;
+
 use crate::keys::DocsError;
 
 /// Where a value came from.
@@ -25,7 +27,7 @@ pub enum Origin {
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::File { path, line } => write!(f, "{}:{line}", path.display()),
+            Origin::File { path, line } => write!(f, "{}:{line}", escape(&path.to_string_lossy())),
             Origin::Environment(variable) => write!(f, "environment variable {variable}"),
             Origin::Flag(flag) => write!(f, "flag --{flag}"),
         }
@@ -35,14 +37,22 @@ impl fmt::Display for Origin {
 /// Settings that cannot be used. A process that finds any exits with code 2.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// The file does not exist, or we may not read it.
-    #[error("--config {}: cannot read the file: {reason}; name a readable TOML file", path.display())]
+    /// The file does not exist, may not be read, is too large or is not text.
+    #[error("--config {}: cannot read the file: {reason}; name a readable TOML file", escape(&path.to_string_lossy()))]
     Unreadable {
         /// The file's path.
         path: PathBuf,
-        /// The system's error.
+        /// The cause.
         reason: String,
     },
+    /// The file is YAML.
+    #[error(
+        "--config {0}: the file is YAML, but settings are TOML; `evenkeel config convert {0}` converts Zeebe's"
+    )]
+    Yaml(
+        /// The file's path, quoted for a shell.
+        String,
+    ),
     /// The file is not TOML.
     #[error("{origin}: not valid TOML: {problem}; correct that line")]
     Syntax {
@@ -83,6 +93,29 @@ pub enum SettingsError {
     Together(String),
 }
 
+/// Something about usable settings that is probably not intended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Warning {
+    /// A variable looks like a setting, but is none. Its value is not shown.
+    #[error("the variable {name} has no effect; {remedy}")]
+    UnusedVariable {
+        /// The variable's name.
+        name: String,
+        /// The variable that was probably meant, or where to find them all.
+        remedy: String,
+    },
+    /// A path has a leading `~` or surrounding whitespace, and exists under exactly that name.
+    #[error(
+        "{key} = {path:?} exists under exactly this name, and is used as it is; move it, and set its new path"
+    )]
+    LiteralPath {
+        /// Dotted path of the setting.
+        key: String,
+        /// As written.
+        path: String,
+    },
+}
+
 /// Longest value that a message shows, in characters.
 const SHOWN_CHARS_MAX: usize = 120;
 
@@ -93,5 +126,5 @@ pub(crate) fn one_line(text: &str) -> String {
         line.truncate(end);
         line.push('…');
     }
-    line
+    escape(&line).into_owned()
 }

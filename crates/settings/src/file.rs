@@ -2,10 +2,14 @@
 
 use std::path::Path;
 
+use evenkeel_input::{read_text, shell_word};
 use toml::Value;
 use toml::de::{DeTable, DeValue};
 
 use crate::error::{Origin, SettingsError, one_line};
+
+/// Size limit of a configuration file. A fixed layout of the most partitions fits.
+pub const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A key in the file, with its value.
 #[derive(Debug)]
@@ -19,21 +23,32 @@ pub(crate) struct Entry {
 /// Reads `path` and lists what it sets. A table for which `is_section` returns true is descended into; any
 /// other table is listed as one entry.
 pub(crate) fn read(path: &Path, is_section: impl Fn(&str) -> bool) -> Result<Vec<Entry>, SettingsError> {
-    let text = std::fs::read_to_string(path)
+    let text = read_text(path, FILE_BYTES_MAX)
         .map_err(|error| SettingsError::Unreadable { path: path.to_owned(), reason: error.to_string() })?;
-    let origin = |offset: usize| {
-        let before = text.as_bytes().iter().take(offset);
-        Origin::File { path: path.to_owned(), line: 1 + before.filter(|byte| **byte == b'\n').count() }
+    let breaks: Vec<usize> = text.match_indices('\n').map(|(at, _)| at).collect();
+    let origin = |offset: usize| Origin::File {
+        path: path.to_owned(),
+        line: 1 + breaks.partition_point(|at| *at < offset),
     };
-    let syntax = |error: &toml::de::Error| SettingsError::Syntax {
-        origin: origin(error.span().map_or(0, |span| span.start)),
-        problem: one_line(error.message()),
+    let syntax = |error: &toml::de::Error| {
+        if is_yaml(&text) {
+            return SettingsError::Yaml(shell_word(path.as_os_str().as_encoded_bytes()));
+        }
+        let origin = origin(error.span().map_or(0, |span| span.start));
+        SettingsError::Syntax { origin, problem: one_line(error.message()) }
     };
     let values: Value = toml::from_str(&text).map_err(|error| syntax(&error))?;
     let spans = DeTable::parse(&text).map_err(|error| syntax(&error))?;
     let mut entries = Vec::new();
     walk("", spans.get_ref(), &values, &is_section, &origin, &mut entries);
     Ok(entries)
+}
+
+/// Whether the first line that says anything is `---` or `name:`, with or without a value.
+fn is_yaml(text: &str) -> bool {
+    let mut words = text.lines().filter_map(|line| line.split_whitespace().next());
+    let first = words.find(|word| !word.starts_with('#'));
+    first.is_some_and(|word| word == "---" || word.ends_with(':') && !word.contains('='))
 }
 
 /// Walks the same document parsed in two ways: `spans` knows positions, `values` is easy to handle.

@@ -6,8 +6,8 @@ use std::path::Path;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use crate::error::SettingsError;
-use crate::keys::{Key, Kind, keys};
-use crate::{Settings, load};
+use crate::keys::{Key, Kind, is_size, keys};
+use crate::{Loaded, Settings, load_with_warnings};
 
 /// One flag for each key of `T`, for a `clap::Command`. [`load`](crate::load()) reads them from its matches.
 ///
@@ -26,16 +26,16 @@ pub struct SettingsArgs<T> {
 }
 
 impl<T: Settings> SettingsArgs<T> {
-    /// [`load`](crate::load()) with these flags.
+    /// [`load_with_warnings`] with these flags.
     ///
     /// # Errors
-    /// As [`load`](crate::load()).
+    /// As [`load_with_warnings`].
     pub fn load(
         &self,
         file: Option<&Path>,
         env: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<T, SettingsError> {
-        load(file, env, &self.matches)
+    ) -> Result<Loaded<T>, SettingsError> {
+        load_with_warnings(file, env, &self.matches)
     }
 }
 
@@ -76,6 +76,7 @@ fn flag(key: &Key) -> Arg {
     };
     let value_name = match key.kind {
         Kind::Text => "TEXT",
+        Kind::Integer if is_size(key.name()) => "SIZE",
         Kind::Integer | Kind::Float => "NUMBER",
         Kind::Switch => "true|false",
         Kind::List => "LIST",

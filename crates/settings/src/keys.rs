@@ -2,12 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use evenkeel_input::Lenient;
 use toml::{Table, Value};
 
 use crate::Settings;
 
 /// Prefix of all environment variables.
 pub const ENV_PREFIX: &str = "EVENKEEL_";
+
+/// The environment variable of the key with this dotted path.
+#[must_use]
+pub fn variable_of(path: &str) -> String {
+    format!("{ENV_PREFIX}{}", path.replace('.', "_").to_uppercase())
+}
 
 /// The kind of value that a key takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +40,13 @@ impl Kind {
         }
     }
 
+    /// Whether the value can be of this kind. A scalar may be written as text, which its type then judges.
     pub(crate) fn fits(self, value: &Value) -> bool {
         match self {
             Kind::Text => value.is_str(),
-            Kind::Integer => value.is_integer(),
-            Kind::Float => value.is_float() || value.is_integer(),
-            Kind::Switch => value.is_bool(),
+            Kind::Integer => value.is_integer() || value.is_str(),
+            Kind::Float => value.is_float() || value.is_integer() || value.is_str(),
+            Kind::Switch => value.is_bool() || value.is_integer() || value.is_str(),
             Kind::List => value.as_array().is_some_and(|items| items.iter().all(Value::is_str)),
             Kind::TableList => value.as_array().is_some_and(|items| items.iter().all(Value::is_table)),
         }
@@ -63,7 +71,12 @@ impl Key {
 
     /// `cluster.node_id` → `EVENKEEL_CLUSTER_NODE_ID`.
     pub(crate) fn env(&self) -> String {
-        format!("{ENV_PREFIX}{}", self.path.replace('.', "_").to_uppercase())
+        variable_of(self.path)
+    }
+
+    /// `cluster.node_id` → `node_id`.
+    pub(crate) fn name(&self) -> &'static str {
+        self.path.rsplit('.').next().unwrap_or(self.path)
     }
 
     /// `cluster.node_id` → `cluster`. Empty for a key outside all sections.
@@ -149,4 +162,29 @@ pub(crate) fn flatten(table: &Table) -> BTreeMap<String, Value> {
     let mut values = BTreeMap::new();
     walk("", table, &mut values);
     values
+}
+
+/// Sets the value at a dotted path.
+pub(crate) fn set(table: &mut Table, path: &str, value: Value) {
+    match path.split_once('.') {
+        None => {
+            table.insert(path.to_owned(), value);
+        }
+        Some((section, rest)) => {
+            let inner = table.entry(section).or_insert_with(|| Value::Table(Table::new()));
+            if let Value::Table(inner) = inner {
+                set(inner, rest, value);
+            }
+        }
+    }
+}
+
+/// Whether a key or field with this name is a number of bytes.
+pub(crate) fn is_size(name: &str) -> bool {
+    name.contains("bytes")
+}
+
+/// Reads settings from a table, with values in any of their usual spellings.
+pub(crate) fn deserialize<T: Settings>(table: Table) -> Result<T, toml::de::Error> {
+    T::deserialize(Lenient::new(Value::Table(table), is_size))
 }

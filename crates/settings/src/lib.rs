@@ -4,21 +4,29 @@
 //! its value. From these follow the flags (`--cluster-node-id`), the environment variables
 //! (`EVENKEEL_CLUSTER_NODE_ID`) and the check for unknown keys. What a value means is up to the type: this
 //! crate only guarantees that it has the right kind, and reports where a wrong one came from.
+//!
+//! Two conventions for names: a field with `bytes` in its name takes units, such as `64MiB`. A field called
+//! `directory` or `…_file` is a path, in which `~` is the home directory.
 
 mod error;
 mod file;
 mod flags;
 mod keys;
 mod load;
+mod paths;
 mod render;
+mod service_links;
+mod suggestions;
+pub mod zeebe;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use error::{Origin, SettingsError};
+pub use error::{Origin, SettingsError, Warning};
+pub use file::FILE_BYTES_MAX;
 pub use flags::{SettingsArgs, flags};
-pub use keys::{DocsError, check_docs};
-pub use load::{environment, load};
+pub use keys::{DocsError, check_docs, variable_of};
+pub use load::{Loaded, environment, load, load_with_warnings};
 pub use render::render;
 
 /// Most threads that a process can be configured to use.

@@ -1,4 +1,4 @@
-//! Renders settings as a TOML file with a comment forevery key.
+//! Renders settings as a TOML file with a comment for every key.
 
 use std::fmt::Write as _;
 
@@ -28,7 +28,7 @@ pub fn render<T: Settings>(settings: &T) -> Result<String, DocsError> {
             let _ = writeln!(text, "{}[{section}]", if text.is_empty() { "" } else { "\n" });
         }
         comment(&mut text, key.doc);
-        let name = key.path.rsplit('.').next().unwrap_or(key.path);
+        let name = key.name();
         let value = values.get(key.path).unwrap_or(&key.default);
         match value {
             Value::Array(items) if key.kind == Kind::TableList && !items.is_empty() => {

@@ -21,7 +21,7 @@ struct Hull {
     masts: u16,
     afloat: bool,
     draught_m: f64,
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     lease: Duration,
 }
 
@@ -160,8 +160,8 @@ fn every_mistake_in_a_file_is_one_line_with_key_line_and_remedy() {
         ("masts = 1", "masts (ship.toml:1): not a known setting; did you mean hull.masts?"),
         ("hull = 3", "hull = 3 (ship.toml:1): expected a section; write its keys below a line [hull]"),
         (
-            "[hull]\nmasts = \"2\"",
-            "hull.masts = \"2\" (ship.toml:2): expected a whole number; set something like 2",
+            "[hull]\nmasts = \"2KiB\"",
+            "hull.masts = \"2KiB\" (ship.toml:2): expected a whole number; set something like 2",
         ),
         ("hull.masts = -1", "hull.masts = -1 (ship.toml:1): must not be negative; set a positive number"),
         ("hull.masts = 99999", "hull.masts = 99999 (ship.toml:1): is too large; set something like 2"),
@@ -171,12 +171,12 @@ fn every_mistake_in_a_file_is_one_line_with_key_line_and_remedy() {
         ),
         (
             "[hull]\nlease = \"long\"",
-            "hull.lease = \"long\" (ship.toml:2): invalid value: string \"long\", expected a duration; set something \
+            "hull.lease = \"long\" (ship.toml:2): expected a duration such as 500ms, 10s or PT10S; set something \
              like \"500ms\"",
         ),
         (
             "[crew]\norder = \"by-age\"",
-            "crew.order = \"by-age\" (ship.toml:2): unknown variant `by-age`, expected `by-rank` or `by-lot`; set \
+            "crew.order = \"by-age\" (ship.toml:2): expected `by-rank` or `by-lot`; set \
              something like \"by-rank\"",
         ),
         (
@@ -215,10 +215,10 @@ fn every_mistake_in_a_variable_or_flag_names_it() {
     );
     let text = read(None, &[], &["--hull-masts", "-3"]).unwrap_err();
     assert_eq!(text, "hull.masts = -3 (flag --hull-masts): must not be negative; set a positive number");
-    let text = read(None, &[], &["--hull-afloat=yes"]).unwrap_err();
+    let text = read(None, &[], &["--hull-afloat=aye"]).unwrap_err();
     assert_eq!(
         text,
-        "hull.afloat = yes (flag --hull-afloat): expected true or false; set something like true"
+        "hull.afloat = aye (flag --hull-afloat): expected true or false; set something like true"
     );
     let text = read(None, &[], &["--crew-watches=4"]).unwrap_err();
     assert_eq!(
@@ -230,7 +230,10 @@ fn every_mistake_in_a_variable_or_flag_names_it() {
 #[test]
 fn errors_hide_tables_and_unknown_values() {
     let files = [
-        ("[[crew.watches]]\nhour = \"s3cret\"\nhands = []", "expected u8 in `crew.watches.hour`;"),
+        (
+            "[[crew.watches]]\nhour = \"s3cret\"\nhands = []",
+            "expected a whole number in `crew.watches.hour`;",
+        ),
         ("[[crew.watches]]\nhour = 1\nhands = \"s3cret, expected\"", "expected a sequence in"),
         ("[[crew.watches]]\nhour = 1\nhand = [\"s3cret\"]", "unknown field `hand`"),
         ("[crew.watches]\nhands = [\"s3cret\"]", "expected a list of tables"),
@@ -308,7 +311,7 @@ struct Cli {
 #[test]
 fn derived_commands_take_the_flags_beside_their_own() {
     let cli = Cli::parse_from(["ship", "--hull-masts", "5", "--config", "no/such/ship.toml"]);
-    assert_eq!(cli.settings.load(None, []).unwrap().hull.masts, 5);
+    assert_eq!(cli.settings.load(None, []).unwrap().settings.hull.masts, 5);
     assert!(cli.settings.load(cli.config.as_deref(), []).is_err());
 }
 

@@ -1,13 +1,14 @@
 //! Reads key, certificate and token files, and detects changes to them.
 
 use std::fs::Metadata;
-use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use evenkeel_input::read_text;
+
 /// Far more than the certificates of a whole company or ten thousand tokens need.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// Read permission foreverybody.
+/// Read permission for everybody.
 const READABLE_BY_ALL: u32 = 0o004;
 
 /// A file that cannot be used.
@@ -16,32 +17,26 @@ const READABLE_BY_ALL: u32 = 0o004;
 pub struct UnreadableFile {
     /// The file.
     pub path: PathBuf,
-    /// The reason. Never contains any of the file's contents.
+    /// The reason. Never contains any of the file's text.
     pub problem: String,
 }
 
 fn read_checked(
     path: &Path,
     check: impl Fn(&Metadata) -> Result<(), String>,
-) -> Result<Vec<u8>, UnreadableFile> {
+) -> Result<String, UnreadableFile> {
     let unreadable = |problem: String| UnreadableFile { path: path.to_owned(), problem };
-    let file = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
-    let metadata = file.metadata().map_err(|error| unreadable(error.to_string()))?;
+    let metadata = std::fs::metadata(path).map_err(|error| unreadable(error.to_string()))?;
     check(&metadata).map_err(unreadable)?;
-    let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(unreadable(format!("is larger than {FILE_BYTES_MAX} bytes")));
-    }
-    Ok(bytes)
+    read_text(path, FILE_BYTES_MAX).map_err(|error| unreadable(error.to_string()))
 }
 
 /// Reads a file that holds no secret.
-pub(crate) fn read_public(path: &Path) -> Result<Vec<u8>, UnreadableFile> {
+pub(crate) fn read_public(path: &Path) -> Result<String, UnreadableFile> {
     read_checked(path, |_| Ok(()))
 }
 
-/// Reads a file that holds a key or a token.
+/// Reads a file that holds a key or a token, and returns its text as UTF-8. The file may be a pipe.
 ///
 /// # Errors
 /// If the file cannot be read, or is world-readable.
@@ -53,6 +48,7 @@ pub fn read_secret(path: &Path) -> Result<Vec<u8>, UnreadableFile> {
         }
         Err(format!("it is world-readable (mode {:o}); chmod 600 it", mode & 0o777))
     })
+    .map(String::into_bytes)
 }
 
 /// Shows whether files have changed: the size, inode and change time of each, following links. The

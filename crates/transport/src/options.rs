@@ -157,6 +157,23 @@ fn certificate_role(text: &str) -> Result<(String, Roles), OptionsError> {
     Ok((name.trim().to_owned(), roles))
 }
 
+/// Refuses a `network.host` that is a URL or has a port.
+fn check_host(host: &str) -> Result<(), OptionsError> {
+    let (is_url, address) = host.split_once("://").map_or((false, host), |(_, rest)| (true, rest));
+    let address = address.trim_end_matches('/');
+    // An IPv6 address has colons of its own, so it takes a port only in brackets.
+    let with_port = address.rsplit_once(':').filter(|(name, _)| !name.contains(':') || name.ends_with(']'));
+    let (problem, remedy) = match with_port {
+        Some((name, port)) => {
+            let name = if name.is_empty() { "0.0.0.0" } else { name };
+            ("has a port", format!("set it to {name:?}: the port {port:?} belongs in network.port"))
+        }
+        None if is_url => ("is a URL", format!("set it to {address:?}")),
+        None => return Ok(()),
+    };
+    Err(refuse("network.host", host, problem, remedy))
+}
+
 /// Whether a listener on this host can only be reached from this machine. A name other than `localhost` could
 /// resolve to anything.
 #[must_use]
@@ -176,9 +193,10 @@ impl Checked {
     /// Refuses unprotected listeners that other machines can reach.
     ///
     /// # Errors
-    /// If the host is not a loopback address and TLS or authentication is off, unless `insecure` says that
-    /// this is intended.
+    /// If the host is more than a name or an address. Also if it is not a loopback address and TLS or
+    /// authentication is off, unless `insecure` says that this is intended.
     pub fn check_exposure(&self, host: &str, insecure: bool) -> Result<(), OptionsError> {
+        check_host(host)?;
         if insecure || is_loopback(host) {
             return Ok(());
         }
@@ -247,6 +265,21 @@ mod tests {
         let split = roles(&["app=write", "operate", "ops=read"]);
         assert_eq!(split, roles(&["app=write,operate", "ops=read"]));
         assert_eq!(split[0], ("app".to_owned(), "write,operate".parse().unwrap()));
+    }
+
+    #[test]
+    fn a_host_has_neither_port_nor_scheme() {
+        for (host, remedy) in [
+            ("127.0.0.1:26500", r#"set it to "127.0.0.1": the port "26500" belongs in network.port"#),
+            ("[::1]:1", r#"set it to "[::1]": the port "1" belongs in network.port"#),
+            (":1", r#"set it to "0.0.0.0": the port "1" belongs in network.port"#),
+            ("http://node-1/", r#"set it to "node-1""#),
+        ] {
+            assert_eq!(Checked::default().check_exposure(host, true).unwrap_err().remedy, remedy);
+        }
+        for host in ["::", "::1", "[::1]", "fe80::1%eth0", "node-1"] {
+            assert_eq!(check_host(host), Ok(()), "{host}");
+        }
     }
 
     #[test]

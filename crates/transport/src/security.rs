@@ -226,8 +226,7 @@ fn reload_tokens(path: &Path, guard: &Guard) -> Result<(), OptionsError> {
 fn read_tokens(path: &Path) -> Result<Tokens, OptionsError> {
     const KEY: &str = "auth.tokens_file";
     let remedy = "name a readable file of tokens; `evenkeel token` makes its lines";
-    let bytes = read_public(path).map_err(|error| refuse(KEY, path, error.problem, remedy))?;
-    let text = String::from_utf8(bytes).map_err(|_| refuse(KEY, path, "is not a text in UTF-8", remedy))?;
+    let text = read_public(path).map_err(|error| refuse(KEY, path, error.problem, remedy))?;
     if text.trim().is_empty() {
         // A shell leaves an empty file if the command that should fill it has failed or has not finished.
         let remedy = "write its tokens again; if all are revoked, leave a line in it that begins with #";

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use serde::{Deserialize, Serialize};
+use evenkeel_input::{escape, read_text, shell_word};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::GATEWAY_DEFAULT;
 use crate::client::connection::Connection;
@@ -24,7 +25,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Context {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "addresses")]
     pub gateway: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<String>,
@@ -42,7 +43,36 @@ pub struct Context {
     pub token_file: Option<PathBuf>,
 }
 
+/// Reads a list, or one text with commas as `--gateway` takes it.
+fn addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "gateway must be \"HOST:PORT\", or a list of those")]
+    enum Written {
+        List(Vec<String>),
+        Text(String),
+    }
+    Ok(match Written::deserialize(deserializer)? {
+        Written::List(addresses) => addresses,
+        Written::Text(text) => {
+            text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(str::to_owned).collect()
+        }
+    })
+}
+
 impl Context {
+    /// Replaces a leading `~` in each path, unless the path exists as it is written.
+    fn expand_home(&mut self, home: &Path) {
+        for path in
+            [&mut self.ca, &mut self.cert, &mut self.cert_key, &mut self.token_file].into_iter().flatten()
+        {
+            if let Ok(rest) = path.strip_prefix("~")
+                && !path.exists()
+            {
+                *path = home.join(rest);
+            }
+        }
+    }
+
     /// The connection of a command that is given nothing but this context.
     pub fn connection(&self) -> Connection {
         Connection {
@@ -87,19 +117,17 @@ impl Contexts {
         let unusable = |problem: &dyn std::fmt::Display| {
             Failure::usage(format!("{}: {problem}; correct it, or move it away", path.display()))
         };
-        match std::fs::metadata(path) {
-            // systemd denies services access to home directories, so treat that as having no contexts.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
-                return Ok(Self::default());
-            }
-            Err(error) => return Err(unusable(&error)),
-            Ok(found) if found.len() > FILE_BYTES_MAX => {
-                return Err(unusable(&format!("larger than {FILE_BYTES_MAX} bytes")));
-            }
-            Ok(_) => {}
+        // systemd denies services access to home directories, so treat that as having no contexts.
+        let is_absent =
+            |error: std::io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
+        if std::fs::metadata(path).is_err_and(is_absent) {
+            return Ok(Self::default());
         }
-        let text = std::fs::read_to_string(path).map_err(|error| unusable(&error))?;
-        toml::from_str(&text).map_err(|error| unusable(&error.message().replace('\n', " ")))
+        let text = read_text(path, FILE_BYTES_MAX).map_err(|error| unusable(&error))?;
+        toml::from_str(&text).map_err(|error| {
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            unusable(&format!("line {}: {}", 1 + before.matches('\n').count(), escape(error.message())))
+        })
     }
 
     /// Replaces the file atomically.
@@ -118,9 +146,10 @@ impl Contexts {
     pub fn find(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
             let known: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
-            let known = if known.is_empty() { "there is none yet".to_owned() } else { known.join(", ") };
+            let known = if known.is_empty() { "there is none yet".to_owned() } else { escape(&known.join(", ")).into_owned() };
             Failure::usage(format!(
-                "there is no context {name:?} ({known}); add it with `evenkeel context add {name} --gateway HOST:PORT`"
+                "there is no context {name:?} ({known}); add it with `evenkeel context add {} --gateway HOST:PORT`",
+                shell_word(name)
             ))
         })
     }
@@ -137,10 +166,13 @@ impl Connection {
             (None, Err(_)) => return Ok(self),
         };
         let Some(name) = named.or_else(|| contexts.current.clone()) else { return Ok(self) };
-        let context = contexts.find(&name)?;
+        let mut context = contexts.find(&name)?.clone();
+        if let Some(home) = std::env::var_os("HOME") {
+            context.expand_home(Path::new(&home));
+        }
         let is_typed = matches.value_source("context") == Some(ValueSource::CommandLine);
         let least = if is_typed { ValueSource::CommandLine } else { ValueSource::EnvVariable };
-        self.fill_from(context, is_typed, |id| matches.value_source(id) >= Some(least));
+        self.fill_from(&context, is_typed, |id| matches.value_source(id) >= Some(least));
         Ok(self)
     }
 
@@ -249,6 +281,26 @@ mod tests {
         std::fs::write(&path, "[contexts.a]\ngatewya = []\n").unwrap();
         let failure = Contexts::read(&path).unwrap_err();
         assert!(failure.message.contains("gatewya") && failure.code == 2, "{failure}");
+    }
+
+    #[test]
+    fn a_file_written_by_hand_is_read_or_gets_its_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |text: &str| {
+            std::fs::write(file.path(), text).unwrap();
+            Contexts::read(file.path())
+        };
+        let text = "\u{feff}[contexts.a]\r\ngateway = \"a:1, b:2\"\r\nca = \"~/ca.crt\"";
+        let mut context = read(text).unwrap().contexts.remove("a").unwrap();
+        context.expand_home(Path::new("/home/me"));
+        assert_eq!(context.gateway, ["a:1", "b:2"]);
+        assert_eq!(context.ca, Some("/home/me/ca.crt".into()));
+        let failure = read("\n[contexts.a]\ngateway = 1\n").unwrap_err();
+        assert!(failure.message.contains("line 3: gateway must be"), "{failure}");
+        let failure = Contexts::read(Path::new("/dev/zero")).unwrap_err();
+        assert!(failure.message.contains("limit of 1 MiB"), "{failure}");
+        let failure = Contexts::default().find("my prod").unwrap_err();
+        assert!(failure.message.contains("`evenkeel context add 'my prod' --gateway"), "{failure}");
     }
 
     #[test]

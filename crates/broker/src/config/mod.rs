@@ -1,6 +1,6 @@
 //! A broker's settings and their validation.
 //!
-//! Sizes are in bytes, and durations are strings such as `"100ms"`. Every key is also a flag and an
+//! Sizes are in bytes, and may be written with a unit. Every key is also a flag and an
 //! environment variable (see `evenkeel-settings`). The help texts are in [`Settings::DOCS`].
 
 pub mod exporter_headers;
@@ -16,7 +16,7 @@ use evenkeel_transport::{AuthOptions, TlsOptions};
 use serde::{Deserialize, Serialize};
 
 use self::exporters::ExporterOptions;
-pub use self::validate::{BrokerAddress, DURATION_MAX, Hosted, OptionsError, Validated};
+pub use self::validate::{BrokerAddress, DURATION_MAX, Hosted, OptionsError, PARTITIONS_MAX, Validated};
 
 /// All settings of a broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -140,18 +140,18 @@ pub struct RaftOptions {
     /// Whether priorities decide which replica campaigns first.
     pub priority_election: bool,
     /// How often a leader sends heartbeats.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub heartbeat_interval: Duration,
     /// How long a silent leader is trusted.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub lease: Duration,
     /// Whether a leader with a valid lease serves reads without contacting its followers.
     pub lease_reads: bool,
     /// How much longer each lower rank waits before it campaigns.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub stagger: Duration,
     /// How long a partition must be idle before it quiesces; zero disables quiescence.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub rest_after: Duration,
     /// Applied entries after which a partition is snapshotted.
     pub snapshot_after_entries: u64,
@@ -187,13 +187,13 @@ pub struct TransferOptions {
     /// Maximum lag of the target at the start, in bytes.
     pub lag_bytes_max: u64,
     /// Timeout for the target to catch up.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub catch_up_timeout: Duration,
     /// Timeout for the target to respond to a probe.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub probe_timeout: Duration,
     /// Timeout for the target to become leader after TimeoutNow.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub leader_wait_timeout: Duration,
 }
 

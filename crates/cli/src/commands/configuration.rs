@@ -1,4 +1,5 @@
-//! `evenkeel config`: prints and validates the effective settings of a broker or gateway.
+//! `evenkeel config`: prints and validates the effective settings of a broker or gateway, and converts
+//! Zeebe's.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -7,8 +8,12 @@ use clap::{Args, Subcommand};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_settings::{Settings, SettingsArgs, environment, render};
+use evenkeel_input::read_text;
+use evenkeel_settings::zeebe::{self, Conversion};
+use evenkeel_settings::{FILE_BYTES_MAX, Settings, SettingsArgs, environment, render};
 use serde_json::json;
+
+use crate::server_settings::load_and_warn;
 
 #[derive(Args, Debug)]
 pub struct ConfigArgs {
@@ -23,6 +28,21 @@ enum Action {
     /// Validate the effective settings and the files that they name, as the server does at startup; exits 2
     /// if they are invalid
     Validate(ServerArgs),
+    /// Convert Zeebe's application.yaml and variables into a configuration file, and list what has no
+    /// counterpart
+    Convert(ConvertArgs),
+}
+
+#[derive(Args, Debug)]
+struct ConvertArgs {
+    /// YAML or NAME=VALUE lines; - for standard input. ZEEBE_* and CAMUNDA_CLUSTER_* variables override it
+    file: Option<PathBuf>,
+    /// Whose settings to convert
+    #[arg(long = "for", value_enum, default_value_t, value_name = "SERVER")]
+    server: zeebe::Server,
+    /// Output format; table and wide print a configuration file
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
 }
 
 #[derive(Args, Debug)]
@@ -53,8 +73,7 @@ struct Sources<T: Settings> {
 
 impl<T: Settings> Sources<T> {
     fn load(&self) -> Result<T, Failure> {
-        let loaded = self.settings.load(self.config.as_deref(), environment());
-        loaded.map_err(|error| Failure::usage(error.to_string()))
+        load_and_warn(&self.settings, self.config.as_deref())
     }
 }
 
@@ -80,7 +99,55 @@ pub fn run(args: &ConfigArgs) -> Result<(), Failure> {
             }
             Ok(())
         }
+        Action::Convert(args) => convert(args),
     }
+}
+
+fn convert(args: &ConvertArgs) -> Result<(), Failure> {
+    let name = args.file.as_ref().map_or_else(String::new, |file| format!("{}: ", file.display()));
+    let unusable = |problem: &dyn Display| Failure::usage(format!("{name}{problem}"));
+    let text = match &args.file {
+        Some(file) if file.as_os_str() == "-" => read_text("/dev/stdin", FILE_BYTES_MAX),
+        Some(file) => read_text(file, FILE_BYTES_MAX),
+        None => Ok(String::new()),
+    };
+    let mut env: Vec<_> = environment().collect();
+    env.sort();
+    let conversion = zeebe::convert(&text.map_err(|error| unusable(&error))?, &env, args.server)
+        .map_err(|error| unusable(&error))?;
+    let Conversion { settings, left_out, assumptions } = &conversion;
+    if settings.is_empty() && left_out.is_empty() {
+        return Err(unusable(
+            &"no setting was found; name Zeebe's application.yaml, or set its ZEEBE_* variables",
+        ));
+    }
+    let omissions: Vec<_> =
+        left_out.iter().map(|(name, reason)| json!({"name": name, "reason": reason})).collect();
+    args.output.show(
+        || conversion.to_toml(),
+        || json!({"settings": settings, "leftOut": omissions, "assumptions": assumptions}),
+    )?;
+    if !left_out.is_empty() || !assumptions.is_empty() {
+        note(format_args!(
+            "{} left out and {} to check, as listed in the output",
+            left_out.len(),
+            assumptions.len()
+        ));
+    }
+    if settings.is_empty() {
+        note("warning: none of the settings has a counterpart");
+    } else if let Err(problem) = check_converted(&conversion, args.server) {
+        note(format_args!("warning: correct the result before you use it: {problem}"));
+    }
+    Ok(())
+}
+
+fn check_converted(conversion: &Conversion, server: zeebe::Server) -> Result<(), Box<dyn std::error::Error>> {
+    match server {
+        zeebe::Server::Broker => drop(conversion.load::<evenkeel_broker::Options>()?.validate()?),
+        zeebe::Server::Gateway => conversion.load::<evenkeel_gateway::Options>()?.validate()?,
+    }
+    Ok(())
 }
 
 fn rendered<T: Settings>(settings: &T, output: Output) -> Result<(), Failure> {

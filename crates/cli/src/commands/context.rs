@@ -9,6 +9,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::table;
+use evenkeel_input::shell_word;
 use serde_json::{Value, json};
 
 #[derive(Args, Debug)]
@@ -97,7 +98,7 @@ fn add(args: &AddArgs, connection: &Connection, mut contexts: Contexts, path: &P
     let next = if used {
         "commands use it from now on".to_owned()
     } else {
-        format!("use it with `evenkeel context use {name}`")
+        format!("use it with `evenkeel context use {}`", shell_word(name))
     };
     args.shown.output.show(
         || format!("context {name} is in {}; {next}", path.display()),

@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
+use evenkeel_input::{needs_escape, shell_word};
 use evenkeel_transport::{Tokens, hashed};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
@@ -41,7 +42,7 @@ enum TokenRole {
 
 pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     let (token, line) = make(args)?;
-    let file = args.out.display();
+    let file = shell_word(args.out.as_os_str().as_encoded_bytes());
     if args.out.exists() {
         return Err(Failure::usage(format!("--out {file}: already exists; name another file")));
     }
@@ -70,9 +71,15 @@ fn make(args: &TokenArgs) -> Result<(String, String), Failure> {
     let token: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let roles = args.roles.iter().map(Into::into).collect::<Vec<&str>>().join(",");
     let line = format!("{} {roles} {}", args.name, hashed(&token));
-    line.parse::<Tokens>().map_err(|_| {
-        Failure::usage(format!("{:?}: not a name for a token; use a word of at most 64 bytes", args.name))
-    })?;
+    // A line that servers accept may still be a comment, or give the token another name.
+    let is_named =
+        |tokens: Tokens| tokens.find(token.as_bytes()).is_some_and(|caller| caller.name == args.name);
+    if args.name.contains(needs_escape) || !line.parse().is_ok_and(is_named) {
+        return Err(Failure::usage(format!(
+            "{:?}: not a name for a token; use one printable word of at most 64 bytes that does not begin with #",
+            args.name
+        )));
+    }
     Ok((token, line))
 }
 
@@ -105,11 +112,8 @@ mod tests {
         let tokens: Tokens = line.parse().unwrap();
         assert_eq!(tokens.find(token.as_bytes()).unwrap().name, "ops");
         assert_ne!(make(&args("ops")).unwrap().0, token);
-        for name in ["", "two words", "#comment", &"x".repeat(65)] {
-            assert!(
-                make(&args(name)).is_err()
-                    || make(&args(name)).unwrap().1.parse::<Tokens>().unwrap().is_empty()
-            );
+        for name in ["", "two words", " ops", "#ops", "a\u{1b}[2J", "a\nb", &"x".repeat(65)] {
+            assert_eq!(make(&args(name)).unwrap_err().code, 2, "{name:?}");
         }
     }
 }

@@ -18,12 +18,13 @@ use evenkeel_admin::process::signals::{stop_requested, terminal_closed};
 use evenkeel_broker::BrokerError;
 use evenkeel_gateway::GatewayError;
 use evenkeel_server::supervision::{Progress, Systemd};
-use evenkeel_settings::{Settings, SettingsArgs, SettingsError, environment};
+use evenkeel_settings::{Loaded, Settings, SettingsArgs};
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
 use crate::serve::logging::{log_final_error, start_logging};
 use crate::serve::rebuild::RebuildArgs;
+use crate::server_settings;
 
 /// Backstop for a shutdown that hangs, although servers bound each step. A gateway also gets
 /// `network.leave_delay`.
@@ -47,7 +48,7 @@ pub struct ServeArgs<T: Settings> {
     settings: SettingsArgs<T>,
     /// The loaded settings, cached because a file that is a pipe can be read only once.
     #[arg(skip)]
-    loaded: Option<Result<T, SettingsError>>,
+    loaded: Option<Result<Loaded<T>, Failure>>,
 }
 
 #[derive(Args, Debug)]
@@ -76,15 +77,15 @@ impl BrokerArgs {
 }
 
 impl<T: Settings> ServeArgs<T> {
-    fn load(&mut self) -> Result<T, SettingsError> {
-        let load = || self.settings.load(self.config.as_deref(), environment());
+    fn load(&mut self) -> Result<Loaded<T>, Failure> {
+        let load = || server_settings::load(&self.settings, self.config.as_deref());
         self.loaded.take().unwrap_or_else(load)
     }
 
     /// The configured number of threads. Invalid settings are reported when the server starts.
     pub fn threads(&mut self, of: impl Fn(&T) -> usize) -> usize {
         let loaded = self.load();
-        self.loaded.insert(loaded).as_ref().map_or(1, of)
+        self.loaded.insert(loaded).as_ref().map_or(1, |loaded| of(&loaded.settings))
     }
 }
 
@@ -113,9 +114,12 @@ async fn serve<T: Settings, S: Future<Output = Result<(), E>>, E: Display>(
     is_configuration: impl Fn(&E) -> bool,
     stop_max: impl Fn(&T) -> Duration,
 ) -> Result<(), Failure> {
-    let options = args.load().map_err(|error| Failure::usage(error.to_string()))?;
+    let Loaded { settings: options, warnings } = args.load()?;
     let stop_max = stop_max(&options);
     start_logging()?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
     match file_limit::raise() {
         Some(files) => tracing::debug!("may have {files} files and connections open"),
         None => tracing::debug!("may have any number of files and connections open"),
@@ -255,6 +259,6 @@ mod tests {
         let mut args = Line::parse_from(["gateway", "--config", file.path().to_str().unwrap()]).args;
         assert_eq!(args.threads(|options| options.limits.threads as usize), 3);
         drop(file);
-        assert_eq!(args.load().unwrap().limits.threads, 3);
+        assert_eq!(args.load().unwrap().settings.limits.threads, 3);
     }
 }

@@ -1,19 +1,20 @@
 //! `evenkeel broker rebuild`: discards replicas of a stopped broker, so that it fetches them from its peers.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use clap::Args;
 use evenkeel_admin::failure::{EXIT_USAGE, Failure};
 use evenkeel_admin::output::note;
-use evenkeel_broker::{Affected, Options, Others};
+use evenkeel_broker::{Affected, Options, Others, PARTITIONS_MAX};
 use evenkeel_protocol::NodeId;
-use evenkeel_settings::{SettingsArgs, environment};
+use evenkeel_settings::SettingsArgs;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
-use crate::runtime;
+use crate::{runtime, server_settings};
 
 /// Which replicas, of which broker.
 #[derive(Args, Debug)]
@@ -21,10 +22,10 @@ pub struct RebuildArgs {
     /// TOML file with the broker's settings
     #[arg(long, value_name = "FILE", env = "EVENKEEL_CONFIG")]
     config: Option<PathBuf>,
-    /// Partition whose replica to fetch from its peers, 0 for the system group; may be repeated [default: the
-    /// damaged ones]
-    #[arg(long, value_name = "N")]
-    partition: Vec<u32>,
+    /// Partition whose replica to fetch from its peers, 0 for the system group; may be repeated, or a list such
+    /// as 0-3,7 [default: the damaged ones]
+    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
+    partition: Vec<RangeInclusive<u32>>,
     /// Every replica of this broker
     #[arg(long, conflicts_with = "partition")]
     all: bool,
@@ -41,12 +42,22 @@ pub struct RebuildArgs {
     settings: SettingsArgs<Options>,
 }
 
+/// Parses `7` or `0-3`.
+fn partitions(text: &str) -> Result<RangeInclusive<u32>, String> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let range = first.trim().parse().ok().zip(last.trim().parse().ok()).map(|(first, last)| first..=last);
+    range
+        .filter(|range: &RangeInclusive<u32>| !range.is_empty() && *range.end() <= PARTITIONS_MAX)
+        .ok_or_else(|| format!("write a partition from 0 to {PARTITIONS_MAX}, or a range such as 0-3"))
+}
+
 pub fn run(args: RebuildArgs) -> Result<(), Failure> {
-    let options: Options = args
-        .settings
-        .load(args.config.as_deref(), environment())
-        .map_err(|error| Failure::usage(error.to_string()))?;
-    let named = if args.all { Affected::All } else { Affected::Groups(args.partition.into_iter().collect()) };
+    let options = server_settings::load_and_warn(&args.settings, args.config.as_deref())?;
+    let named = if args.all {
+        Affected::All
+    } else {
+        Affected::Groups(args.partition.into_iter().flatten().collect())
+    };
     let others = match args.others_are_whole {
         true => Others::Whole,
         false if args.rely_on.is_empty() => Others::Asked,
@@ -96,4 +107,17 @@ fn become_owner(directory: &str) -> io::Result<()> {
     set_thread_groups(&[])?;
     set_thread_gid(Gid::from_raw(owner.gid()))?;
     Ok(set_thread_uid(Uid::from_raw(owner.uid()))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_are_single_or_a_bounded_range() {
+        assert_eq!([partitions("7"), partitions("0-3")], [Ok(7..=7), Ok(0..=3)]);
+        for wrong in ["", "3-0", "-1", "1-", "0-4000000000"] {
+            assert!(partitions(wrong).is_err(), "{wrong}");
+        }
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use evenkeel_api::rebalance as api;
+use evenkeel_input::{Lenient, decode, escape, parse_duration};
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use crate::planner::Policy;
@@ -43,8 +44,9 @@ impl RebalanceRequest {
     /// # Errors
     /// The first field that is malformed or out of range.
     pub fn parse(body: &[u8]) -> Result<Self, BadRequest> {
-        match body.trim_ascii() {
-            b"" | b"null" => Ok(Self::default()),
+        let text = decode(body).map_err(|error| BadRequest(format!("body: {error}")))?;
+        match text.trim() {
+            "" | "null" => Ok(Self::default()),
             object => parse_object(object)?.try_into(),
         }
     }
@@ -128,15 +130,16 @@ fn is_fingerprint(text: &str) -> bool {
 }
 
 /// Parses an object. The error names the field that is not understood.
-fn parse_object(text: &[u8]) -> Result<api::RebalanceRequest, BadRequest> {
-    let bad = |what: &str, problem: String| BadRequest(format!("{what}: {problem}"));
+fn parse_object(text: &str) -> Result<api::RebalanceRequest, BadRequest> {
+    let bad = |what: &str, problem: String| BadRequest(escape(&format!("{what}: {problem}")).into_owned());
     let not_an_object = |problem: String| bad("body", format!("{problem}; send nothing or a JSON object"));
     // serde would also accept a list of values in the order of the fields.
-    if !text.starts_with(b"{") {
+    if !text.starts_with('{') {
         return Err(not_an_object("not a JSON object".to_owned()));
     }
-    let mut json = serde_json::Deserializer::from_slice(text);
-    let body = serde_path_to_error::deserialize(&mut json).map_err(|error| {
+    let mut json = serde_json::Deserializer::from_str(text);
+    let lenient = Lenient::new(&mut json, |field| field == "replicationLagThreshold");
+    let body = serde_path_to_error::deserialize(lenient).map_err(|error| {
         let field = error.path().to_string();
         match error.into_inner() {
             problem if field != "." && problem.is_data() => bad(&field, problem.to_string()),
@@ -149,54 +152,11 @@ fn parse_object(text: &[u8]) -> Result<api::RebalanceRequest, BadRequest> {
 
 fn duration(name: &str, given: Option<&str>) -> Result<Option<Duration>, BadRequest> {
     let Some(given) = given else { return Ok(None) };
-    match parse_iso_8601(given) {
-        Some(duration) if !duration.is_zero() && duration <= TIMEOUT_MAX => Ok(Some(duration)),
-        Some(_) => Err(BadRequest(format!("{name} = {given:?}: give more than nothing and at most P1D"))),
-        None => Err(BadRequest(format!(
-            "{name} = {given:?} is not an ISO 8601 duration; write one such as PT10S or PT1M30S"
-        ))),
+    match parse_duration(given) {
+        Ok(duration) if !duration.is_zero() && duration <= TIMEOUT_MAX => Ok(Some(duration)),
+        Ok(_) => Err(BadRequest(format!("{name} = {given:?}: give more than nothing and at most P1D"))),
+        Err(expected) => Err(BadRequest(format!("{name} = {given:?}: {expected}"))),
     }
-}
-
-/// `PnDTnHnMnS`. Each part is optional, but at least one must be given; seconds may have a fraction. Years
-/// and months have no fixed length and are not accepted.
-fn parse_iso_8601(text: &str) -> Option<Duration> {
-    let rest = text.strip_prefix(['P', 'p'])?;
-    let (date, time) = match rest.split_once(['T', 't']) {
-        Some((_, "")) => return None,
-        Some((date, time)) => (date, time),
-        None => (rest, ""),
-    };
-    if date.is_empty() && time.is_empty() {
-        return None;
-    }
-    let mut seconds = parts(date, &[('D', 86_400.0)])?;
-    seconds += parts(time, &[('H', 3_600.0), ('M', 60.0), ('S', 1.0)])?;
-    Duration::try_from_secs_f64(seconds).ok()
-}
-
-/// The sum of numbers with units. Units must come in this order, each at most once, and only the last may
-/// have a fraction.
-fn parts(mut text: &str, units: &[(char, f64)]) -> Option<f64> {
-    let mut sum = 0.0;
-    for (i, (unit, seconds)) in units.iter().enumerate() {
-        let Some(at) = text.find([*unit, unit.to_ascii_lowercase()]) else { continue };
-        let (number, rest) = (&text[..at], &text[at + 1..]);
-        let digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-        let number = number.replace(',', ".");
-        let well_formed = match number.split_once('.') {
-            Some((whole, fraction)) => {
-                i + 1 == units.len() && *unit == 'S' && digits(whole) && digits(fraction)
-            }
-            None => digits(&number),
-        };
-        if !well_formed {
-            return None;
-        }
-        sum += number.parse::<f64>().ok()? * seconds;
-        text = rest;
-    }
-    text.is_empty().then_some(sum)
 }
 
 #[cfg(test)]
@@ -204,28 +164,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn iso_8601_durations_of_fixed_length_are_understood() {
-        let table = [
-            ("PT10S", Some(10.0)),
-            ("PT1M", Some(60.0)),
-            ("PT1H2M3.5S", Some(3723.5)),
-            ("P1D", Some(86_400.0)),
-            ("P1DT1S", Some(86_401.0)),
-            ("pt0,25s", Some(0.25)),
-            ("P", None),
-            ("PT", None),
-            ("PT1", None),
-            ("PT1S2M", None),
-            ("P1M", None),
-            ("PT1.5M", None),
-            ("PT-1S", None),
-            ("PT1e3S", None),
-            ("10s", None),
-            ("", None),
-            ("PTé1S", None),
-        ];
-        for (text, expected) in table {
-            assert_eq!(parse_iso_8601(text).map(|found| found.as_secs_f64()), expected, "{text:?}");
+    fn other_spellings_and_encodings_give_the_same_request() {
+        let exact = r#"{"replicationLagThreshold": 1024, "replicationTimeout": "PT30S", "pauseBudget": "PT0.5S",
+            "policy": "even-count", "partitions": [3], "targets": {"3": 1}}"#;
+        let loose = "\u{feff}{\"replicationLagThreshold\": \"1KiB\", \"replicationTimeout\": \"PT0.5M\",\r\n\
+            \"pauseBudget\": \"500ms\", \"policy\": \"EVEN_COUNT\", \"partitions\": [\"3\"], \"targets\": {\"3\": \"1\"}}";
+        let utf_16: Vec<u8> = loose.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let expected = RebalanceRequest::parse(exact.as_bytes()).unwrap();
+        for body in [loose.as_bytes(), &utf_16] {
+            assert_eq!(RebalanceRequest::parse(body).as_ref(), Ok(&expected));
         }
     }
 
@@ -283,10 +230,12 @@ mod tests {
         let table = [
             (r#"{"replicationLagTreshold": 1}"#, "replicationLagTreshold"),
             (r#"{"policy": "fair"}"#, "policy: unknown variant `fair`"),
-            (r#"{"replicationLagThreshold": "8MiB"}"#, "replicationLagThreshold: "),
+            (r#"{"replicationLagThreshold": "8 megs"}"#, "replicationLagThreshold: "),
             (r#"{"partitions": [1, "two"]}"#, "partitions[1]: "),
             (r#"{"targets": {"1": "two"}}"#, "targets.1: "),
-            (r#"{"replicationTimeout": "10s"}"#, "replicationTimeout"),
+            (r#"{"replicationTimeout": "10"}"#, "replicationTimeout"),
+            (r#"{"maxConcurrent": "1B"}"#, "maxConcurrent: "),
+            (r#"{"\u001b[2J\nforged": 1}"#, r"unknown field `\u{1b}[2J\nforged`"),
             (r#"{"leaderWaitTimeout": "PT0S"}"#, "leaderWaitTimeout"),
             (r#"{"maxTransferAttempts": 0}"#, "maxTransferAttempts"),
             (r#"{"maxConcurrent": 65}"#, "maxConcurrent"),

@@ -2,6 +2,7 @@
 
 use axum::body::Bytes;
 use axum::http::Uri;
+use evenkeel_input::same_name;
 use evenkeel_protocol::v1::Consistency;
 use percent_encoding::percent_decode_str;
 
@@ -60,9 +61,10 @@ impl Parameters {
     }
 
     pub(super) fn consistency(&self) -> Result<Consistency, Refusal> {
+        let is = |given: &[u8], name| same_name(&String::from_utf8_lossy(given), name);
         match &*self.bytes("consistency") {
-            b"" | b"linearizable" => Ok(Consistency::Linearizable),
-            b"stale" => Ok(Consistency::Stale),
+            given if given.is_empty() || is(given, "linearizable") => Ok(Consistency::Linearizable),
+            given if is(given, "stale") => Ok(Consistency::Stale),
             other => {
                 let problem =
                     format!("consistency = \"{}\": write linearizable or stale", other.escape_ascii());
@@ -82,6 +84,7 @@ mod tests {
         let given = of("/v1/records?prefix=a%2Fb+c&limit=5&").unwrap();
         assert_eq!((&given.bytes("prefix")[..], given.number("limit", 0)), (&b"a/b c"[..], Ok(5)));
         assert_eq!(given.consistency(), Ok(Consistency::Linearizable));
+        assert_eq!(of("/v1/records?consistency=STALE").unwrap().consistency(), Ok(Consistency::Stale));
         assert!(of("/v1/records?prefx=a").is_err());
         assert!(of("/v1/records?limit=1&limit=2").is_err());
         for wrong in ["limit=0", "limit=-1", "limit=x", "limit="] {

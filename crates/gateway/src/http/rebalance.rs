@@ -13,6 +13,7 @@ use evenkeel_api::rebalance::{self as api, Balance, Cancelled, History, Run};
 use evenkeel_controller::runs::{
     Accepted, BadRequest, NoEvents, NotStarted, RebalanceRequest, RefusedBecause, RunEvent,
 };
+use evenkeel_input::parse_bool;
 use futures::StreamExt;
 
 use super::errors::{
@@ -132,14 +133,8 @@ fn parse_request(headers: &HeaderMap, body: &[u8]) -> Result<RebalanceRequest, B
 pub(super) fn dry_run(uri: &Uri) -> Result<bool, BadRequest> {
     let parameters = Parameters::of(uri, &["dryRun"]).map_err(|refusal| BadRequest(refusal.to_string()))?;
     let Some(given) = parameters.given("dryRun") else { return Ok(false) };
-    let is_any_of = |words: [&str; 4]| words.iter().any(|word| word.as_bytes().eq_ignore_ascii_case(given));
-    if is_any_of(["true", "on", "yes", "1"]) {
-        Ok(true)
-    } else if is_any_of(["false", "off", "no", "0"]) {
-        Ok(false)
-    } else {
-        Err(BadRequest(format!("dryRun = \"{}\": write true or false", given.escape_ascii())))
-    }
+    parse_bool(&String::from_utf8_lossy(given))
+        .map_err(|_| BadRequest(format!("dryRun = \"{}\": write true or false", given.escape_ascii())))
 }
 
 /// The response if no run was started.

@@ -72,7 +72,7 @@ pub struct NetworkOptions {
     /// Whether others may reach it without TLS or authentication.
     pub insecure: bool,
     /// How long it goes on serving after it was asked to stop, while it reports that it is not ready.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub leave_delay: Duration,
 }
 
@@ -102,7 +102,7 @@ impl NetworkOptions {
 #[serde(default, deny_unknown_fields)]
 pub struct RoutingOptions {
     /// How long a request may wait for a leader or a response before the client gets an error.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub park_timeout: Duration,
     /// Most bytes of writes that may be parked at once.
     pub parked_bytes_max: i64,
@@ -129,7 +129,7 @@ pub struct LimitOptions {
     /// Most watches open at once.
     pub watchers_max: i64,
     /// How long a watcher may leave waiting changes unread before its watch is ended.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub slow_watcher_timeout: Duration,
     /// Most gRPC connections open at once.
     pub connections_max: i64,

@@ -40,13 +40,13 @@ pub struct RebalanceOptions {
     /// The cluster is idle while its leaders replicate less than this per second, all together…
     pub idle_bytes_per_s: i64,
     /// …for this long.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub idle_window: Duration,
     /// How often `when-idle` checks.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub interval: Duration,
     /// A partition that was moved is left alone for this long.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "evenkeel_input::serde_duration")]
     pub cool_down: Duration,
 }
 

@@ -6,6 +6,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use evenkeel_input::{decode, parse_bool};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, Uri, header};
 use percent_encoding::percent_decode;
@@ -135,6 +136,8 @@ fn bad_request(reason: &'static str, detail: String) -> Unsupported {
 
 /// A JSON object or a form, whatever the content type says: curl calls every body a form.
 fn body_asks_dry_run(body: &[u8]) -> bool {
+    let text = decode(body);
+    let body = text.as_ref().map_or(body, |text| text.as_bytes());
     let Ok(members) = serde_json::from_slice::<Map<String, Value>>(body) else {
         return form_asks_dry_run(body.trim_ascii());
     };
@@ -163,12 +166,19 @@ fn is_dry_run(name: &[u8]) -> bool {
 
 /// Any other value, or none, may mean a dry run.
 fn is_off(value: &[u8]) -> bool {
-    ["false", "off", "no", "0", "none"].iter().any(|word| word.as_bytes().eq_ignore_ascii_case(value))
+    value.eq_ignore_ascii_case(b"none") || parse_bool(&String::from_utf8_lossy(value)) == Ok(false)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_dry_run_is_found_in_any_encoding() {
+        let body = "\u{feff}{\"dryRun\": true}";
+        let utf_16: Vec<u8> = body.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        assert!(body_asks_dry_run(body.as_bytes()) && body_asks_dry_run(&utf_16));
+    }
 
     fn reason(
         input: RouteInput,

@@ -1,6 +1,7 @@
 //! Bearer tokens. A server stores only their hashes.
 //!
 //! Each line describes one token: a name, its roles, and `sha256:` with the token's SHA-256 in hexadecimal.
+//! A word that begins with `#` starts a comment.
 //! Tokens are long and random, so a plain hash is as good as a slow one. Every comparison takes the same
 //! time, whatever matches.
 
@@ -8,6 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use evenkeel_input::escape;
 use ring::digest;
 use subtle::{Choice, ConditionallySelectable, ConstantTimeEq};
 
@@ -91,7 +93,8 @@ impl FromStr for Tokens {
             if tokens.len() == TOKENS_MAX {
                 return Err(wrong(format!("there are more than {TOKENS_MAX} tokens; remove some")));
             }
-            let words: Vec<&str> = line.split_whitespace().collect();
+            let words: Vec<&str> =
+                line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
             let [name, roles, hash] = words[..] else {
                 return Err(wrong(
                     "has not three words; write NAME ROLES sha256:HASH, as `evenkeel token` does".into(),
@@ -115,7 +118,7 @@ impl FromStr for Tokens {
             })?;
             // Names may repeat: while a token is being replaced, the old one and the new one are both in use.
             if let Some(same) = tokens.iter().find(|known| known.hash == hash) {
-                let problem = format!("repeats the token of {}; remove one", same.caller.name);
+                let problem = format!("repeats the token of {}; remove one", escape(&same.caller.name));
                 return Err(wrong(problem));
             }
             tokens.push(Token { caller: Arc::new(Caller::new(name, roles)), hash });
@@ -161,7 +164,7 @@ mod tests {
     #[test]
     fn a_token_is_found_by_its_hash_and_no_other_is() {
         let file = format!(
-            "# tokens\n\nops operate {}\n  app read,write {}  \n",
+            "# tokens\n\nops operate {}\n  app read,write {}  # a laptop\n",
             hashed("0123456789abcdef"),
             hashed("fedcba9876543210")
         );

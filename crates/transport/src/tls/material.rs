@@ -66,8 +66,8 @@ pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
 pub(crate) fn read_chain(key: &'static str, path: &Path) -> Result<Chain, OptionsError> {
     let remedy = "name a readable PEM file with certificates";
-    let bytes = read_public(path).map_err(|error| refuse(key, path, error.problem, remedy))?;
-    let chain: Result<Chain, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+    let text = read_public(path).map_err(|error| refuse(key, path, error.problem, remedy))?;
+    let chain: Result<Chain, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match chain {
         Ok(chain) if !chain.is_empty() => Ok(chain),
         Ok(_) => Err(refuse(key, path, "holds no certificate", remedy)),

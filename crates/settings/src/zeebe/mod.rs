@@ -1,0 +1,110 @@
+//! Converts Zeebe's `application.yaml` and environment variables into a configuration file. Pure.
+
+mod draft;
+pub(crate) mod names;
+
+use evenkeel_input::{PropertiesError, Property, line_properties, yaml_properties};
+use toml::Table;
+
+use self::draft::Draft;
+use crate::Settings;
+use crate::error::{SettingsError, one_line};
+use crate::keys::deserialize;
+use crate::service_links::is_service_link;
+
+/// Whose settings are converted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Server {
+    /// A broker
+    #[default]
+    Broker,
+    /// A standalone gateway
+    Gateway,
+}
+
+/// The result of [`convert`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Conversion {
+    /// Our settings. Empty if none of Zeebe's has a counterpart.
+    pub settings: Table,
+    /// The name of each setting that was left out, and why. Their values may be secret, and are not kept.
+    pub left_out: Vec<(String, String)>,
+    /// What had to be assumed, for the operator to check.
+    pub assumptions: Vec<String>,
+}
+
+impl Conversion {
+    /// The settings as a server would load them.
+    ///
+    /// # Errors
+    /// If a value does not fit its type.
+    pub fn load<T: Settings>(&self) -> Result<T, SettingsError> {
+        deserialize(self.settings.clone())
+            .map_err(|error| SettingsError::Together(one_line(&error.to_string())))
+    }
+
+    /// A configuration file, which ends with the assumptions and the omissions as comments.
+    pub fn to_toml(&self) -> String {
+        let assumed = self.assumptions.iter().map(|assumption| format!("# Check: {assumption}\n"));
+        let left_out = self.left_out.iter().map(|(name, reason)| format!("# Left out: {name}: {reason}\n"));
+        format!("{}\n{}", self.settings, assumed.chain(left_out).collect::<String>()).trim().to_owned()
+    }
+}
+
+/// Converts `text`, which is YAML or `NAME=VALUE` lines and may be empty. As in Zeebe, variables in `env`
+/// override the file, and the names of 8.8 override older ones.
+///
+/// # Errors
+/// If the text is in neither format.
+pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<Conversion, PropertiesError> {
+    let properties = if has_assignments(text) { line_properties(text)? } else { yaml_properties(text)? };
+    let mut draft = Draft::new(server);
+    let is_condition = |found: &&Property| {
+        found.name.starts_with("spring.config.activate.") || found.name == "spring.profiles"
+    };
+    let conditional: std::collections::BTreeSet<usize> =
+        properties.iter().filter(is_condition).map(|found| found.document).collect();
+    let mut given = Vec::new();
+    for Property { name, value, document, .. } in &properties {
+        if conditional.contains(document) {
+            draft.leave_out(name, "its document applies only with a Spring profile");
+        } else {
+            given.push((name.as_str(), value.as_str()));
+        }
+    }
+    let variables = env.iter().filter(|(name, _)| is_zeebe_variable(name));
+    given.extend(variables.map(|(name, value)| (name.as_str(), value.as_str())));
+    given.retain(|(name, value)| !name.is_empty() && !is_service_link(name, value));
+    given.sort_by_key(|(name, _)| names::is_camundas(name));
+    for (name, value) in given {
+        match resolved(value, env) {
+            Some(value) => draft.take(name, value),
+            None => draft.leave_out(name, "its placeholder cannot be resolved; write the value itself"),
+        }
+    }
+    Ok(draft.finish())
+}
+
+/// Whether an environment variable is meant for Zeebe's cluster.
+pub(crate) fn is_zeebe_variable(name: &str) -> bool {
+    name.starts_with("ZEEBE_") || name.starts_with("CAMUNDA_CLUSTER_")
+}
+
+/// Whether the first line that says anything is `NAME=VALUE`, and not YAML's `name: value`.
+fn has_assignments(text: &str) -> bool {
+    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with(['#', '!']));
+    first.and_then(|line| line.matches(['=', ':']).next()) == Some("=")
+}
+
+/// Resolves a value that is one of Spring's placeholders, `${NAME}` or `${NAME:default}`.
+fn resolved<'a>(value: &'a str, env: &'a [(String, String)]) -> Option<&'a str> {
+    let value = match value.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
+        Some(inner) => {
+            let (name, default) =
+                inner.split_once(':').map_or((inner, None), |(name, rest)| (name, Some(rest)));
+            env.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str()).or(default)?
+        }
+        None => value,
+    };
+    (!value.contains("${")).then(|| value.trim())
+}

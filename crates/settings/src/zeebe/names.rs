@@ -1,0 +1,143 @@
+//! Zeebe's settings, and their counterparts here.
+
+use super::Server;
+
+/// What becomes of one of Zeebe's settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Counterpart {
+    /// This key, with a value of this form.
+    Key(&'static str, Form),
+    /// The number of entries in `cluster.brokers`.
+    ClusterSize,
+    /// The addresses in `cluster.brokers`: all of them, or the one with this index.
+    ContactPoints(Option<usize>),
+    /// A field of the entry of `partitioning.fixed` with this index.
+    Fixed(usize, FixedField),
+    /// Nothing is converted, for this reason.
+    Manual(&'static str),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Form {
+    Number,
+    Switch,
+    Duration,
+    Text,
+    Scheme,
+}
+
+/// A node's fields carry its index in the entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FixedField {
+    PartitionId,
+    NodeId(usize),
+    Priority(usize),
+}
+
+impl Counterpart {
+    /// The key that takes the value, or the reason why none does.
+    pub(crate) fn key(self) -> Result<&'static str, &'static str> {
+        match self {
+            Self::Key(key, _) => Ok(key),
+            Self::ClusterSize | Self::ContactPoints(_) => Ok("cluster.brokers"),
+            Self::Fixed(..) => Ok("partitioning.fixed"),
+            Self::Manual(reason) => Err(reason),
+        }
+    }
+}
+
+const ALWAYS_FLUSHED: Counterpart = Counterpart::Manual("every write is flushed before it is acknowledged");
+
+/// The name up to 8.7 below `zeebe.broker`, the name from 8.8 below `camunda.cluster`, and the counterpart.
+const BROKER: &[(&str, Option<&str>, Counterpart)] = {
+    use Counterpart::{ClusterSize, Key, Manual};
+    &[
+        ("cluster.nodeId", Some("node-id"), Key("cluster.node_id", Form::Number)),
+        ("cluster.partitionsCount", Some("partition-count"), Key("cluster.partitions", Form::Number)),
+        (
+            "cluster.replicationFactor",
+            Some("replication-factor"),
+            Key("cluster.replication_factor", Form::Number),
+        ),
+        ("cluster.clusterSize", Some("size"), ClusterSize),
+        ("cluster.clusterName", Some("name"), Key("cluster.id", Form::Text)),
+        ("cluster.clusterId", Some("id"), Manual("the cluster generates its UUID")),
+        (
+            "cluster.heartbeatInterval",
+            Some("raft.heartbeat-interval"),
+            Key("raft.heartbeat_interval", Form::Duration),
+        ),
+        ("cluster.electionTimeout", Some("raft.election-timeout"), Key("raft.lease", Form::Duration)),
+        (
+            "cluster.raft.enablePriorityElection",
+            Some("raft.priority-election-enabled"),
+            Key("raft.priority_election", Form::Switch),
+        ),
+        ("cluster.raft.flush.enabled", Some("raft.flush-enabled"), ALWAYS_FLUSHED),
+        ("cluster.raft.flush.delayTime", Some("raft.flush-delay"), ALWAYS_FLUSHED),
+        (
+            "experimental.partitioning.scheme",
+            Some("partitioning.scheme"),
+            Key("partitioning.scheme", Form::Scheme),
+        ),
+        ("network.host", None, Manual("set network.host, together with TLS or network.insecure")),
+        (
+            "data.directory",
+            None,
+            Manual("Zeebe's data cannot be read; set data.directory to a new directory"),
+        ),
+    ]
+};
+
+/// A name without case and separators. A property and its environment variable give the same.
+fn squashed(name: &str) -> String {
+    name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
+}
+
+/// Whether the name is in the family of 8.8 and later, which overrides the older one.
+pub(crate) fn is_camundas(name: &str) -> bool {
+    squashed(name).starts_with("camunda")
+}
+
+/// The counterpart of a property or an environment variable, if it is known.
+pub(crate) fn counterpart(name: &str, server: Server) -> Option<Counterpart> {
+    let name = squashed(name);
+    let own = match server {
+        Server::Broker => "zeebebroker",
+        Server::Gateway => "zeebegateway",
+    };
+    let (old, new) = (name.strip_prefix(own), name.strip_prefix("camundacluster"));
+    let below = |old_prefix: &str, new_prefix: &str| {
+        old.and_then(|old| old.strip_prefix(old_prefix)).or_else(|| new?.strip_prefix(new_prefix))
+    };
+    if let Some(index) = below("clusterinitialcontactpoints", "initialcontactpoints") {
+        let index = if index.is_empty() { None } else { Some(index.parse().ok()?) };
+        return Some(Counterpart::ContactPoints(index));
+    }
+    if server == Server::Gateway {
+        return None;
+    }
+    if let Some(entry) = below("experimentalpartitioningfixed", "partitioningfixed") {
+        return fixed(entry);
+    }
+    let is =
+        |given: Option<&str>, known: Option<&str>| given.zip(known).is_some_and(|(a, b)| a == squashed(b));
+    BROKER.iter().find(|row| is(old, Some(row.0)) || is(new, row.1)).map(|row| row.2)
+}
+
+/// Parses `0partitionid` or `0nodes1priority`.
+fn fixed(entry: &str) -> Option<Counterpart> {
+    let (index, rest) = leading_index(entry)?;
+    let field = match rest.strip_prefix("nodes").and_then(leading_index) {
+        None if rest == "partitionid" => FixedField::PartitionId,
+        Some((node, "nodeid")) => FixedField::NodeId(node),
+        Some((node, "priority")) => FixedField::Priority(node),
+        _ => return None,
+    };
+    Some(Counterpart::Fixed(index, field))
+}
+
+fn leading_index(text: &str) -> Option<(usize, &str)> {
+    let (digits, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+    Some((digits.parse().ok()?, rest))
+}
