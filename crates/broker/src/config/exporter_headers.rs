@@ -54,11 +54,11 @@ fn parsed(
 
 fn read_text(path: &str) -> Result<String, String> {
     let secret = read_secret(Path::new(path)).map_err(|error| error.problem)?;
-    let text = evenkeel_input::decode(secret.as_ref()).map_err(|error| error.to_string())?;
-    if text.len() > FILE_BYTES_MAX {
+    if secret.len() > FILE_BYTES_MAX {
         return Err(format!("it is larger than the limit of {} KiB", FILE_BYTES_MAX >> 10));
     }
-    Ok(text.into_owned())
+    // `read_secret` has decoded it.
+    Ok(String::from_utf8_lossy(&secret).into_owned())
 }
 
 /// One token, with or without `Bearer` before it.
