@@ -226,7 +226,7 @@ impl Advice {
         }
         match (&intact[..], goal) {
             ([], _) if emptied.is_empty() => self.awaits_election = true,
-            ([], _) => drop(self.lost.insert(group.id)),
+            ([], _) => self.lost.extend([group.id]),
             (survivors, goal) => {
                 // Several survivors accept only the votes of the lowest node ids, so that they need each other's.
                 if let ([_], Goal::Rebuild(preferred)) = (survivors, goal) {

@@ -186,8 +186,8 @@ fn healthy(nodes: &[NodeId], factor: u32) -> Model {
 
 fn inflict(model: &mut Model, node: NodeId, fault: Fault) {
     let data = match fault {
-        Fault::Down => return drop(model.brokers.down.insert(node)),
-        Fault::Drained => return drop(model.brokers.drained.insert(node)),
+        Fault::Down => return model.brokers.down.extend([node]),
+        Fault::Drained => return model.brokers.drained.extend([node]),
         Fault::Emptied => Data::Empty(Vec::new()),
         Fault::Diverged => Data::Diverged,
     };
