@@ -128,7 +128,7 @@ async fn a_failed_import_says_why_and_what_it_wrote() {
             br#"{"evenkeelBackup":1}"#,
             "--key key --skip-bad",
             1,
-            "it is a backup; give it to `evenkeel restore",
+            "it is a backup; load it with `evenkeel restore",
         ),
         (br#"{"\u001b[31m":1,"a\nerror: b":2}"#, "--key id", 1, r"it has \u{1b}[31m, a\nerror: b"),
     ];

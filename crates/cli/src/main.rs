@@ -122,7 +122,7 @@ enum Command {
     List(list::ListArgs),
     /// Print changes as they happen
     Watch(watch::WatchArgs),
-    /// Import a JSON Lines file as records; a rerun writes only what is missing or differs
+    /// Import JSON, CSV or an export as records; a rerun writes only what is missing or differs
     Import(import::ImportArgs),
     /// Back up all records into one file, while the cluster is in use
     Backup(backup::BackupArgs),

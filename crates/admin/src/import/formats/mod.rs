@@ -155,7 +155,7 @@ impl Json {
 /// Completes `selection` from the first object. Returns a remark if the flags look like a mistake.
 fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<Option<String>, ReadError> {
     if first.begins_a_backup() {
-        return Err(ReadError::new(Scope::Input, "it is a backup; give it to `evenkeel restore`"));
+        return Err(ReadError::new(Scope::Input, "it is a backup; load it with `evenkeel restore FILE`"));
     }
     let (None, Some(origin)) = (selection.format, first.origin()) else { return Ok(None) };
     let advice = format!("--format {origin}, without --key, imports its keys and values");
