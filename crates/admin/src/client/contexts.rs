@@ -15,6 +15,7 @@ use evenkeel_input::{escape, read_text, shell_word};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::GATEWAY_DEFAULT;
+use crate::client::address::with_default_port;
 use crate::client::connection::Connection;
 use crate::failure::Failure;
 
@@ -51,12 +52,13 @@ fn addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, 
         List(Vec<String>),
         Text(String),
     }
-    Ok(match Written::deserialize(deserializer)? {
+    let addresses = match Written::deserialize(deserializer)? {
         Written::List(addresses) => addresses,
         Written::Text(text) => {
             text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(str::to_owned).collect()
         }
-    })
+    };
+    Ok(addresses.iter().map(|address| with_default_port(address)).collect())
 }
 
 impl Context {
@@ -290,10 +292,10 @@ mod tests {
             std::fs::write(file.path(), text).unwrap();
             Contexts::read(file.path())
         };
-        let text = "\u{feff}[contexts.a]\r\ngateway = \"a:1, b:2\"\r\nca = \"~/ca.crt\"";
+        let text = "\u{feff}[contexts.a]\r\ngateway = \"a:1, b\"\r\nca = \"~/ca.crt\"";
         let mut context = read(text).unwrap().contexts.remove("a").unwrap();
         context.expand_home(Path::new("/home/me"));
-        assert_eq!(context.gateway, ["a:1", "b:2"]);
+        assert_eq!(context.gateway, ["a:1", "b:26500"]);
         assert_eq!(context.ca, Some("/home/me/ca.crt".into()));
         let failure = read("\n[contexts.a]\ngateway = 1\n").unwrap_err();
         assert!(failure.message.contains("line 3: gateway must be"), "{failure}");

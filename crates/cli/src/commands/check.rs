@@ -81,7 +81,7 @@ fn exit_status(found: &Assessment) -> Result<(), Failure> {
 /// Prints the plugin's line, and fails with its exit code unless that is 0.
 pub fn report_to_nagios(assessment: Result<&Assessment, &Failure>) -> Result<(), Failure> {
     let (line, code) = nagios(assessment);
-    print(line)?;
+    print(evenkeel_input::escape(&line))?;
     if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
 }
 

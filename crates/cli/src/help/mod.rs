@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Install", &["dashboards", "alerts", "systemd", "completion", "man"]),
     ("About this program", &["version"]),
 ];
-/// Pairs of lines: a comment and a command. A command's help shows those that begin with its name.
+/// Pairs of lines: a comment and a command. A command's help shows those that run it.
 const EXAMPLES: &str = include_str!("examples.txt");
 /// The examples of the main help.
 const FIRST_STEPS: [&str; 3] = ["evenkeel dev", "evenkeel put order-1 paid", "evenkeel status"];
@@ -72,13 +72,18 @@ fn with_examples_below(command: Command, path: &str) -> Command {
 }
 
 fn is_example_of(path: &str, line: &str) -> bool {
-    line.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+    own_command(line).strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+}
+
+/// This program's part of a pipeline.
+fn own_command(line: &str) -> &str {
+    line.split(" | ").find(|part| part.starts_with("evenkeel ")).unwrap_or_default()
 }
 
 /// Each example's comment and command.
 fn all_examples() -> impl Iterator<Item = (&'static str, &'static str)> {
     let comments = EXAMPLES.lines().filter(|line| line.starts_with('#'));
-    comments.zip(EXAMPLES.lines().filter(|line| line.starts_with("evenkeel ")))
+    comments.zip(EXAMPLES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')))
 }
 
 fn examples(command: &Command, is_wanted: impl Fn(&str) -> bool) -> String {
@@ -124,8 +129,8 @@ mod tests {
         let lines: Vec<&str> = EXAMPLES.lines().filter(|line| !line.is_empty()).collect();
         assert_eq!(all_examples().flat_map(<[&str; 2]>::from).collect::<Vec<_>>(), lines);
         for (_, line) in all_examples() {
-            let words = shlex::split(line).unwrap();
-            let own = words.iter().take_while(|word| !["|", "<", ">", ">>"].contains(&word.as_str()));
+            let words = shlex::split(own_command(line)).unwrap();
+            let own = words.iter().take_while(|word| !["<", ">", ">>"].contains(&word.as_str()));
             if let Err(error) = crate::command_line().try_get_matches_from(own) {
                 panic!("{line}: {error}");
             }
