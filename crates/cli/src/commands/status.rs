@@ -43,7 +43,7 @@ pub async fn run(args: StatusArgs, connection: &Connection) -> Result<(), Failur
 
 fn frame(output: Output, ClusterView { topology, intent }: &ClusterView) -> Frame {
     let table = match output {
-        Output::Wide => wide_table(topology),
+        Output::Wide => wide_table(topology).to_string(),
         _ => status_table(topology),
     };
     let identity = findings::identity(topology).map(|line| line + "\n").unwrap_or_default();
