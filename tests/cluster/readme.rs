@@ -8,7 +8,8 @@ use evenkeel_settings::Settings;
 use crate::harness::evenkeel;
 
 /// Paths that pages name in a broker's data directory, not in the repository.
-const DATA_DIRECTORY_PATHS: [&str; 2] = ["log/", "state/"];
+const DATA_DIRECTORY_PATHS: [&str; 7] =
+    ["log/", "log.new/", "log.partial/", "log.replaced-N/", "state/", "state/tree/", "state.replaced-N/"];
 
 /// A page, and its path from the root of the repository.
 struct Page {
