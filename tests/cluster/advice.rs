@@ -1,5 +1,6 @@
 //! An operator does what the commands print, word for word, and the cluster gets well.
 
+use evenkeel_protocol::v1::Broker;
 use serde_json::Value;
 
 use crate::harness::{Cluster, RELAXED_LEASE, Spec, evenkeel, wait_until};
@@ -33,7 +34,8 @@ async fn carry_out(cluster: &mut Cluster, remedy: &str) {
     for node in brokers_after("start broker ", remedy) {
         assert!(!cluster.brokers[node].is_running(), "broker {node} runs: {remedy}");
         cluster.restart(node);
-        cluster.wait_for("the broker to be heard", |view| view.brokers[node].reachable).await;
+        let is_heard = |broker: &Broker| broker.reachable || !broker.refused.is_empty();
+        cluster.wait_for("the broker to be heard", |view| is_heard(&view.brokers[node])).await;
     }
     for node in brokers_after("stop broker ", remedy) {
         cluster.kill(node);
@@ -122,6 +124,20 @@ async fn health_leads_out_of_the_loss_of_most_disks() {
     cluster.wait_for("two brokers down", |view| view.brokers[..2].iter().all(|of| !of.reachable)).await;
     let followed = follow_health(&mut cluster).await;
     assert!(followed.iter().any(|remedy| remedy.contains("--partition 0-12 --rely-on 2`")), "{followed:?}");
+    assert_filled(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_broker_is_to_wait_for_one_that_is_down() {
+    let mut cluster = Cluster::start(spec(3, 1, 3)).await;
+    fill(&cluster).await;
+    (0..2).for_each(|node| cluster.kill(node));
+    std::fs::remove_dir_all(cluster.data_directory(0)).unwrap();
+    cluster.restart(0);
+    let is_waiting = |brokers: &[Broker]| !brokers[0].refused.is_empty() && !brokers[1].reachable;
+    cluster.wait_for("broker 0 to wait for broker 1", |view| is_waiting(&view.brokers)).await;
+    let followed = follow_health(&mut cluster).await;
+    assert!(followed[0].starts_with("start broker 1, which an empty broker waits for"), "{followed:?}");
     assert_filled(&cluster).await;
 }
 

@@ -167,11 +167,16 @@ async fn credentials_work_as_editors_save_them_and_from_a_pipe() {
     let (token, ca) = (secured.path(&format!("{ADMIN}.token")), secured.path("ca.crt"));
     for entry in std::fs::read_dir(Path::new(&ca).parent().unwrap()).unwrap() {
         let path = entry.unwrap().path();
+        // The harness reads these itself.
+        if path.extension().is_some_and(|extension| extension == "token") {
+            continue;
+        }
         let text = std::fs::read_to_string(&path).unwrap();
         let ending = if text.contains("sha256:") { " # laptop\r\n" } else { "\r\n" };
         std::fs::write(&path, format!("{BOM}{}", text.replace('\n', ending))).unwrap();
     }
     let cluster = Cluster::start(Spec::new(1, 1).secured(&secured)).await;
+    std::fs::write(&token, format!("{BOM}{}\r\n", secured.token_text(ADMIN))).unwrap();
     let home = tempfile::tempdir().unwrap();
     std::fs::create_dir(home.path().join("evenkeel")).unwrap();
     let [port, api, _] = cluster.ports.gateways[0];

@@ -58,10 +58,17 @@ pub fn disagreements(topology: &TopologyResponse) -> impl Iterator<Item = Findin
 
 /// Processes at a broker's address that the gateway ignores.
 pub fn refused(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
-    topology.brokers.iter().filter(|broker| !broker.refused.is_empty()).map(|broker| {
+    topology.brokers.iter().filter(|broker| !broker.refused.is_empty()).map(move |broker| {
         let reason = broker.refused.escape_debug().to_string();
         let (what, fix) = reason.split_once("; ").unwrap_or((&reason, "see its log"));
-        Finding { what: what.to_owned(), fix: fix.to_owned() }
+        // An empty broker gets the cluster's UUID only once those that are down could not outvote the others.
+        let fix = match Situation::of(topology).advice_for(|_| false, Goal::Health) {
+            start if !start.is_empty() && what.contains("belongs to a cluster without a UUID") => {
+                format!("{start}, which an empty broker waits for; if it is not empty, {fix}")
+            }
+            _ => fix.to_owned(),
+        };
+        Finding { what: what.to_owned(), fix }
     })
 }
 

@@ -7,8 +7,8 @@ use super::*;
 use crate::placement::Distribution;
 use crate::restart_risk::restart_risk;
 
-/// More than any state needs: one round starts brokers, and each further one repairs at least one group.
-const ROUNDS_MAX: usize = 12;
+/// One round to start brokers, one for each of six groups without a quorum, and one for each diverged broker.
+const ROUNDS_MAX: usize = 1 + 6 + 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Data {
@@ -114,7 +114,7 @@ impl Model {
 
     /// Carries out each round of advice, until there is none or only a dead end is left. Returns the last.
     fn follow(&mut self, goal: Goal<'_>) -> Advice {
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..=ROUNDS_MAX {
             let advice = advise(&self.health(), &self.brokers, goal);
             if advice.actions.is_empty() && advice.rebuild.is_none() && !advice.awaits_election {
                 return advice;
