@@ -59,12 +59,10 @@ async fn follow_health(cluster: &mut Cluster) -> Vec<String> {
         }
         let found: Value = serde_json::from_str(&found).map_err(|error| error.to_string())?;
         let remedy = found["problems"][0]["fix"].as_str().unwrap().to_owned();
-        // Replicas are also inactive while their brokers start.
-        if remedy.contains("just starting") {
-            let (_, later, _) = run(cluster, "health --wait-healthy --for 5s --output json").await;
-            if !later.contains(&remedy) {
-                return Err(later);
-            }
+        // For a moment after a broker starts, its replicas are inactive and the gateway may miss others.
+        let (_, later, _) = run(cluster, "health --wait-healthy --for 3s --output json").await;
+        if !later.contains(&remedy) {
+            return Err(later);
         }
         carry_out(cluster, &remedy).await;
         followed.push(remedy);

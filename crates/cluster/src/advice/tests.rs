@@ -7,8 +7,8 @@ use super::*;
 use crate::placement::Distribution;
 use crate::restart_risk::restart_risk;
 
-/// One round to start brokers, one for each of six groups without a quorum, and one for each diverged broker.
-const ROUNDS_MAX: usize = 1 + 6 + 5;
+/// One round starts brokers, and each further one repairs at least one of six groups' five replicas.
+const ROUNDS_MAX: usize = 1 + 6 * 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Data {
