@@ -4,6 +4,7 @@
 use std::io::Cursor;
 
 use evenkeel_input::{Stream, decode, read_bytes};
+use evenkeel_settings::zeebe::{Server, convert};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -20,4 +21,7 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = evenkeel_input::parse_duration(&text);
     let _ = evenkeel_input::yaml_properties(&text);
     let _ = evenkeel_input::line_properties(&text);
+    for server in [Server::Broker, Server::Gateway] {
+        let _ = convert(&text, &[], server);
+    }
 });
