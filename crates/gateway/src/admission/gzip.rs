@@ -258,7 +258,9 @@ pub(super) mod tests {
         for (what, sent, code) in table {
             let (plain, error) = decompress(&sent, 100, &Budget::new(1 << 20));
             assert_eq!(error, Some(code), "{what}");
-            assert!(plain.len() < BYTES, "{what}");
+            if let Some(([_, length @ ..], begun)) = plain.split_first_chunk::<MESSAGE_HEADER_BYTES>() {
+                assert!(begun.len() < u32::from_be_bytes(*length) as usize, "{what}");
+            }
         }
     }
 

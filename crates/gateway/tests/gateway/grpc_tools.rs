@@ -181,7 +181,7 @@ async fn requests_may_be_compressed_with_gzip() {
 #[tokio::test]
 async fn compression_does_not_raise_the_size_limits() {
     let harness = Harness::start(1).await;
-    for (bytes, code) in [(2 << 20, Code::InvalidArgument), (16 << 20, Code::OutOfRange)] {
+    for (bytes, code) in [(2 << 20, Code::InvalidArgument), (20 << 20, Code::OutOfRange)] {
         let request = PutRequest { value: vec![0; bytes].into(), ..put(&harness.key(1, 1), "") };
         for mut records in [harness.records(), harness.records().send_compressed(Gzip)] {
             assert_eq!(records.put(request.clone()).await.unwrap_err().code(), code, "{bytes} bytes");

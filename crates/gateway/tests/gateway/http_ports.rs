@@ -325,14 +325,14 @@ async fn the_topology_has_zeebes_rest_shape() {
     let response = http("GET", harness.addresses.api, "/v2/topology").await;
     let broker = |node: u64, role: &str| {
         serde_json::json!({
-            "nodeId": node, "host": "127.0.0.1", "port": 26501, "version": "0.0.0",
-            "partitions": [{"partitionId": 1, "role": role, "health": "healthy"}],
+            "nodeId": node, "brokerId": node.to_string(), "host": "127.0.0.1", "port": 26501, "version": "0.0.0",
+            "partitions": [{"partitionId": 1, "role": role, "health": "healthy", "state": "active"}],
         })
     };
     let expected = serde_json::json!({
         "brokers": [broker(0, "leader"), broker(1, "follower"), broker(2, "follower")],
         "clusterSize": 3, "partitionsCount": 1, "replicationFactor": 3,
-        "gatewayVersion": env!("CARGO_PKG_VERSION"),
+        "gatewayVersion": env!("CARGO_PKG_VERSION"), "clusterId": null, "lastCompletedChangeId": "-1",
     });
     assert_eq!((response.status, response.json()), (200, expected));
     harness.stop().await;
