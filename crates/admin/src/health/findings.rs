@@ -67,9 +67,8 @@ pub fn refused(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
                 format!("{start}, which an empty broker waits for; if it is not empty, {fix}")
             }
             // While most brokers are empty, the gateway takes those for the cluster.
-            start if what.ends_with("the others to a cluster without a UUID") => {
-                let first = if start.is_empty() { String::new() } else { format!("{start} and ") };
-                format!("if the others have lost their disks, keep its data: {first}wait until they have joined it; otherwise {fix}")
+            start if !start.is_empty() && what.ends_with("the others to a cluster without a UUID") => {
+                format!("{start}, and {fix}")
             }
             _ => fix.to_owned(),
         };
@@ -144,15 +143,6 @@ mod tests {
         assert!(fix(&view).contains("rebuild --config FILE --partition 1 --partition 3`"), "{}", fix(&view));
         view.brokers[1].reachable = false;
         assert_eq!(fix(&view), "start broker 1");
-    }
-
-    #[test]
-    fn the_only_broker_with_data_is_not_simply_emptied() {
-        let mut view = crate::testing::topology(&[None]);
-        view.brokers[2].reachable = false;
-        view.brokers[2].refused = "broker 2 belongs to cluster x, the others to a cluster without a UUID; empty it".into();
-        let fix = refused(&view).next().unwrap().fix;
-        assert!(fix.starts_with("if the others have lost their disks, keep its data: wait until"), "{fix}");
     }
 
     #[test]

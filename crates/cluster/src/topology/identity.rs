@@ -58,14 +58,25 @@ impl Claim {
 
 /// A broker of another cluster responds at a broker's address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "broker {node} belongs to {theirs}, the others to {ours}; correct its address in cluster.brokers, or give it its own \
-     volume or an empty data.directory"
-)]
+#[error("broker {node} belongs to {}, the others to {}; {}", theirs.describe(), ours.describe(), self.remedy())]
 pub struct ForeignBroker {
     node: NodeId,
-    theirs: String,
-    ours: String,
+    theirs: Claim,
+    ours: Claim,
+}
+
+impl ForeignBroker {
+    fn remedy(&self) -> &'static str {
+        match self.ours {
+            // The others may have lost their disks, and then this broker has the only copy.
+            Claim::NoUuidYet => {
+                "keep its data until the others have a UUID, or correct its address in cluster.brokers"
+            }
+            _ => {
+                "correct its address in cluster.brokers, or give it its own volume or an empty data.directory"
+            }
+        }
+    }
 }
 
 /// What a status that is accepted means for earlier statuses.
@@ -118,7 +129,7 @@ impl Identity {
                 (ours, Accepted::SameCluster)
             }
             _ if support(claim) > support(ours) => (claim, Accepted::OtherCluster),
-            _ => return Err(ForeignBroker { node, theirs: claim.describe(), ours: ours.describe() }),
+            _ => return Err(ForeignBroker { node, theirs: claim, ours }),
         };
         let uuid_before = self.uuid();
         self.ours = Some(merged);
@@ -180,5 +191,12 @@ mod tests {
     fn the_gateway_follows_the_majority() {
         assert_eq!(outcomes("2y 0x 1x 0x 2y"), ".!*.!");
         assert_eq!(outcomes("0x 1x 2x 0n 1n 0n 2n 0yn 1yn"), "...!*....");
+    }
+
+    #[test]
+    fn the_only_broker_with_data_is_not_told_to_empty_it() {
+        let refusal =
+            ForeignBroker { node: NodeId(2), theirs: Claim::Legacy, ours: Claim::NoUuidYet }.to_string();
+        assert!(refusal.contains("keep its data") && !refusal.contains("empty"), "{refusal}");
     }
 }
