@@ -51,7 +51,7 @@ pub struct Broker {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub drained_since: Option<Option<String>>,
-    /// Only in the list of brokers, for a drained one with a partition that no other replica can take over now.
+    /// Absent except in the list of brokers, for a drained one with a partition that no replica can take over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub drain_advice: Option<DrainAdvice>,
