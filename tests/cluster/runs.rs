@@ -293,8 +293,8 @@ async fn a_malformed_request_starts_nothing() {
     let table = [
         ("", r#"{"replicationLagTreshold": 1}"#, "replicationLagTreshold"),
         ("", r#"{"replicationLagThreshold": -1}"#, "replicationLagThreshold"),
-        ("", r#"{"replicationLagThreshold": "8MiB"}"#, "replicationLagThreshold"),
-        ("", r#"{"replicationTimeout": "10s"}"#, "replicationTimeout"),
+        ("", r#"{"replicationLagThreshold": "8 miles"}"#, "replicationLagThreshold"),
+        ("", r#"{"replicationTimeout": "soon"}"#, "replicationTimeout"),
         ("", r#"{"leaderWaitTimeout": 10}"#, "leaderWaitTimeout"),
         ("", r#"{"pauseBudget": "PT"}"#, "pauseBudget"),
         ("", r#"{"maxTransferAttempts": 101}"#, "maxTransferAttempts"),
