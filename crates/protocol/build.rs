@@ -3,13 +3,14 @@ use std::path::PathBuf;
 
 use prost::Message;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/internal/v1/command.proto",
     "evenkeel/internal/v1/raft.proto",
     "evenkeel/internal/v1/broker.proto",
     "evenkeel/internal/v1/integrity.proto",
+    "evenkeel/internal/v1/membership.proto",
     "gateway_protocol/gateway.proto",
 ];
 

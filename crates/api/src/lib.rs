@@ -14,6 +14,7 @@
 pub mod actuator;
 pub mod audit;
 pub mod brokers;
+pub mod changes;
 mod open;
 pub mod ownership;
 pub mod partitions;

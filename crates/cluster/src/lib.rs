@@ -9,6 +9,7 @@ pub mod advice;
 mod freeze;
 mod group_health;
 mod lag;
+pub mod map;
 pub mod placement;
 mod quorum;
 mod replica_set;

@@ -19,8 +19,10 @@ impl ClusterVersion {
     pub const V0_1: Self = Self(1);
     /// Data directory 2, snapshot 2, wire 2, conditions on revisions, and restarts of the running checksum.
     pub const V0_2: Self = Self(2);
+    /// The cluster map, membership changes and fenced writes: data directory 3 and wire 3.
+    pub const V0_3: Self = Self(3);
     /// The highest version that this program supports.
-    pub const NEWEST: Self = Self::V0_2;
+    pub const NEWEST: Self = Self::V0_3;
 
     /// Reads a protobuf field, which release 0.1.0 leaves at 0.
     #[must_use]

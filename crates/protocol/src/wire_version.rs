@@ -17,7 +17,7 @@ use crate::{ClusterVersion, NodeId};
 /// The oldest version that this program understands.
 pub const OLDEST: u32 = 1;
 /// The newest version that this program understands.
-pub const NEWEST: u32 = 2;
+pub const NEWEST: u32 = 3;
 
 const PRODUCT: &str = "evenkeel-wire/";
 const ADDRESSEE: &str = "evenkeel-to/";
@@ -31,7 +31,11 @@ pub const LAYOUT: &str = "evenkeel-layout/";
 /// The range that a broker names at this cluster version, so that older brokers refuse it.
 #[must_use]
 pub fn required_by(version: ClusterVersion) -> String {
-    let oldest = if version >= ClusterVersion::V0_2 { 2 } else { OLDEST };
+    let oldest = match version {
+        version if version >= ClusterVersion::V0_3 => 3,
+        ClusterVersion::V0_2 => 2,
+        _ => OLDEST,
+    };
     format!("{PRODUCT}{oldest}-{NEWEST}")
 }
 
@@ -106,7 +110,7 @@ mod tests {
         assert!(check(Request::new(()), NodeId(1)).is_ok());
         let refused = checked("evenkeel-wire/8-9 tonic/0.14.9").unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 2"), "{refused}");
+        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 3"), "{refused}");
         for unreadable in
             ["evenkeel-wire/", "evenkeel-wire/2-1", "evenkeel-wire/99999999999-1", "evenkeel-wire/a-b"]
         {

@@ -1,0 +1,230 @@
+//! The cluster map: which brokers there are, and which replicas they should hold.
+//!
+//! The system group stores the map, and only gateways write it. Brokers and gateways cache it. The map says what
+//! is wanted. Each group's own log says who votes, so no quorum is ever computed from the map.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use evenkeel_protocol::internal::v1::EncodedMap;
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Priority, SYSTEM_GROUP};
+use serde::{Deserialize, Serialize};
+
+use crate::Member;
+
+/// One version of the map. Its JSON form is stored, so field names are fixed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterMap {
+    /// What applies to the whole cluster.
+    pub head: Head,
+    /// Every broker that has ever joined.
+    pub brokers: BTreeMap<NodeId, BrokerEntry>,
+    /// The system group, and then the partitions in order.
+    pub groups: Vec<GroupEntry>,
+}
+
+/// The part of the map that applies to the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// Rises with every write. 0 for a map that was made from the configuration, and is not stored.
+    pub version: u64,
+    /// `None` only at version 0.
+    pub cluster_uuid: Option<ClusterUuid>,
+    /// `cluster.id`.
+    pub cluster_id: String,
+    /// Identifies the layout that the cluster began with. Brokers name it in their calls.
+    pub layout: String,
+    /// How many replicas a partition should have.
+    pub replication_factor: u32,
+    /// The zones that should lead, best first. Empty if all are equal.
+    pub leader_zones: Vec<String>,
+    /// Whether exporters run. `None` until an operator has paused or resumed them.
+    pub exporting: Option<Exporting>,
+}
+
+/// Whether exporters run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Exporting {
+    /// They export, and record their positions.
+    Running,
+    /// They export nothing.
+    Paused,
+    /// They export, and do not record their positions.
+    SoftPaused,
+}
+
+/// One broker in the map.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrokerEntry {
+    /// The UUID of its data directory. Empty while unknown.
+    pub uuid: String,
+    /// `HOST:PORT`.
+    pub address: String,
+    /// Empty if it has none.
+    pub zone: String,
+    /// Whether it may hold replicas.
+    pub state: MemberState,
+}
+
+/// A broker's place in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberState {
+    /// It has joined, and holds nothing until an operator adds it.
+    Waiting,
+    /// It may hold replicas.
+    Active,
+    /// Its replicas are being moved away.
+    Leaving,
+    /// It was removed. It can be added again.
+    Left,
+}
+
+impl MemberState {
+    /// Whether the broker counts towards the cluster's size and health.
+    #[must_use]
+    pub fn is_member(self) -> bool {
+        matches!(self, Self::Active | Self::Leaving)
+    }
+}
+
+/// The replicas of one Raft group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupEntry {
+    /// Highest priority first.
+    pub replicas: Vec<Placed>,
+    /// During a move, what `replicas` will be. It adds at most one broker, and removes at most one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<Vec<Placed>>,
+}
+
+/// One replica in the map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placed {
+    /// The broker that holds it.
+    pub node: NodeId,
+    /// The replica with the highest priority is the preferred leader.
+    pub priority: Priority,
+    /// The map version that placed it; 0 for the layout that the cluster began with. It tells a replica from an
+    /// earlier one of the same group on the same broker.
+    pub since: u64,
+}
+
+impl From<Placed> for Member {
+    fn from(placed: Placed) -> Self {
+        Self { node: placed.node, priority: placed.priority }
+    }
+}
+
+impl GroupEntry {
+    /// The replicas that a group begins with.
+    pub fn seeded(members: impl IntoIterator<Item = Member>) -> Self {
+        let placed = |member: Member| Placed { node: member.node, priority: member.priority, since: 0 };
+        let mut replicas: Vec<Placed> = members.into_iter().map(placed).collect();
+        replicas.sort_by_key(|placed| Reverse(placed.priority));
+        Self { replicas, target: None }
+    }
+
+    /// Every replica that should exist now: the present ones, and then the one that a move adds.
+    pub fn placed(&self) -> impl Iterator<Item = Placed> + '_ {
+        self.replicas.iter().copied().chain(self.incoming())
+    }
+
+    /// The replica that `node` should hold now.
+    #[must_use]
+    pub fn on(&self, node: NodeId) -> Option<Placed> {
+        self.placed().find(|placed| placed.node == node)
+    }
+
+    /// The replica that the running move adds.
+    #[must_use]
+    pub fn incoming(&self) -> Option<Placed> {
+        only_in(self.target.as_ref()?, &self.replicas)
+    }
+
+    /// The replica that the running move removes.
+    #[must_use]
+    pub fn outgoing(&self) -> Option<Placed> {
+        only_in(&self.replicas, self.target.as_ref()?)
+    }
+}
+
+fn only_in(these: &[Placed], others: &[Placed]) -> Option<Placed> {
+    these.iter().copied().find(|placed| others.iter().all(|other| other.node != placed.node))
+}
+
+/// Why a map cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the cluster map is not valid: {0}")]
+pub struct InvalidMap(String);
+
+impl ClusterMap {
+    /// How many partitions there are.
+    #[must_use]
+    pub fn partitions_count(&self) -> u32 {
+        self.groups.len().saturating_sub(1) as u32
+    }
+
+    /// A partition, or the system group.
+    #[must_use]
+    pub fn group(&self, id: PartitionId) -> Option<&GroupEntry> {
+        self.groups.get(id.0 as usize)
+    }
+
+    /// The system group, and then the partitions.
+    pub fn groups(&self) -> impl Iterator<Item = (PartitionId, &GroupEntry)> {
+        (SYSTEM_GROUP.0..).map(PartitionId).zip(&self.groups)
+    }
+
+    /// The brokers that are active or leaving.
+    pub fn members(&self) -> impl Iterator<Item = (NodeId, &BrokerEntry)> {
+        self.brokers.iter().filter(|(_, broker)| broker.state.is_member()).map(|(node, entry)| (*node, entry))
+    }
+
+    /// The replicas that `node` should hold now.
+    pub fn placed_on(&self, node: NodeId) -> impl Iterator<Item = (PartitionId, Placed)> {
+        self.groups().filter_map(move |(id, group)| Some((id, group.on(node)?)))
+    }
+
+    /// Checks what all users of a map rely on.
+    ///
+    /// # Errors
+    /// If a group has no replica, or names a broker twice, or names an unknown one.
+    pub fn check(&self) -> Result<(), InvalidMap> {
+        if self.partitions_count() == 0 {
+            return Err(InvalidMap("it has no partition".into()));
+        }
+        for (id, group) in self.groups() {
+            for set in std::iter::once(&group.replicas).chain(&group.target) {
+                let is_sound = |(at, placed): (usize, &Placed)| {
+                    self.brokers.contains_key(&placed.node)
+                        && set[..at].iter().all(|earlier| earlier.node != placed.node)
+                };
+                if set.is_empty() || !set.iter().enumerate().all(is_sound) {
+                    return Err(InvalidMap(format!("group {id} needs replicas on distinct, known brokers")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The form in which it is sent.
+    #[must_use]
+    pub fn encode(&self) -> EncodedMap {
+        EncodedMap { json: serde_json::to_vec(self).expect("every map has a JSON form").into() }
+    }
+
+    /// The inverse of [`Self::encode`]; `None` for a message without a map.
+    ///
+    /// # Errors
+    /// If the JSON is malformed, or [`Self::check`] fails.
+    pub fn decode(encoded: &EncodedMap) -> Result<Option<Self>, InvalidMap> {
+        if encoded.json.is_empty() {
+            return Ok(None);
+        }
+        let map: Self =
+            serde_json::from_slice(&encoded.json).map_err(|error| InvalidMap(error.to_string()))?;
+        map.check().map(|()| Some(map))
+    }
+}
