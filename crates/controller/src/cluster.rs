@@ -1,13 +1,16 @@
 //! How the controller reaches the cluster. The gateway implements [`Brokers`] and [`SystemGroup`].
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::{
-    BrokerListRequest, BrokerStatus, Page, StepDownRequest, StepDownResponse, WatchStatusRequest,
+    BrokerListRequest, BrokerStatus, ChangeMembersRequest, ChangeMembersResponse, EncodedMap, GetMapRequest,
+    Page, PutMapResponse, StepDownRequest, StepDownResponse, WatchStatusRequest,
 };
 use evenkeel_protocol::v1::{BatchOperation, Record};
 use tokio::sync::watch;
@@ -43,6 +46,22 @@ pub trait Brokers: Send + Sync {
 
     /// Sets the broker's own drained flag.
     async fn set_drained(&self, node: NodeId, drained: bool) -> Result<(), Status>;
+
+    /// Makes the topology follow this committed map, unless it has a newer one.
+    async fn publish_map(&self, map: Arc<ClusterMap>);
+
+    /// Reads the broker's cached map.
+    async fn get_map(&self, node: NodeId, request: GetMapRequest) -> Result<EncodedMap, Status>;
+
+    /// Gives the broker a committed map.
+    async fn put_map(&self, node: NodeId, map: EncodedMap) -> Result<PutMapResponse, Status>;
+
+    /// Asks a leader to append one membership entry.
+    async fn change_members(
+        &self,
+        node: NodeId,
+        request: ChangeMembersRequest,
+    ) -> Result<ChangeMembersResponse, Status>;
 }
 
 /// Linearizable access to the system group. Each call is retried across leader changes until `deadline`.
@@ -96,7 +115,6 @@ pub enum Unavailable {
 #[cfg(test)]
 pub(crate) mod tests {
     use std::future::pending;
-    use std::sync::Arc;
 
     use tokio::time::sleep_until;
 
@@ -139,6 +157,24 @@ pub(crate) mod tests {
         }
 
         async fn set_drained(&self, _: NodeId, _: bool) -> Result<(), Status> {
+            pending().await
+        }
+
+        async fn publish_map(&self, _: Arc<ClusterMap>) {}
+
+        async fn get_map(&self, _: NodeId, _: GetMapRequest) -> Result<EncodedMap, Status> {
+            pending().await
+        }
+
+        async fn put_map(&self, _: NodeId, _: EncodedMap) -> Result<PutMapResponse, Status> {
+            pending().await
+        }
+
+        async fn change_members(
+            &self,
+            _: NodeId,
+            _: ChangeMembersRequest,
+        ) -> Result<ChangeMembersResponse, Status> {
             pending().await
         }
     }
