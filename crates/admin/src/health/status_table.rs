@@ -3,6 +3,7 @@
 use evenkeel_input::escape;
 use evenkeel_protocol::v1::{Broker, Partition, TopologyResponse};
 
+use crate::output::for_people;
 use crate::output::tables::{Table, right_align, table};
 use crate::topology::{
     Lead, health_name, lead, leaders_per_broker, max_lag, replica_of, replicas, role_name,
@@ -42,6 +43,28 @@ pub fn status_table(topology: &TopologyResponse) -> String {
     let mut matrices = [true, false].into_iter().map(|with_addresses| matrix(topology, with_addresses));
     let fitting = matrices.find(|matrix| matrix.width() <= COLUMNS_MAX);
     fitting.unwrap_or_else(|| by_partition(topology, &topology.partitions)).within(COLUMNS_MAX)
+}
+
+/// Breaks a summary into lines as wide as the table may be, between its clauses where it can. A suggested
+/// command stays on one line, so that it can be pasted.
+pub fn wrap_summary(summary: &str) -> String {
+    let fits = |line: &str| for_people(line.trim_end()).chars().count() <= COLUMNS_MAX;
+    let mut lines = vec![String::new()];
+    for clause in summary.split_inclusive("; ") {
+        let mut in_command = false;
+        let ends_word = |character| {
+            in_command ^= character == '`';
+            character == ' ' && !in_command
+        };
+        let pieces = if fits(clause) { vec![clause] } else { clause.split_inclusive(ends_word).collect() };
+        for piece in pieces {
+            match lines.last_mut() {
+                Some(line) if line.is_empty() || fits(&format!("{line}{piece}")) => line.push_str(piece),
+                _ => lines.push(piece.to_owned()),
+            }
+        }
+    }
+    lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
 }
 
 /// Partitions × brokers: role, (priority), lag.
@@ -213,6 +236,17 @@ mod tests {
         view.brokers.extend((3..9).map(|node_id| Broker { node_id, ..last.clone() }));
         let text = fitting(&view);
         assert!(text.contains("2 ┆ 0: LEADER (1) not primary ┆ 1: follower (3) lag 10, 2: "), "{text}");
+    }
+
+    #[test]
+    fn a_long_summary_fits_and_keeps_commands_whole() {
+        assert_eq!(wrap_summary("balanced; unreachable: broker 1"), "balanced; unreachable: broker 1");
+        let command = "`evenkeel broker rebuild --config FILE --partition 1 --rely-on 2`";
+        let summary = format!("{}run {command}; {}", "word ".repeat(12), ["clause of words"; 9].join("; "));
+        let wrapped = wrap_summary(&summary);
+        assert!(wrapped.lines().all(|line| line.len() <= COLUMNS_MAX), "{wrapped}");
+        assert!(wrapped.contains(command) && !wrapped.contains("of\nwords"), "{wrapped}");
+        assert_eq!(wrapped.replace('\n', " "), summary);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::health::findings;
-use evenkeel_admin::health::status_table::{status_table, wide_table};
+use evenkeel_admin::health::status_table::{status_table, wide_table, wrap_summary};
 use evenkeel_admin::health::summary::{Intent, summarize};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::topology::{
@@ -48,7 +48,7 @@ fn frame(output: Output, ClusterView { topology, intent }: &ClusterView) -> Fram
     };
     let identity = findings::identity(topology).map(|line| line + "\n").unwrap_or_default();
     Frame {
-        text: format!("{table}\n{identity}{}", summarize(topology, intent)),
+        text: format!("{table}\n{identity}{}", wrap_summary(&summarize(topology, intent))),
         data: status_json(topology, intent),
     }
 }
