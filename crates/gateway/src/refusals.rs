@@ -68,9 +68,14 @@ pub(crate) enum Refusal {
     DiskFull { partition: PartitionId, broker: NodeId, detail: String },
     #[error("no broker has been reached yet; check cluster.brokers and that the brokers run")]
     NoTopology,
-    #[error("partition {partition} had no leader that could take the request in time ({last}); retry")]
+    #[error(
+        "partition {partition} had no leader that could take the request in time ({last}); retry, and if that \
+         lasts, `evenkeel health` names the remedy"
+    )]
     Unavailable { partition: PartitionId, last: &'static str },
-    #[error("partition {partition} did not respond in time; retry")]
+    #[error(
+        "partition {partition} did not respond in time; retry, and if that lasts, `evenkeel health` names the remedy"
+    )]
     ReadTimedOut { partition: PartitionId },
     #[error(
         "the write to partition {partition} may or may not have taken effect; retry it with the same request id \

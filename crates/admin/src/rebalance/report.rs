@@ -296,7 +296,9 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
             "no other replica can take over from its drained leader; the detail says why"
         }
         Some("PRIORITY_ELECTION_DISABLED") => "set raft.priority_election = true on the brokers",
-        Some("NO_PRIMARY") => "give one replica the single highest priority, or choose another --policy",
+        Some("NO_PRIMARY") => {
+            "raise one replica's priority with `evenkeel cluster set-priority`, or choose another --policy"
+        }
         _ => "",
     };
     if !known_reason.is_empty() {
@@ -310,13 +312,13 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
             "it did not catch up in time; run it again under a lower write load"
         }
         Some(PartitionResult::Unreachable) => {
-            "start the target broker, or see in its log why it is unreachable"
+            "the target broker is unreachable; `evenkeel health` names the remedy"
         }
         Some(PartitionResult::NoResponse) => {
             "its leader did not respond; see that broker's log, then run it again"
         }
         Some(PartitionResult::NotMember) => {
-            "that broker holds no replica of it; see [partitioning] in the brokers' configuration"
+            "that broker holds no replica of it; `evenkeel cluster move` can give it one"
         }
         Some(PartitionResult::NotReplicating) => {
             "that replica is not replicating from this leader yet; run it again in a moment"
@@ -324,7 +326,9 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
         Some(PartitionResult::TimeoutNowExhausted) => {
             "that broker did not win its election; see its log, then run it again"
         }
-        Some(PartitionResult::NoLeader) => "it has no leader: start a quorum of its brokers",
+        Some(PartitionResult::NoLeader) => {
+            "it has no leader; if that lasts, `evenkeel health` names the remedy"
+        }
         Some(PartitionResult::Cancelled) => {
             "not started when the run was cancelled; run it again for the rest"
         }

@@ -128,7 +128,7 @@ fn refuse(partition: PartitionId, ordered: &[&ReplicaView], policy: &Policy) -> 
     } else if not_replicating {
         (Code::NotReplicating, "wait until it accepts entries from the leader, then retry")
     } else {
-        (Code::Unreachable, "start it or restore its connection, then retry")
+        (Code::Unreachable, "`evenkeel health` names the remedy")
     };
     let _ = write!(detail, "; {remedy}");
     (reason, detail)

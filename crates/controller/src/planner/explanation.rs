@@ -126,20 +126,23 @@ impl Explanation<'_, '_> {
             }
             (Reason::Filtered, _) => "not among the requested partitions".to_owned(),
             (Reason::NoLeader, Some(leader)) => {
-                format!("broker {leader} leads it but does not respond; start it, or wait for an election")
+                format!(
+                    "broker {leader} leads it but does not respond; if that lasts, `evenkeel health` names the remedy"
+                )
             }
-            (Reason::NoLeader, None) => format!(
-                "nobody leads it; wait for its election, for which most of the brokers {} must run",
-                list(partition.replicas.iter().map(|replica| replica.node))
-            ),
+            (Reason::NoLeader, None) => {
+                "nobody leads it; if that lasts, `evenkeel health` names the remedy".to_owned()
+            }
             (Reason::PriorityElectionDisabled, _) => {
                 "priority election is switched off; set raft.priority_election = true to rebalance".to_owned()
             }
             (Reason::NoPrimary, _) => match highest_priority(partition)[..] {
-                [] => "it has no replicas that anybody reports; start its brokers".to_owned(),
+                [] => {
+                    "it has no replicas that anybody reports; `evenkeel health` names the remedy".to_owned()
+                }
                 ref top => format!(
-                    "brokers {} share the highest priority, so it has no primary; give one of them the highest in \
-                     [[partitioning.fixed]]",
+                    "brokers {} share the highest priority, so it has no primary; raise one's with \
+                     `evenkeel cluster set-priority`",
                     list(top.iter().copied())
                 ),
             },
@@ -194,7 +197,7 @@ impl Explanation<'_, '_> {
                 "wait until atomix_non_replicated_entries falls, or raise replicationLagThreshold"
             }
             Remedy::Time => "wait until it takes entries from the leader, then ask again",
-            Remedy::Repair => "start it or restore its connection, then ask again",
+            Remedy::Repair => "`evenkeel health` names the remedy",
             // The planner treats those like drained ones.
             Remedy::Undrain => "undrain one, unless it is stopping or damaged",
         };

@@ -58,7 +58,9 @@ async fn verify(
         };
     };
     if view.replicas.is_empty() {
-        let detail = format!("no broker with a replica of partition {id} has been reached; start them");
+        let detail = format!(
+            "no broker with a replica of partition {id} has been reached; `evenkeel health` names the remedy"
+        );
         return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Reason::NoBroker);
     }
     let Ok(permit) = Arc::clone(&state.permits.verifications).try_acquire_owned() else {

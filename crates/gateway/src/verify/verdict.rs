@@ -18,7 +18,7 @@ pub(crate) struct Hashed {
 /// Why a replica has no hash that can be compared. Reads as the end of "broker 1 …".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotVerified {
-    #[error("cannot be reached; start it, and verify again")]
+    #[error("cannot be reached; follow `evenkeel health`, and verify again")]
     Unreachable,
     #[error("runs release 0.1, which cannot hash records; upgrade it")]
     OldRelease,

@@ -24,18 +24,18 @@ const HEALTHY_MIN: usize = 2;
 pub enum Refused {
     #[error("ESC is standalone: the cluster has one broker, there is nobody to share ownership with")]
     Standalone,
-    #[error("less than two healthy ESC nodes ({healthy} of {brokers}); start the brokers that are down")]
+    #[error("less than two healthy ESC nodes ({healthy} of {brokers}); `evenkeel health` names the remedy")]
     TooFewHealthy { healthy: usize, brokers: usize },
     #[error("ownership is paused; resume it with PUT /ESCManager/internal/ownership/resume")]
     Paused,
     #[error(
         "transfer of ownership due to a failover is under way ({leaderless} not taken over yet); \
-         retry shortly"
+         retry shortly, and if that lasts, `evenkeel health` names the remedy"
     )]
     FailoverInProgress { leaderless: Leaderless },
     #[error("a rebalance is running ({0}); retry when it has finished")]
     RebalanceRunning(String),
-    #[error("{0}; retry when most brokers run")]
+    #[error("{0}")]
     SystemGroupUnavailable(String),
     /// It may have taken effect.
     #[error("{0}")]
