@@ -3,9 +3,10 @@ use std::path::PathBuf;
 
 use prost::Message;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
+    "evenkeel/v1/pools.proto",
     "evenkeel/internal/v1/command.proto",
     "evenkeel/internal/v1/raft.proto",
     "evenkeel/internal/v1/broker.proto",

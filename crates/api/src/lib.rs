@@ -18,6 +18,7 @@ pub mod changes;
 mod open;
 pub mod ownership;
 pub mod partitions;
+pub mod pools;
 pub mod problem;
 pub mod rebalance;
 pub mod records;
