@@ -1,13 +1,15 @@
 //! Derives the health of every replica from the brokers' statuses.
 //!
 //! A broker without a status is unreachable. A group's leader is the replica that claims leadership in the
-//! highest epoch, and the followers' lag is what that leader reports.
+//! highest epoch, and the followers' lag is what that leader reports. Only voters count: neither learners, nor
+//! copies that a move has left behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::lag::{LagVerdict, judge_lag};
 use crate::quorum::Quorum;
-use evenkeel_protocol::internal::v1::{BrokerStatus, FollowerLag, ReplicaStatus};
+use crate::topology::members;
+use evenkeel_protocol::internal::v1::{BrokerStatus, FollowerLag, GroupMembers, ReplicaStatus};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
@@ -64,8 +66,10 @@ pub struct GroupHealth {
     pub id: PartitionId,
     /// Its leader, if there is one.
     pub leader: Option<NodeId>,
-    /// Its whole replica set.
+    /// Its voters, of both halves during joint consensus.
     pub replicas: Vec<(NodeId, ReplicaHealth)>,
+    /// Its quorum during joint consensus; otherwise `None`.
+    pub joint: Option<Quorum>,
     /// Brokers with a corrupt state database. They stop by themselves as soon as the others can do without
     /// them.
     pub damaged: BTreeSet<NodeId>,
@@ -82,7 +86,7 @@ impl GroupHealth {
     }
 
     pub(crate) fn quorum(&self) -> Quorum {
-        Quorum::of(self.nodes())
+        self.joint.clone().unwrap_or_else(|| Quorum::of(self.nodes()))
     }
 
     /// `None` if the broker has no replica of it.
@@ -106,6 +110,7 @@ pub fn health_of_groups(statuses: &[BrokerStatus], lag_bytes_max: u64) -> Vec<Gr
         for (id, replica) in &broker.replicas {
             let group = groups.entry(*id).or_default();
             group.members.extend(replica.replicas.iter().map(|member| NodeId(member.node_id)));
+            group.memberships.extend(&replica.members);
             let epoch = Epoch { term: replica.term, node: *node };
             let newest = group.leader.as_ref().is_none_or(|(known, _)| *known < epoch);
             if replica.role() == Role::Leader && newest {
@@ -114,8 +119,10 @@ pub fn health_of_groups(statuses: &[BrokerStatus], lag_bytes_max: u64) -> Vec<Gr
         }
     }
     let mut total_lag: BTreeMap<u64, u64> = BTreeMap::new();
-    for (_, leading) in groups.values().filter_map(|group| group.leader.as_ref()) {
-        for lag in &leading.followers {
+    for group in groups.values_mut() {
+        group.keep_voters();
+        let lags = group.leader.iter().flat_map(|(_, leading)| &leading.followers);
+        for lag in lags.filter(|lag| group.members.contains(&NodeId(lag.node_id))) {
             *total_lag.entry(lag.node_id).or_default() += lag.bytes.unwrap_or(0);
         }
     }
@@ -148,6 +155,7 @@ pub fn health_of_groups(statuses: &[BrokerStatus], lag_bytes_max: u64) -> Vec<Gr
             id: PartitionId(*id),
             leader: group.leader.as_ref().map(|(epoch, _)| epoch.node),
             replicas: group.members.iter().map(|node| (*node, health_of(*id, group, *node))).collect(),
+            joint: group.joint.clone(),
             damaged: group.members.iter().copied().filter(is_damaged).collect(),
         })
         .collect()
@@ -168,7 +176,27 @@ impl<'a> Broker<'a> {
 #[derive(Default)]
 struct Group<'a> {
     members: BTreeSet<NodeId>,
+    memberships: Vec<&'a GroupMembers>,
+    joint: Option<Quorum>,
     leader: Option<(Epoch, &'a ReplicaStatus)>,
+}
+
+impl Group<'_> {
+    /// Narrows the members to the voters of the leader's membership, or else of the newest. Brokers before
+    /// release 0.3.0 report none, and their members never change.
+    fn keep_voters(&mut self) {
+        let order = |members: &&GroupMembers| members::log_order(members);
+        let committed = self.memberships.iter().filter(|members| members.committed).map(order).max();
+        let of_leader = self.leader.and_then(|(_, leading)| leading.members.as_ref());
+        // A leader has every committed entry, so this one was deposed.
+        let is_deposed = of_leader.is_some_and(|members| Some(order(&members)) < committed);
+        self.leader.take_if(|_| is_deposed);
+        let newest = || self.memberships.iter().copied().max_by_key(order);
+        if let Some(current) = of_leader.filter(|_| !is_deposed).or_else(newest) {
+            self.members = members::voters(current).into_iter().collect();
+            self.joint = members::joint(current);
+        }
+    }
 }
 
 fn lag_of(leader: Option<&(Epoch, &ReplicaStatus)>, node: NodeId, lag_bytes_max: u64) -> LagVerdict {

@@ -112,7 +112,7 @@ fn have_disk_space(quorum: &Quorum, replicas: &[(NodeId, ReplicaHealth)]) -> boo
 }
 
 fn detail(reason: RiskReason, node: NodeId, group: &GroupHealth, brokers: &Brokers) -> String {
-    const FIXED: &str = "only a new cluster with a replication factor of 3 or more avoids that";
+    const FIXED: &str = "`evenkeel cluster set-replication-factor 3` avoids that";
     let what = match reason {
         RiskReason::OnlyReplica => return format!("broker {node} has the only replica; {FIXED}"),
         RiskReason::TwoReplicas => return format!("a majority takes both of its two replicas; {FIXED}"),

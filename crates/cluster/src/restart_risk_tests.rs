@@ -13,6 +13,7 @@ fn group(id: u32, leader: Option<u64>, healths: &[ReplicaHealth]) -> GroupHealth
         id: PartitionId(id),
         leader: leader.map(NodeId),
         replicas: (0..).map(NodeId).zip(healths.iter().copied()).collect(),
+        joint: None,
         damaged: BTreeSet::new(),
     }
 }

@@ -42,6 +42,7 @@ fn routing(criterion: &mut Criterion) {
             replicas: vec![leader],
             records: 0,
             leader_caught_up: true,
+            ..PartitionView::unknown(0)
         }
     };
     let topology = Topology {

@@ -176,7 +176,7 @@ fn remedy(
         };
         let mut replicas: Vec<_> = members.nodes().map(|node| (node, health(node))).collect();
         replicas.sort_unstable_by_key(|(node, _)| *node);
-        GroupHealth { id: *id, leader: None, replicas, damaged: BTreeSet::new() }
+        GroupHealth { id: *id, leader: None, replicas, joint: None, damaged: BTreeSet::new() }
     };
     let recovers = |group: &GroupHealth| {
         let is_intact =

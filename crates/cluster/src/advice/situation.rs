@@ -35,7 +35,16 @@ impl Situation {
         let leaders = leaders.chain(system.map(|group| (SYSTEM_GROUP.0, group.leader)));
         let group = |(id, leader): (u32, Option<u64>)| {
             let leader = leader.map(NodeId);
-            (id, GroupHealth { id: PartitionId(id), leader, replicas: Vec::new(), damaged: damaged.clone() })
+            (
+                id,
+                GroupHealth {
+                    id: PartitionId(id),
+                    leader,
+                    replicas: Vec::new(),
+                    joint: None,
+                    damaged: damaged.clone(),
+                },
+            )
         };
         let mut groups: BTreeMap<u32, GroupHealth> = leaders.map(group).collect();
         for broker in &topology.brokers {

@@ -107,7 +107,13 @@ impl Model {
                 Data::Diverged => (*node, ReplicaHealth::Quarantined),
             };
             let replicas = group.replicas.iter().map(health).collect();
-            GroupHealth { id: group.id, leader: group.leader, replicas, damaged: BTreeSet::new() }
+            GroupHealth {
+                id: group.id,
+                leader: group.leader,
+                replicas,
+                joint: None,
+                damaged: BTreeSet::new(),
+            }
         };
         self.groups.iter().map(of_group).collect()
     }
@@ -285,7 +291,13 @@ const READY: ReplicaHealth = ReplicaHealth::Active(LagVerdict::WithinLimit);
 
 fn group(id: u32, leader: Option<u64>, healths: &[ReplicaHealth]) -> GroupHealth {
     let replicas = (0..).map(NodeId).zip(healths.iter().copied()).collect();
-    GroupHealth { id: PartitionId(id), leader: leader.map(NodeId), replicas, damaged: BTreeSet::new() }
+    GroupHealth {
+        id: PartitionId(id),
+        leader: leader.map(NodeId),
+        replicas,
+        joint: None,
+        damaged: BTreeSet::new(),
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use evenkeel_protocol::internal::v1::ReplicaStatus;
 use evenkeel_protocol::{ClusterVersion, NodeId};
 
+use super::directory::Listed;
 use super::identity::ForeignBroker;
 use super::reported_status::ReportedStatus;
 use super::view::{BrokerView, HostFacts, Integrity};
@@ -14,22 +15,11 @@ use super::view::{BrokerView, HostFacts, Integrity};
 /// second.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How to reach one broker.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Contact {
-    /// The broker.
-    pub node: NodeId,
-    /// Host name or address.
-    pub host: String,
-    /// gRPC port.
-    pub port: u16,
-}
-
 /// Why a pushed status was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StatusRefused {
-    /// The broker is not one of the contact points.
-    #[error("broker {0} is not in cluster.brokers; add it there")]
+    /// The broker is neither configured nor in the map.
+    #[error("broker {0} is not in the cluster map; start it with cluster.join")]
     UnknownBroker(NodeId),
     /// The broker belongs to another cluster than the others do.
     #[error(
@@ -72,7 +62,9 @@ pub enum StatusRefused {
 
 #[derive(Debug)]
 pub(super) struct BrokerState {
-    contact: Contact,
+    pub(super) listed: Listed,
+    /// Its zone in the map.
+    pub(super) zone: String,
     /// The cluster that was last reported from its address, even if that status was refused.
     pub(super) cluster_id: Option<String>,
     pub(super) status: Option<ReportedStatus>,
@@ -85,15 +77,20 @@ pub(super) struct BrokerState {
 }
 
 impl BrokerState {
-    pub(super) fn new(contact: Contact) -> Self {
+    pub(super) fn new(listed: Listed) -> Self {
         Self {
-            contact,
+            listed,
+            zone: String::new(),
             cluster_id: None,
             status: None,
             refused: None,
             last_status_at: None,
             desired_drained: None,
         }
+    }
+
+    pub(super) fn is_member(&self) -> bool {
+        self.listed.state.is_member()
     }
 
     /// Its own drained flag.
@@ -114,9 +111,9 @@ impl BrokerState {
         self.last_status_at.is_some_and(|at| now.saturating_duration_since(at) <= STATUS_TIMEOUT)
     }
 
-    /// Its replica of a group, as it last reported it.
+    /// Its replica of a group, as it last reported it. What a removed broker still holds counts for nothing.
     pub(super) fn replica(&self, id: u32) -> Option<&ReplicaStatus> {
-        let replicas = &self.status.as_ref()?.replicas;
+        let replicas = &self.status.as_ref().filter(|_| self.is_member())?.replicas;
         let at = replicas.binary_search_by_key(&id, |replica| replica.partition_id).ok()?;
         replicas.get(at).map(Arc::as_ref)
     }
@@ -125,7 +122,7 @@ impl BrokerState {
     pub(super) fn view(&self, now: Instant) -> BrokerView {
         let head = self.status.as_ref().map(|status| &status.head);
         let advertised = head.filter(|head| !head.host.is_empty());
-        let reachable = self.is_reachable(now);
+        let (contact, reachable) = (&self.listed.contact, self.is_reachable(now));
         let partitions = |wanted: fn(&ReplicaStatus) -> bool| {
             let replicas = self.status.iter().flat_map(|status| &status.replicas);
             replicas.filter(|replica| wanted(replica)).map(|replica| replica.partition_id).collect()
@@ -141,11 +138,16 @@ impl BrokerState {
                     Vec::new()
                 },
             },
-            node: self.contact.node,
-            host: advertised.map_or_else(|| self.contact.host.clone(), |head| head.host.clone()),
-            port: advertised.map_or(u32::from(self.contact.port), |head| head.port),
+            node: contact.node,
+            host: advertised.map_or_else(|| contact.host.clone(), |head| head.host.clone()),
+            port: advertised.map_or(u32::from(contact.port), |head| head.port),
             version: head.map_or_else(String::new, |head| head.version.clone()),
             uuid: head.map_or_else(String::new, |head| head.broker_uuid.clone()),
+            zone: head.map_or(&self.zone, |head| &head.zone).clone(),
+            map_version: head.map_or(0, |head| head.map_version),
+            replace_after: head
+                .filter(|head| head.replace_after_ms > 0)
+                .map(|head| Duration::from_millis(head.replace_after_ms)),
             reachable,
             // A broker that has stopped is simply down.
             stopping: reachable && head.is_some_and(|head| head.draining),

@@ -3,22 +3,25 @@
 //! A partition's leader is the replica that claims leadership in the highest epoch (term, then node id) ever
 //! claimed, as long as its broker is reachable and still claims it. Because the highest epoch is remembered,
 //! a deposed leader that has not noticed can never take the view back to an older term. That epoch is
-//! forgotten only if all replicas follow an earlier one: then disks were lost or restored, and the partition
+//! forgotten only if all voters follow an earlier one: then disks were lost or restored, and the partition
 //! has started over.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
+use evenkeel_protocol::internal::v1::{BrokerStatus, JoinRequest};
 use evenkeel_protocol::v1::Role;
-use evenkeel_protocol::{Epoch, NodeId, SYSTEM_GROUP};
+use evenkeel_protocol::{Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
-use super::broker_state::{BrokerState, Contact, StatusRefused};
+use super::broker_state::{BrokerState, StatusRefused};
 use super::delta::{Cluster, Group, TopologyDelta};
+use super::directory::{self, Contact, Listed};
 use super::identity::{Accepted, Identity};
 use super::reported_status::ReportedStatus;
 use super::view::Topology;
 use super::{disagreements, group};
+use crate::map::{ClusterMap, GroupEntry};
 
 /// An input to [`ClusterState`].
 #[derive(Clone, Debug)]
@@ -30,6 +33,8 @@ pub enum Event {
     /// Exactly these brokers are drained, whatever they report: the flag of one that was down may be
     /// outdated.
     Drained(BTreeSet<NodeId>),
+    /// A stored map, or at version 0 a broker's seed. An older map, or one of another cluster, is ignored.
+    Map(Arc<ClusterMap>),
     /// Time passed.
     Tick,
 }
@@ -37,6 +42,12 @@ pub enum Event {
 /// Everything that the brokers have reported so far.
 #[derive(Debug)]
 pub struct ClusterState {
+    configured: Vec<Contact>,
+    /// Never a seed.
+    map: Option<Arc<ClusterMap>>,
+    /// How many brokers the seed in use names.
+    seed_size: Option<usize>,
+    /// Members and brokers on standby.
     brokers: BTreeMap<NodeId, BrokerState>,
     highest_epochs: HashMap<u32, Epoch>,
     cluster_id: Option<String>,
@@ -50,11 +61,12 @@ impl ClusterState {
     /// A state without any status yet.
     #[must_use]
     pub fn new(contacts: &[Contact]) -> Self {
+        let state = |listed: Listed| (listed.contact.node, BrokerState::new(listed));
         Self {
-            brokers: contacts
-                .iter()
-                .map(|contact| (contact.node, BrokerState::new(contact.clone())))
-                .collect(),
+            configured: contacts.to_vec(),
+            map: None,
+            seed_size: None,
+            brokers: directory::list(contacts, None).into_iter().map(state).collect(),
             highest_epochs: HashMap::new(),
             cluster_id: None,
             identity: Identity::default(),
@@ -95,8 +107,77 @@ impl ClusterState {
                 }
                 Ok(())
             }
-            Event::Tick => Ok(()),
+            Event::Map(map) => {
+                self.adopt(map);
+                Ok(())
+            }
+            Event::Tick => {
+                // The seed came from a broker with a wrong list, which the others have since outvoted.
+                let size = self.leading_head(now).map(|head| head.cluster_size as usize);
+                if self.seed_size.take_if(|seeded| size.is_some_and(|size| size != *seeded)).is_some() {
+                    self.relist(None);
+                }
+                Ok(())
+            }
         }
+    }
+
+    /// The brokers to connect to, in order of node id.
+    pub fn listed(&self) -> impl Iterator<Item = &Listed> {
+        self.brokers.values().map(|broker| &broker.listed)
+    }
+
+    fn adopt(&mut self, map: Arc<ClusterMap>) {
+        let known_version = self.map.as_ref().map(|known| known.head.version);
+        if map.head.version == 0 {
+            if known_version.is_none() && self.cluster_id.as_ref() == Some(&map.head.cluster_id) {
+                self.seed_size = Some(map.brokers.len());
+                self.relist(Some(&map));
+            }
+            return;
+        }
+        let is_ours =
+            map.head.cluster_uuid == self.identity.uuid() && map.partitions_count() == self.partitions_count;
+        if !is_ours || known_version >= Some(map.head.version) {
+            return;
+        }
+        let changed = map.groups().filter(|(id, entry)| self.entry(id.0) != Some(entry));
+        let changed: Vec<u32> = changed.map(|(id, _)| id.0).collect();
+        self.dirty.extend(changed);
+        self.relist(Some(&map));
+        (self.map, self.seed_size) = (Some(map), None);
+    }
+
+    /// Makes the brokers those of `map`. Only what members claim counts.
+    fn relist(&mut self, map: Option<&ClusterMap>) {
+        let mut before = std::mem::take(&mut self.brokers);
+        for listed in directory::list(&self.configured, map) {
+            let node = listed.contact.node;
+            let mut broker = before.remove(&node).unwrap_or_else(|| BrokerState::new(listed.clone()));
+            let is_admitted = listed.state.is_member() && !broker.is_member();
+            if broker.listed.contact != listed.contact {
+                broker.last_status_at = None;
+            }
+            broker.listed = listed;
+            let entry = map.and_then(|map| map.brokers.get(&node));
+            broker.zone = entry.map_or_else(String::new, |entry| entry.zone.clone());
+            let replicas = broker.status.iter().filter(|_| is_admitted).flat_map(|status| &status.replicas);
+            for replica in replicas.filter(|replica| replica.role() == Role::Leader) {
+                raise(&mut self.highest_epochs, replica.partition_id, Epoch { term: replica.term, node });
+            }
+            self.brokers.insert(node, broker);
+        }
+        let is_member = |node| self.brokers.get(&node).is_some_and(BrokerState::is_member);
+        self.highest_epochs.retain(|_, epoch| is_member(epoch.node));
+        self.identity.retain(is_member);
+    }
+
+    fn entry(&self, id: u32) -> Option<&GroupEntry> {
+        self.map.as_ref()?.group(PartitionId(id))
+    }
+
+    fn members(&self) -> impl Iterator<Item = &BrokerState> + Clone {
+        self.brokers.values().filter(|broker| broker.is_member())
     }
 
     /// Checks that a status belongs to this cluster. If most brokers belong to another one, switches to that.
@@ -105,14 +186,17 @@ impl ClusterState {
         let Some(broker) = self.brokers.get_mut(&node) else {
             return Err(StatusRefused::UnknownBroker(node));
         };
+        if !broker.is_member() {
+            return self.identity.check_standby(&status.head).map_err(Into::into);
+        }
         broker.cluster_id = Some(status.head.cluster_id.clone());
         // A new data directory knows nothing of the old one's terms.
         let before = broker.status.as_ref();
         let is_replaced = before.is_some_and(|before| before.head.broker_uuid != status.head.broker_uuid);
         let others_reachable =
-            self.brokers.iter().any(|(id, broker)| *id != node && broker.is_reachable(now));
+            self.members().any(|broker| broker.listed.contact.node != node && broker.is_reachable(now));
         let support = |cluster: &String| {
-            self.brokers.values().filter(|broker| broker.cluster_id.as_ref() == Some(cluster)).count()
+            self.members().filter(|broker| broker.cluster_id.as_ref() == Some(cluster)).count()
         };
         let other_name = self.cluster_id.as_ref().filter(|ours| **ours != status.head.cluster_id);
         // One wrong address must not decide, whichever broker reports first. So brokers that are down count
@@ -126,6 +210,10 @@ impl ClusterState {
             self.identity = Identity::default();
         }
         let has_other_uuid = self.identity.check(&status.head, now)? == Accepted::OtherCluster;
+        if is_renamed || has_other_uuid {
+            // Its brokers stay listed until the new cluster's map replaces them.
+            self.map = None;
+        }
         if is_renamed || has_other_uuid || is_replaced && !others_reachable {
             self.forget_cluster();
         }
@@ -133,7 +221,7 @@ impl ClusterState {
             let (theirs, ours) = (status.head.partitions_count, self.partitions_count);
             return Err(StatusRefused::PartitionsCount { node, theirs, ours });
         }
-        if let Some(ours) = self.other_size(node, status.head.cluster_size, now) {
+        if let Some(ours) = self.other_size(&status.head, now) {
             return Err(StatusRefused::ClusterSize { node, theirs: status.head.cluster_size, ours });
         }
         self.cluster_id = Some(status.head.cluster_id.clone());
@@ -145,6 +233,10 @@ impl ClusterState {
     fn store(&mut self, status: ReportedStatus, now: Instant) {
         let node = NodeId(status.head.node_id);
         let Some(broker) = self.brokers.get_mut(&node) else { return };
+        if !broker.is_member() {
+            (broker.status, broker.last_status_at) = (Some(status), Some(now));
+            return;
+        }
         let before = broker.status.take().unwrap_or_default().replicas;
         // Leaderships that replicas follow although there was a later one.
         let mut earlier = Vec::new();
@@ -157,9 +249,7 @@ impl ClusterState {
             self.dirty.insert(replica.partition_id);
             self.dirty.extend(before.get(at).map(|before| before.partition_id));
             if replica.role == Role::Leader as i32 {
-                let epoch = Epoch { term: replica.term, node };
-                let highest = self.highest_epochs.entry(replica.partition_id).or_insert(epoch);
-                *highest = (*highest).max(epoch);
+                raise(&mut self.highest_epochs, replica.partition_id, Epoch { term: replica.term, node });
             }
             let followed = replica.leader.map(|leader| Epoch { term: replica.term, node: NodeId(leader) });
             let highest = self.highest_epochs.get(&replica.partition_id);
@@ -187,27 +277,43 @@ impl ClusterState {
         }
     }
 
-    /// Whether all replicas of a group are reachable and follow this leader. Then there is no later leader,
+    /// Whether all voters of a group are reachable and follow this leader. Then there is no later leader,
     /// whatever was reported before: a broker that led has its own vote on disk, and follows no earlier
     /// leader unless that disk was lost or restored. A quorum is not enough, since it may consist of a
-    /// deposed leader and replicas that lost their data.
+    /// deposed leader and replicas that lost their data. Nor are the voters that this leader names: they may
+    /// all be copies that moves have left behind. So the map's replicas must follow too, and so must the
+    /// later leader, if it still has a replica.
     fn is_followed_by_all(&self, id: u32, epoch: Epoch, now: Instant) -> bool {
-        let replicas = || self.brokers.values().filter_map(|broker| Some((broker, broker.replica(id)?)));
-        let count = replicas().count();
-        replicas().all(|(broker, replica)| {
-            broker.is_reachable(now)
-                && (replica.term, replica.leader) == (epoch.term, Some(epoch.node.0))
-                && replica.replicas.len() == count
+        let replica_on = |node: NodeId| self.brokers.get(&node)?.replica(id);
+        let Some(leading) = replica_on(epoch.node) else { return false };
+        let mut needed: Vec<NodeId> = leading.replicas.iter().map(|voter| NodeId(voter.node_id)).collect();
+        let mut holders = self.brokers.keys().copied().filter(|node| replica_on(*node).is_some());
+        match self.entry(id) {
+            Some(entry) => {
+                needed.extend(entry.replicas.iter().map(|placed| placed.node));
+                let later = self.highest_epochs.get(&id).map(|highest| highest.node);
+                needed.extend(holders.find(|node| Some(*node) == later));
+            }
+            None => needed.extend(holders),
+        }
+        needed.into_iter().all(|node| {
+            self.brokers.get(&node).is_some_and(|broker| broker.is_reachable(now))
+                && replica_on(node).map(|replica| (replica.term, replica.leader))
+                    == Some((epoch.term, Some(epoch.node.0)))
         })
     }
 
-    /// A cluster size other than `theirs` that is reported by a broker which can be reached and is part of
-    /// the cluster: it knows a leader.
-    fn other_size(&self, node: NodeId, theirs: u32, now: Instant) -> Option<u32> {
+    /// Another cluster size than that of `head`, if it is reported by a broker which can be reached and is part
+    /// of the cluster: it knows a leader. With a map the size changes, and brokers learn of it one by one.
+    fn other_size(&self, head: &BrokerStatus, now: Instant) -> Option<u32> {
+        if self.map.is_some() || head.map_version > 0 {
+            return None;
+        }
+        let (node, theirs) = (NodeId(head.node_id), head.cluster_size);
         let others = self.brokers.iter().filter(|(id, broker)| **id != node && broker.is_reachable(now));
         let mut differ = others
             .filter_map(|(_, broker)| broker.status.as_ref())
-            .filter(|status| status.head.cluster_size != theirs);
+            .filter(|status| status.head.map_version == 0 && status.head.cluster_size != theirs);
         let part = differ.find(|status| status.replicas.iter().any(|replica| replica.leader.is_some()));
         part.map(|status| status.head.cluster_size)
     }
@@ -237,27 +343,57 @@ impl ClusterState {
         (!groups.is_empty() || !cluster.matches(view)).then_some(TopologyDelta { cluster, groups })
     }
 
+    /// The status that speaks for the cluster: that of the first reachable member, or else the first known.
+    fn leading_head(&self, now: Instant) -> Option<&BrokerStatus> {
+        let reachable = self.members().filter(|broker| broker.is_reachable(now));
+        reachable.chain(self.members()).find_map(|broker| Some(&broker.status.as_ref()?.head))
+    }
+
     fn cluster(&self, now: Instant) -> Cluster {
-        let reachable = || self.brokers.values().filter(|broker| broker.is_reachable(now));
-        let newest = reachable().chain(self.brokers.values()).find_map(|broker| broker.status.as_ref());
-        let by_priority =
-            |broker: &BrokerState| broker.status.as_ref().is_some_and(|s| s.head.priority_election);
-        let heads = reachable().filter_map(|broker| broker.status.as_ref()).map(|status| &status.head);
+        let reachable = self.members().filter(|broker| broker.is_reachable(now));
+        let heads = reachable.filter_map(|broker| Some(&broker.status.as_ref()?.head));
+        let (size, replication_factor) = match (&self.map, self.leading_head(now)) {
+            (Some(map), _) => (map.members().count() as u32, map.head.replication_factor),
+            (None, Some(head)) => (head.cluster_size, head.replication_factor),
+            (None, None) => (0, 0),
+        };
+        let standby = self.brokers.values().filter(|broker| !broker.is_member());
         Cluster {
             uuid: self.identity.uuid(),
             version: self.identity.version(),
-            disagreements: disagreements::among(heads),
-            size: newest.map_or(0, |status| status.head.cluster_size),
+            disagreements: disagreements::among(heads.clone()),
+            size,
             partitions_count: self.partitions_count,
-            replication_factor: newest.map_or(0, |status| status.head.replication_factor),
-            priority_election: reachable().any(by_priority),
-            brokers: self.brokers.values().map(|broker| broker.view(now)).collect(),
+            replication_factor,
+            priority_election: heads.clone().any(|head| head.priority_election),
+            map: self.map.clone(),
+            brokers: self.members().map(|broker| broker.view(now)).collect(),
+            standby: standby.map(|broker| broker.view(now)).collect(),
+            joiners: self.joiners(now),
         }
     }
 
-    fn group(&self, id: u32, now: Instant) -> Group {
-        group::assemble(&self.brokers, id, self.highest_epochs.get(&id).copied(), now)
+    /// A broker may ask several others, and any broker takes its request.
+    fn joiners(&self, now: Instant) -> Vec<JoinRequest> {
+        let reachable = self.brokers.values().filter(|broker| broker.is_reachable(now));
+        let mut joiners: Vec<JoinRequest> = Vec::new();
+        for joiner in reachable.flat_map(|broker| &broker.status).flat_map(|status| &status.head.joiners) {
+            if !joiners.contains(joiner) {
+                joiners.push(joiner.clone());
+            }
+        }
+        joiners.sort_by_key(|joiner| joiner.node_id);
+        joiners
     }
+
+    fn group(&self, id: u32, now: Instant) -> Group {
+        group::assemble(&self.brokers, id, self.entry(id), self.highest_epochs.get(&id).copied(), now)
+    }
+}
+
+fn raise(highest_epochs: &mut HashMap<u32, Epoch>, id: u32, claimed: Epoch) {
+    let highest = highest_epochs.entry(id).or_insert(claimed);
+    *highest = claimed.max(*highest);
 }
 
 #[cfg(test)]

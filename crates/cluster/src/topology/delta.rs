@@ -1,11 +1,14 @@
 //! Incremental updates of a [`Topology`]. With thousands of partitions, rebuilding it for each status costs
 //! too much.
 
+use std::sync::Arc;
+
+use evenkeel_protocol::internal::v1::JoinRequest;
 use evenkeel_protocol::v1::{Disagreement, Health, Role};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP};
 
 use super::view::{BrokerView, PartitionView, ReplicaView, Topology};
-use crate::Quorum;
+use crate::map::ClusterMap;
 
 /// The changes to a topology, for [`Topology::apply`].
 #[derive(Debug)]
@@ -25,8 +28,11 @@ pub(super) struct Cluster {
     pub(super) partitions_count: u32,
     pub(super) replication_factor: u32,
     pub(super) priority_election: bool,
+    pub(super) map: Option<Arc<ClusterMap>>,
     /// Without replicas.
     pub(super) brokers: Vec<BrokerView>,
+    pub(super) standby: Vec<BrokerView>,
+    pub(super) joiners: Vec<JoinRequest>,
 }
 
 /// A partition, or the system group, with its replicas and the brokers that hold them.
@@ -44,7 +50,7 @@ impl TopologyDelta {
         self.cluster.uuid
     }
 
-    /// All brokers, without their replicas.
+    /// All members, without their replicas.
     pub fn brokers(&self) -> &[BrokerView] {
         &self.cluster.brokers
     }
@@ -61,7 +67,7 @@ impl Group {
         // Replicas of unreachable brokers are shown as inactive.
         let is_up =
             |node| self.replicas.iter().any(|(n, replica)| *n == node && replica.role != Role::Inactive);
-        Quorum::of(self.view.replicas.iter().copied()).margin(is_up)
+        self.view.quorum().margin(is_up)
     }
 
     /// Whether there may be a leader that this gateway does not reach: a replica follows one, or there may be
@@ -72,11 +78,6 @@ impl Group {
         self.view.leader.is_none()
             && (self.quorum_margin() < 0 || self.replicas.iter().any(|(_, replica)| follows(replica)))
     }
-}
-
-/// The brokers of the replicas that vote.
-fn active(replicas: &[(NodeId, ReplicaView)]) -> Vec<NodeId> {
-    replicas.iter().filter(|(_, replica)| replica.role != Role::Inactive).map(|(node, _)| *node).collect()
 }
 
 impl BrokerView {
@@ -91,7 +92,8 @@ impl BrokerView {
             self;
         let names = (*node, host, *port, version, uuid);
         let state = (*reachable, *stopping, *drained, *reports_drained);
-        (names, state, self.replicated_bytes_total, self.facts, &self.integrity)
+        let settings = (&self.zone, self.map_version, self.replace_after);
+        (names, state, settings, self.replicated_bytes_total, self.facts, &self.integrity)
     }
 }
 
@@ -110,6 +112,7 @@ impl Cluster {
         rules == shown
             && (self.uuid, self.version) == (view.cluster_uuid, view.cluster_version)
             && self.disagreements == view.disagreements
+            && (&self.map, &self.standby, &self.joiners) == (&view.map, &view.standby, &view.joiners)
             && self.brokers.len() == view.brokers.len()
             && self.brokers.iter().zip(&view.brokers).all(|(now, shown)| now.head() == shown.head())
     }
@@ -126,14 +129,20 @@ impl Topology {
             partitions_count,
             replication_factor,
             priority_election,
+            map,
             brokers,
+            standby,
+            joiners,
         } = delta.cluster;
+        (self.map, self.standby, self.joiners) = (map, standby, joiners);
         (self.cluster_uuid, self.cluster_version, self.disagreements) = (uuid, version, disagreements);
         let mut before = std::mem::take(&mut self.brokers);
         self.brokers = brokers;
         if self.partitions_count == partitions_count {
-            for (now, before) in self.brokers.iter_mut().zip(&mut before) {
-                now.replicas = std::mem::take(&mut before.replicas);
+            for now in &mut self.brokers {
+                if let Ok(at) = before.binary_search_by_key(&now.node, |broker| broker.node) {
+                    now.replicas = std::mem::take(&mut before[at].replicas);
+                }
             }
         } else {
             self.partitions.clear();
@@ -153,7 +162,7 @@ impl Topology {
             "only the leader of the highest epoch is shown"
         );
         if view.id == SYSTEM_GROUP {
-            self.system_active = active(&replicas);
+            self.system_replicas = replicas;
             self.system = Some(view).filter(|view| !view.replicas.is_empty());
             return;
         }
@@ -173,9 +182,12 @@ impl Topology {
         }
     }
 
-    /// A group as it is shown.
+    /// A partition, or the system group, with its replicas.
     pub fn group(&self, id: PartitionId) -> Option<Group> {
         let view = self.partition(id)?.clone();
+        if id == SYSTEM_GROUP {
+            return Some(Group { view, replicas: self.system_replicas.clone() });
+        }
         let replica = |broker: &BrokerView| Some((broker.node, broker.replica(id)?.clone()));
         Some(Group { view, replicas: self.brokers.iter().filter_map(replica).collect() })
     }
@@ -183,7 +195,7 @@ impl Topology {
     pub(super) fn shows(&self, group: &Group) -> bool {
         if group.view.id == SYSTEM_GROUP {
             return self.system.as_ref() == Some(&group.view).filter(|view| !view.replicas.is_empty())
-                && self.system_active == active(&group.replicas);
+                && self.system_replicas == group.replicas;
         }
         let shown =
             self.brokers.iter().filter_map(|broker| Some((broker.node, broker.replica(group.view.id)?)));

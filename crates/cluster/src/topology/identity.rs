@@ -110,6 +110,22 @@ impl Identity {
         if let Some(Claim::Member(_, version)) = self.ours { version } else { ClusterVersion::V0_1 }
     }
 
+    /// Forgets the claims of brokers that are no members any more.
+    pub(super) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.reported.retain(|node, _| is_member(*node));
+    }
+
+    /// Checks a broker that is no member. It has no say in which cluster is served, and may have no UUID yet.
+    pub(super) fn check_standby(&self, status: &BrokerStatus) -> Result<(), ForeignBroker> {
+        let theirs = Claim::of(status);
+        match self.ours {
+            Some(ours) if theirs != Claim::NoUuidYet && ours.merge(theirs).is_none() => {
+                Err(ForeignBroker { node: NodeId(status.node_id), theirs, ours })
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn check(&mut self, status: &BrokerStatus, now: Instant) -> Result<Accepted, ForeignBroker> {
         let (node, claim) = (NodeId(status.node_id), Claim::of(status));
         let reported = |accepted| Reported { claim, broker_uuid: status.broker_uuid.clone(), accepted };

@@ -3,15 +3,18 @@
 mod broker_state;
 mod cluster_state;
 mod delta;
+mod directory;
 mod disagreements;
 mod group;
 mod identity;
+pub(crate) mod members;
 mod reported_status;
 mod view;
 
-pub use broker_state::{Contact, STATUS_TIMEOUT, StatusRefused};
+pub use broker_state::{STATUS_TIMEOUT, StatusRefused};
 pub use cluster_state::{ClusterState, Event};
 pub use delta::{Group, TopologyDelta};
+pub use directory::{Contact, Listed};
 pub use identity::ForeignBroker;
 pub use reported_status::ReportedStatus;
 pub use view::{

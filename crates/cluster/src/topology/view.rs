@@ -1,16 +1,21 @@
 //! The cluster as a gateway sees it: one value, published as a whole.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use evenkeel_protocol::internal::v1::{GroupMembers, JoinRequest};
 use evenkeel_protocol::v1::{Disagreement, Health, Role};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
+
+use crate::map::ClusterMap;
+use crate::quorum::Quorum;
 
 /// One replica as the gateway sees it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaView {
     /// The partition that it belongs to.
     pub partition: PartitionId,
-    /// `Leader` only for the partition's one leader; `Inactive` if the broker is unreachable.
+    /// `Leader` only for the partition's one leader; `Inactive` for a learner, and if the broker is unreachable.
     pub role: Role,
     /// `Dead` if the broker is unreachable.
     pub health: Health,
@@ -24,6 +29,34 @@ pub struct ReplicaView {
     pub lag_bytes: Option<u64>,
     /// How far its log has got.
     pub indices: Indices,
+    /// It does not vote: a move is adding it, or has just removed it.
+    pub learner: bool,
+    /// It does not durably hold its leader's log yet. Also set for a learner that has reported nothing.
+    pub recovering: bool,
+    /// Bytes of a snapshot that have arrived so far.
+    pub received_bytes: u64,
+    /// The map version that placed the copy which its broker reports; 0 if it reports none.
+    pub since: u64,
+}
+
+impl ReplicaView {
+    /// For tests: a healthy follower of priority 1.
+    pub fn following(partition: u32) -> Self {
+        Self {
+            partition: PartitionId(partition),
+            role: Role::Follower,
+            health: Health::Healthy,
+            priority: 1,
+            term: 1,
+            lag_entries: None,
+            lag_bytes: None,
+            indices: Indices::default(),
+            learner: false,
+            recovering: false,
+            received_bytes: 0,
+            since: 0,
+        }
+    }
 }
 
 /// How far a replica's log has got, as its broker last reported.
@@ -81,6 +114,12 @@ pub struct BrokerView {
     pub version: String,
     /// Created at its first start, and kept in its data directory. Empty while unknown.
     pub uuid: String,
+    /// Its `cluster.zone`, or the map's until it has reported. Empty if it has none.
+    pub zone: String,
+    /// The version of the map that it acts on; 0 without one.
+    pub map_version: u64,
+    /// Its `cluster.replace_after`; `None` if self-healing is off.
+    pub replace_after: Option<Duration>,
     /// It is connected, and its last status is recent.
     pub reachable: bool,
     /// It is stopping: it transfers its leaderships and must be given none.
@@ -95,7 +134,7 @@ pub struct BrokerView {
     pub facts: HostFacts,
     /// About its data.
     pub integrity: Integrity,
-    /// In order of partition.
+    /// In order of partition, with learners. Copies that a move has left behind are omitted.
     pub replicas: Vec<ReplicaView>,
 }
 
@@ -118,6 +157,9 @@ impl BrokerView {
             port: 1,
             version: String::new(),
             uuid: String::new(),
+            zone: String::new(),
+            map_version: 0,
+            replace_after: None,
             reachable: true,
             stopping: false,
             drained: false,
@@ -142,8 +184,14 @@ pub struct PartitionView {
     /// The replica with the single highest priority among brokers that are not deprioritized. The APIs call
     /// it the primary.
     pub preferred_leader: Option<NodeId>,
-    /// Brokers that hold a replica.
+    /// The brokers whose replicas vote, of both halves during joint consensus. Highest priority first.
     pub replicas: Vec<NodeId>,
+    /// Its quorum during joint consensus. Ask [`Self::quorum`].
+    pub joint: Option<Quorum>,
+    /// The newest membership in its leader's log. `None` without a leader, and before release 0.3.0.
+    pub members: Option<GroupMembers>,
+    /// Estimated bytes that a copy takes, by its leader; without one, the most that any replica has reported.
+    pub size_bytes: u64,
     /// How many records its leader has applied; without a leader, the most that any replica has reported.
     pub records: u64,
     /// Whether there is a leader that had applied everything acknowledged by earlier ones when it counted.
@@ -154,6 +202,27 @@ pub struct PartitionView {
 pub type SeenLeader = (Option<NodeId>, Option<Epoch>);
 
 impl PartitionView {
+    /// For tests: a partition about which nothing is known.
+    pub fn unknown(id: u32) -> Self {
+        Self {
+            id: PartitionId(id),
+            leader: None,
+            epoch: None,
+            preferred_leader: None,
+            replicas: Vec::new(),
+            joint: None,
+            members: None,
+            size_bytes: 0,
+            records: 0,
+            leader_caught_up: false,
+        }
+    }
+
+    /// The voters that its elections and commits need.
+    pub fn quorum(&self) -> Quorum {
+        self.joint.clone().unwrap_or_else(|| Quorum::of(self.replicas.iter().copied()))
+    }
+
     /// The broker that should lead: the preferred leader if there is one and `by_priority` is set, otherwise
     /// the current leader.
     pub fn desired_leader(&self, by_priority: bool) -> Option<NodeId> {
@@ -202,14 +271,20 @@ pub struct Topology {
     pub priority_election: bool,
     /// This gateway's `rebalance.policy` ignores preferred leaders, so any leader counts as balanced.
     pub any_leader: bool,
-    /// In order of node id.
+    /// The newest stored map that this gateway has seen.
+    pub map: Option<Arc<ClusterMap>>,
+    /// The members: brokers that are active or leaving. In order of node id.
     pub brokers: Vec<BrokerView>,
+    /// Brokers that are waiting or have left, without replicas. In order of node id.
+    pub standby: Vec<BrokerView>,
+    /// Requests to join that reachable brokers have received. In order of node id.
+    pub joiners: Vec<JoinRequest>,
     /// In order of id, all of 1..=`partitions_count`.
     pub partitions: Vec<PartitionView>,
     /// The system group. Requests are routed to it like to a partition, but it is not shown as one.
     pub system: Option<PartitionView>,
-    /// The reachable brokers whose replica of the system group votes.
-    pub system_active: Vec<NodeId>,
+    /// The replicas of the system group, in order of node id.
+    pub system_replicas: Vec<(NodeId, ReplicaView)>,
 }
 
 /// A published [`Topology`].
@@ -225,10 +300,22 @@ impl Topology {
         self.partitions.get((id.0 as usize).checked_sub(1)?)
     }
 
-    /// The broker, if it is a contact point.
+    /// The broker, if it is a member.
     #[must_use]
     pub fn broker(&self, node: NodeId) -> Option<&BrokerView> {
         self.brokers.binary_search_by_key(&node, |broker| broker.node).ok().map(|i| &self.brokers[i])
+    }
+
+    /// The broker, whether it is a member or on standby.
+    #[must_use]
+    pub fn any_broker(&self, node: NodeId) -> Option<&BrokerView> {
+        self.broker(node).or_else(|| self.standby.iter().find(|broker| broker.node == node))
+    }
+
+    /// The reachable brokers whose replica of the system group votes.
+    pub fn system_active(&self) -> impl Iterator<Item = NodeId> {
+        let active = self.system_replicas.iter().filter(|(_, replica)| replica.role != Role::Inactive);
+        active.map(|(node, _)| *node)
     }
 
     /// Whether the system group has a leader.

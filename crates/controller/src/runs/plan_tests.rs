@@ -30,7 +30,7 @@ pub(crate) fn topology(partitions: &[(Option<u64>, Option<u64>)]) -> Topology {
                 term: 4,
                 lag_entries: Some(0),
                 lag_bytes: Some(0),
-                indices: evenkeel_cluster::topology::Indices::default(),
+                ..ReplicaView::following(0)
             })
             .collect(),
         ..BrokerView::reachable(node)
@@ -51,6 +51,7 @@ pub(crate) fn topology(partitions: &[(Option<u64>, Option<u64>)]) -> Topology {
                 replicas: vec![NodeId(0), NodeId(1)],
                 records: 0,
                 leader_caught_up: true,
+                ..PartitionView::unknown(0)
             })
             .collect(),
         ..Topology::default()

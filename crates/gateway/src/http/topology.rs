@@ -143,6 +143,7 @@ mod tests {
             replicas: Vec::new(),
             records: 0,
             leader_caught_up: true,
+            ..PartitionView::unknown(0)
         };
         let partitions = (1..).zip(leaders).map(partition).collect();
         snapshot(&Topology { partitions_count: leaders.len() as u32, partitions, ..Topology::default() })

@@ -129,6 +129,7 @@ mod tests {
             replicas: Vec::new(),
             records: 0,
             leader_caught_up: true,
+            ..PartitionView::unknown(0)
         }
     }
 

@@ -83,6 +83,7 @@ mod tests {
             replicas: vec![NodeId(0), NodeId(1)],
             records: 0,
             leader_caught_up: true,
+            ..PartitionView::unknown(0)
         }
     }
 

@@ -74,7 +74,7 @@ pub(crate) async fn run(
 fn apply(state: &mut ClusterState, event: Event, now: Instant, refusals: &mut HashMap<NodeId, String>) {
     let node = match &event {
         Event::Status(status) => Some(NodeId(status.head.node_id)),
-        Event::Lost(_) | Event::Drained(_) | Event::Tick => None,
+        Event::Lost(_) | Event::Drained(_) | Event::Map(_) | Event::Tick => None,
     };
     match (state.apply(event, now), node) {
         (Ok(()), Some(node)) => drop(refusals.remove(&node)),
@@ -170,7 +170,7 @@ mod tests {
                 term: 1,
                 lag_entries: None,
                 lag_bytes: None,
-                indices: evenkeel_cluster::topology::Indices::default(),
+                ..ReplicaView::following(0)
             }],
             ..BrokerView::reachable(node)
         };
@@ -182,6 +182,7 @@ mod tests {
             replicas: (0..roles.len() as u64).map(NodeId).collect(),
             records: 0,
             leader_caught_up: false,
+            ..PartitionView::unknown(0)
         };
         let brokers = (0..).zip(roles).map(broker).collect();
         Topology { brokers, partitions: vec![partition], ..Topology::default() }

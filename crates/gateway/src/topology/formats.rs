@@ -1,6 +1,7 @@
 //! The topology in the two gRPC formats: `evenkeel.v1`, and Zeebe's gateway protocol.
 //!
-//! Zeebe's format lists only brokers that can be reached, as Zeebe does. Ours lists all of them.
+//! Zeebe's format lists only brokers that can be reached, as Zeebe does. Ours lists all members. Neither
+//! lists learners, which clients would take for failed voters.
 
 use evenkeel_cluster::topology::{BrokerView, ReplicaView, Topology};
 use evenkeel_protocol::v1::{Health, Role};
@@ -26,7 +27,7 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         port: broker.port,
         version: broker.version.clone(),
         reachable: broker.reachable,
-        replicas: broker.replicas.iter().map(replica).collect(),
+        replicas: voters(broker).map(replica).collect(),
         draining: broker.stopping,
         drained: broker.drained,
         disk_full: broker.facts.disk_full,
@@ -62,7 +63,7 @@ pub(crate) fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         system_group: topology.system.as_ref().map(|group| v1::SystemGroup {
             leader: group.leader.map(|node| node.0),
             replicas: group.replicas.iter().map(|node| node.0).collect(),
-            active_replicas: topology.system_active.iter().map(|node| node.0).collect(),
+            active_replicas: topology.system_active().map(|node| node.0).collect(),
         }),
     }
 }
@@ -96,7 +97,7 @@ pub(crate) fn to_zeebe(topology: &Topology) -> zeebe::TopologyResponse {
                 node_id: i32::try_from(broker.node.0).unwrap_or(i32::MAX),
                 host: broker.host.clone(),
                 port: signed(broker.port),
-                partitions: broker.replicas.iter().map(partition).collect(),
+                partitions: voters(broker).map(partition).collect(),
                 version: broker.version.clone(),
             })
             .collect(),
@@ -105,6 +106,10 @@ pub(crate) fn to_zeebe(topology: &Topology) -> zeebe::TopologyResponse {
         replication_factor: signed(topology.replication_factor),
         gateway_version: GATEWAY_VERSION.into(),
     }
+}
+
+fn voters(broker: &BrokerView) -> impl Iterator<Item = &ReplicaView> {
+    broker.replicas.iter().filter(|replica| !replica.learner)
 }
 
 fn reachable(topology: &Topology) -> impl Iterator<Item = &BrokerView> {

@@ -80,6 +80,7 @@ mod tests {
             replicas: Vec::new(),
             records: 0,
             leader_caught_up: true,
+            ..PartitionView::unknown(0)
         };
         Topology { partitions_count: 1, partitions: vec![partition], ..Topology::default() }
     }

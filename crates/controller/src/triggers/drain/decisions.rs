@@ -74,6 +74,7 @@ pub(super) fn may_drain(
         id: PartitionId(1),
         leader: Some(node),
         replicas: topology.brokers.iter().map(|broker| (broker.node, health(broker))).collect(),
+        joint: None,
         damaged: damaged.map(|broker| broker.node).collect(),
     };
     let brokers = Brokers { drained: drained.0.keys().copied().collect(), ..Brokers::default() };
@@ -156,6 +157,7 @@ mod tests {
             replicas: Vec::new(),
             records: 0,
             leader_caught_up: true,
+            ..PartitionView::unknown(0)
         };
         Topology {
             brokers: (0..).zip(brokers).map(broker).collect(),

@@ -20,7 +20,7 @@ fn topology(brokers: u64, partitions: &[(Option<u64>, u64)]) -> Topology {
         term: 4,
         lag_entries: Some(0),
         lag_bytes: Some(0),
-        indices: evenkeel_cluster::topology::Indices::default(),
+        ..ReplicaView::following(0)
     };
     let broker = |node: u64| BrokerView {
         uuid: format!("esc{}-uuid", node + 1),
@@ -35,6 +35,7 @@ fn topology(brokers: u64, partitions: &[(Option<u64>, u64)]) -> Topology {
         replicas: (0..brokers).map(NodeId).collect(),
         records,
         leader_caught_up: true,
+        ..PartitionView::unknown(0)
     };
     Topology {
         cluster_size: brokers as u32,

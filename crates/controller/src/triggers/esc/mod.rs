@@ -337,6 +337,7 @@ mod tests {
             replicas: Vec::new(),
             records: 0,
             leader_caught_up: true,
+            ..PartitionView::unknown(0)
         };
         let leaderless = PartitionView { id: PartitionId(1), leader: None, ..system.clone() };
         let shown = Topology {

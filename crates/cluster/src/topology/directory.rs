@@ -1,0 +1,50 @@
+//! Which brokers a gateway connects to, and at which addresses. Pure.
+
+use std::collections::BTreeMap;
+
+use evenkeel_protocol::NodeId;
+
+use crate::map::{BrokerEntry, ClusterMap, MemberState};
+
+/// How to reach one broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contact {
+    /// The broker.
+    pub node: NodeId,
+    /// Host name or address.
+    pub host: String,
+    /// gRPC port.
+    pub port: u16,
+}
+
+/// A broker that a gateway knows of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// How to reach it.
+    pub contact: Contact,
+    /// `Active` while there is no map.
+    pub state: MemberState,
+}
+
+/// The brokers of `map`, in order of node id. A configured address overrides the map's. A stored map names every
+/// broker, whereas a seed only adds to the configured ones.
+pub(super) fn list(configured: &[Contact], map: Option<&ClusterMap>) -> Vec<Listed> {
+    let mut listed = BTreeMap::new();
+    if map.is_none_or(|map| map.head.version == 0) {
+        let active = |contact: &Contact| Listed { contact: contact.clone(), state: MemberState::Active };
+        listed.extend(configured.iter().map(|contact| (contact.node, active(contact))));
+    }
+    for (&node, entry) in map.into_iter().flat_map(|map| &map.brokers) {
+        let given = configured.iter().find(|contact| contact.node == node).cloned();
+        let contact = given.unwrap_or_else(|| contact_of(node, entry));
+        listed.insert(node, Listed { contact, state: entry.state });
+    }
+    listed.into_values().collect()
+}
+
+/// An address without a port gets port 0, so that its broker is shown as unreachable.
+fn contact_of(node: NodeId, entry: &BrokerEntry) -> Contact {
+    let parts = entry.address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = parts.unwrap_or((&entry.address, 0));
+    Contact { node, host: host.to_owned(), port }
+}
