@@ -16,6 +16,7 @@ pub mod audit;
 pub mod clock;
 pub mod cluster;
 mod controller;
+mod jobs;
 mod leader_poll;
 mod leader_reports;
 mod metric_definitions;

@@ -62,7 +62,7 @@ impl RunEvents {
     /// Follows a run to its end.
     pub async fn follow(&self, id: u64) -> Result<impl Stream<Item = RunEvent> + use<>, NoEvents> {
         let Ok(permit) = Arc::clone(&self.streams).try_acquire_owned() else { return Err(NoEvents::TooMany) };
-        let active = self.runs.active().await?.map(|active| active.value);
+        let active = self.runs.ledger.active().await?.map(|active| active.value);
         let (mut run, next) = self.runs.load_with_journal(id).await?.ok_or(NoEvents::Unknown(id))?;
         run.head.merge_active(active.as_ref());
         let mut stream = EventStream {

@@ -18,11 +18,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::debounce::Debouncer;
-use super::journal::{Journal, OwnershipLost};
 use super::limiter::Limiter;
-use super::model::{Run, RunResult, Transition};
+use super::model::{Run, RunHead, RunResult, Transition};
 use super::step_runner::StepRunner;
 use crate::cluster::Cluster;
+use crate::jobs::{Journal, OwnershipLost};
 use crate::metric_definitions;
 use crate::planner::Reason;
 use crate::steps::outcome::Outcome;
@@ -40,7 +40,7 @@ pub(super) struct Executor<'a> {
     /// As it was when this gateway became its owner.
     run: &'a Run,
     began: Instant,
-    journal: &'a Journal,
+    journal: &'a Journal<RunHead>,
     stopping: &'a CancellationToken,
     steps: StepRunner,
     outcomes: Mutex<BTreeMap<PartitionId, Outcome>>,
@@ -52,7 +52,7 @@ impl<'a> Executor<'a> {
     /// Once `stopping` is cancelled, the executor releases the run to another gateway.
     pub(super) fn new(
         run: &'a Run,
-        journal: &'a Journal,
+        journal: &'a Journal<RunHead>,
         cluster: Arc<dyn Cluster>,
         stopping: &'a CancellationToken,
     ) -> Self {

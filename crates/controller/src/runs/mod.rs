@@ -5,7 +5,7 @@
 //!
 //! 1. `request` parses what is wanted, and `plan` decides which partitions take part.
 //! 2. `start` creates the run in the `store`, in the form that `model` defines.
-//! 3. Its `owner` spawns an `executor`, which writes the `journal` and gives each step to the `step_runner`.
+//! 3. Its `owner` spawns an `executor`, which writes the journal and gives each step to the `step_runner`.
 //! 4. If the owner dies, `takeover` continues the run on another gateway.
 //!
 //! [`Rebalancer`] is the entry point. `response` and `events` present runs to the HTTP API.
@@ -13,7 +13,6 @@
 mod debounce;
 mod events;
 mod executor;
-mod journal;
 mod limiter;
 mod model;
 mod owner;

@@ -13,22 +13,12 @@ use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
 use crate::clock::timestamp;
+use crate::jobs::{ActiveJob, Summary};
 use crate::planner::{Policy, Reason};
 use crate::run_settings::RunSettings;
 use crate::steps::Sent;
 use crate::steps::outcome::{Outcome, PartitionResult};
 use crate::steps::planned::PlannedPartition;
-
-/// The run that is active in the cluster, and its owner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ActiveRun {
-    pub(crate) id: u64,
-    /// The gateway that executes it. Empty if the last owner has released it.
-    pub(crate) owner: String,
-    /// Counts the owners' writes, heartbeats included. The next owner continues from it.
-    pub(crate) beat: u64,
-    pub(crate) cancel_requested: bool,
-}
 
 /// A run's summary.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -39,12 +29,21 @@ pub(crate) struct RunHead {
     pub(crate) settings: RunSettings,
     /// Fingerprint of the plan.
     pub(crate) fingerprint: String,
-    /// Stored only when the run ends. Until then [`ActiveRun`] has it.
+    /// Stored only when the run ends. Until then [`ActiveJob`] has it.
     pub(crate) cancel_requested: bool,
     pub(crate) finished_at: Option<String>,
     pub(crate) result: Option<RunResult>,
     /// The number of partitions with each result; empty until the run has ended.
     pub(crate) results: BTreeMap<String, u64>,
+}
+
+impl Summary for RunHead {
+    type Transition = Transition;
+
+    fn sealed(self, cancel_requested: bool) -> Self {
+        assert!(self.finished_at.is_some() && self.result.is_some(), "a finished run has a result");
+        Self { cancel_requested, ..self }
+    }
 }
 
 impl RunHead {
@@ -63,7 +62,7 @@ impl RunHead {
     }
 
     /// Takes over a request to cancel from the active run's record, if that is about this run.
-    pub(crate) fn merge_active(&mut self, active: Option<&ActiveRun>) {
+    pub(crate) fn merge_active(&mut self, active: Option<&ActiveJob>) {
         self.cancel_requested |= active.is_some_and(|active| active.id == self.id && active.cancel_requested);
     }
 }

@@ -120,7 +120,7 @@ fn stored_records_keep_their_format() {
         let stored: String = stored.split_whitespace().collect();
         assert_eq!(serde_json::to_string(&serde_json::from_str::<T>(&stored).unwrap()).unwrap(), stored);
     }
-    round_trip::<ActiveRun>(r#"{"id":1,"owner":"a","beat":9,"cancel_requested":false}"#);
+    round_trip::<ActiveJob>(r#"{"id":1,"owner":"a","beat":9,"cancel_requested":false}"#);
     round_trip::<RunHead>(
         r#"{"id":1,"started_at":"t","settings":{"policy":"even-count","replication_lag_bytes_max":1,
         "replication_timeout":{"secs":10,"nanos":0},"leader_wait_timeout":{"secs":60,"nanos":0},

@@ -10,10 +10,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::executor::Executor;
-use super::journal::{Journal, OwnershipLost};
-use super::model::Run;
+use super::model::{Run, RunHead};
 use super::store::RunStore;
 use crate::cluster::Cluster;
+use crate::jobs::{Journal, OwnershipLost, owner_name};
 use crate::metric_definitions;
 use crate::system_store::SystemStore;
 
@@ -26,7 +26,7 @@ pub(super) struct Owner {
     pub(super) tasks: TaskTracker,
     pub(super) stopping: CancellationToken,
     /// The id and journal of the run that is executing here.
-    current: Mutex<Option<(u64, Journal)>>,
+    current: Mutex<Option<(u64, Journal<RunHead>)>>,
 }
 
 /// Keeps a run registered as executing. A panic drops it too, which ends the heartbeats so that the run is
@@ -42,8 +42,8 @@ impl Drop for Registration {
 
 impl Owner {
     pub(super) fn new(cluster: Arc<dyn Cluster>, tasks: TaskTracker, stopping: CancellationToken) -> Self {
-        let runs = RunStore { store: SystemStore::new(Arc::clone(&cluster)) };
-        let name = format!("{:032x}", rand::random::<u128>());
+        let runs = RunStore::new(SystemStore::new(Arc::clone(&cluster)));
+        let name = owner_name();
         Self { name, cluster, runs, tasks, stopping, current: Mutex::default() }
     }
 
@@ -56,17 +56,17 @@ impl Owner {
     }
 
     /// The run's journal, if it is executing here. Heartbeats continue for as long as the caller keeps it.
-    pub(super) fn journal_of(&self, id: u64) -> Option<Journal> {
+    pub(super) fn journal_of(&self, id: u64) -> Option<Journal<RunHead>> {
         self.current.lock().clone().filter(|(current, _)| *current == id).map(|(_, journal)| journal)
     }
 
-    pub(super) fn register(self: &Arc<Self>, id: u64, journal: Journal) -> Registration {
+    pub(super) fn register(self: &Arc<Self>, id: u64, journal: Journal<RunHead>) -> Registration {
         *self.current.lock() = Some((id, journal));
         Registration(Arc::clone(self), id)
     }
 
     /// Executes a run in a new task.
-    pub(super) fn execute(self: &Arc<Self>, run: Run, journal: Journal) {
+    pub(super) fn execute(self: &Arc<Self>, run: Run, journal: Journal<RunHead>) {
         let id = run.head.id;
         let registration = self.register(id, journal.clone());
         let this = Arc::clone(self);

@@ -11,13 +11,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::events::RunEvents;
-use super::model::{ActiveRun, Run, RunHead, RunResult};
+use super::model::{Run, RunHead, RunResult};
 use super::owner::Owner;
-use super::store::{RUNS_KEPT_MAX, RunStore};
-use super::takeover::{OWNER_TIMEOUT, POLL_INTERVAL};
+use super::store::RunStore;
+use super::takeover::POLL_INTERVAL;
 use super::{response, takeover};
 use crate::clock::is_within;
 use crate::cluster::Cluster;
+use crate::jobs::{ActiveJob, JOBS_KEPT_MAX, OWNER_TIMEOUT};
 use crate::run_settings::RunSettings;
 use crate::steps::outcome::{Outcome, PartitionResult};
 use crate::system_store::SystemStoreError;
@@ -74,7 +75,7 @@ impl Rebalancer {
     /// shown in place of the active one, even if it has ended.
     pub async fn balance(&self, requested: Option<u64>) -> Result<api::Balance, SystemStoreError> {
         let runs = self.runs();
-        let active = runs.active().await?.map(|active| active.value);
+        let active = runs.ledger.active().await?.map(|active| active.value);
         let running = match &active {
             Some(run) => self.load(run.id, Some(run)).await?,
             None => None,
@@ -106,7 +107,7 @@ impl Rebalancer {
         })
     }
 
-    async fn load(&self, id: u64, active: Option<&ActiveRun>) -> Result<Option<Run>, SystemStoreError> {
+    async fn load(&self, id: u64, active: Option<&ActiveJob>) -> Result<Option<Run>, SystemStoreError> {
         let Some(mut run) = self.runs().load(id).await? else { return Ok(None) };
         run.head.merge_active(active);
         Ok(Some(run))
@@ -114,30 +115,30 @@ impl Rebalancer {
 
     /// A run by its id, until it is pruned.
     pub async fn find(&self, id: u64) -> Result<Option<api::Run>, SystemStoreError> {
-        let active = self.runs().active().await?.map(|active| active.value);
+        let active = self.runs().ledger.active().await?.map(|active| active.value);
         Ok(self.load(id, active.as_ref()).await?.as_ref().map(response::run))
     }
 
     /// The last runs, newest first.
     pub async fn history(&self) -> Result<Vec<api::RunSummary>, SystemStoreError> {
-        let active = self.runs().active().await?.map(|active| active.value);
+        let active = self.runs().ledger.active().await?.map(|active| active.value);
         let summary = |mut head: RunHead| {
             head.merge_active(active.as_ref());
             response::summary(head)
         };
-        Ok(self.runs().heads().await?.into_iter().take(RUNS_KEPT_MAX).map(summary).collect())
+        Ok(self.runs().heads().await?.into_iter().take(JOBS_KEPT_MAX).map(summary).collect())
     }
 
     /// Cancels the active run (only if it is `id`, if that is given), and returns whether there was one.
     /// Steps in flight finish, and no other begins once this has returned.
     pub async fn cancel(&self, id: Option<u64>) -> Result<bool, SystemStoreError> {
-        let active = self.runs().active().await?.map(|active| active.value.id);
+        let active = self.runs().ledger.active().await?.map(|active| active.value.id);
         let Some(run) = active.filter(|run| id.is_none_or(|id| id == *run)) else { return Ok(false) };
         let journal = self.owner.journal_of(run);
         if let Some(journal) = &journal {
             journal.cancelled.cancel();
         }
-        self.runs().request_cancel(run).await?;
+        self.runs().ledger.request_cancel(run).await?;
         let is_acknowledged = match journal {
             // This fails if another gateway has just taken the run over.
             Some(journal) => journal.flush().await.is_ok(),
@@ -152,8 +153,9 @@ impl Rebalancer {
 
     /// The owner finds the cancel marker with its next write, and copies it into the active run's record.
     async fn wait_for_acknowledgement(&self, run: u64) {
-        let is_done = |active: &ActiveRun| active.id != run || active.cancel_requested;
-        while !self.runs().active().await.is_ok_and(|active| active.is_none_or(|a| is_done(&a.value))) {
+        let is_done = |active: &ActiveJob| active.id != run || active.cancel_requested;
+        while !self.runs().ledger.active().await.is_ok_and(|active| active.is_none_or(|a| is_done(&a.value)))
+        {
             sleep(CANCEL_POLL_INTERVAL).await;
         }
     }
@@ -206,7 +208,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::tests::Hanging;
-    use crate::runs::journal::Journal;
+    use crate::jobs::Journal;
     use crate::system_store::Versioned;
 
     #[tokio::test(start_paused = true)]
@@ -214,8 +216,8 @@ mod tests {
         let (_publish, topology) = watch::channel(SharedTopology::default());
         let rebalancer =
             Rebalancer::new(Hanging::cluster(topology), TaskTracker::new(), CancellationToken::new());
-        let value = ActiveRun { id: 1, owner: "a".into(), beat: 0, cancel_requested: false };
-        let journal = Journal::start(rebalancer.runs().clone(), Versioned { value, version: 1 });
+        let value = ActiveJob { id: 1, owner: "a".into(), beat: 0, cancel_requested: false };
+        let journal = Journal::start(rebalancer.runs().ledger.clone(), Versioned { value, version: 1 });
         let closed = journal.closed.clone();
         let registration = rebalancer.owner.register(1, journal);
         let mut ended = Box::pin(rebalancer.wait_for_end(1));

@@ -8,13 +8,13 @@ use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::executor::final_corrections;
-use super::journal::Journal;
 use super::model::{Run, RunHead, Transition};
 use super::plan::{RefusedBecause, check_plan, check_policy, unbalanced, unchanged};
 use super::rebalancer::Rebalancer;
 use super::request::RebalanceRequest;
 use super::response;
-use super::store::{KeyUse, UnusedKey};
+use crate::jobs::Journal;
+use crate::jobs::{KeyUse, UnusedKey};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::leader_reports::{LeaderReports, cluster_view};
 use crate::metric_definitions;
@@ -102,7 +102,7 @@ impl Rebalancer {
             }
         };
         if let (Ok(Accepted::Noop { run: None }) | Err(_), Some(key)) = (&started, &request.idempotency_key)
-            && let Ok(KeyUse::Used(id)) = self.runs().key_use(key, SystemTime::now()).await
+            && let Ok(KeyUse::Used(id)) = self.runs().ledger.key_use(key, SystemTime::now()).await
         {
             return Ok(Accepted::StartedBefore { id });
         }
@@ -114,7 +114,7 @@ impl Rebalancer {
         let now = SystemTime::now();
         let key = match &request.idempotency_key {
             None => None,
-            Some(key) => match self.runs().key_use(key, now).await? {
+            Some(key) => match self.runs().ledger.key_use(key, now).await? {
                 KeyUse::Used(id) => return Ok(Accepted::StartedBefore { id }),
                 KeyUse::Unused(unused) => Some(unused),
             },
@@ -169,7 +169,7 @@ impl Rebalancer {
         for outcome in run.plan.iter().filter_map(PlannedPartition::known_outcome) {
             metric_definitions::rebalance_partition_results(outcome.result.name()).increment(1);
         }
-        self.owner.execute(run, Journal::start(self.runs().clone(), active));
+        self.owner.execute(run, Journal::start(self.runs().ledger.clone(), active));
         Ok(Accepted::Started { id })
     }
 
@@ -202,7 +202,7 @@ impl Rebalancer {
         if !error.is_conflict() {
             return error.into();
         }
-        match self.runs().active().await {
+        match self.runs().ledger.active().await {
             Ok(Some(active)) => NotStarted::Active { id: active.value.id },
             Ok(None) => error.into(),
             Err(unavailable) => unavailable.into(),
@@ -212,10 +212,10 @@ impl Rebalancer {
     /// Checks that no run is active and that ownership is not paused. Returns the precondition that makes a
     /// write fail if there has been a pause since.
     pub(crate) async fn check_may_start(&self) -> Result<Batch, NotStarted> {
-        if let Some(active) = self.runs().active().await? {
+        if let Some(active) = self.runs().ledger.active().await? {
             return Err(NotStarted::Active { id: active.value.id });
         }
-        self.runs().store.not_paused().await?.ok_or(NotStarted::Paused)
+        self.runs().ledger.store.not_paused().await?.ok_or(NotStarted::Paused)
     }
 
     /// The plan that a run would make now.
@@ -253,7 +253,7 @@ impl Rebalancer {
     /// Shows what a run would do now, as the running rebalance with id 0, like Zeebe. Nothing is stored.
     pub async fn dry_run(&self, request: &RebalanceRequest) -> Result<api::Balance, NotStarted> {
         self.check_ids(&request.settings)?;
-        let paused = self.runs().store.ownership().await?.paused;
+        let paused = self.runs().ledger.store.ownership().await?.paused;
         let (topology, plan) = self.checked_plan(request, Poll::LeadersWithProbes, paused).await?;
         let head = RunHead::new(0, &request.settings, &plan.fingerprint, SystemTime::now());
         let run = response::run(&Run::assemble(head, all_planned(&topology, &plan), []));

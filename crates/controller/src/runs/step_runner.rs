@@ -8,8 +8,9 @@ use evenkeel_protocol::{Epoch, PartitionId};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
-use super::journal::Journal;
 use super::limiter::{Limiter, Permit};
+use super::model::RunHead;
+use crate::jobs::Journal;
 use crate::planner::Reason;
 use crate::steps::outcome::{Outcome, PartitionResult};
 use crate::steps::{Attempt, Context, Sent, Step, TOPOLOGY_TIMEOUT};
@@ -31,7 +32,7 @@ pub(super) enum Halt {
 pub(super) struct StepRunner {
     pub(super) cx: Context,
     pub(super) limiter: Limiter,
-    journal: Journal,
+    journal: Journal<RunHead>,
     /// Whether a pause cancelled the run. Read when it is first needed.
     is_paused: OnceCell<bool>,
 }
@@ -47,7 +48,7 @@ struct Running {
 }
 
 impl StepRunner {
-    pub(super) fn new(cx: Context, limiter: Limiter, journal: Journal) -> Self {
+    pub(super) fn new(cx: Context, limiter: Limiter, journal: Journal<RunHead>) -> Self {
         Self { cx, limiter, journal, is_paused: OnceCell::new() }
     }
 

@@ -1,6 +1,6 @@
 //! The owner's journal writes and heartbeats. One task does all of them, so they keep their order.
 //!
-//! Every write also changes the active run's record, at the version that this gateway wrote last. That fences
+//! Every write also changes the active job's record, at the version that this gateway wrote last. That fences
 //! a replaced owner: its next write fails, and it stops. Entries are batched, and stored under the beat of
 //! their write. Beats keep growing from owner to owner.
 
@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::model::{ActiveRun, RunHead, Transition};
-use super::store::{RunStore, cancel_key, change_active, end_active, head_key, journal_key};
+use super::ledger::{ActiveJob, Ledger};
 use crate::clock::ticker;
 use crate::system_store::{Expect, SystemStoreError, Versioned};
 
@@ -32,43 +32,52 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// included.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-enum Entry {
-    Transition(Transition, Option<oneshot::Sender<()>>),
+/// The summary of a job, which its last write stores.
+pub(crate) trait Summary: Clone + Serialize + Send + Sync + 'static {
+    /// What the job's journal records.
+    type Transition: Serialize + Send + Sync + 'static;
+
+    /// The summary as it is stored, now that it is final whether a cancellation was requested.
+    fn sealed(self, cancel_requested: bool) -> Self;
+}
+
+enum Entry<H: Summary> {
+    Transition(H::Transition, Option<oneshot::Sender<()>>),
     /// Only a heartbeat.
     Flush(oneshot::Sender<()>),
-    /// The run has ended. An abandoned run has no head.
-    Finish(Option<Box<RunHead>>, oneshot::Sender<()>),
+    /// The job has ended. An abandoned job has no head.
+    Finish(Option<Box<H>>, oneshot::Sender<()>),
     /// Another gateway should take over.
     Release(oneshot::Sender<()>),
 }
 
-impl Entry {
-    /// Whether the whole run waits for it, so that it should not be delayed for batching.
+impl<H: Summary> Entry<H> {
+    /// Whether the whole job waits for it, so that it should not be delayed for batching.
     fn is_urgent(&self) -> bool {
         !matches!(self, Self::Transition(..))
     }
 }
 
-/// A handle to a run's journal. Cheap to clone.
+/// A handle to a job's journal. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Journal {
-    entries: mpsc::Sender<Entry>,
-    /// Cancelled once the run has to stop.
+pub(crate) struct Journal<H: Summary> {
+    entries: mpsc::Sender<Entry<H>>,
+    /// Cancelled once the job has to stop.
     pub(crate) cancelled: CancellationToken,
-    /// Cancelled once the writer has exited: the run was finished, released or lost.
+    /// Cancelled once the writer has exited: the job was finished, released or lost.
     pub(crate) closed: CancellationToken,
     /// When the last write that succeeded began.
     written_at: Arc<Mutex<Option<Instant>>>,
 }
 
-/// This gateway no longer owns the run.
+/// This gateway no longer owns the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("another gateway has taken the run over")]
+#[error("another gateway has taken the job over")]
 pub(crate) struct OwnershipLost;
 
-impl Journal {
+impl<H: Summary> Journal<H> {
     /// Starts the writer and its heartbeats. They end when the last handle is dropped.
-    pub(crate) fn start(store: RunStore, active: Versioned<ActiveRun>) -> Self {
+    pub(crate) fn start(ledger: Ledger, active: Versioned<ActiveJob>) -> Self {
         let (entries, waiting) = mpsc::channel(QUEUE_ENTRIES_MAX);
         let (cancelled, closed, written_at) = Default::default();
         let journal = Self { entries, cancelled, closed, written_at };
@@ -77,17 +86,17 @@ impl Journal {
         }
         let Journal { cancelled, closed, written_at, .. } = journal.clone();
         let Versioned { value: active, version } = active;
-        tokio::spawn(Writer { store, active, version, cancelled, closed, written_at }.run(waiting));
+        tokio::spawn(Writer { ledger, active, version, cancelled, closed, written_at }.run(waiting));
         journal
     }
 
     /// Writes an entry, and returns once it is durable.
-    pub(crate) async fn write(&self, transition: Transition) -> Result<(), OwnershipLost> {
+    pub(crate) async fn write(&self, transition: H::Transition) -> Result<(), OwnershipLost> {
         self.written(|done| Entry::Transition(transition, Some(done))).await
     }
 
     /// Queues an entry. It becomes durable before any later one.
-    pub(crate) async fn enqueue(&self, transition: Transition) -> Result<(), OwnershipLost> {
+    pub(crate) async fn enqueue(&self, transition: H::Transition) -> Result<(), OwnershipLost> {
         self.entries.send(Entry::Transition(transition, None)).await.map_err(|_| OwnershipLost)
     }
 
@@ -96,23 +105,22 @@ impl Journal {
         self.written(Entry::Flush).await
     }
 
-    /// Ends the run, durably.
-    pub(crate) async fn finish(&self, head: RunHead) -> Result<(), OwnershipLost> {
-        assert!(head.finished_at.is_some() && head.result.is_some(), "a finished run has a result");
+    /// Ends the job, durably.
+    pub(crate) async fn finish(&self, head: H) -> Result<(), OwnershipLost> {
         self.written(|done| Entry::Finish(Some(Box::new(head)), done)).await
     }
 
-    /// Ends a run that no gateway can execute, durably.
+    /// Ends a job that no gateway can execute, durably.
     pub(crate) async fn abandon(&self) -> Result<(), OwnershipLost> {
         self.written(|done| Entry::Finish(None, done)).await
     }
 
-    /// Releases the run to another gateway.
+    /// Releases the job to another gateway.
     pub(crate) async fn release(&self) -> Result<(), OwnershipLost> {
         self.written(Entry::Release).await
     }
 
-    /// Returns once this gateway certainly owns the run: at once within the lease, otherwise after a write. A
+    /// Returns once this gateway certainly owns the job: at once within the lease, otherwise after a write. A
     /// gateway that slept may have been replaced. Then this never returns, and the executor is dropped.
     pub(crate) async fn confirm_ownership(&self) {
         let is_owned = self.written_at.lock().is_some_and(|at| at.elapsed() < OWNERSHIP_LEASE);
@@ -121,7 +129,10 @@ impl Journal {
         }
     }
 
-    async fn written(&self, entry: impl FnOnce(oneshot::Sender<()>) -> Entry) -> Result<(), OwnershipLost> {
+    async fn written(
+        &self,
+        entry: impl FnOnce(oneshot::Sender<()>) -> Entry<H>,
+    ) -> Result<(), OwnershipLost> {
         let (done, is_done) = oneshot::channel();
         self.entries.send(entry(done)).await.map_err(|_| OwnershipLost)?;
         is_done.await.map_err(|_| OwnershipLost)
@@ -129,8 +140,8 @@ impl Journal {
 }
 
 struct Writer {
-    store: RunStore,
-    active: ActiveRun,
+    ledger: Ledger,
+    active: ActiveJob,
     version: u64,
     cancelled: CancellationToken,
     closed: CancellationToken,
@@ -138,7 +149,7 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(mut self, mut waiting: mpsc::Receiver<Entry>) {
+    async fn run<H: Summary>(mut self, mut waiting: mpsc::Receiver<Entry<H>>) {
         // A caller that waits for a write that never comes sees its sender dropped.
         let _close_on_exit = self.closed.clone().drop_guard();
         let mut heartbeat = ticker(HEARTBEAT_INTERVAL);
@@ -166,15 +177,16 @@ impl Writer {
                 }
                 Ok(false) => return,
                 Err(error) => {
-                    tracing::warn!(run = self.active.id, "this gateway gives up the rebalance: {error}");
+                    let kind = self.ledger.kind;
+                    tracing::warn!(run = self.active.id, "this gateway gives up the {kind}: {error}");
                     return;
                 }
             }
         }
     }
 
-    /// Returns whether this gateway still executes the run.
-    async fn write(&mut self, entries: Vec<Entry>) -> Result<bool, WriteError> {
+    /// Returns whether this gateway still executes the job.
+    async fn write<H: Summary>(&mut self, entries: Vec<Entry<H>>) -> Result<bool, WriteError> {
         let mut transitions = Vec::new();
         let mut waiting = Vec::new();
         let mut head = None;
@@ -196,7 +208,7 @@ impl Writer {
                 }
             }
         }
-        let next = ActiveRun {
+        let next = ActiveJob {
             beat: self.active.beat + 1,
             owner: if release { String::new() } else { self.active.owner.clone() },
             ..self.active.clone()
@@ -211,29 +223,32 @@ impl Writer {
         Ok(!(finish || release))
     }
 
-    async fn commit(
+    async fn commit<H: Summary>(
         &mut self,
-        mut next: ActiveRun,
-        transitions: &[Transition],
+        mut next: ActiveJob,
+        transitions: &[H::Transition],
         finish: bool,
-        head: Option<&RunHead>,
+        head: Option<&H>,
     ) -> Result<(), WriteError> {
         assert!(next.id == self.active.id && next.beat > self.active.beat, "journal keys are never reused");
         let since = Instant::now();
         loop {
-            let mut batch =
-                if finish { end_active(next.id, self.version)? } else { change_active(&next, self.version)? };
+            let mut batch = if finish {
+                self.ledger.end_active(next.id, self.version)?
+            } else {
+                self.ledger.change_active(&next, self.version)?
+            };
             if !next.cancel_requested {
-                batch.require_absent(&cancel_key(next.id));
+                batch.require_absent(&self.ledger.cancel_key(next.id));
             }
             if !transitions.is_empty() {
-                batch.put(&journal_key(next.id, next.beat), &transitions, Expect::Anything)?;
+                batch.put(&self.ledger.journal_key(next.id, next.beat), &transitions, Expect::Anything)?;
             }
             if let Some(head) = head {
-                let head = RunHead { cancel_requested: self.cancelled.is_cancelled(), ..head.clone() };
-                batch.put(&head_key(next.id), &head, Expect::Anything)?;
+                let head = head.clone().sealed(self.cancelled.is_cancelled());
+                batch.put(&self.ledger.head_key(next.id), &head, Expect::Anything)?;
             }
-            match self.store.store.commit(batch).await {
+            match self.ledger.store.commit(batch).await {
                 Ok(version) => {
                     self.version = version;
                     self.active = next;
@@ -244,7 +259,8 @@ impl Writer {
                 Err(error) => {
                     tracing::warn!(
                         run = next.id,
-                        "could not write the rebalance's journal; retrying: {error}"
+                        "could not write the {}'s journal; retrying: {error}",
+                        self.ledger.kind
                     );
                     sleep(RETRY_INTERVAL).await;
                     continue;
@@ -257,12 +273,12 @@ impl Writer {
     }
 
     /// After a conflict, returns whether the write took effect anyway. If the cause was the cancel marker,
-    /// this cancels the run.
-    async fn resolve_conflict(&mut self, next: &mut ActiveRun, finishing: bool) -> Result<bool, WriteError> {
-        let stored = self.store.active().await?;
+    /// this cancels the job.
+    async fn resolve_conflict(&mut self, next: &mut ActiveJob, finishing: bool) -> Result<bool, WriteError> {
+        let stored = self.ledger.active().await?;
         match stored {
             Some(mut stored) if stored.value.id == next.id && stored.value.owner == self.active.owner => {
-                stored.value.cancel_requested |= self.store.is_cancel_requested(next.id).await?;
+                stored.value.cancel_requested |= self.ledger.is_cancel_requested(next.id).await?;
                 if stored.value.cancel_requested {
                     self.cancelled.cancel();
                     self.active.cancel_requested = true;
