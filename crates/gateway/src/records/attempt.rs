@@ -28,6 +28,9 @@ pub(crate) fn applied(
                 None => Refusal::PreconditionFailed { operation, current_version },
             })
         }
+        outcome::Outcome::Fenced(_) => {
+            Err(Refusal::BrokerMisbehaved { detail: "it fenced a write that had no fence".into() })
+        }
         outcome::Outcome::Superseded(newer) => {
             Err(Refusal::Superseded { last_sequence: newer.last_sequence })
         }
