@@ -6,19 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::advice::{Goal, Situation};
+use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::{Event, SharedTopology};
 use evenkeel_controller::cluster::{Brokers, SystemGroup, Unavailable, Written};
-use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::{
-    BrokerGetRequest, BrokerListRequest, BrokerStatus, Page, SetDrainedRequest, StepDownRequest,
-    StepDownResponse, WatchStatusRequest,
+    BrokerGetRequest, BrokerListRequest, BrokerStatus, ChangeMembersRequest, ChangeMembersResponse,
+    EncodedMap, GetMapRequest, Page, PutMapResponse, SetDrainedRequest, StepDownRequest, StepDownResponse,
+    WatchStatusRequest,
 };
 use evenkeel_protocol::v1::{BatchOperation, Record};
-use evenkeel_protocol::{NodeId, PrefixedChannel, SYSTEM_GROUP};
+use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use crate::links::broker_link::BrokerLink;
 use crate::records::router::Router;
 use crate::refusals::Refusal;
 use crate::topology::formats::to_v1;
@@ -33,9 +35,9 @@ impl ControllerAdapter {
         Self { router, topology_events }
     }
 
-    fn client(&self, node: NodeId) -> Result<BrokerClient<PrefixedChannel>, Status> {
-        let unknown = || Status::not_found(format!("broker {node} is not in cluster.brokers; add it there"));
-        self.router.links.get(node).map(|link| link.client()).ok_or_else(unknown)
+    fn link(&self, node: NodeId) -> Result<Arc<BrokerLink>, Status> {
+        let unknown = || Status::not_found(format!("broker {node} is not in the cluster"));
+        self.router.links.get(node).ok_or_else(unknown)
     }
 
     fn unavailable(&self, refusal: Refusal) -> Unavailable {
@@ -80,15 +82,36 @@ impl Brokers for ControllerAdapter {
         node: NodeId,
         request: WatchStatusRequest,
     ) -> Result<Streaming<BrokerStatus>, Status> {
-        Ok(self.client(node)?.watch_status(request).await?.into_inner())
+        Ok(self.link(node)?.client().watch_status(request).await?.into_inner())
     }
 
     async fn step_down(&self, node: NodeId, request: StepDownRequest) -> Result<StepDownResponse, Status> {
-        Ok(self.client(node)?.step_down(request).await?.into_inner())
+        Ok(self.link(node)?.client().step_down(request).await?.into_inner())
     }
 
     async fn set_drained(&self, node: NodeId, drained: bool) -> Result<(), Status> {
-        self.client(node)?.set_drained(SetDrainedRequest { drained }).await.map(drop)
+        self.link(node)?.client().set_drained(SetDrainedRequest { drained }).await.map(drop)
+    }
+
+    async fn publish_map(&self, map: Arc<ClusterMap>) {
+        // This fails only while the gateway is stopping.
+        let _ = self.topology_events.send(Event::Map(map)).await;
+    }
+
+    async fn get_map(&self, node: NodeId, request: GetMapRequest) -> Result<EncodedMap, Status> {
+        Ok(self.link(node)?.membership_client().get_map(request).await?.into_inner())
+    }
+
+    async fn put_map(&self, node: NodeId, map: EncodedMap) -> Result<PutMapResponse, Status> {
+        Ok(self.link(node)?.membership_client().put_map(map).await?.into_inner())
+    }
+
+    async fn change_members(
+        &self,
+        node: NodeId,
+        request: ChangeMembersRequest,
+    ) -> Result<ChangeMembersResponse, Status> {
+        Ok(self.link(node)?.membership_client().change_members(request).await?.into_inner())
     }
 }
 

@@ -91,6 +91,17 @@ pub(crate) async fn run_upkeep(prometheus: PrometheusHandle) {
     }
 }
 
+/// Ends the series of a broker or a replica that is gone, until it is set again. The recorder cannot remove
+/// one, so [`render`] leaves it out.
+pub(crate) fn retire(gauge: &Gauge) {
+    gauge.set(f64::NAN);
+}
+
+/// All series in Prometheus's text format, without the retired ones.
+pub(crate) fn render(prometheus: &PrometheusHandle) -> String {
+    prometheus.render().split_inclusive('\n').filter(|line| !line.ends_with("} NaN\n")).collect()
+}
+
 /// The numbers that `atomix_role` uses.
 pub(crate) fn role_number(role: Role) -> f64 {
     match role {

@@ -18,13 +18,13 @@ use tokio_util::task::TaskTracker;
 use crate::admission::watchers::Watchers;
 use crate::controller_adapter::ControllerAdapter;
 use crate::http::{HttpState, Permits, api_routes, monitoring_routes};
-use crate::links::broker_link::BrokerLinks;
+use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
-use crate::topology::feed;
 use crate::topology::leaderships::Leaderships;
+use crate::topology::{discovery, feed};
 
 /// How many statuses may wait to be merged.
 const TOPOLOGY_EVENTS_MAX: usize = 1_024;
@@ -58,10 +58,11 @@ impl Wired {
         let (publish, topology) = watch::channel(SharedTopology::new(initial));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;
-        background.spawn(feed::run(contacts, received, publish, links.prefix.clone(), progress.clone()));
+        background.spawn(feed::run(contacts, received, publish, links.clone(), progress.clone()));
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
         // Everything spawned from here on belongs to the control plane.
         let _entered = control.enter();
+        background.spawn(discovery::run(topology.clone(), router.links.clone(), events.clone()));
         let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
         let automatic = options.rebalance.config()?;
         let Controller { rebalancer, drains, ownership, audit, store } =

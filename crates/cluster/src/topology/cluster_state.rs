@@ -213,6 +213,7 @@ impl ClusterState {
         if is_renamed || has_other_uuid {
             // Its brokers stay listed until the new cluster's map replaces them.
             self.map = None;
+            self.refuse_outvoted(&status.head.cluster_id, now);
         }
         if is_renamed || has_other_uuid || is_replaced && !others_reachable {
             self.forget_cluster();
@@ -262,6 +263,17 @@ impl ClusterState {
             if self.is_followed_by_all(id, epoch, now) {
                 self.highest_epochs.insert(id, epoch);
             }
+        }
+    }
+
+    /// Refuses the connected brokers of the cluster that was served until now. They would otherwise look
+    /// unreachable until their next status, and operators would be told to start them.
+    fn refuse_outvoted(&mut self, ours: &str, now: Instant) {
+        for (&node, broker) in self.brokers.iter_mut().filter(|(_, broker)| broker.is_reachable(now)) {
+            broker.refused = match broker.cluster_id.clone().filter(|theirs| theirs != ours) {
+                Some(theirs) => Some(StatusRefused::OtherCluster { node, theirs, ours: ours.to_owned() }),
+                None => self.identity.foreign(node).map(Into::into),
+            };
         }
     }
 

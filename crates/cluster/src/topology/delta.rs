@@ -81,7 +81,8 @@ impl Group {
 }
 
 impl BrokerView {
-    fn replica(&self, partition: PartitionId) -> Option<&ReplicaView> {
+    /// Its replica of a partition.
+    pub fn replica(&self, partition: PartitionId) -> Option<&ReplicaView> {
         let at = self.replicas.binary_search_by_key(&partition, |replica| replica.partition).ok()?;
         self.replicas.get(at)
     }

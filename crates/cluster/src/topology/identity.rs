@@ -126,6 +126,12 @@ impl Identity {
         }
     }
 
+    /// Why the last claim of `node` would be refused now, if it would.
+    pub(super) fn foreign(&self, node: NodeId) -> Option<ForeignBroker> {
+        let (theirs, ours) = (self.reported.get(&node)?.claim, self.ours?);
+        ours.merge(theirs).is_none().then_some(ForeignBroker { node, theirs, ours })
+    }
+
     pub(super) fn check(&mut self, status: &BrokerStatus, now: Instant) -> Result<Accepted, ForeignBroker> {
         let (node, claim) = (NodeId(status.node_id), Claim::of(status));
         let reported = |accepted| Reported { claim, broker_uuid: status.broker_uuid.clone(), accepted };

@@ -16,6 +16,7 @@ use super::errors::UNAVAILABLE;
 use super::operation::{MONITORING, Operation, Port, get, get_on_brokers, one_of, post, string};
 use super::rebalance::{status_of, with_status};
 use super::state::{HttpState, SharedState};
+use crate::metric_definitions;
 
 pub(super) const REBALANCE_PATH: &str = "/actuator/rebalance";
 /// The endpoints below `/actuator`.
@@ -79,7 +80,8 @@ pub(super) fn rebalance_refused() -> Response {
 
 async fn prometheus(State(state): State<SharedState>) -> Response {
     let process = evenkeel_server::process_metrics::render("gateway", env!("CARGO_PKG_VERSION"));
-    ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], state.prometheus.render() + &process).into_response()
+    ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], metric_definitions::render(&state.prometheus) + &process)
+        .into_response()
 }
 
 async fn health(State(state): State<SharedState>) -> Health {

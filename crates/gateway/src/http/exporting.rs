@@ -55,8 +55,7 @@ async fn resume(State(state): State<SharedState>, uri: Uri) -> Response {
 }
 
 async fn broadcast(state: &HttpState, request: SetExportingRequest, uri: &Uri) -> Response {
-    let links: Vec<_> = state.router.links.all().cloned().collect();
-    let calls = futures::stream::iter(links).map(|link| async move {
+    let calls = futures::stream::iter(state.router.links.members()).map(|link| async move {
         let mut client = link.client();
         let failed = match timeout(CALL_TIMEOUT, client.set_exporting(request)).await {
             Ok(Ok(_)) => return None,

@@ -54,11 +54,17 @@ pub(super) fn operations() -> Vec<Operation> {
 
 async fn show(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
     let Some(node) = known(&state, &node) else { return unknown(&uri, &node) };
+    if let Some(risk) = of_standby(&state, node) {
+        return Json(risk).into_response();
+    }
     respond(node, &poll_all(&state).await, &uri)
 }
 
 async fn reserve(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
     let Some(node) = known(&state, &node) else { return unknown(&uri, &node) };
+    if let Some(risk) = of_standby(&state, node) {
+        return Json(risk).into_response();
+    }
     let store = &state.store;
     let mut attempt = 1;
     loop {
@@ -98,14 +104,18 @@ fn mark_stopping(statuses: &mut [BrokerStatus], reservations: &Reservations, nod
 /// The broker that a path names, if there is one.
 fn known(state: &HttpState, node: &str) -> Option<NodeId> {
     let topology = state.topology.borrow();
-    node.parse().map(NodeId).ok().filter(|node| topology.broker(*node).is_some())
+    node.parse().map(NodeId).ok().filter(|node| topology.any_broker(*node).is_some())
+}
+
+/// A broker that is waiting or has left votes nowhere, whatever it still holds.
+fn of_standby(state: &HttpState, node: NodeId) -> Option<RestartRisk> {
+    state.topology.borrow().broker(node).is_none().then(|| restart_risk(node, &[]))
 }
 
 /// The statuses of the brokers that respond.
 async fn poll_all(state: &HttpState) -> Vec<BrokerStatus> {
-    let topology = state.topology.borrow().clone();
-    let links = topology.brokers.iter().filter_map(|broker| state.router.links.get(broker.node));
-    futures::future::join_all(links.map(|link| poll(link))).await.into_iter().flatten().collect()
+    let links = state.router.links.members();
+    futures::future::join_all(links.iter().map(|link| poll(link))).await.into_iter().flatten().collect()
 }
 
 fn respond(node: NodeId, statuses: &[BrokerStatus], uri: &Uri) -> Response {

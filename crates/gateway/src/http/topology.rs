@@ -120,7 +120,8 @@ fn diff(sent: Option<&ClusterSnapshot>, now: &ClusterSnapshot) -> Option<Result<
 /// What a `changed` event cannot express.
 fn shape(cluster: &ClusterSnapshot) -> impl PartialEq + use<> {
     let sizes = (cluster.cluster_size, cluster.partitions_count, cluster.replication_factor);
-    (sizes, cluster.priority_election, cluster.system_leader, cluster.brokers.len(), cluster.partitions.len())
+    let brokers: Vec<u64> = cluster.brokers.iter().map(|broker| broker.node_id).collect();
+    (sizes, cluster.priority_election, cluster.system_leader, brokers, cluster.partitions.len())
 }
 
 fn changed<T: Clone + PartialEq>(before: &[T], now: &[T]) -> Vec<T> {

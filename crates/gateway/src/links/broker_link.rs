@@ -5,14 +5,15 @@
 //! Watches have their own connections because slow watchers fill HTTP/2's flow-control window, which all
 //! streams of a connection share: they must not hold up writes, or each other.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::{Contact, Event, ReportedStatus, STATUS_TIMEOUT};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
+use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{
     BrokerGetRequest, BrokerListRequest, Found, NotLeader, Page, Refused, WatchStatusRequest,
@@ -24,7 +25,6 @@ use evenkeel_protocol::{
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
@@ -87,6 +87,8 @@ pub(crate) struct BrokerLink {
     channel: RwLock<Channel>,
     /// Names the cluster that calls are meant for.
     prefix: AgentPrefix,
+    /// The broker is waiting or has left, so it may well be down.
+    is_standby: AtomicBool,
     /// When the last status came.
     last_status_at: Mutex<Instant>,
     /// As many as have ever been needed at once.
@@ -98,44 +100,12 @@ pub(crate) struct BrokerLink {
     gets: RwLock<Option<Arc<GetStream>>>,
 }
 
-/// Connections to all brokers. Dropping them closes everything.
-pub(crate) struct BrokerLinks {
-    by_node: BTreeMap<NodeId, Arc<BrokerLink>>,
-    /// Set it to make all calls name the cluster that they are meant for.
-    pub(crate) prefix: AgentPrefix,
-    _background: JoinSet<()>,
-}
-
-impl BrokerLinks {
-    /// Starts connecting to every contact point. Statuses are sent to `events`.
-    pub(crate) fn start(
-        contacts: &[Contact],
-        dialer: &Dialer,
-        events: &mpsc::Sender<Event>,
-    ) -> Result<Self, OptionsError> {
-        let mut background = JoinSet::new();
-        let (mut by_node, prefix) = (BTreeMap::new(), AgentPrefix::default());
-        for contact in contacts {
-            let link = Arc::new(BrokerLink::new(contact, &prefix, dialer)?);
-            background.spawn(Arc::clone(&link).keep_subscribed(events.clone()));
-            background.spawn(Arc::clone(&link).keep_writing());
-            background.spawn(Arc::clone(&link).keep_getting());
-            by_node.insert(contact.node, link);
-        }
-        Ok(Self { by_node, prefix, _background: background })
-    }
-
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<BrokerLink>> {
-        self.by_node.values()
-    }
-
-    pub(crate) fn get(&self, node: NodeId) -> Option<&Arc<BrokerLink>> {
-        self.by_node.get(&node)
-    }
-}
-
 impl BrokerLink {
-    fn new(contact: &Contact, prefix: &AgentPrefix, dialer: &Dialer) -> Result<Self, OptionsError> {
+    pub(super) fn new(
+        contact: &Contact,
+        prefix: &AgentPrefix,
+        dialer: &Dialer,
+    ) -> Result<Self, OptionsError> {
         let uri = format!("http://{}:{}", contact.host, contact.port);
         let endpoint = Endpoint::from_shared(uri);
         let endpoint = endpoint.and_then(|e| e.user_agent(wire_version::user_agent(contact.node)));
@@ -168,6 +138,7 @@ impl BrokerLink {
             node: contact.node,
             prefix: prefix.clone(),
             channel: RwLock::new(connect(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)),
+            is_standby: AtomicBool::new(false),
             last_status_at: Mutex::new(Instant::now()),
             watch_connections: Mutex::default(),
             connect: Box::new(connect),
@@ -183,6 +154,16 @@ impl BrokerLink {
 
     pub(crate) fn integrity_client(&self) -> IntegrityClient<PrefixedChannel> {
         IntegrityClient::new(self.prefix.on(self.channel.read().clone()))
+    }
+
+    pub(crate) fn membership_client(&self) -> MembershipClient<PrefixedChannel> {
+        MembershipClient::new(self.prefix.on(self.channel.read().clone()))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(super) fn set_standby(&self, is_standby: bool) {
+        self.is_standby.store(is_standby, Ordering::Relaxed);
     }
 
     /// For how long no status has come.
@@ -289,7 +270,7 @@ impl BrokerLink {
         }
     }
 
-    async fn keep_subscribed(self: Arc<Self>, events: mpsc::Sender<Event>) {
+    pub(super) async fn keep_subscribed(self: Arc<Self>, events: mpsc::Sender<Event>) {
         let mut backoff = Backoff::default();
         let mut reported = String::new();
         loop {
@@ -299,7 +280,7 @@ impl BrokerLink {
                 return;
             }
             // Log once per kind of problem, not once per attempt.
-            if problem != reported {
+            if problem != reported && !self.is_standby.load(Ordering::Relaxed) {
                 tracing::warn!(broker = %self.node, "broker unreachable: {problem}; trying again");
                 reported = problem;
             }
@@ -344,7 +325,7 @@ impl BrokerLink {
         }
     }
 
-    async fn keep_writing(self: Arc<Self>) {
+    pub(super) async fn keep_writing(self: Arc<Self>) {
         let open = |frames| {
             let mut client = self.client();
             async move { client.write(frames).await }
@@ -352,7 +333,7 @@ impl BrokerLink {
         keep_open::<Writes, _>(&self.writes, open).await;
     }
 
-    async fn keep_getting(self: Arc<Self>) {
+    pub(super) async fn keep_getting(self: Arc<Self>) {
         let open = |frames| {
             let mut client = self.client();
             async move { client.gets(frames).await }
@@ -379,13 +360,25 @@ async fn keep_open<X: Rpc, F>(
         let opened = Instant::now();
         let (stream, frames) = tagged_stream::open::<X>();
         if let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, open(frames)).await {
-            let stream = Arc::new(stream);
-            *shown.write() = Some(Arc::clone(&stream));
-            let failure = stream.deliver(response.into_inner()).await;
-            *shown.write() = None;
+            let published = Published { stream: Arc::new(stream), shown };
+            *shown.write() = Some(Arc::clone(&published.stream));
+            let failure = published.stream.deliver(response.into_inner()).await;
             tracing::debug!(?failure, "a stream to a broker ended");
         }
         backoff.pause(opened.elapsed()).await;
+    }
+}
+
+/// Withdraws a stream and ends its requests when it is dropped, which also happens when a link closes.
+struct Published<'a, X: Rpc> {
+    stream: Arc<TaggedStream<X>>,
+    shown: &'a RwLock<Option<Arc<TaggedStream<X>>>>,
+}
+
+impl<X: Rpc> Drop for Published<'_, X> {
+    fn drop(&mut self) {
+        self.shown.write().take_if(|shown| Arc::ptr_eq(shown, &self.stream));
+        self.stream.close();
     }
 }
 
@@ -412,7 +405,7 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::AtomicU64;
 
     use tokio::net::TcpListener;
     use tokio_stream::wrappers::TcpListenerStream;

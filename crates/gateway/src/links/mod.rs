@@ -2,6 +2,7 @@
 //! gets.
 
 pub(crate) mod broker_link;
+pub(crate) mod broker_links;
 mod get_stream;
 pub(crate) mod tagged_stream;
 pub(crate) mod write_stream;

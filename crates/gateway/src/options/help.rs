@@ -6,7 +6,10 @@ use super::Options;
 
 impl Settings for Options {
     const DOCS: &'static [(&'static str, &'static str)] = &[
-        ("cluster.brokers", "Every broker as NODE_ID=HOST:PORT, the port being its gRPC port"),
+        (
+            "cluster.brokers",
+            "Some brokers as NODE_ID=HOST:PORT, with their gRPC ports. The others are discovered",
+        ),
         ("network.host", "Address that all three listeners bind to"),
         (
             "network.host_names",

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::topology::{BrokerView, Topology};
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
@@ -58,7 +58,7 @@ impl Router {
                     };
                     tokio::select! {
                         biased;
-                        response = call(Arc::clone(link), until) => match response {
+                        response = call(Arc::clone(&link), until) => match response {
                             Ok(ReadResponse::Value(value)) => return Ok(value),
                             response => retry_reason(response)?,
                         },
@@ -140,11 +140,13 @@ pub(crate) fn is_readable(topology: &Topology, partition: PartitionId, stale: bo
     is_led || stale && !reachable_replicas(topology, partition).is_empty()
 }
 
-/// In random order, so that stale reads are spread.
+/// The voters that hold their data, in random order, so that stale reads are spread.
 fn reachable_replicas(topology: &Topology, partition: PartitionId) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = topology.partition(partition).map_or_else(Vec::new, |view| {
-        let reachable = |node: &NodeId| topology.broker(*node).is_some_and(|broker| broker.reachable);
-        view.replicas.iter().copied().filter(reachable).collect()
+        let serves = |broker: &BrokerView| {
+            broker.reachable && !broker.replica(partition).is_some_and(|replica| replica.recovering)
+        };
+        view.replicas.iter().copied().filter(|node| topology.broker(*node).is_some_and(serves)).collect()
     });
     nodes.shuffle(&mut rand::rng());
     nodes

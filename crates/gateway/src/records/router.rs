@@ -17,7 +17,7 @@ use super::request_ids::Lanes;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::large_changes::LargeChanges;
 use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
-use crate::links::broker_link::BrokerLinks;
+use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::metric_definitions;
 use crate::options::{Options, bound};

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_cluster::topology::{
-    BrokerView, ClusterState, Contact, Event, Group, PartitionView, SharedTopology, Topology, TopologyDelta,
+    BrokerView, ClusterState, Contact, Event, Group, Listed, PartitionView, SharedTopology, Topology,
+    TopologyDelta,
 };
 use evenkeel_protocol::{AgentPrefix, ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, wire_version};
 use evenkeel_server::supervision::Progress;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
+use crate::links::broker_links::BrokerLinks;
 use crate::{clock, metric_definitions};
 
 /// How often to check for silence.
@@ -24,16 +26,17 @@ const PAUSE_MAX: Duration = Duration::from_millis(5);
 /// Most events that are merged into one new view.
 const EVENTS_MERGED_MAX: usize = 256;
 
-/// Publishes a new view after every change until all senders of `events` are gone. Reports progress at least
+/// Publishes a new view after every change, and keeps `links` to the brokers in it. Reports progress at least
 /// every tick.
 pub(crate) async fn run(
     contacts: Vec<Contact>,
     mut events: mpsc::Receiver<Event>,
     publish: watch::Sender<SharedTopology>,
-    prefix: AgentPrefix,
+    links: BrokerLinks,
     progress: Progress,
 ) {
     let mut state = ClusterState::new(&contacts);
+    let mut linked: Vec<Listed> = state.listed().cloned().collect();
     let mut refusals: HashMap<NodeId, String> = HashMap::new();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -52,10 +55,14 @@ pub(crate) async fn run(
         for event in batch.drain(..) {
             apply(&mut state, event, now, &mut refusals);
         }
+        if !state.listed().eq(&linked) {
+            linked = state.listed().cloned().collect();
+            links.set(&linked);
+        }
         let began = clock::now();
         let delta = state.delta(&publish.borrow(), now);
         if let Some(delta) = delta {
-            name_cluster(&prefix, publish.borrow().cluster_uuid, delta.cluster_uuid());
+            name_cluster(&links.prefix, publish.borrow().cluster_uuid, delta.cluster_uuid());
             record_changes(&publish.borrow(), &delta);
             // In place, unless somebody still holds the previous view.
             publish.send_modify(|view| Arc::make_mut(view).apply(delta));
@@ -120,6 +127,12 @@ fn record_changes(before: &Topology, delta: &TopologyDelta) {
             metric_definitions::broker_drained(broker.node).set(number(broker.drained));
         }
     }
+    for broker in &before.brokers {
+        if delta.brokers().binary_search_by_key(&broker.node, |member| member.node).is_err() {
+            metric_definitions::retire(&metric_definitions::broker_reachable(broker.node));
+            metric_definitions::retire(&metric_definitions::broker_drained(broker.node));
+        }
+    }
     for group in delta.groups.iter().filter(|group| group.view.id != SYSTEM_GROUP) {
         let id = group.view.id;
         let before = before.group(id);
@@ -132,6 +145,11 @@ fn record_changes(before: &Topology, delta: &TopologyDelta) {
         }
         if before.as_ref().map(Group::quorum_margin) != Some(group.quorum_margin()) {
             metric_definitions::quorum_margin(id).set(group.quorum_margin() as f64);
+        }
+        for (node, _) in before.iter().flat_map(|group| &group.replicas) {
+            if group.replicas.iter().all(|(holder, _)| holder != node) {
+                metric_definitions::retire(&metric_definitions::partition_role(id, *node));
+            }
         }
         for (node, replica) in &group.replicas {
             let shown = before.iter().flat_map(|group| &group.replicas).find(|(shown, _)| shown == node);

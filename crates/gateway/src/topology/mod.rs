@@ -1,6 +1,8 @@
 //! Publishes the topology: [`feed`] merges what brokers report into an
-//! [`evenkeel_cluster::topology::Topology`], and `watcher` sends its changes to clients.
+//! [`evenkeel_cluster::topology::Topology`], and `watcher` sends its changes to clients. [`discovery`] fetches the
+//! cluster map.
 
+pub(crate) mod discovery;
 mod events;
 pub(crate) mod feed;
 pub(crate) mod formats;

@@ -65,7 +65,7 @@ pub(crate) async fn quarantine(
     partition: PartitionId,
     position: u64,
 ) -> Result<(), String> {
-    let mut broker = router.links.get(node).ok_or("it is not in cluster.brokers")?.integrity_client();
+    let mut broker = router.links.get(node).ok_or("it is not in the cluster")?.integrity_client();
     let request = QuarantineRequest { partition_id: partition.0, position };
     match timeout(CALL_TIMEOUT, broker.quarantine(request)).await {
         Ok(response) => response.map(drop).map_err(|status| status.message().to_owned()),
