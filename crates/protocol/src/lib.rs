@@ -10,6 +10,8 @@ mod cursor;
 mod dialer;
 mod fence;
 mod ids;
+#[cfg(feature = "known-bugs")]
+pub mod known_bugs;
 mod revision;
 mod routing;
 pub mod wire_version;
