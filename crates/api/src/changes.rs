@@ -30,6 +30,7 @@ pub struct MapBroker {
     pub address: String,
     /// Empty if it has none.
     pub zone: String,
+    #[schema(value_type = MapBrokerState)]
     pub state: Open<MapBrokerState>,
     pub reachable: bool,
     /// The number of partitions of which it holds a replica.
@@ -120,6 +121,7 @@ pub struct PriorityChange {
 pub struct Change {
     /// For a dry run, the id that the change would get. If nothing needs to change, the id of the last one, or 0.
     pub id: u64,
+    #[schema(value_type = ChangeStatus)]
     pub status: Open<ChangeStatus>,
     /// The request in words, such as `add brokers 3, 4`.
     pub summary: String,
@@ -171,6 +173,7 @@ pub struct PlannedMove {
     pub to: Option<u64>,
     /// The priority of the new replica.
     pub priority: Option<u32>,
+    #[schema(value_type = MoveState)]
     pub state: Open<MoveState>,
     /// The estimated size of the copy.
     pub bytes: u64,
