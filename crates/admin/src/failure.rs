@@ -18,9 +18,9 @@ pub const EXIT_UNREACHABLE: u8 = 3;
 pub const EXIT_AUTH: u8 = 4;
 /// The command timed out.
 pub const EXIT_TIMED_OUT: u8 = 5;
-/// A rebalance ran, and some transfers failed.
+/// A rebalance ran, and some transfers failed; or a change of the cluster was cancelled.
 pub const EXIT_TRANSFERS_FAILED: u8 = 6;
-/// A rebalance is already running.
+/// A rebalance, or a change of the cluster, is already running.
 pub const EXIT_ALREADY_ACTIVE: u8 = 7;
 /// The checked object is not healthy.
 pub const EXIT_UNHEALTHY: u8 = 10;
@@ -36,8 +36,8 @@ Exit codes:
   3  the cluster is unreachable, or refused the request
   4  credentials or certificates were rejected
   5  timed out, or the outcome is unknown
-  6  partly done: some leader transfers failed
-  7  a rebalance is already running
+  6  partly done: some leader transfers failed, or a cluster change was cancelled
+  7  a rebalance or a cluster change is already running
  10  not healthy, or not safe
  11  not balanced
 By default `check` exits like a Nagios plugin: 0 ok, 1 warning, 2 critical, 3 unknown.";
@@ -80,6 +80,11 @@ impl Failure {
         matches!(self.code, EXIT_UNREACHABLE | EXIT_TIMED_OUT)
     }
 
+    /// Whether the cluster responded, and refused.
+    pub fn is_refusal(&self) -> bool {
+        self.message.starts_with(REFUSED)
+    }
+
     /// Whether the message names a command or flag that helps.
     pub fn names_remedy(&self) -> bool {
         self.message.contains("`evenkeel ") || self.message.contains("--")
@@ -90,9 +95,7 @@ impl Failure {
         match self.code {
             _ if self.message.is_empty() || self.names_remedy() => None,
             // A gateway's refusal includes its own remedy.
-            EXIT_UNREACHABLE | EXIT_TIMED_OUT if !self.message.starts_with(REFUSED) => {
-                Some("evenkeel doctor")
-            }
+            EXIT_UNREACHABLE | EXIT_TIMED_OUT if !self.is_refusal() => Some("evenkeel doctor"),
             EXIT_UNBALANCED => Some("evenkeel rebalance"),
             EXIT_UNHEALTHY => Some("evenkeel status"),
             _ => None,

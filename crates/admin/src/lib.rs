@@ -1,9 +1,10 @@
 //! What the operator's commands and the development tools share.
 //!
-//! [`client`] reaches a cluster, [`topology`] and [`health`] interpret what it reports, and [`rebalance`] and
-//! [`import`] drive long operations. [`output`] prints the results, and a [`failure::Failure`] ends a command
-//! with its exit code.
+//! [`client`] reaches a cluster, [`topology`] and [`health`] interpret what it reports, and [`rebalance`],
+//! [`changes`] and [`import`] drive long operations. [`output`] prints the results, and a [`failure::Failure`]
+//! ends a command with its exit code.
 
+pub mod changes;
 pub mod client;
 pub mod failure;
 pub mod health;

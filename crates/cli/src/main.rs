@@ -27,8 +27,8 @@ use evenkeel_devtools::{bench, demo, dev};
 
 use crate::commands::records::{backup, delete, get, import, list, put, restore, watch};
 use crate::commands::{
-    audit, brokers, check, configuration, context, doctor, drain, health, installed, ownership, partitions,
-    pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
+    audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, ownership,
+    partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
 };
 use crate::flag_variables::with_variables;
 use crate::help::with_help;
@@ -51,9 +51,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a local cluster until Ctrl-C
+    /// Run a local cluster until Ctrl-C, or add a broker to it
     Dev(dev::DevArgs),
-    /// Start a cluster, kill a broker under load, rebalance, and check that nothing was lost
+    /// Start a cluster, kill a broker under load, rebalance, grow, and check that nothing was lost
     Demo(demo::DemoArgs),
     /// Run a broker; `broker rebuild` makes a stopped one recover damaged replicas from its peers
     Broker(Box<serve::BrokerArgs>),
@@ -76,6 +76,9 @@ enum Command {
     Drain(drain::DrainArgs),
     /// Let a drained broker lead again
     Undrain(drain::UndrainArgs),
+    /// Add, remove and replace brokers, and move replicas; exits 6 if the change was cancelled, 7 if another
+    /// is running
+    Cluster(cluster::ClusterArgs),
     /// Wait until a broker can be restarted safely; never fails
     PreStop(pre_stop::PreStopArgs),
     /// Check whether a broker may be restarted now, or whether a process is healthy; exits 10 if not
@@ -128,8 +131,8 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Write the records of a backup into a cluster; to resume after an interruption, add --overwrite
     Restore(restore::RestoreArgs),
-    /// Measure throughput, latency and write gaps; subcommands measure rebalances, failovers, catch-up and
-    /// overload
+    /// Measure throughput, latency and write gaps; subcommands measure rebalances, failovers, catch-up,
+    /// overload, scaling and pools
     Bench(bench::BenchArgs),
     /// Print the version of this program; `evenkeel brokers` shows those of a cluster
     Version(PrintArgs),
@@ -254,7 +257,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<(), Failure> {
 
 async fn run_command(command: Command, connection: &Connection) -> Result<(), Failure> {
     match command {
-        Command::Dev(args) => dev::run(args).await,
+        Command::Dev(args) => dev::run(args, connection).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Broker(args) => serve::broker(*args).await,
         Command::Gateway(args) => serve::gateway(*args).await,
@@ -272,6 +275,7 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::Rebalance(args) => rebalance::run(args, connection).await,
         Command::Drain(args) => drain::drain(args, connection).await,
         Command::Undrain(args) => drain::undrain(args, connection).await,
+        Command::Cluster(args) => cluster::run(args, connection).await,
         Command::PreStop(args) => pre_stop::run(args, connection).await,
         Command::Probe(args) => probe::run(args, connection).await,
         Command::Pause(shown) => ownership::set_paused(true, shown, connection).await,

@@ -1,5 +1,5 @@
 //! The development subcommands of the `evenkeel` binary: [`dev`] runs a local cluster, [`demo`] takes one
-//! through a failover and a rebalance, and [`mod@bench`] measures one.
+//! through a failover, a rebalance and a new broker, and [`mod@bench`] measures one.
 //!
 //! A local cluster consists of child processes of the current executable, so these work only from that
 //! binary.

@@ -15,10 +15,11 @@ use evenkeel_api::restart_risk::RestartRisk;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::Method;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::client::errors::accepted;
+use crate::client::errors::{accepted, lacks_route};
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
 
@@ -55,6 +56,12 @@ impl ClusterApi {
     /// Switches to the next gateway.
     pub fn fail_over(&self) {
         self.index.fetch_add(1, Relaxed);
+    }
+
+    /// See [`Http::with_idempotency_key`].
+    #[must_use]
+    pub fn with_idempotency_key(&self) -> Self {
+        Self { http: self.http.with_idempotency_key(), ..self.clone() }
     }
 
     /// Finds a gateway that responds, and stays with it. The probe is read-only: a hung gateway may still
@@ -97,6 +104,24 @@ impl ClusterApi {
         let url = self.url(self.responsive_gateway().await?, path);
         let response = self.http.send(&method, &url, body).await?;
         accepted(&url, response).map(|response| (url, response))
+    }
+
+    /// Calls a route that gateways before release 0.3 lack, and reads the response.
+    pub(super) async fn call_since_0_3<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, Failure> {
+        let url = self.url(self.responsive_gateway().await?, path);
+        let response = self.http.send(&method, &url, body).await?;
+        if lacks_route(&response) {
+            return Err(Failure::refused(format!(
+                "there is no {url}; if that is a gateway's API port, upgrade it to 0.3"
+            )));
+        }
+        let response = accepted(&url, response)?;
+        if response.body.is_empty() { from_value(&url, Value::Null) } else { read(&url, &response) }
     }
 
     async fn get(&self, path: &str) -> Result<(String, HttpResponse), Failure> {
@@ -236,7 +261,7 @@ fn run_id(location: &str) -> Option<u64> {
     location.rsplit('/').next()?.parse().ok()
 }
 
-fn json_of(body: &RebalanceRequest) -> Result<Value, Failure> {
+pub(super) fn json_of(body: &impl Serialize) -> Result<Value, Failure> {
     serde_json::to_value(body).map_err(|error| Failure::new(1, format!("the request: {error}")))
 }
 

@@ -16,6 +16,11 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
         if cause.reason == Some(Reason::Active.into()) {
             return Err(already_active(cause.rebalance_id));
         }
+        if has_reason(&cause, "CHANGE_ACTIVE") {
+            let remedy =
+                "follow it with `evenkeel cluster status --watch`, or stop it with `evenkeel cluster cancel`";
+            return Err(Failure::new(EXIT_ALREADY_ACTIVE, format!("another change is running; {remedy}")));
+        }
         with_command(&cause).unwrap_or(detail)
     } else if let Ok(EscError { error }) = serde_json::from_slice(&response.body) {
         error.error_message
@@ -33,6 +38,16 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
         504 => Failure::timed_out(message),
         _ => Failure::unreachable(message),
     })
+}
+
+/// Whether the server does not know the route, as opposed to the object that the request names.
+pub fn lacks_route(response: &HttpResponse) -> bool {
+    let problem = serde_json::from_slice::<Problem>(&response.body);
+    response.status.as_u16() == 404 && !problem.is_ok_and(|problem| problem.cause.reason.is_some())
+}
+
+fn has_reason(cause: &Cause, name: &str) -> bool {
+    cause.reason.as_ref().is_some_and(|reason| reason.to_string() == name)
 }
 
 /// A message that names a command where the gateway's names a route. `None` for other reasons, and if the

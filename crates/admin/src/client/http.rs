@@ -48,6 +48,7 @@ pub struct Http {
     client: Client<Dialer, Full<Bytes>>,
     dialer: Dialer,
     authorization: Option<HeaderValue>,
+    idempotency_key: Option<u128>,
     encrypts: bool,
 }
 
@@ -71,8 +72,15 @@ impl Http {
             client: Client::builder(TokioExecutor::new()).build(dialer.clone()),
             dialer,
             authorization,
+            idempotency_key: None,
             encrypts: tls.is_some(),
         }
+    }
+
+    /// A client whose requests all carry one new `Idempotency-Key`, for repeating a request.
+    #[must_use]
+    pub fn with_idempotency_key(&self) -> Self {
+        Self { idempotency_key: Some(rand::random()), ..self.clone() }
     }
 
     pub async fn get(&self, url: &str) -> Result<HttpResponse, Failure> {
@@ -129,6 +137,9 @@ impl Http {
         }
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
+        }
+        if let Some(key) = self.idempotency_key {
+            request = request.header("idempotency-key", format!("{key:032x}"));
         }
         let body = body.map_or_else(Full::default, |body| Full::from(body.to_string()));
         let request = request.body(body).map_err(|error| {

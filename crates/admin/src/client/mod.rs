@@ -1,6 +1,7 @@
 //! How to reach a cluster: connection options, contexts, and clients of its HTTP ports.
 
 mod address;
+mod changes_api;
 pub mod cluster_api;
 pub mod connection;
 pub mod contexts;

@@ -4,6 +4,7 @@
 mod fake_gateway;
 
 use evenkeel_api::brokers;
+use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus, MoveState, PlannedMove};
 use evenkeel_api::rebalance::{Run, RunPartition};
 use evenkeel_api::restart_risk::{GroupRisk, RestartRisk};
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
@@ -52,6 +53,38 @@ pub fn topology(leaders: &[Option<u64>]) -> TopologyResponse {
         replication_factor: 3,
         priority_election: true,
         ..TopologyResponse::default()
+    }
+}
+
+/// Change 7, which moves a mebibyte of each of the first groups from broker 0 to broker 3.
+pub fn change(status: ChangeStatus, copies: u32) -> Change {
+    let planned = |partition_id| PlannedMove {
+        partition_id,
+        from: Some(0),
+        to: Some(3),
+        priority: Some(1),
+        state: MoveState::Pending.into(),
+        bytes: 1 << 20,
+        bytes_done: 0,
+        stalled: None,
+    };
+    Change {
+        id: 7,
+        status: status.into(),
+        summary: "add broker 3".into(),
+        request: ChangeRequest { add: vec![3], ..ChangeRequest::default() },
+        requested_by: "ops".into(),
+        started_at: None,
+        ended_at: None,
+        copies: copies as usize,
+        copies_done: 0,
+        bytes: u64::from(copies) << 20,
+        bytes_done: 0,
+        stalled: None,
+        warnings: Vec::new(),
+        moves: (0..copies).map(planned).collect(),
+        priorities: Vec::new(),
+        rebalance_id: None,
     }
 }
 

@@ -4,6 +4,7 @@ pub mod audit;
 pub mod brokers;
 mod ca;
 pub mod check;
+pub mod cluster;
 pub mod configuration;
 pub mod context;
 pub mod doctor;

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The commands for each task, in the order of the help.
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 10] = [
     ("Try it", &["dev", "demo", "bench"]),
     ("Read and write records", &["put", "get", "delete", "list", "watch"]),
     ("Load and save records", &["import", "backup", "restore"]),
@@ -12,6 +12,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         &["status", "brokers", "partitions", "health", "top", "check", "doctor", "verify", "audit"],
     ),
     ("Move leaders", &["rebalance", "drain", "undrain", "pause", "resume"]),
+    ("Grow and shrink", &["cluster"]),
     ("Run and restart servers", &["broker", "gateway", "config", "probe", "pre-stop"]),
     ("Connect and secure", &["context", "tls", "token"]),
     ("Install", &["dashboards", "alerts", "systemd", "completion", "man"]),

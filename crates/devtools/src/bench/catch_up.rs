@@ -6,19 +6,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
 use evenkeel_admin::client::http::Http;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::{bar, note};
-use evenkeel_client::{Client, ClientError};
-use futures::{TryStreamExt, stream};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::bench::own_cluster::{
-    LoadedCluster, balance_leaders, kill_broker, on_own_cluster, until_replaced,
+    LoadedCluster, balance_leaders, fill, kill_broker, on_own_cluster, until_replaced,
 };
 use crate::load::{Load, LoadPlan};
 use crate::local_cluster::follower_lags::follower_lags;
@@ -33,8 +30,6 @@ const CAUGHT_UP_SECONDS: f64 = 0.1;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The broker that is killed.
 const VICTIM: usize = 0;
-/// Writes in flight while the cluster is prefilled.
-const FILLING_IN_FLIGHT: usize = 2_048;
 
 #[derive(Args, Debug)]
 pub struct CatchUpBenchArgs {
@@ -169,19 +164,6 @@ impl Measured {
             "caught_up": self.final_lag.is_none(), "failed": self.failed(),
         })
     }
-}
-
-/// Writes records that the load leaves alone.
-async fn fill(client: &Client, records: u64, value_bytes: usize) -> Result<(), ClientError> {
-    let (pipeline, value) = (client.pipeline(FILLING_IN_FLIGHT), Bytes::from(vec![b'x'; value_bytes]));
-    let bar = bar("{bar:30} {pos}/{len} records  {elapsed}");
-    bar.set_length(records);
-    let put = async |number| {
-        pipeline.put(format!("bench-record-{number}"), value.clone(), None).await.map(|_| bar.inc(1))
-    };
-    let filled = stream::iter((0..records).map(Ok)).try_for_each_concurrent(FILLING_IN_FLIGHT, put).await;
-    bar.finish_and_clear();
-    filled
 }
 
 async fn measure(args: &CatchUpBenchArgs, cluster: &mut LocalCluster) -> Result<Measured, Failure> {

@@ -9,6 +9,7 @@ mod processors;
 mod reads;
 mod rebalance;
 mod rebalance_report;
+mod scale;
 mod spread;
 mod writes;
 
@@ -22,6 +23,7 @@ use crate::bench::catch_up::CatchUpBenchArgs;
 use crate::bench::failover::FailoverBenchArgs;
 use crate::bench::overload::OverloadBenchArgs;
 use crate::bench::rebalance::RebalanceBenchArgs;
+use crate::bench::scale::ScaleBenchArgs;
 use crate::bench::writes::{WriteArgs, bench_writes};
 use crate::local_cluster::scheduling::{threads_among, use_batch_scheduling};
 
@@ -48,6 +50,9 @@ enum Action {
     CatchUp(CatchUpBenchArgs),
     /// Measure overload on a temporary cluster: the share of peak throughput left at a multiple of that load
     Overload(OverloadBenchArgs),
+    /// Measure growing and shrinking a temporary cluster under load; exits 0 only if no request failed, and no
+    /// watch or exporter missed a change
+    Scale(ScaleBenchArgs),
 }
 
 /// Prepares this process to generate load beside the four processes of `evenkeel dev` without taking their
@@ -65,6 +70,7 @@ pub async fn run(args: BenchArgs, connection: &Connection) -> Result<(), Failure
         Some(Action::Failover(args)) => Box::pin(failover::run(args)).await,
         Some(Action::CatchUp(args)) => Box::pin(catch_up::run(args)).await,
         Some(Action::Overload(args)) => Box::pin(overload::run(args)).await,
+        Some(Action::Scale(args)) => Box::pin(scale::run(args)).await,
         Some(Action::Rebalance(args)) => Box::pin(rebalance::run(args, connection)).await,
     };
     let stolen = began.and_then(MachineTimes::stolen_percent);

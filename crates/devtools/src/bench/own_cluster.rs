@@ -2,23 +2,32 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
-use evenkeel_admin::client::cluster_api::ClusterApi;
-use evenkeel_admin::client::http::Http;
+use evenkeel_admin::changes;
+use evenkeel_admin::changes::follow::Watcher;
+use evenkeel_admin::changes::report::progress_sentence;
 use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::bar;
 use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::topology::{all_led, is_balanced, lags_are_known};
+use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use evenkeel_api::rebalance::RebalanceRequest;
-use evenkeel_client::Client;
+use evenkeel_client::{Client, ClientError};
 use evenkeel_protocol::v1::TopologyResponse;
+use futures::future::select_all;
+use futures::{FutureExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
-use crate::local_cluster::{LocalCluster, Member, Plan, automatic_ports};
+use crate::local_cluster::{LocalCluster, Member, Plan, automatic_ports, log_tail};
 
 /// How long to keep rebalancing: on a busy machine, new elections may undo a rebalance.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const REBALANCE_PAUSE: Duration = Duration::from_millis(100);
+/// Writes in flight while a cluster is prefilled.
+const FILLING_IN_FLIGHT: usize = 2_048;
 
 /// The cluster and its load.
 #[derive(Args, Debug)]
@@ -45,12 +54,7 @@ pub async fn on_own_cluster<T>(
     measure: impl AsyncFnOnce(&mut LocalCluster) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let directory = tempfile::Builder::new().prefix("evenkeel-bench-").tempdir()?;
-    let plan = Plan {
-        partitions,
-        replication_factor: brokers.min(3),
-        data_dir: directory.path().to_owned(),
-        ports: automatic_ports(brokers)?,
-    };
+    let plan = Plan::new(partitions, brokers.min(3), directory.path().to_owned(), automatic_ports(brokers)?);
     let stopped_early = stopped_early()?;
     let mut cluster = start(plan)?;
     let measured = tokio::select! {
@@ -66,7 +70,7 @@ pub async fn on_own_cluster<T>(
 /// Rebalances until every partition is led by its primary. A new cluster needs this too: if a primary is slow
 /// to start, another replica is elected.
 pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<(), Failure> {
-    let api = ClusterApi::new(Http::default(), vec![cluster.api_url()]);
+    let api = cluster.api();
     let settled = |topology: &TopologyResponse| all_led(topology) && lags_are_known(topology);
     let deadline = Instant::now() + BALANCE_TIMEOUT;
     loop {
@@ -88,6 +92,41 @@ pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<
         }
         tokio::time::sleep(REBALANCE_PAUSE).await;
     }
+}
+
+/// Changes the cluster, and waits until that is complete. Fails if a process ends meanwhile.
+pub async fn change_cluster(
+    cluster: &LocalCluster,
+    request: &ChangeRequest,
+    watcher: &mut impl Watcher,
+) -> Result<Change, Failure> {
+    let api = cluster.api();
+    let id = changes::follow::start(&api, request).await?.id;
+    let exits = cluster.members().map(|member| member.process.ended().map(move |_| member).boxed());
+    let change = tokio::select! {
+        change = changes::follow::follow(&api, id, watcher) => change?,
+        () = tokio::time::sleep(CHANGE_TIMEOUT) => api.change(id).await?,
+        (member, ..) = select_all(exits) => {
+            return Err(Failure::new(1, format!("{} ended during the change: {}", member.name, log_tail(&member.log))));
+        }
+    };
+    match change.status == ChangeStatus::Completed {
+        true => Ok(change),
+        false => Err(Failure::new(1, progress_sentence(&change))),
+    }
+}
+
+/// Writes records that the load leaves alone.
+pub async fn fill(client: &Client, records: u64, value_bytes: usize) -> Result<(), ClientError> {
+    let (pipeline, value) = (client.pipeline(FILLING_IN_FLIGHT), Bytes::from(vec![b'x'; value_bytes]));
+    let bar = bar("{bar:30} {pos}/{len} records  {elapsed}");
+    bar.set_length(records);
+    let put = async |number| {
+        pipeline.put(format!("bench-record-{number}"), value.clone(), None).await.map(|_| bar.inc(1))
+    };
+    let filled = stream::iter((0..records).map(Ok)).try_for_each_concurrent(FILLING_IN_FLIGHT, put).await;
+    bar.finish_and_clear();
+    filled
 }
 
 /// Kills a broker with SIGKILL. Returns the partitions that it led.

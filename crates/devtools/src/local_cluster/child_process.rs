@@ -90,7 +90,7 @@ impl ChildProcess {
     }
 
     /// Resolves when the process has ended.
-    pub fn ended(&self) -> impl Future<Output = Option<ExitStatus>> + Send + 'static {
+    pub fn ended(&self) -> impl Future<Output = Option<ExitStatus>> + Send + use<> {
         let mut ended = self.ended.clone();
         async move { ended.wait_for(Option::is_some).await.ok().and_then(|status| *status) }
     }

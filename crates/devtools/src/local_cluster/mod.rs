@@ -1,14 +1,17 @@
 //! A cluster of child processes on this machine, for `dev`, `demo` and `bench`.
 
 mod child_process;
+pub mod configuration;
 pub mod follower_lags;
 pub mod scheduling;
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use evenkeel_admin::changes::follow::has_joined;
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::http::Http;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::free_ports::free_ports;
 use evenkeel_admin::process::pid_file;
@@ -16,6 +19,7 @@ use evenkeel_client::{Client, Options};
 use evenkeel_protocol::v1::TopologyResponse;
 
 use crate::local_cluster::child_process::{ChildProcess, CommandLine};
+use crate::local_cluster::configuration::{broker_config, cluster_id, gateway_config};
 use crate::local_cluster::scheduling::threads_among;
 
 /// How often to ask for the topology while waiting.
@@ -72,9 +76,23 @@ pub struct Plan {
     pub replication_factor: u32,
     pub data_dir: PathBuf,
     pub ports: Ports,
+    /// How many brokers the cluster begins with. Later ones join it.
+    pub founders: usize,
+    /// More sections for every broker's configuration file.
+    pub broker_settings: String,
 }
 
 impl Plan {
+    /// A cluster that begins with all brokers of `ports`.
+    pub fn new(partitions: u32, replication_factor: u32, data_dir: PathBuf, ports: Ports) -> Self {
+        let founders = ports.brokers.len();
+        Self { partitions, replication_factor, data_dir, ports, founders, broker_settings: String::new() }
+    }
+
+    pub fn broker_directory(&self, node: usize) -> PathBuf {
+        self.data_dir.join(format!("broker-{node}"))
+    }
+
     /// Running processes of the directory's cluster, whoever started them: `broker 1 (process 4711)`.
     pub fn running(&self) -> Vec<String> {
         let brokers = (0..self.ports.brokers.len()).map(|node| format!("broker {node}"));
@@ -131,19 +149,8 @@ impl LocalCluster {
             ));
         }
         let threads = threads_among(plan.ports.brokers.len() + 1);
-        let mut brokers = Vec::new();
-        for (node, &(grpc, monitoring)) in plan.ports.brokers.iter().enumerate() {
-            let config = broker_config(&plan, &cluster_id, node, threads);
-            let listens = vec![("gRPC", address(grpc)), ("monitoring", url(monitoring))];
-            brokers.push(start_member(
-                &plan,
-                &program,
-                "broker",
-                format!("broker {node}"),
-                &config,
-                listens,
-            )?);
-        }
+        let start = |node| start_broker(&plan, &program, &cluster_id, node);
+        let brokers = (0..plan.ports.brokers.len()).map(start).collect::<anyhow::Result<_>>()?;
         let listens = vec![
             ("gRPC", address(plan.ports.gateway)),
             ("API", url(plan.ports.api)),
@@ -152,6 +159,28 @@ impl LocalCluster {
         let config = gateway_config(&plan, threads);
         let gateway = start_member(&plan, &program, "gateway", "gateway".into(), &config, listens)?;
         Ok(Self { gateway, brokers, plan })
+    }
+
+    /// Starts one more broker, which joins the cluster and then waits to be added. Returns its node id.
+    pub fn start_joiner(&mut self, ports: (u16, u16)) -> anyhow::Result<usize> {
+        let (mut plan, node) = (self.plan.clone(), self.brokers.len());
+        plan.ports.brokers.push(ports);
+        self.brokers.push(start_broker(&plan, &self.gateway.command.program, &cluster_id(&plan)?, node)?);
+        self.plan = plan;
+        Ok(node)
+    }
+
+    /// Starts this many more brokers on free ports, and waits until they can be added. Returns their ids.
+    pub async fn join_brokers(&mut self, count: u32) -> anyhow::Result<Vec<u64>> {
+        let mut nodes = Vec::new();
+        for ports in automatic_ports(count)?.brokers {
+            nodes.push(self.start_joiner(ports)?);
+        }
+        for node in nodes.iter().copied() {
+            let Member { process, log, .. } = &self.brokers[node];
+            until_joined(&self.api(), node as u64, log, || process.exit_status().is_none()).await?;
+        }
+        Ok(nodes.into_iter().map(|node| node as u64).collect())
     }
 
     pub fn members(&self) -> impl Iterator<Item = &Member> {
@@ -165,6 +194,10 @@ impl LocalCluster {
 
     pub fn api_url(&self) -> String {
         url(self.plan.ports.api)
+    }
+
+    pub fn api(&self) -> ClusterApi {
+        ClusterApi::new(Http::default(), vec![self.api_url()])
     }
 
     pub fn monitoring_url(&self) -> String {
@@ -228,6 +261,33 @@ impl LocalCluster {
     }
 }
 
+/// Waits until a broker that was just started can be added. Fails if its process ends, or time runs out.
+pub async fn until_joined(
+    api: &ClusterApi,
+    node: u64,
+    log: &Path,
+    runs: impl Fn() -> bool,
+) -> anyhow::Result<()> {
+    let began = Instant::now();
+    loop {
+        let last = match api.map().await {
+            Ok(map) if has_joined(&map, node) => return Ok(()),
+            Ok(_) => "the gateway does not know it".to_owned(),
+            Err(failure) => failure.message,
+        };
+        if !runs() {
+            bail!("broker {node} ended instead of joining: {}", log_tail(log));
+        }
+        if began.elapsed() > READY_TIMEOUT {
+            bail!(
+                "broker {node} has not joined after {READY_TIMEOUT:?} ({last}); its log is {}",
+                log.display()
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 fn leaders_summary(topology: &TopologyResponse) -> String {
     let led = topology.partitions.iter().filter(|partition| partition.leader.is_some()).count();
     format!("{led} of {} partitions have a leader", topology.partitions_count)
@@ -239,6 +299,13 @@ fn address(port: u16) -> String {
 
 fn url(port: u16) -> String {
     format!("http://{HOST}:{port}")
+}
+
+fn start_broker(plan: &Plan, program: &Path, cluster_id: &str, node: usize) -> anyhow::Result<Member> {
+    let (grpc, monitoring) = plan.ports.brokers[node];
+    let config = broker_config(plan, cluster_id, node, threads_among(plan.ports.brokers.len() + 1));
+    let listens = vec![("gRPC", address(grpc)), ("monitoring", url(monitoring))];
+    start_member(plan, program, "broker", format!("broker {node}"), &config, listens)
 }
 
 fn start_member(
@@ -262,73 +329,6 @@ fn start_member(
     Ok(Member { name, listens, command, log, process })
 }
 
-fn broker_list(ports: &Ports) -> toml::Value {
-    let brokers = ports.brokers.iter().enumerate();
-    brokers.map(|(node, (grpc, _))| format!("{node}={HOST}:{grpc}")).collect::<Vec<_>>().into()
-}
-
-fn quoted(text: impl Into<String>) -> toml::Value {
-    toml::Value::String(text.into())
-}
-
-fn broker_config(plan: &Plan, cluster_id: &str, node: usize, threads: usize) -> String {
-    let (grpc, monitoring) = plan.ports.brokers[node];
-    let mut text = format!("# Broker {node} of a cluster started by `evenkeel dev`.\n");
-    let _ = writeln!(text, "[cluster]\nid = {}\nnode_id = {node}", quoted(cluster_id));
-    let _ = writeln!(text, "brokers = {}", broker_list(&plan.ports));
-    let _ =
-        writeln!(text, "partitions = {}\nreplication_factor = {}", plan.partitions, plan.replication_factor);
-    let _ =
-        writeln!(text, "\n[network]\nhost = {}\nport = {grpc}\nmonitoring_port = {monitoring}", quoted(HOST));
-    let directory = plan.data_dir.join(format!("broker-{node}"));
-    let _ = writeln!(text, "\n[data]\ndirectory = {}", quoted(directory.display().to_string()));
-    let _ = writeln!(text, "\n[limits]\nthreads = {threads}");
-    text
-}
-
-fn gateway_config(plan: &Plan, threads: usize) -> String {
-    let ports = &plan.ports;
-    let mut text = String::from("# Gateway of a cluster started by `evenkeel dev`.\n");
-    let _ = writeln!(text, "[cluster]\nbrokers = {}", broker_list(ports));
-    let _ = writeln!(text, "\n[network]\nhost = {}\nport = {}", quoted(HOST), ports.gateway);
-    let _ = writeln!(text, "api_port = {}\nmonitoring_port = {}", ports.api, ports.monitoring);
-    let _ = writeln!(text, "\n[limits]\nthreads = {threads}");
-    text
-}
-
-/// The id of the data directory's cluster, or a new one: brokers reject another cluster's directory. Fails if
-/// the plan changes the cluster's shape, since records would then be looked up in the wrong partitions.
-fn cluster_id(plan: &Plan) -> anyhow::Result<String> {
-    let file = plan.data_dir.join("broker-0.toml");
-    let Ok(text) = std::fs::read_to_string(&file) else {
-        return Ok(format!("dev-{}", &uuid::Uuid::new_v4().simple().to_string()[..8]));
-    };
-    let config: toml::Table = toml::from_str(&text).with_context(|| file.display().to_string())?;
-    let section = config.get("cluster").and_then(toml::Value::as_table);
-    let Some(section) = section else {
-        bail!("{}: there is no [cluster]; restore it, or choose an empty --data-dir", file.display());
-    };
-    let number = |key| section.get(key).and_then(toml::Value::as_integer);
-    let brokers = section.get("brokers").and_then(toml::Value::as_array).map(|list| list.len() as i64);
-    let shape = [
-        ("--brokers", plan.ports.brokers.len() as i64, brokers),
-        ("--partitions", i64::from(plan.partitions), number("partitions")),
-        ("--replication-factor", i64::from(plan.replication_factor), number("replication_factor")),
-    ];
-    for (option, wanted, has) in shape {
-        if let Some(has) = has.filter(|has| *has != wanted) {
-            let directory = plan.data_dir.display();
-            bail!(
-                "{option} {wanted}: the cluster in {directory} has {has}; give {option} {has}, or an empty --data-dir"
-            );
-        }
-    }
-    let id = section.get("id").and_then(toml::Value::as_str);
-    id.map(str::to_owned).ok_or_else(|| {
-        anyhow!("{}: cluster.id is missing; restore it, or choose an empty --data-dir", file.display())
-    })
-}
-
 /// The last lines of a log, which usually name the cause.
 pub fn log_tail(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
@@ -343,25 +343,6 @@ pub fn log_tail(log: &Path) -> String {
 mod tests {
     use super::*;
 
-    fn plan(data_dir: &Path) -> Plan {
-        let ports = Ports { gateway: 1, api: 2, monitoring: 3, brokers: vec![(10, 20), (11, 21)] };
-        Plan { partitions: 6, replication_factor: 2, data_dir: data_dir.to_owned(), ports }
-    }
-
-    #[test]
-    fn configuration_files_match_the_plan() {
-        let expected = "# Broker 1 of a cluster started by `evenkeel dev`.\n[cluster]\nid = \"dev-1\"\nnode_id = 1\n\
-            brokers = [\"0=127.0.0.1:10\", \"1=127.0.0.1:11\"]\npartitions = 6\nreplication_factor = 2\n\n\
-            [network]\nhost = \"127.0.0.1\"\nport = 11\nmonitoring_port = 21\n\n\
-            [data]\ndirectory = \"/data/broker-1\"\n\n[limits]\nthreads = 2\n";
-        assert_eq!(broker_config(&plan(Path::new("/data")), "dev-1", 1, 2), expected);
-        let expected = "# Gateway of a cluster started by `evenkeel dev`.\n[cluster]\n\
-            brokers = [\"0=127.0.0.1:10\", \"1=127.0.0.1:11\"]\n\n\
-            [network]\nhost = \"127.0.0.1\"\nport = 1\napi_port = 2\nmonitoring_port = 3\n\n\
-            [limits]\nthreads = 2\n";
-        assert_eq!(gateway_config(&plan(Path::new("/data")), 2), expected);
-    }
-
     #[test]
     fn detects_in_memory_directories() {
         // Device, mount point, type and so on.
@@ -370,21 +351,5 @@ mod tests {
             mounts.lines().find_map(|line| line.split(' ').nth(1).filter(|_| line.contains(" tmpfs ")));
         assert!(in_memory.is_none_or(|place| is_in_memory(Path::new(place))), "{in_memory:?}");
         assert!(!is_in_memory(Path::new("/proc")));
-    }
-
-    #[test]
-    fn data_directory_keeps_its_id_and_shape() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut plan = plan(directory.path());
-        let first = cluster_id(&plan).unwrap();
-        assert_ne!(cluster_id(&plan).unwrap(), first, "an empty directory has none yet");
-        std::fs::write(directory.path().join("broker-0.toml"), broker_config(&plan, &first, 0, 1)).unwrap();
-        assert_eq!(cluster_id(&plan).unwrap(), first);
-        plan.partitions = 7;
-        let error = cluster_id(&plan).unwrap_err().to_string();
-        assert!(
-            error.starts_with("--partitions 7: the cluster in ") && error.contains(" has 6; give"),
-            "{error}"
-        );
     }
 }

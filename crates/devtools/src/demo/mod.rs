@@ -1,8 +1,10 @@
-//! `evenkeel demo`: a failover and a rebalance on a real local cluster.
+//! `evenkeel demo`: a failover, a rebalance and a new broker on a real local cluster.
 //!
 //! It starts a cluster, imports records, writes under load, kills a broker, restarts it, waits for it to
-//! catch up, rebalances, and checks that no acknowledged write was lost or applied twice. The exit code is 0
-//! only if every check passed. Times are printed, but no check depends on them.
+//! catch up, rebalances, adds a broker, and checks that no acknowledged write was lost or applied twice. The
+//! exit code is 0 only if every check passed. Times are printed, but no check depends on them.
+
+mod records;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use bytes::Bytes;
 use clap::Args;
-use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::changes::report::{brokers_table, progress_sentence};
 use evenkeel_admin::client::http::Http;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::health::status_table::status_table;
@@ -24,17 +26,19 @@ use evenkeel_admin::rebalance::RunExt;
 use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::report::run_table;
 use evenkeel_admin::topology::{is_balanced, lags_are_known};
+use evenkeel_api::changes::ChangeRequest;
 use evenkeel_api::rebalance::RebalanceRequest;
-use evenkeel_client::{Client, ListQuery};
+use evenkeel_client::Client;
 use evenkeel_protocol::v1::TopologyResponse;
 use indicatif::ProgressBar;
 
-use crate::bench::own_cluster::{balance_leaders, until_replaced};
+use crate::bench::own_cluster::{balance_leaders, change_cluster, until_replaced};
+use crate::demo::records::{all_records, version_fits};
 use crate::load::{KeyLedger, Load, LoadPlan, millis};
 use crate::local_cluster::follower_lags::{LAG_ENTRIES, follower_lags};
 use crate::local_cluster::{LocalCluster, Plan, automatic_ports};
 
-const STEPS: u32 = 10;
+const STEPS: u32 = 11;
 /// Records to import if no file is given.
 const GENERATED_RECORDS: u32 = 1_000;
 const LAG_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,7 +48,6 @@ const MISSED_WRITES_MIN: u64 = 500;
 const MISSED_WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the load runs before anything happens, and after.
 const QUIET: Duration = Duration::from_secs(1);
-const PAGE_RECORDS: u32 = 1000;
 /// Every key of the load begins with this.
 const LOAD_PREFIX: &str = "demo-load-";
 
@@ -141,13 +144,8 @@ impl Demo {
     }
 
     async fn run(mut self) -> Result<(), Failure> {
-        let plan = Plan {
-            partitions: self.args.partitions,
-            replication_factor: 3,
-            data_dir: self.directory.clone(),
-            ports: automatic_ports(self.args.brokers)?,
-        };
         let brokers = self.args.brokers;
+        let plan = Plan::new(self.args.partitions, 3, self.directory.clone(), automatic_ports(brokers)?);
         self.step(format_args!("start {brokers} brokers and a gateway"))?;
         let mut cluster = LocalCluster::start(plan)?;
         let result = self.with_cluster(&mut cluster).await;
@@ -176,6 +174,7 @@ impl Demo {
         self.catch_up(cluster, &load).await?;
         load.take_gaps();
         let rebalance_us = self.rebalance(cluster, &client, &load).await?;
+        let growth_us = self.grow(cluster, &load).await?;
 
         let report = load.stop().await?;
         let (writes, failed, retries) = (report.acknowledged, report.failed, client.retries());
@@ -185,10 +184,12 @@ impl Demo {
         }
         self.check(failed == 0, format!("{failed} client requests failed"));
         self.step("summary")?;
-        let [steady, failover, rebalance] = [steady_us, failover_us, rebalance_us].map(millis);
+        let [steady, failover, rebalance, growth] =
+            [steady_us, failover_us, rebalance_us, growth_us].map(millis);
         print(format_args!(
             "longest write gap of any partition:  steady {steady:.1} ms   failover {failover:.0} ms   \
-             rebalance {rebalance:.1} ms\n{writes} writes acknowledged, {failed} failed; retries: {retries}"
+             rebalance {rebalance:.1} ms   growth {growth:.1} ms\n{writes} writes acknowledged, {failed} failed; \
+             retries: {retries}"
         ))
     }
 
@@ -331,7 +332,7 @@ impl Demo {
         // The gateway may reconnect to a broker a moment later than the broker's peers do.
         let reachable = |topology: &TopologyResponse| topology.brokers.iter().all(|broker| broker.reachable);
         cluster.wait_for(client, "the gateway to reach every broker", |_| true, reachable).await?;
-        let api = ClusterApi::new(Http::default(), vec![cluster.api_url()]);
+        let api = cluster.api();
         let began = Instant::now();
         match api.start(&RebalanceRequest::default()).await? {
             Some(id) => {
@@ -356,6 +357,32 @@ impl Demo {
         ))?;
         self.step("leaders are balanced again")?;
         print(format_args!("{}\n{}", status_table(&topology), summarize(&topology, &Intent::default())))?;
+        Ok(gap_us)
+    }
+
+    /// Adds a broker. Returns the longest write gap of any partition.
+    async fn grow(&mut self, cluster: &mut LocalCluster, load: &Load) -> Result<u64, Failure> {
+        let node = cluster.brokers.len();
+        self.step(format_args!(
+            "grow to {} brokers: start broker {node}, and evenkeel cluster add {node}",
+            node + 1
+        ))?;
+        let request = ChangeRequest { add: cluster.join_brokers(1).await?, ..ChangeRequest::default() };
+        load.take_gaps();
+        let began = Instant::now();
+        let change = change_cluster(cluster, &request, &mut ()).await?;
+        let (took, gap_us) = (began.elapsed(), load.take_gaps().worst_us());
+        let map = cluster.api().map().await?;
+        print(format_args!(
+            "{}\n{}\ndone after {:.2} s; longest write gap of any partition {:.1} ms",
+            brokers_table(&map),
+            progress_sentence(&change),
+            took.as_secs_f64(),
+            millis(gap_us)
+        ))?;
+        let held = map.brokers.iter().map(|broker| broker.replicas);
+        let spread = held.clone().max().unwrap_or(0) - held.min().unwrap_or(0);
+        self.check(spread <= 1, format!("the brokers' numbers of replicas differ by {spread}"));
         Ok(gap_us)
     }
 
@@ -392,31 +419,12 @@ impl Demo {
     }
 }
 
-/// Each acknowledged write raised the version by one; one of unknown outcome may have.
-fn version_fits(known: KeyLedger, version: u64) -> bool {
-    (known.acknowledged..=known.acknowledged + known.unknown).contains(&version)
-}
-
 fn replicas_of(cluster: &LocalCluster, node: usize) -> usize {
     // Round-robin: partition p is on brokers p-1, p, p+1 … modulo their number.
     let brokers = cluster.brokers.len() as u32;
     let on_node =
         |p: &u32| (0..cluster.plan.replication_factor).any(|j| (p - 1 + j) % brokers == node as u32);
     (1..=cluster.plan.partitions).filter(on_node).count()
-}
-
-/// Value and version of every record, by key.
-async fn all_records(client: &Client) -> Result<BTreeMap<Bytes, (Bytes, u64)>, Failure> {
-    let mut records = BTreeMap::new();
-    let mut query = ListQuery { page_size: PAGE_RECORDS, ..ListQuery::default() };
-    loop {
-        let page = client.list(query.clone()).await?;
-        records.extend(page.records.into_iter().map(|record| (record.key, (record.value, record.version))));
-        if page.next_page_token.is_empty() {
-            return Ok(records);
-        }
-        query.page_token = page.next_page_token;
-    }
 }
 
 #[cfg(test)]
@@ -445,15 +453,5 @@ mod tests {
         let failure = new_directory(&new).unwrap_err();
         assert_eq!(failure.code, EXIT_USAGE);
         assert!(failure.message.ends_with("it has a cluster already; choose another"), "{failure}");
-    }
-
-    #[test]
-    fn version_reveals_lost_and_repeated_writes() {
-        let known = |acknowledged, unknown| KeyLedger { acknowledged, unknown };
-        assert!(version_fits(known(3, 0), 3));
-        assert!(!version_fits(known(3, 0), 2), "lost");
-        assert!(!version_fits(known(3, 0), 4), "applied twice");
-        assert!(version_fits(known(3, 1), 3) && version_fits(known(3, 1), 4));
-        assert!(version_fits(known(0, 1), 0));
     }
 }

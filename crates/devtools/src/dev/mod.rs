@@ -1,11 +1,12 @@
 //! `evenkeel dev`: a cluster on this machine, for as long as the command runs.
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+mod add_broker;
+mod announcement;
 
-use clap::{Args, ValueEnum};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand, ValueEnum};
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::client::contexts::{self, Contexts};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
@@ -15,8 +16,10 @@ use evenkeel_admin::topology::all_led;
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use serde_json::{Value, json};
 
+use crate::dev::add_broker::{AddBrokerArgs, Requests};
+use crate::dev::announcement::{announcement, announcement_json, member_line};
+use crate::local_cluster::configuration::joined_brokers;
 use crate::local_cluster::{LocalCluster, Member, Plan, Ports, automatic_ports};
 
 /// More would fit neither into the default port ranges nor on a machine.
@@ -31,7 +34,10 @@ pub enum PortChoice {
 }
 
 #[derive(Args, Clone, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct DevArgs {
+    #[command(subcommand)]
+    part: Option<Part>,
     /// Brokers to start
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=i64::from(BROKERS_MAX)))]
     pub brokers: u32,
@@ -68,11 +74,20 @@ pub struct DevArgs {
     pub output: Output,
 }
 
-pub async fn run(args: DevArgs) -> Result<(), Failure> {
+#[derive(Clone, Debug, Subcommand)]
+enum Part {
+    /// Make the running `evenkeel dev` start one more broker, and give it its share of the replicas
+    AddBroker(AddBrokerArgs),
+}
+
+pub async fn run(args: DevArgs, connection: &Connection) -> Result<(), Failure> {
+    if let Some(Part::AddBroker(args)) = args.part {
+        return add_broker::run(args, connection).await;
+    }
     let stop = stop_requested()?;
     tokio::pin!(stop);
     let plan = plan(&args)?;
-    let cluster = LocalCluster::start(plan).map_err(|error| Failure::usage(format!("{error:#}")))?;
+    let mut cluster = LocalCluster::start(plan).map_err(|error| Failure::usage(format!("{error:#}")))?;
     let client = cluster.client(1)?;
     let is_ready = |topology: &TopologyResponse| all_led(topology) && !topology.cluster_uuid.is_empty();
     let ready = cluster.wait_for(&client, "leaders of all partitions", |_| true, is_ready);
@@ -91,8 +106,9 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
             return Err(Failure::new(code, format!("{error:#}")));
         }
     };
+    let requests = Requests::listen(cluster.plan.ports.gateway);
     args.output.show(|| announcement(&cluster, took), || announcement_json(&cluster))?;
-    report_exits_until(&cluster, stop).await;
+    supervise(&mut cluster, &args, &requests, stop).await;
     let again = stop_requested()?;
     tokio::select! {
         stopped = cluster.stop() => stopped?,
@@ -106,20 +122,59 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reports each process that exits, until `stop` resolves with a signal's name.
-async fn report_exits_until(cluster: &LocalCluster, mut stop: impl Future<Output = &'static str> + Unpin) {
-    let mut exits: FuturesUnordered<_> =
-        cluster.members().map(|member| async move { (member, member.process.ended().await) }).collect();
+/// Starts brokers on request and reports each process that exits, until `stop` resolves with a signal's name.
+async fn supervise(
+    cluster: &mut LocalCluster,
+    args: &DevArgs,
+    requests: &Requests,
+    mut stop: impl Future<Output = &'static str> + Unpin,
+) {
+    let mut exits: FuturesUnordered<_> = cluster.members().map(exit_report).collect();
     loop {
         tokio::select! {
             signal = &mut stop => return note(format_args!("{signal}: stopping what was started here")),
-            Some((member, status)) = exits.next() => {
-                let how = status.map_or_else(|| "ended".to_owned(), |status| format!("ended ({status})"));
-                let (name, pid, command) = (&member.name, member.process.pid(), member.command.shell());
-                note(format_args!("{name} (pid {pid}) {how}; it stays down until you start it again:\n  {command}"));
+            Some(report) = exits.next() => note(report),
+            request = requests.next() => {
+                let started = joiner_ports(args, cluster.brokers.len()).and_then(|ports| cluster.start_joiner(ports));
+                if let Ok(node) = started {
+                    note(format_args!("started broker {node}:\n{}", member_line(&cluster.brokers[node])));
+                    exits.push(exit_report(&cluster.brokers[node]));
+                }
+                request.respond(cluster, started).await;
             }
         }
     }
+}
+
+/// Resolves when the process has ended, with what to say about it.
+fn exit_report(member: &Member) -> impl Future<Output = String> + use<> {
+    let (name, pid, command) = (member.name.clone(), member.process.pid(), member.command.shell());
+    let ended = member.process.ended();
+    async move {
+        let how = ended.await.map_or_else(|| "ended".to_owned(), |status| format!("ended ({status})"));
+        format!("{name} (pid {pid}) {how}; it stays down until you start it again:\n  {command}")
+    }
+}
+
+/// The gRPC and monitoring port of a broker that is added.
+fn joiner_ports(args: &DevArgs, node: usize) -> anyhow::Result<(u16, u16)> {
+    anyhow::ensure!(node < BROKERS_MAX as usize, "`evenkeel dev` runs at most {BROKERS_MAX} brokers");
+    if args.ports == PortChoice::Auto {
+        return Ok(automatic_ports(1)?.brokers[0]);
+    }
+    let port = |base: u16, option: &str| {
+        let port = base.checked_add(node as u16).filter(|port| is_free(*port));
+        port.ok_or_else(|| {
+            let port = usize::from(base) + node;
+            anyhow::anyhow!(
+                "port {port} is not free for broker {node}; free it, or restart with another {option}"
+            )
+        })
+    };
+    Ok((
+        port(args.broker_port, "--broker-port")?,
+        port(args.broker_monitoring_port, "--broker-monitoring-port")?,
+    ))
 }
 
 /// 2 if a process rejected its configuration, which it reports with the same exit code.
@@ -136,9 +191,10 @@ pub fn plan(args: &DevArgs) -> Result<Plan, Failure> {
             args.replication_factor, args.brokers
         )));
     }
+    let joined = args.data_dir.as_ref().map_or(0, |directory| joined_brokers(directory, args.brokers));
     let ports = match args.ports {
-        PortChoice::Fixed => fixed_ports(args)?,
-        PortChoice::Auto => automatic_ports(args.brokers)?,
+        PortChoice::Fixed => fixed_ports(args, args.brokers + joined)?,
+        PortChoice::Auto => automatic_ports(args.brokers + joined)?,
     };
     let data_dir = match &args.data_dir {
         Some(directory) => create_directory(directory)?,
@@ -151,7 +207,10 @@ pub fn plan(args: &DevArgs) -> Result<Plan, Failure> {
                 .keep()
         }
     };
-    Ok(Plan { partitions: args.partitions, replication_factor: args.replication_factor, data_dir, ports })
+    Ok(Plan {
+        founders: args.brokers as usize,
+        ..Plan::new(args.partitions, args.replication_factor, data_dir, ports)
+    })
 }
 
 fn create_directory(directory: &Path) -> Result<PathBuf, Failure> {
@@ -162,15 +221,11 @@ fn create_directory(directory: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// The ports given by the options, if all of them are free.
-fn fixed_ports(args: &DevArgs) -> Result<Ports, Failure> {
+fn fixed_ports(args: &DevArgs, brokers: u32) -> Result<Ports, Failure> {
     let shifted = |base: u16, option: &str| -> Result<Vec<u16>, Failure> {
-        let ports =
-            (0..args.brokers).map(|node| u16::try_from(node).ok().and_then(|node| base.checked_add(node)));
+        let ports = (0..brokers).map(|node| u16::try_from(node).ok().and_then(|node| base.checked_add(node)));
         ports.collect::<Option<_>>().ok_or_else(|| {
-            Failure::usage(format!(
-                "{option} {base}: {} brokers need ports beyond 65535; lower it",
-                args.brokers
-            ))
+            Failure::usage(format!("{option} {base}: {brokers} brokers need ports beyond 65535; lower it"))
         })
     };
     let grpc = shifted(args.broker_port, "--broker-port")?;
@@ -198,86 +253,6 @@ fn fixed_ports(args: &DevArgs) -> Result<Ports, Failure> {
         }
     }
     Ok(ports)
-}
-
-fn announcement(cluster: &LocalCluster, took: Duration) -> String {
-    let plan = &cluster.plan;
-    let mut lines = vec![
-        format!(
-            "evenkeel dev: {} brokers, {} partitions, replication factor {}",
-            plan.ports.brokers.len(),
-            plan.partitions,
-            plan.replication_factor
-        ),
-        format!("data directory {}", plan.data_dir.display()),
-        String::new(),
-    ];
-    for member in cluster.members() {
-        let listens =
-            member.listens.iter().map(|(what, where_)| format!("{what} {where_}")).collect::<Vec<_>>();
-        lines.push(format!("  {:<10} pid {:<8} {}", member.name, member.process.pid(), listens.join("   ")));
-    }
-    lines.push(String::new());
-    lines.push("A process that is killed stays down until you start it again:".into());
-    for member in cluster.members() {
-        lines.push(format!("  {:<10} {}", member.name, member.command.shell()));
-    }
-    lines.push(String::new());
-    let place = [cluster.gateway_address(), cluster.api_url(), cluster.monitoring_url()];
-    let contexts = contexts::file().and_then(|file| Contexts::read(&file));
-    let has_context = contexts.is_ok_and(|contexts| contexts.current.is_some());
-    lines.extend(export_lines(&place, &Connection::variables_set(), has_context));
-    lines.push(format!(
-        "ready after {:.1} s: all {} partitions have a leader; Ctrl-C stops what was started here",
-        took.as_secs_f64(),
-        plan.partitions
-    ));
-    lines.join("\n")
-}
-
-/// Shell commands that point the CLI at this cluster; empty if it is the default. Variables or a context may
-/// still select another cluster.
-fn export_lines(place: &[String; 3], variables: &[String], has_context: bool) -> Vec<String> {
-    let is_default = *place == ["127.0.0.1:26500", "http://127.0.0.1:8080", "http://127.0.0.1:9600"];
-    if is_default && variables.is_empty() && !has_context {
-        return Vec::new();
-    }
-    let mut lines = vec!["The other commands find this cluster with:".to_owned()];
-    if !variables.is_empty() {
-        lines.push(format!("  unset {}", variables.join(" ")));
-    }
-    let [gateway, api, monitoring] = place;
-    lines.push(format!(
-        "  export EVENKEEL_GATEWAY={gateway} EVENKEEL_API={api} EVENKEEL_MONITORING={monitoring}"
-    ));
-    lines.push(String::new());
-    lines
-}
-
-fn announcement_json(cluster: &LocalCluster) -> Value {
-    let member = |member: &Member| {
-        let mut object = json!({
-            "pid": member.process.pid(),
-            "log": member.log,
-            "command": std::iter::once(member.command.program.display().to_string())
-                .chain(member.command.args.iter().cloned())
-                .collect::<Vec<_>>(),
-        });
-        for (what, where_) in &member.listens {
-            object[what.to_lowercase()] = json!(where_);
-        }
-        object
-    };
-    let brokers = cluster.brokers.iter().enumerate().map(|(node, broker)| {
-        let mut object = member(broker);
-        object["nodeId"] = json!(node);
-        object
-    });
-    json!({
-        "dataDir": cluster.plan.data_dir,
-        "gateway": member(&cluster.gateway),
-        "brokers": brokers.collect::<Vec<_>>(),
-    })
 }
 
 #[cfg(test)]
@@ -324,25 +299,6 @@ mod tests {
         let port = listener.local_addr().unwrap().port().to_string();
         let failure = plan(&args(&["--gateway-port", &port])).unwrap_err();
         assert!(failure.message.contains("(the gateway's gRPC port) is taken"), "{failure}");
-    }
-
-    #[test]
-    fn exports_are_printed_unless_defaults_apply() {
-        let exports = |port: u16, variables: &[&str], has_context| {
-            let place =
-                [format!("127.0.0.1:{port}"), "http://127.0.0.1:8080".into(), "http://127.0.0.1:9600".into()];
-            let variables: Vec<String> = variables.iter().map(ToString::to_string).collect();
-            export_lines(&place, &variables, has_context).join("\n")
-        };
-        assert_eq!(exports(26500, &[], false), "");
-        for exports in [exports(1, &[], false), exports(26500, &[], true)] {
-            assert!(
-                exports.contains("  export EVENKEEL_GATEWAY=127.0.0.1:") && !exports.contains("unset"),
-                "{exports}"
-            );
-        }
-        let exports = exports(26500, &["EVENKEEL_CA", "EVENKEEL_CONTEXT"], false);
-        assert!(exports.contains("  unset EVENKEEL_CA EVENKEEL_CONTEXT\n  export "), "{exports}");
     }
 
     #[test]

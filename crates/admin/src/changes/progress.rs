@@ -1,0 +1,85 @@
+//! A change's progress on standard error: on a terminal, a bar in bytes; elsewhere, a JSON object whenever a
+//! figure changes.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use evenkeel_api::changes::Change;
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+
+use crate::changes::follow::Watcher;
+use crate::changes::report::progress_sentence;
+use crate::failure::Failure;
+use crate::output::{bar, for_people, note_data};
+
+/// How often the time shown on the bar is updated.
+const BAR_TICK: Duration = Duration::from_millis(100);
+
+/// Shows progress until it is dropped.
+pub struct Progress {
+    bar: Option<ProgressBar>,
+    /// What was last written, so that it is not repeated with every poll.
+    reported: Value,
+}
+
+impl Default for Progress {
+    fn default() -> Self {
+        let bar = std::io::stderr().is_terminal().then(|| {
+            let bar = bar("{bar:30} {bytes}/{total_bytes}  {elapsed}  {wide_msg}");
+            bar.enable_steady_tick(BAR_TICK);
+            bar
+        });
+        Self { bar, reported: Value::Null }
+    }
+}
+
+impl Progress {
+    /// Writes `event`, or on a terminal its `text` above the bar, unless it repeats the last one.
+    fn report(&mut self, event: Value) {
+        if event == self.reported {
+            return;
+        }
+        match (&self.bar, event["text"].as_str()) {
+            (None, _) => note_data(&event),
+            (Some(bar), Some(text)) => bar.println(for_people(text)),
+            (Some(_), None) => {}
+        }
+        self.reported = event;
+    }
+}
+
+impl Watcher for Progress {
+    fn polled(&mut self, change: &Change) {
+        let Some(bar) = &self.bar else {
+            return self.report(json!({
+                "progress": "change",
+                "changeId": change.id,
+                "status": change.status,
+                "copiesDone": change.copies_done,
+                "copies": change.copies,
+                "bytesDone": change.bytes_done,
+                "bytes": change.bytes,
+                "stalled": change.stalled,
+                "text": progress_sentence(change),
+            }));
+        };
+        // Sizes are estimates.
+        bar.set_length(change.bytes.max(change.bytes_done));
+        bar.set_position(change.bytes_done);
+        bar.set_message(format!("{}/{} copies", change.copies_done, change.copies));
+        self.report(json!({"text": change.stalled.as_ref().map(|why| format!("stalled: {why}"))}));
+    }
+
+    fn interrupted(&mut self, failure: &Failure) {
+        self.report(json!({"progress": "retry", "text": format!("{failure}; retrying")}));
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}

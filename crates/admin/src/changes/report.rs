@@ -1,0 +1,249 @@
+//! The cluster map and its changes, for people.
+
+use bytesize::ByteSize;
+use evenkeel_api::changes::{Change, ChangeStatus, Map, MapBrokerState, MapReplica, MoveState, PlannedMove};
+use evenkeel_input::escape;
+
+use crate::changes::is_running;
+use crate::output::format::Output;
+use crate::output::tables::{Table, right_align, table};
+
+/// Only `--output wide` shows more rows of a change.
+const ROWS_MAX: usize = 50;
+
+/// The brokers, with `--output wide` the replicas, and what needs attention.
+pub fn map_text(map: &Map, output: Output) -> String {
+    let mut lines = vec![brokers_table(map).to_string()];
+    if output == Output::Wide {
+        lines.push(replicas_table(map).to_string());
+    }
+    let partitions = map.partitions.iter().filter(|partition| partition.partition_id != 0).count();
+    let zones = match map.leader_zones.join(", then ") {
+        zones if zones.is_empty() => zones,
+        zones => format!(", leaders preferred in {}", escape(&zones)),
+    };
+    lines.push(format!(
+        "{}, replication factor {}{zones}; map version {}",
+        count(partitions, "partition", "partitions"),
+        map.replication_factor,
+        map.version
+    ));
+    let waiting = map.brokers.iter().filter(|broker| broker.state == MapBrokerState::Waiting);
+    let waiting: Vec<String> =
+        waiting.filter(|broker| broker.reachable).map(|broker| broker.node_id.to_string()).collect();
+    if !waiting.is_empty() {
+        let nodes = waiting.join(" ");
+        lines.push(format!("a waiting broker holds nothing until you run `evenkeel cluster add {nodes}`"));
+    }
+    lines.extend(warnings(&map.warnings));
+    lines.join("\n")
+}
+
+/// One row for each broker of the map.
+pub fn brokers_table(map: &Map) -> Table {
+    let mut rows = table(["broker", "address", "zone", "state", "replicas", "leaders", "size"]);
+    for broker in &map.brokers {
+        let state = broker.state.to_string().to_lowercase();
+        let is_missed = !broker.reachable && broker.state != MapBrokerState::Left;
+        rows.add_row([
+            broker.node_id.to_string(),
+            broker.address.clone(),
+            if broker.zone.is_empty() { "-".to_owned() } else { broker.zone.clone() },
+            if is_missed { format!("{state}, down") } else { state },
+            broker.replicas.to_string(),
+            broker.leaders.to_string(),
+            ByteSize(broker.bytes).to_string(),
+        ]);
+    }
+    right_align(&mut rows, &[0, 4, 5, 6]);
+    rows
+}
+
+fn replicas_table(map: &Map) -> Table {
+    let listed = |replicas: &[MapReplica]| {
+        let each = replicas.iter().map(|replica| format!("{} ({})", replica.node_id, replica.priority));
+        each.collect::<Vec<_>>().join(", ")
+    };
+    let mut rows = table(["partition", "brokers (priority)", "moving to"]);
+    for partition in &map.partitions {
+        let target = partition.target.as_deref().map_or_else(|| "-".to_owned(), listed);
+        rows.add_row([group(partition.partition_id), listed(&partition.replicas), target]);
+    }
+    right_align(&mut rows, &[0]);
+    rows
+}
+
+/// A change or a plan: its moves, its new priorities, its warnings, and where it stands.
+pub fn change_text(change: &Change, output: Output) -> String {
+    let rows_max = if output == Output::Wide { usize::MAX } else { ROWS_MAX };
+    let mut lines = Vec::new();
+    if !change.moves.is_empty() {
+        lines.push(moves_table(change, rows_max).to_string());
+    }
+    // With moves, priorities change as a side effect.
+    let shows_priorities = change.moves.is_empty() || output == Output::Wide;
+    if shows_priorities && !change.priorities.is_empty() {
+        let mut rows = table(["partition", "broker", "new priority"]);
+        for new in change.priorities.iter().take(rows_max) {
+            rows.add_row([group(new.partition_id), new.node_id.to_string(), new.priority.to_string()]);
+        }
+        right_align(&mut rows, &[0, 1, 2]);
+        lines.push(rows.to_string());
+    }
+    let rows = if shows_priorities { change.priorities.len() } else { 0 }.max(change.moves.len());
+    if rows > rows_max {
+        lines.push(format!("{} more; --output wide shows all", rows - rows_max));
+    }
+    lines.extend(warnings(&change.warnings));
+    lines.push(progress_sentence(change));
+    lines.join("\n")
+}
+
+fn moves_table(change: &Change, rows_max: usize) -> Table {
+    const HEADER: [&str; 6] = ["partition", "from", "to", "size", "state", "stalled"];
+    let columns = match change.status == ChangeStatus::Planned {
+        true => 4,
+        false => 5 + usize::from(change.moves.iter().any(|planned| planned.stalled.is_some())),
+    };
+    let mut moves: Vec<&PlannedMove> = change.moves.iter().collect();
+    if moves.len() > rows_max {
+        // What is in flight must not be among the rows that are left out.
+        let is_in_flight = |planned: &PlannedMove| {
+            matches!(planned.state.known(), Some(MoveState::Copying | MoveState::Switching))
+        };
+        moves.sort_by_key(|planned| (planned.stalled.is_none(), !is_in_flight(planned)));
+    }
+    let node = |node: Option<u64>| node.map_or_else(|| "-".to_owned(), |node| node.to_string());
+    let mut rows = table(HEADER.into_iter().take(columns));
+    for planned in moves.into_iter().take(rows_max) {
+        let size = match planned.state == MoveState::Copying {
+            true => format!("{} of {}", ByteSize(planned.bytes_done), ByteSize(planned.bytes)),
+            false => ByteSize(planned.bytes).to_string(),
+        };
+        let row = [
+            group(planned.partition_id),
+            node(planned.from),
+            node(planned.to),
+            size,
+            planned.state.to_string().to_lowercase(),
+            planned.stalled.clone().unwrap_or_default(),
+        ];
+        rows.add_row(&row[..columns]);
+    }
+    right_align(&mut rows, &[0, 1, 2, 3]);
+    rows
+}
+
+/// Where a change stands, in one line.
+pub fn progress_sentence(change: &Change) -> String {
+    let (id, summary) = (change.id, escape(&change.summary));
+    let (copies, bytes) = (count(change.copies, "copy", "copies"), ByteSize(change.bytes));
+    let done = format!("{} of {copies}, {} of {bytes}", change.copies_done, ByteSize(change.bytes_done));
+    let status = change.status.to_string().to_lowercase();
+    match (change.status.known(), &change.stalled) {
+        (Some(ChangeStatus::Planned), _) => {
+            format!("dry run: {summary} would make {copies} of about {bytes}; nothing was changed")
+        }
+        (Some(ChangeStatus::Unchanged), _) => "nothing to change: the cluster is as requested".to_owned(),
+        (Some(ChangeStatus::Completed), _) => format!("change {id} completed: {summary}; {copies}, {bytes}"),
+        (_, Some(why)) if is_running(change) => {
+            format!("change {id} is {status}: {summary}; {done}; stalled: {}", escape(why))
+        }
+        _ => format!("change {id} is {status}: {summary}; {done}"),
+    }
+}
+
+/// One row for each change.
+pub fn history_table(changes: &[Change]) -> Table {
+    let mut rows = table(["id", "started", "ended", "status", "change", "by", "copies", "size"]);
+    let time = |time: &Option<String>| time.clone().unwrap_or_else(|| "-".to_owned());
+    for change in changes {
+        rows.add_row([
+            change.id.to_string(),
+            time(&change.started_at),
+            time(&change.ended_at),
+            change.status.to_string().to_lowercase(),
+            change.summary.clone(),
+            change.requested_by.clone(),
+            format!("{}/{}", change.copies_done, change.copies),
+            ByteSize(change.bytes).to_string(),
+        ]);
+    }
+    right_align(&mut rows, &[0, 6, 7]);
+    rows
+}
+
+/// One line for each warning.
+pub fn warnings(warnings: &[String]) -> impl Iterator<Item = String> {
+    warnings.iter().map(|warning| format!("warning: {}", escape(warning)))
+}
+
+fn group(id: u32) -> String {
+    if id == 0 { "system".to_owned() } else { id.to_string() }
+}
+
+fn count(number: usize, one: &str, many: &str) -> String {
+    format!("{number} {}", if number == 1 { one } else { many })
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_api::changes::{MapBroker, MapPartition};
+
+    use super::*;
+    use crate::testing::change;
+
+    #[test]
+    fn a_plan_shows_its_copies_and_bytes() {
+        let plan =
+            Change { warnings: vec!["zone a\nholds a majority".into()], ..change(ChangeStatus::Planned, 2) };
+        let expected = "\
+╭───────────┬──────┬────┬─────────╮
+│ partition ┆ from ┆ to ┆    size │
+╞═══════════╪══════╪════╪═════════╡
+│    system ┆    0 ┆  3 ┆ 1.0 MiB │
+│         1 ┆    0 ┆  3 ┆ 1.0 MiB │
+╰───────────┴──────┴────┴─────────╯
+warning: zone a\\nholds a majority
+dry run: add broker 3 would make 2 copies of about 2.0 MiB; nothing was changed";
+        assert_eq!(change_text(&plan, Output::Table), expected);
+    }
+
+    #[test]
+    fn a_long_change_keeps_its_stalled_moves_in_view() {
+        let mut running = change(ChangeStatus::Running, 60);
+        running.stalled = Some("broker 3 is down".into());
+        running.moves[59].stalled = Some("its disk is full".into());
+        let text = change_text(&running, Output::Table);
+        assert!(text.contains("its disk is full") && text.contains("\n10 more; --output wide"), "{text}");
+        assert!(text.ends_with("0 of 60 copies, 0 B of 60.0 MiB; stalled: broker 3 is down"), "{text}");
+        assert!(!change_text(&running, Output::Wide).contains("more;"));
+    }
+
+    #[test]
+    fn the_map_names_missing_and_waiting_brokers() {
+        let broker = |node_id, state: MapBrokerState, reachable| MapBroker {
+            node_id,
+            address: "h:1".into(),
+            zone: "\u{1b}[2J".into(),
+            state: state.into(),
+            reachable,
+            replicas: 0,
+            leaders: 0,
+            bytes: 0,
+        };
+        let map = Map {
+            brokers: vec![
+                broker(0, MapBrokerState::Active, false),
+                broker(1, MapBrokerState::Left, false),
+                broker(2, MapBrokerState::Waiting, true),
+            ],
+            partitions: vec![MapPartition::default(), MapPartition { partition_id: 1, ..Default::default() }],
+            ..Map::default()
+        };
+        let text = map_text(&map, Output::Wide);
+        assert!(text.contains("active, down") && !text.contains("left, down"), "{text}");
+        assert!(text.contains("\n1 partition, ") && text.contains("`evenkeel cluster add 2`"), "{text}");
+        assert!(!text.contains('\u{1b}'));
+    }
+}

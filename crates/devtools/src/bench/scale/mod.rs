@@ -1,0 +1,246 @@
+//! `evenkeel bench scale`: what clients see while a cluster grows and shrinks, and how fast data moves.
+//!
+//! A first temporary cluster, with default settings and an exporter, is filled and measured at full load. At a
+//! share of that load it then doubles its brokers, and gives them up again. Each change is compared with the
+//! seconds just before it. A watch follows every write.
+//!
+//! A second cluster has no rate limit and no load. One broker rebuilds its replicas from an empty disk, and is
+//! then replaced by a new one, so both copy the same data to one empty disk.
+
+mod deliveries;
+mod planning;
+mod report;
+
+use std::time::Duration;
+
+use clap::Args;
+use evenkeel_admin::changes::follow::Watcher;
+use evenkeel_admin::changes::progress::Progress;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::note;
+use evenkeel_api::changes::{Change, ChangeRequest, MoveState};
+use evenkeel_client::Client;
+use evenkeel_protocol::v1::{Role, TopologyResponse};
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::bench::own_cluster::{
+    LoadedCluster, balance_leaders, change_cluster, fill, kill_broker, on_own_cluster, until_replaced,
+};
+use crate::bench::scale::deliveries::{Acknowledged, exporter_settings, missed_by_exporter};
+use crate::bench::scale::planning::{copies_min, time_plans};
+use crate::bench::scale::report::{MoveRate, Report, Resize, UnderLoad};
+use crate::load::{Load, LoadPlan, LoadReport, Phase, millis};
+use crate::local_cluster::{LocalCluster, Plan};
+
+const WARM_UP: Duration = Duration::from_secs(1);
+const LOAD_PREFIX: &str = "bench-scale-";
+/// The exporter's directory, below the cluster's.
+const EXPORTS: &str = "exports";
+const NO_RATE_LIMIT: &str = "\n[raft]\ncatch_up_bytes_per_s_max = 0\n";
+/// The broker that is rebuilt, and then replaced.
+const REPLACED: usize = 0;
+
+#[derive(Args, Debug)]
+pub struct ScaleBenchArgs {
+    /// Records to write first
+    #[arg(long, default_value_t = 1_000_000, value_name = "N")]
+    records: u64,
+    /// Brokers to add, and then to decommission [default: as many as --brokers]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
+    add: Option<u32>,
+    /// Load during the changes, as a percentage of full load
+    #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    load_percent: u32,
+    /// Seconds to measure full load, and the latency before each change
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    seconds: u64,
+    #[command(flatten)]
+    on: LoadedCluster,
+    /// Partitions of the cluster that is only planned
+    #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    plan_partitions: u32,
+    /// Brokers of the cluster that is only planned
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(4..=1_000))]
+    plan_brokers: u32,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub async fn run(args: ScaleBenchArgs) -> Result<(), Failure> {
+    let plan = time_plans(args.plan_partitions, args.plan_brokers)?;
+    let LoadedCluster { brokers, partitions, .. } = args.on;
+
+    let exporting = |plan: Plan| {
+        LocalCluster::start(Plan { broker_settings: exporter_settings(&plan.data_dir.join(EXPORTS)), ..plan })
+    };
+    let measure = async |cluster: &mut LocalCluster| under_load(&args, cluster).await;
+    let under_load = on_own_cluster(brokers, partitions, exporting, measure).await?;
+
+    note("a second cluster, without a rate limit, compares moves with a rebuild");
+    let unlimited = |plan| LocalCluster::start(Plan { broker_settings: NO_RATE_LIMIT.into(), ..plan });
+    let measure = async |cluster: &mut LocalCluster| move_rate(&args, cluster).await;
+    let move_rate = on_own_cluster(brokers, partitions, unlimited, measure).await?;
+
+    let report = Report { records: args.records, under_load, move_rate, plan };
+    args.output.show(|| report.to_text(), || json!(report))?;
+    report.under_load.check()
+}
+
+async fn filled(args: &ScaleBenchArgs, cluster: &LocalCluster) -> Result<Client, Failure> {
+    let client = cluster.client(1)?;
+    balance_leaders(cluster, &client).await?;
+    fill(&client, args.records, args.on.value_bytes).await?;
+    balance_leaders(cluster, &client).await?;
+    Ok(client)
+}
+
+/// Runs loads one after the other, and sums up what they wrote.
+struct Loads {
+    client: Client,
+    plan: LoadPlan,
+    /// How long each is measured before anything happens.
+    quiet: Duration,
+    acknowledged: Acknowledged,
+    failed: u64,
+}
+
+impl Loads {
+    /// Starts a load, and measures it undisturbed. Returns it with its writes per second.
+    async fn start(&self) -> Result<(Load, f64), Failure> {
+        let load = Load::start(&self.client, &self.plan)?;
+        tokio::time::sleep(WARM_UP).await;
+        load.begin_measuring();
+        let (began, before) = (Instant::now(), load.acknowledged());
+        tokio::time::sleep(self.quiet).await;
+        let per_second = (load.acknowledged() - before) as f64 / began.elapsed().as_secs_f64();
+        Ok((load, per_second))
+    }
+
+    async fn stop(&mut self, load: Load) -> Result<LoadReport, Failure> {
+        let report = load.stop().await?;
+        if let Some(failure) = &report.last_failure {
+            note(format_args!("the last failed request: {failure}"));
+        }
+        self.failed += report.failed;
+        for (key, known) in &report.ledger {
+            *self.acknowledged.entry(key.clone()).or_default() += known.acknowledged;
+        }
+        Ok(report)
+    }
+
+    /// Takes the cluster from one set of brokers to another, under load.
+    async fn resize(&mut self, cluster: &LocalCluster, from: &[u64], to: &[u64]) -> Result<Resize, Failure> {
+        note(format_args!("from {} to {} brokers", from.len(), to.len()));
+        let only_in = |these: &[u64], others: &[u64]| -> Vec<u64> {
+            these.iter().copied().filter(|node| !others.contains(node)).collect()
+        };
+        let request =
+            ChangeRequest { add: only_in(to, from), remove: only_in(from, to), ..Default::default() };
+        let copies_min = copies_min(&cluster.api().map().await?, to);
+        let (load, _) = self.start().await?;
+        load.begin(Phase::Change);
+        let began = Instant::now();
+        let change = change_cluster(cluster, &request, &mut Progress::default()).await?;
+        let seconds = began.elapsed().as_secs_f64();
+        let report = self.stop(load).await?;
+        let copies = change.moves.iter().filter(|moved| moved.partition_id != 0 && moved.to.is_some());
+        Ok(Resize {
+            from_brokers: from.len(),
+            to_brokers: to.len(),
+            seconds,
+            bytes: change.bytes,
+            copies: copies.count(),
+            copies_min,
+            p99_before_ms: millis(report.latencies.value_at_quantile(0.99)),
+            p99_ms: millis(report.latencies_in_change.value_at_quantile(0.99)),
+        })
+    }
+}
+
+async fn under_load(args: &ScaleBenchArgs, cluster: &mut LocalCluster) -> Result<UnderLoad, Failure> {
+    let client = filled(args, cluster).await?;
+    let founders: Vec<u64> = (0..u64::from(args.on.brokers)).collect();
+    let all = [founders.clone(), cluster.join_brokers(args.add.unwrap_or(args.on.brokers)).await?].concat();
+    let watcher = deliveries::Watcher::start(&cluster.client(1)?, LOAD_PREFIX).await?;
+    let plan = LoadPlan {
+        clients: args.on.clients as usize,
+        value_bytes: args.on.value_bytes,
+        partitions: args.on.partitions,
+        key_prefix: LOAD_PREFIX.into(),
+        per_second: None,
+        in_flight: None,
+    };
+    let quiet = Duration::from_secs(args.seconds);
+    let mut loads = Loads { client, plan, quiet, acknowledged: Acknowledged::new(), failed: 0 };
+
+    let (load, full_writes_per_s) = loads.start().await?;
+    loads.stop(load).await?;
+    let offered_writes_per_s = (full_writes_per_s * f64::from(args.load_percent) / 100.0).max(1.0);
+    loads.plan.per_second = Some(offered_writes_per_s);
+    let grow = loads.resize(cluster, &founders, &all).await?;
+    let shrink = loads.resize(cluster, &all, &founders).await?;
+
+    let Loads { acknowledged, failed, .. } = loads;
+    let exports = cluster.plan.data_dir.join(EXPORTS);
+    Ok(UnderLoad {
+        full_writes_per_s,
+        offered_writes_per_s,
+        grow,
+        shrink,
+        acknowledged: acknowledged.values().sum(),
+        failed,
+        missed_by_watch: watcher.missed(&acknowledged).await?,
+        missed_by_exporter: missed_by_exporter(&exports, LOAD_PREFIX, &acknowledged).await?,
+    })
+}
+
+/// Notes when the last move ends. The leader rebalance that follows moves no data.
+#[derive(Default)]
+struct MovesEnd(Option<Instant>);
+
+impl Watcher for MovesEnd {
+    fn polled(&mut self, change: &Change) {
+        if change.moves.iter().all(|moved| moved.state == MoveState::Done) {
+            self.0.get_or_insert_with(Instant::now);
+        }
+    }
+}
+
+async fn move_rate(args: &ScaleBenchArgs, cluster: &mut LocalCluster) -> Result<MoveRate, Failure> {
+    let client = filled(args, cluster).await?;
+    let add = cluster.join_brokers(1).await?;
+    let is_replaced = |node: u64| node == REPLACED as u64;
+
+    kill_broker(cluster, &client, REPLACED).await?;
+    until_replaced(cluster, &client, REPLACED).await?;
+    let is_down = |topology: &TopologyResponse| {
+        topology.brokers.iter().any(|broker| is_replaced(broker.node_id) && !broker.reachable)
+    };
+    cluster.wait_for(&client, "the gateway to miss the broker", |_| false, is_down).await?;
+    std::fs::remove_dir_all(cluster.plan.broker_directory(REPLACED))?;
+    cluster.restart_broker(REPLACED)?;
+    // A replica is inactive until it holds everything.
+    let is_rebuilt = |topology: &TopologyResponse| {
+        let back = topology.brokers.iter().filter(|broker| is_replaced(broker.node_id) && broker.reachable);
+        let mut replicas = back.flat_map(|broker| &broker.replicas).peekable();
+        replicas.peek().is_some()
+            && replicas.all(|replica| match replica.role() {
+                Role::Follower => replica.lag_entries == Some(0),
+                role => role == Role::Leader,
+            })
+    };
+    let (_, rebuild) = cluster.wait_for(&client, "the rebuild", |_| true, is_rebuilt).await?;
+
+    balance_leaders(cluster, &client).await?;
+    let request = ChangeRequest { add, remove: vec![REPLACED as u64], ..ChangeRequest::default() };
+    let (began, mut end) = (Instant::now(), MovesEnd::default());
+    let change = change_cluster(cluster, &request, &mut end).await?;
+    Ok(MoveRate {
+        bytes: change.bytes,
+        rebuild_seconds: rebuild.as_secs_f64(),
+        move_seconds: (end.0.unwrap_or_else(Instant::now) - began).as_secs_f64(),
+    })
+}
