@@ -82,6 +82,7 @@ fn judge(own: BrokerStatus, mut statuses: Vec<BrokerStatus>, lag_bytes_max: u64)
 
 /// The statuses of the other brokers that respond.
 async fn ask_others(own: &BrokerStatus, peers: &Peers) -> Result<Vec<BrokerStatus>, RiskUnknown> {
+    let peers = peers.list();
     let asked = peers.iter().map(|peer| ask(peer, STATUS_TIMEOUT));
     let responses: Result<Vec<Option<BrokerStatus>>, RiskUnknown> =
         futures::future::join_all(asked).await.into_iter().collect();

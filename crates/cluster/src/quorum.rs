@@ -28,6 +28,18 @@ impl Quorum {
         Self { voters: distinct(voters), next_voters: distinct(next_voters) }
     }
 
+    /// The only set of voters, or the one that joint consensus leaves. Ascending.
+    #[must_use]
+    pub fn voters(&self) -> &[NodeId] {
+        &self.voters
+    }
+
+    /// The set that joint consensus leads to; otherwise empty. Ascending.
+    #[must_use]
+    pub fn next_voters(&self) -> &[NodeId] {
+        &self.next_voters
+    }
+
     /// The size of a majority of so many voters. For messages and for counts that carry no node ids;
     /// otherwise use [`Self::is_met`].
     #[must_use]
@@ -48,10 +60,11 @@ impl Quorum {
     /// Whether the other voters for which `is_intact` holds suffice for the one on `node` to recover its lost
     /// data. Of two voters, both took part in every decision, so the other suffices although it is no quorum.
     pub fn can_recover(&self, node: NodeId, is_intact: impl Fn(NodeId) -> bool) -> bool {
-        let mut others =
-            self.voters.iter().chain(&self.next_voters).filter(|other| **other != node).peekable();
-        self.is_met(|other| other != node && is_intact(other))
-            || others.peek().is_some() && others.all(|other| is_intact(*other))
+        self.least(|voters| {
+            let others = || voters.iter().filter(|other| **other != node);
+            let intact = others().filter(|other| is_intact(**other)).count();
+            intact >= Self::majority_of(voters.len()) || intact > 0 && intact == others().count()
+        })
     }
 
     /// How many of the nodes for which `is_up` holds may fail, whichever they are, with a quorum left.
@@ -116,6 +129,25 @@ mod tests {
         assert!(!quorum.is_met(within(0b11100)));
         assert!(quorum.is_met(within(0b01110)));
         assert!(quorum.is_blocked(within(0b11000)));
+    }
+
+    #[test]
+    fn recovery_needs_each_set() {
+        // Node 0 recovers: voters, next voters, intact nodes.
+        let table = [
+            (0b0001, 0, 0b1110, false),
+            (0b0011, 0, 0b0010, true),
+            (0b0111, 0, 0b0010, false),
+            (0b1110, 0, 0b0110, true),
+            (0b0011, 0b0111, 0b0010, false),
+            (0b0011, 0b0111, 0b0110, true),
+            (0b0011, 0b1_1110, 0b0_1110, true),
+            (0b0010, 0b0001, 0b0010, false),
+        ];
+        for (old, new, intact, expected) in table {
+            let can = Quorum::joint(nodes(old), nodes(new)).can_recover(NodeId(0), within(intact));
+            assert_eq!(can, expected, "{old:b} {new:b} {intact:b}");
+        }
     }
 
     #[test]

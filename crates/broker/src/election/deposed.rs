@@ -66,6 +66,9 @@ pub async fn lead_again(replica: Arc<Replica>, peers: Peers, epoch: Epoch) {
             sleep(VOTE_POLL_INTERVAL).await;
         }
     }
+    if !replica.is_electable() {
+        return;
+    }
     let partition = replica.partition();
     tracing::info!(%partition, %epoch, "nobody won the election that ended this leadership: campaigning again");
     replica.allow_campaigns(true);

@@ -95,6 +95,22 @@ impl Elector {
         self.0.wake.notify_one();
     }
 
+    /// Forgets a replica that has stopped.
+    pub fn remove(&self, partition: PartitionId) {
+        let mut state = self.0.state.lock();
+        state.schedule.remove(partition.0);
+        state.heard.remove(&partition);
+        state.campaigned_at.remove(&partition);
+        state.voted.remove(&partition);
+    }
+
+    /// The group's members or priorities may have changed.
+    pub fn set_rank(&self, partition: PartitionId, rank: u32) {
+        if self.0.state.lock().schedule.set_rank(partition.0, rank) {
+            self.0.wake.notify_one();
+        }
+    }
+
     /// A leader was heard, or a vote was granted. Returns the time since the last such event.
     pub fn heard(&self, partition: PartitionId) -> Option<Duration> {
         self.note_heard(&mut self.0.state.lock(), partition)
@@ -305,7 +321,7 @@ impl Elector {
             for (group, failures) in due {
                 let Some(replica) = &registry.get(group) else { continue };
                 // Without a reachable majority the campaign cannot win, and would only add load.
-                if !replica.reaches_quorum() || replica.is_quarantined() {
+                if !replica.reaches_quorum() || !replica.is_voter() || !replica.is_electable() {
                     self.0.state.lock().schedule.skip_campaign(group);
                     // Its slot is free for the next group.
                     self.0.wake.notify_one();
@@ -412,6 +428,18 @@ mod tests {
         elector.voted(PARTITION, VOTE_TIMEOUT * 12);
         tokio::time::advance(VOTE_TIMEOUT + Duration::from_millis(50)).await;
         assert_eq!(due(&elector), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_campaigns_by_its_present_rank_until_it_is_removed() {
+        let elector = overdue().await;
+        elector.set_rank(PARTITION, 20);
+        assert_eq!(due(&elector), 0);
+        elector.set_rank(PARTITION, 0);
+        assert_eq!(due(&elector), 1);
+        elector.remove(PARTITION);
+        tokio::time::advance(LEASE * 4).await;
+        assert_eq!(due(&elector), 0);
     }
 
     #[tokio::test(start_paused = true)]

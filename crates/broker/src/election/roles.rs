@@ -1,5 +1,5 @@
-//! Follows a replica's role: opens and closes its leader scope, and reports changes to the elector, to gateways
-//! and as metrics.
+//! Follows a replica's role and members: opens and closes its leader scope, and reports changes to the elector, to
+//! gateways and as metrics.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,11 +22,13 @@ const TRANSITION_MAX: Duration = Duration::from_secs(30);
 pub async fn follow(replica: Arc<Replica>, elector: Elector, status: StatusHub, peers: Peers) {
     let partition = replica.partition();
     let mut changes = replica.raft().server_metrics();
+    let mut placements = replica.placement_changes();
     let mut led = None;
     let mut role = Role::Unspecified;
     loop {
         replica.leader_scope();
         replica.quiescence().mark_dirty();
+        elector.set_rank(partition, replica.rank());
         // The metrics are large, and must not be kept until the next change.
         let (new_role, term, committed) = {
             let metrics = replica.raft_metrics();
@@ -54,7 +56,12 @@ pub async fn follow(replica: Arc<Replica>, elector: Elector, status: StatusHub, 
             status.follower_changed(partition);
         }
         led = leads;
-        if changes.changed().await.is_err() || !replica.await_full_metrics(&changes).await {
+        let has_stopped = tokio::select! {
+            changed = changes.changed() => changed.is_err(),
+            // The replica holds the sender.
+            _ = placements.changed() => false,
+        };
+        if has_stopped || !replica.await_full_metrics(&changes).await {
             break;
         }
     }

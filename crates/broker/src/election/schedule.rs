@@ -171,6 +171,12 @@ impl ElectionSchedule {
         self.reschedule(group);
     }
 
+    /// Changes the rank of the replica in `group`. Returns whether [`next_deadline`](Self::next_deadline) may now
+    /// be earlier.
+    pub fn set_rank(&mut self, group: GroupId, rank: u32) -> bool {
+        self.groups.get(&group).is_some_and(|g| g.rank != rank) && self.update(group, |g| g.rank = rank)
+    }
+
     /// Forgets a group.
     pub fn remove(&mut self, group: GroupId) {
         self.campaigns.remove(&group);

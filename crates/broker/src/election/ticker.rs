@@ -35,7 +35,6 @@ pub struct Ticker {
     registry: Registry,
     elector: Elector,
     peers: Peers,
-    peer_quorum: Quorum,
     node: NodeId,
     /// Tells two processes with the same node id apart.
     process: u32,
@@ -60,7 +59,6 @@ impl Ticker {
         Self {
             registry,
             elector,
-            peer_quorum: Quorum::of(peers.iter().map(|peer| peer.node)),
             peers,
             node,
             process: rand::random(),
@@ -117,9 +115,11 @@ impl Ticker {
     fn leader_facts(&self, replica: &Replica) -> Option<Facts> {
         // Most replicas of a large cluster follow, and this check is cheaper.
         let epoch = replica.led_when_observed().then(|| replica.leads())??;
+        let set = replica.replica_set();
+        let others = || set.nodes().filter(|node| *node != replica.node());
         let (now, metrics) = (clock::now(), replica.raft().metrics());
         let metrics = metrics.borrow_watched();
-        let peers = || replica.others().map(|node| self.peers.get(node));
+        let peers = || others().map(|node| self.peers.get(node));
         let all_respond =
             peers().all(|peer| peer.is_some_and(|peer| peer.responded_within(now, self.options.lease)));
         let last_log_index = metrics.last_log_index.unwrap_or(0);
@@ -127,11 +127,13 @@ impl Ticker {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(&node.0));
             matched.and_then(|matched| matched.as_ref()).map_or(0, |id| id.index())
         };
-        let replicated =
-            if all_respond { replica.others().map(matched).min().unwrap_or(last_log_index) } else { 0 };
+        let replicated = if all_respond { others().map(matched).min().unwrap_or(last_log_index) } else { 0 };
         let settled = replicated == last_log_index
             && metrics.local_committed.as_ref().map(|id| id.index()) == Some(last_log_index)
             && replica.is_voter()
+            // A learner cannot agree to quiesce, and must not be promoted while it expects heartbeats.
+            && set.learners().is_empty()
+            && !set.is_joint()
             && !replica.awaits_followers();
         let connections = peers().flatten().map(|peer| peer.connections()).sum();
         Some(Facts { epoch, last_log_index, connections, replicated, settled })
@@ -140,9 +142,10 @@ impl Ticker {
     /// Whether the next slot's partitions may have lost a follower's broker, or regained one.
     fn have_peers_changed(&mut self) -> bool {
         let now = clock::now();
-        let connections = self.peers.iter().map(|peer| peer.connections()).sum();
+        let peers = self.peers.list();
+        let connections = peers.iter().map(|peer| peer.connections()).sum();
         if connections != self.connections
-            || !self.peers.iter().all(|peer| peer.responded_within(now, self.options.lease))
+            || !peers.iter().all(|peer| peer.responded_within(now, self.options.lease))
         {
             (self.connections, self.full_slots) = (connections, SLOTS);
         }
@@ -160,7 +163,9 @@ impl Ticker {
         let responds =
             |node| self.peers.get(node).is_some_and(|peer| peer.responded_within(now, self.options.lease));
         // If most peers do not respond, their silence says nothing about this broker.
-        if !self.peer_quorum.is_met(responds) || self.elector.hears_a_broker() {
+        if self.elector.hears_a_broker()
+            || !Quorum::of(self.peers.iter().map(|peer| peer.node)).is_met(responds)
+        {
             self.reachable_at = now;
         }
         let ineligible = if self.registry.disk_hangs() {
@@ -212,7 +217,7 @@ impl Ticker {
         let wants_elections =
             self.ineligible.is_some() && is_another_eligible() || self.registry.quarantined_within(lease * 2);
         // Active leaders stop their heartbeats while the WAL's queue is full. This does the same for quiesced ones.
-        let blocked_since = self.registry.any().and_then(|replica| replica.log().queue_full_since());
+        let blocked_since = self.registry.queue_full_since();
         let is_stuck = wants_elections || blocked_since.is_some_and(|since| since.elapsed() > lease);
         let has_recovered = std::mem::replace(&mut self.was_stuck, is_stuck) && !is_stuck;
         if wants_elections || has_recovered {

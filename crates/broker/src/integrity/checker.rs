@@ -48,23 +48,19 @@ struct PeerState {
     connections: u64,
     /// By group: the index at which the two replicas were the same, on this connection.
     same_at: HashMap<u32, u64>,
-    /// By group: which process reported which committed index as durable.
-    durable: HashMap<u32, (u64, u64)>,
+    /// By group: which process reported which committed index as durable, for the replica placed at which map
+    /// version.
+    durable: HashMap<u32, (u64, u64, Option<u64>)>,
 }
 
 impl Checker {
     /// Never returns.
     pub async fn run(self) {
-        let state = |peer: &Arc<Peer>| PeerState {
-            peer: peer.clone(),
-            connections: 0,
-            same_at: HashMap::new(),
-            durable: HashMap::new(),
-        };
-        let mut peers: Vec<PeerState> = self.peers.iter().map(state).collect();
+        let mut peers: Vec<PeerState> = Vec::new();
         let (mut changed_at, mut checked_at) = (Instant::now(), Instant::now());
         loop {
             sleep(POLL_INTERVAL).await;
+            self.follow_peers(&mut peers);
             for state in peers.iter_mut().filter(|state| state.connections != state.peer.connections()) {
                 state.connections = state.peer.connections();
                 state.same_at.clear();
@@ -77,12 +73,24 @@ impl Checker {
         }
     }
 
+    /// Keeps one state for each present peer.
+    fn follow_peers(&self, states: &mut Vec<PeerState>) {
+        let peers = self.peers.list();
+        states.retain(|state| peers.iter().any(|peer| Arc::ptr_eq(peer, &state.peer)));
+        for peer in peers.iter() {
+            if states.iter().all(|state| state.peer.node != peer.node) {
+                let (same_at, durable) = Default::default();
+                states.push(PeerState { peer: peer.clone(), connections: 0, same_at, durable });
+            }
+        }
+    }
+
     async fn round(&self, peers: &mut [PeerState]) {
         let asked =
             peers.iter_mut().map(async |state| (state.peer.node, state.compare(&self.registry).await));
         let results = futures::future::join_all(asked).await;
         let mut restarts = Vec::new();
-        for replica in self.registry.list().iter().filter(|replica| replica.is_voter()) {
+        for replica in self.registry.list().iter().filter(|replica| takes_part(replica)) {
             let of_peer = |(node, by_group): &(NodeId, HashMap<u32, Comparison>)| {
                 Some((*node, *by_group.get(&replica.partition().0)?))
             };
@@ -124,6 +132,11 @@ impl Checker {
     }
 }
 
+/// A removed replica is about to be deleted, and no longer knows the group's members.
+fn takes_part(replica: &Replica) -> bool {
+    replica.is_voter() && replica.is_placed()
+}
+
 /// A proposal that fails is made again after the next round.
 async fn restart_checksum(replica: Arc<Replica>) {
     let command = pb::Command { restart_checksum: true, ..Default::default() };
@@ -139,7 +152,7 @@ impl PeerState {
             return results;
         }
         let shared = registry.iter().filter(|replica| replica.others().any(|node| node == self.peer.node));
-        for replica in shared.filter(|replica| replica.is_voter()) {
+        for replica in shared.filter(|replica| takes_part(replica)) {
             let (group, index) = (replica.partition().0, *replica.reader().applied().borrow());
             if self.same_at.get(&group) == Some(&index) {
                 results.insert(group, Comparison::Same);
@@ -154,7 +167,7 @@ impl PeerState {
             let pb::ChecksumsResponse { replicas: reported, process } = response.into_inner();
             for theirs in reported {
                 let Some(replica) = registry.get(theirs.group) else { continue };
-                self.check_durable(process, &theirs);
+                self.check_durable(&replica, process, &theirs);
                 results.insert(theirs.group, self.compare_one(&replica, &theirs).await);
             }
         }
@@ -179,9 +192,12 @@ impl PeerState {
 
     /// Warns if the broker restarted without committed entries that it had on disk. Its leader notices that
     /// too, but only if it has led since before the restart.
-    fn check_durable(&mut self, process: u64, theirs: &pb::ReplicaChecksum) {
-        let before = self.durable.insert(theirs.group, (process, theirs.durable_index));
-        if let Some((earlier_process, durable)) = before
+    fn check_durable(&mut self, replica: &Replica, process: u64, theirs: &pb::ReplicaChecksum) {
+        let since = replica.placement().on(self.peer.node).map(|placed| placed.since);
+        let before = self.durable.insert(theirs.group, (process, theirs.durable_index, since));
+        if let Some((earlier_process, durable, earlier_since)) = before
+            // A replica that was removed and added again begins empty.
+            && earlier_since == since
             && earlier_process != process
             && theirs.last_index_at_start < durable
         {

@@ -16,7 +16,7 @@ use crate::clock;
 use crate::replication::peer::Peer;
 
 /// Others may lead after one lease. Waiting for several tells an unreachable majority from a busy machine.
-const CUT_OFF_LEASES: u32 = 4;
+pub const CUT_OFF_LEASES: u32 = 4;
 /// Writes are abandoned once their leader has committed nothing for this long, a gateway's default timeout.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -31,13 +31,19 @@ fn is_eligible(peer: &Peer) -> bool {
 impl Replica {
     /// Whether the peers for which `agrees` holds are a quorum, together with this replica if `with_self`.
     fn has_quorum(&self, with_self: bool, agrees: impl Fn(&Peer) -> bool) -> bool {
-        self.replica_set.quorum().is_met(|node| {
+        let members = self.members();
+        members.set.quorum().is_met(|node| {
             if node == self.node {
                 with_self
             } else {
-                self.peers.iter().any(|peer| peer.node == node && agrees(peer))
+                members.voters.iter().any(|peer| peer.node == node && agrees(peer))
             }
         })
+    }
+
+    /// Whether this replica is no quorum by itself.
+    pub(super) fn needs_others(&self) -> bool {
+        !self.has_quorum(true, |_| false)
     }
 
     /// How long a majority, or a leader, must be silent to count as down.
@@ -56,7 +62,7 @@ impl Replica {
     /// none while this WAL's queue is full.
     pub(super) fn waits_for_disks(&self) -> bool {
         let hangs = self.disk_hangs();
-        (hangs || self.peers.iter().any(|peer| peer.disk_hangs()))
+        (hangs || self.members().voters.iter().any(|peer| peer.disk_hangs()))
             && !self.has_quorum(!hangs, Peer::is_writable)
     }
 
@@ -82,16 +88,16 @@ impl Replica {
     /// follower's are. If the others are down, the leader stays: it still serves reads, and nobody could do more.
     fn follower_could_commit_instead(&self) -> bool {
         let could_commit = |peer: &Peer| {
-            self.replica_set.quorum().is_met(|node| node == peer.node || peer.can_write_to(node))
+            self.replica_set().quorum().is_met(|node| node == peer.node || peer.can_write_to(node))
         };
         !self.has_quorum(true, Peer::is_writable)
-            && self.peers.iter().any(|peer| peer.is_writable() && could_commit(peer))
+            && self.members().voters.iter().any(|peer| peer.is_writable() && could_commit(peer))
             && (self.is_stalled() || self.has_lost_quorum())
     }
 
     /// Whether another replica's broker reports that it could lead, drained or not.
     pub fn is_another_eligible(&self) -> bool {
-        self.peers.iter().any(|peer| is_eligible(peer))
+        self.members().voters.iter().any(|peer| is_eligible(peer))
     }
 
     /// Whether this replica is connected to enough others to be elected.
@@ -116,7 +122,7 @@ impl Replica {
         // A quiesced leader asks nobody. It unquiesces when a follower's broker does not respond.
         let asking_for = self.leadership.since().map(age).min(self.quiescence.active_since().map(age));
         let ack_age = quorum_ack_age(&self.raft.metrics().borrow_watched());
-        self.replica_set.size() > 1 && is_quorum_overdue(asking_for, ack_age, self.cut_off_after())
+        is_quorum_overdue(asking_for, ack_age, self.cut_off_after()) && self.needs_others()
     }
 
     /// Returns once this leader's proposals may never be decided here: it is cut off, or followers respond but
@@ -151,7 +157,8 @@ impl Replica {
 
     /// A follower whose disk is full, if there is no quorum without it.
     pub(super) fn full_follower(&self) -> Option<NodeId> {
-        let full = self.peers.iter().find(|peer| is_connected(peer) && peer.is_full())?;
+        let members = self.members();
+        let full = members.voters.iter().find(|peer| is_connected(peer) && peer.is_full())?;
         (!self.reaches_quorum_with_space()).then_some(full.node)
     }
 

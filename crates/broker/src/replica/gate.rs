@@ -21,7 +21,7 @@ use crate::replication::in_flight::InFlightGuard;
 #[derive(Default)]
 pub(super) struct Gate {
     open: Arc<RwLock<()>>,
-    /// Held during a transfer.
+    /// Held during a transfer, or a change of members.
     transfer: Mutex<()>,
     /// The term in which a transfer was abandoned after TimeoutNow. Its target may still win, because voters
     /// ignore the lease for it, so this leadership serves no lease reads.
@@ -63,7 +63,13 @@ impl TransferGuard<'_> {
 }
 
 impl Replica {
-    /// `None` while another transfer runs.
+    /// Excludes transfers until the guard is dropped: a target must stay a voter, and the entries that it needs
+    /// must end when the gate closes. `None` while a transfer or another change runs.
+    pub fn try_begin_member_change(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        self.gate.transfer.try_lock().ok()
+    }
+
+    /// `None` while another transfer, or a change of members, runs.
     pub fn try_begin_transfer(&self) -> Option<TransferGuard<'_>> {
         let _exclusive = self.gate.transfer.try_lock().ok()?;
         let throttle = self.batcher.throttle();

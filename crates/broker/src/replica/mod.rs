@@ -4,6 +4,7 @@
 //! the drivers above it decide those.
 //!
 //! - [`proposals`] and [`batcher`] group writes, `writes` proposes them, and `reads` confirms leadership.
+//! - `members` says who belongs to the group.
 //! - `gate` pauses both during a leader transfer.
 //! - `check_quorum` says when a leader must stop leading.
 //! - [`participation`] says whether the replica may vote, [`quiescence`] whether it sends heartbeats, and
@@ -12,8 +13,10 @@
 pub mod batcher;
 mod check_quorum;
 mod commits;
+pub mod fence;
 mod gate;
 pub mod leader_scope;
+mod members;
 pub mod participation;
 pub mod penalties;
 pub mod proposal_permits;
@@ -26,14 +29,12 @@ mod votes;
 mod writes;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use evenkeel_cluster::ReplicaSet;
 use evenkeel_protocol::internal::v1::{NotLeader, Refused, refused::Reason};
 use evenkeel_protocol::v1::Role;
-use evenkeel_protocol::{Epoch, NodeId, PartitionId, Priority};
+use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, TypeConfig};
 use openraft::ServerState;
@@ -43,10 +44,12 @@ use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 
 use self::batcher::Batcher;
+pub use self::check_quorum::CUT_OFF_LEASES;
 use self::commits::CommitCounter;
 pub use self::gate::ClosedGate;
 use self::gate::Gate;
 use self::leader_scope::{LeaderScope, Leadership};
+use self::members::MemberCache;
 use self::participation::Participation;
 use self::penalties::Penalties;
 use self::proposals::Writes;
@@ -55,7 +58,6 @@ pub use self::reads::ReadRefusal;
 pub use self::writes::WriteResponse;
 use crate::metric_definitions::ReplicaMetrics;
 use crate::replication::in_flight::InFlightCounter;
-use crate::replication::peer::Peer;
 use crate::replication::state::ReplicationState;
 
 pub type Raft = openraft::Raft<TypeConfig, PartitionStateMachine>;
@@ -67,9 +69,7 @@ pub type RoleChanges = WatchReceiverOf<TypeConfig, openraft::metrics::RaftServer
 pub struct Replica {
     partition: PartitionId,
     node: NodeId,
-    replica_set: ReplicaSet,
-    /// The brokers of the other replicas.
-    peers: Vec<Arc<Peer>>,
+    members: MemberCache,
     raft: Raft,
     log: GroupLog,
     reader: PartitionReader,
@@ -84,7 +84,7 @@ pub struct Replica {
     /// The replica had never voted when it started.
     is_new: bool,
     /// A leader may rely on a response from before the restart until then. openraft stores votes, not leases.
-    promised_until: Mutex<Option<Instant>>,
+    promised_until: Option<Instant>,
     votes_awaiting_fsync: InFlightCounter,
 
     lease: Duration,
@@ -109,24 +109,6 @@ impl Replica {
     /// This broker.
     pub fn node(&self) -> NodeId {
         self.node
-    }
-
-    pub fn replica_set(&self) -> &ReplicaSet {
-        &self.replica_set
-    }
-
-    /// The brokers of the other replicas, highest priority first.
-    pub fn others(&self) -> impl Iterator<Item = NodeId> {
-        self.replica_set.nodes().filter(|node| *node != self.node)
-    }
-
-    /// How many replicas have a higher priority.
-    pub fn rank(&self) -> u32 {
-        u32::try_from(self.replica_set.rank(self.node).unwrap_or(0)).unwrap_or(u32::MAX)
-    }
-
-    pub fn priority(&self) -> Priority {
-        self.replica_set.members()[self.rank() as usize].priority
     }
 
     pub fn raft(&self) -> &Raft {
@@ -158,7 +140,8 @@ impl Replica {
         &self.quiescence
     }
 
-    /// Whether the replica votes and campaigns.
+    /// Whether the replica has all its hard state, so that it answers requests for votes. Its group counts the
+    /// answer unless it [`is_learner`](Self::is_learner).
     pub fn is_voter(&self) -> bool {
         self.participation.is_voter()
     }
@@ -205,6 +188,7 @@ impl Replica {
                 full.state == role.state
                     && full.current_leader == role.current_leader
                     && full.vote == role.vote
+                    && full.membership_config.log_id() == role.membership_config.log_id()
             };
             if agree {
                 return true;
@@ -213,6 +197,12 @@ impl Replica {
                 return false;
             }
         }
+    }
+
+    /// Completes when the replica has stopped.
+    pub async fn stopped(&self) {
+        let mut changes = self.raft.server_metrics();
+        while changes.changed().await.is_ok() {}
     }
 
     /// The epoch of this replica's own leadership, if it leads now.

@@ -119,10 +119,10 @@ impl Replica {
         Ok(())
     }
 
-    /// The shortest lease of all replicas, after which one may help to elect another leader. Zero until all
+    /// The shortest lease of all voters, after which one may help to elect another leader. Zero until all
     /// leases are known.
     fn lease_for_reads(&self) -> Duration {
-        reliable_lease(self.peers.iter().map(|peer| peer.lease()).fold(self.lease, Duration::min))
+        reliable_lease(self.members().shortest_lease(self.node).min(self.lease))
     }
 
     fn read_refusal(&self, error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> ReadRefusal {

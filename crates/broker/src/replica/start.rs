@@ -5,16 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use evenkeel_cluster::ReplicaSet;
+use evenkeel_cluster::map::GroupEntry;
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId};
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, StateStore, Wal};
 use openraft::entry::RaftEntry;
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::{EntryPayload, Membership, RaftLogReader, SnapshotPolicy};
+use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
+use openraft::{EntryPayload, Membership, SnapshotPolicy};
 use parking_lot::Mutex;
 
 use super::leader_scope::Leadership;
+use super::members::MemberCache;
 use super::participation::{Participation, Stage};
 use super::quiescence::Quiescence;
 use super::reads::reliable_lease;
@@ -47,7 +48,8 @@ pub struct Host {
 
 /// The storage of a replica that does not run yet.
 pub struct Stored {
-    pub replica_set: ReplicaSet,
+    /// What the cluster map says about the group. It may omit this replica.
+    pub placement: GroupEntry,
     pub log: GroupLog,
     pub reader: PartitionReader,
     state_machine: PartitionStateMachine,
@@ -61,6 +63,22 @@ impl Stored {
     /// Whether it has no hard state: neither a vote nor an entry.
     pub fn is_empty(&self) -> bool {
         self.log.vote().is_none() && self.log.state().last_log_id.is_none()
+    }
+
+    /// Gives an empty log its first entry: the `voters` that the group began with, whoever votes now. Every founder
+    /// writes the same one, so any of them can campaign or vote from its first start. openraft's `initialize`
+    /// writes it on one replica only: if that one died between its first vote and its first append, the others
+    /// could neither be initialized nor campaign.
+    pub async fn found(&mut self, voters: impl IntoIterator<Item = NodeId>) -> Result<(), BrokerError> {
+        if !self.is_empty() {
+            return Ok(());
+        }
+        let voters: BTreeSet<u64> = voters.into_iter().map(|node| node.0).collect();
+        let membership = Membership::new_with_defaults(vec![voters], []);
+        let nobody = CommittedLeaderId { term: 0, node_id: 0 };
+        let entry = Entry::new(LogId::new(nobody, 0), EntryPayload::Membership(membership));
+        let appended = self.log.blocking_append([entry]).await.map_err(std::io::Error::other);
+        appended.map_err(|source| BrokerError::Bootstrap { partition: self.log.group_id(), source })
     }
 }
 
@@ -83,18 +101,15 @@ impl Host {
     }
 
     /// Opens a replica's storage without changing it.
-    pub fn open(&self, partition: PartitionId, replica_set: ReplicaSet) -> Result<Stored, BrokerError> {
-        assert!(replica_set.contains(self.node), "partition {partition} has no replica on this broker");
+    pub fn open(&self, partition: PartitionId, placement: GroupEntry) -> Result<Stored, BrokerError> {
         let (state_machine, reader) = self.store.partition(partition.0)?;
-        Ok(Stored { replica_set, log: self.log.group(partition.0), reader, state_machine })
+        Ok(Stored { placement, log: self.log.group(partition.0), reader, state_machine })
     }
 
     /// Starts a replica as a follower. It campaigns only when a driver tells it to.
     pub async fn start(&self, stored: Stored, stage: Stage) -> Result<Replica, BrokerError> {
         let partition = stored.partition();
-        let Stored { replica_set, mut log, reader, mut state_machine } = stored;
-        let bootstrapped = bootstrap(&mut log, &replica_set).await;
-        bootstrapped.map_err(|source| BrokerError::Bootstrap { partition: partition.0, source })?;
+        let Stored { placement, mut log, reader, mut state_machine } = stored;
         let purged = purge_replaced(&mut log, &mut state_machine).await;
         purged.map_err(|error| BrokerError::LogFailed(error.to_string()))?;
         let replication = ReplicationState::default();
@@ -109,11 +124,11 @@ impl Host {
         let raft = Raft::new(self.node.0, self.config.clone(), network, log.clone(), state_machine).await;
         let raft = raft.map_err(|source| BrokerError::Raft { partition: partition.0, source })?;
         let promised_until = log.vote().map(|_| clock::now() + self.lease);
+        let is_catching_up = matches!(stage, Stage::Undetermined | Stage::Recovering(_));
         Ok(Replica {
             partition,
             node: self.node,
-            peers: replica_set.nodes().filter_map(|node| self.peers.get(node).cloned()).collect(),
-            replica_set,
+            members: MemberCache::new(self.node, &raft, self.peers.clone(), placement, is_catching_up),
             raft,
             log,
             reader,
@@ -123,7 +138,7 @@ impl Host {
             participation: Participation::new(stage),
             differs_from: Mutex::default(),
             is_new: promised_until.is_none(),
-            promised_until: Mutex::new(promised_until),
+            promised_until,
             votes_awaiting_fsync: Default::default(),
             lease: self.lease,
             lease_reads: self.lease_reads,
@@ -165,7 +180,7 @@ fn raft_config(options: &Options) -> Arc<openraft::Config> {
         // One ticker serves all replicas.
         enable_tick: false,
         enable_leader_restore: Some(false),
-        // Memberships never change, so no replica needs a task that waits for its removal.
+        // A leader transfers its leadership before it is removed, so no replica needs a task that waits for that.
         removed_leader_step_down: openraft::StepDownPolicy::Never,
         // A recovering replica lacks entries that it had acknowledged. It tells its leader, but a late response
         // can restore the leader's old match index, so the leader may have to probe again more than once.
@@ -180,20 +195,6 @@ fn raft_config(options: &Options) -> Arc<openraft::Config> {
         log_stage_capacity: Some(1),
         ..Default::default()
     })
-}
-
-/// Gives an empty log its first entry, the membership. Every replica writes the same one, so any of them can
-/// campaign or vote from its first start. openraft's `initialize` writes it on one replica only: if that one died
-/// between its first vote and its first append, the others could neither be initialized nor campaign.
-async fn bootstrap(log: &mut GroupLog, replica_set: &ReplicaSet) -> std::io::Result<()> {
-    if log.get_log_state().await?.last_log_id.is_some() || log.read_vote().await?.is_some() {
-        return Ok(());
-    }
-    let voters: BTreeSet<u64> = replica_set.nodes().map(|node| node.0).collect();
-    let membership = Membership::new_with_defaults(vec![voters], []);
-    let nobody = CommittedLeaderId { term: 0, node_id: 0 };
-    let entry = Entry::new(LogId::new(nobody, 0), EntryPayload::Membership(membership));
-    log.blocking_append([entry]).await.map_err(std::io::Error::other)
 }
 
 /// A crash may have left the state ahead of the log: see [`GroupLog::continue_after`].

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use evenkeel_cluster::FREEZE_MS_MAX;
-use evenkeel_raft_storage::type_config::raft::Vote;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
@@ -44,16 +43,7 @@ impl Replica {
 
     /// Whether a leader may still hold a lease from a response that this replica sent before it restarted.
     pub fn may_have_promised(&self) -> bool {
-        self.promised_until.lock().is_some_and(|until| clock::now() < until)
-    }
-
-    /// The leader with this vote has given up its lease. With up to three replicas, no other leader can hold one
-    /// if this replica voted for that leader. With more, another might: a vote for an elected leader is not
-    /// synced, so this replica may have responded to a newer leader before it crashed.
-    pub fn release_promise(&self, leader: &Vote) {
-        if self.replica_set.size() <= 3 && self.log.given_vote().as_ref() == Some(leader) {
-            *self.promised_until.lock() = None;
-        }
+        self.promised_until.is_some_and(|until| clock::now() < until)
     }
 
     /// Marks a vote as awaiting fsync until the guard is dropped.
@@ -75,6 +65,9 @@ impl Replica {
     pub fn hears_leader(&self) -> bool {
         let leader = self.raft.metrics().borrow_watched().current_leader;
         let now = clock::now();
-        self.peers.iter().any(|peer| Some(peer.node.0) == leader && peer.responded_within(now, self.lease))
+        self.members()
+            .voters
+            .iter()
+            .any(|peer| Some(peer.node.0) == leader && peer.responded_within(now, self.lease))
     }
 }

@@ -52,13 +52,13 @@ impl Replica {
     /// Whether no majority has responded within the lease. A leader that is cut off has been asking for long,
     /// and its requests should go elsewhere without another wait.
     fn has_lapsed_lease(&self) -> bool {
-        self.replica_set.size() > 1 && !self.has_recent_quorum_ack() && !self.is_cut_off()
+        !self.has_recent_quorum_ack() && self.needs_others() && !self.is_cut_off()
     }
 
     /// openraft accepts proposals only from a leader that a majority has acknowledged within the lease. A new or
     /// quiesced leader therefore asks first, which costs one round trip. The request goes to openraft because its
     /// metrics lag: a replica that does not lead learns that at once. The proposal reports any failure.
-    async fn renew_lease(&self) {
+    pub(super) async fn renew_lease(&self) {
         self.await_election().await;
         self.quiescence.unquiesce();
         let _awaited = self.replication.heartbeat_waiters.one();

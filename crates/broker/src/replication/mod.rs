@@ -12,6 +12,7 @@ pub(crate) mod in_flight;
 pub(crate) mod network;
 pub(crate) mod peer;
 mod peer_stream;
+pub(crate) mod peers;
 mod progress;
 pub(crate) mod snapshot_sender;
 pub(crate) mod state;

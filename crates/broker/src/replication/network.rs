@@ -30,7 +30,7 @@ use tokio::time::timeout;
 
 use self::pipeline::Pipeline;
 pub use self::vote::VOTE_TIMEOUT;
-use super::catch_up::{CatchUpLimiter, Throttle};
+use super::catch_up::Throttle;
 use super::peer::{Peer, Peers};
 use super::peer_stream::{AppendStream, Enqueued};
 use super::progress::Backoff;
@@ -70,11 +70,10 @@ impl Network {
             group: self.group,
             me: self.me,
             target,
-            peer: self.peers.get(target).cloned(),
+            peers: self.peers.clone(),
             is_heartbeat,
             state: self.state.clone(),
             log: self.log.clone(),
-            catch_up_limiter: self.peers.catch_up_limiter.clone(),
             snapshot_permits: self.snapshot_permits.for_peer(target),
             snapshot_permit: None,
             matched: None,
@@ -105,12 +104,11 @@ pub struct Client {
     group: GroupId,
     me: NodeId,
     target: NodeId,
-    /// `None` if the membership names a broker that the configuration does not.
-    peer: Option<Arc<Peer>>,
+    /// The target is looked up for each RPC: it may join, or move to another address, after the log names it.
+    peers: Peers,
     is_heartbeat: bool,
     state: ReplicationState,
     log: GroupLog,
-    catch_up_limiter: CatchUpLimiter,
     /// Shared by all partitions that send snapshots to the target's broker.
     snapshot_permits: Arc<Semaphore>,
     /// A permit that was waited for, kept for openraft's next attempt.
@@ -124,14 +122,14 @@ pub struct Client {
 }
 
 impl Client {
-    fn peer(&self) -> Result<&Arc<Peer>, Unreachable<C>> {
-        self.peer.as_ref().ok_or_else(|| {
-            Unreachable::from_string(format!("broker {} is not in [cluster] brokers", self.target))
-        })
+    fn peer(&self) -> Result<Arc<Peer>, Unreachable<C>> {
+        let unknown =
+            || Unreachable::from_string(format!("broker {} is not in the cluster map", self.target));
+        self.peers.get(self.target).ok_or_else(unknown)
     }
 
     fn throttle(&self) -> Throttle {
-        Throttle::new(self.catch_up_limiter.clone(), self.log.clone(), self.state.transfers.clone())
+        Throttle::new(self.peers.catch_up_limiter.clone(), self.log.clone(), self.state.transfers.clone())
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<C> {
@@ -213,7 +211,7 @@ impl NetStreamAppend<C> for Box<Client> {
             });
         }
         Box::pin(async move {
-            let peer = self.peer()?.clone();
+            let peer = self.peer()?;
             let stream = match peer.open_stream(IN_FLIGHT_REQUESTS_MAX + 1) {
                 Ok(stream) => stream,
                 Err(error) => {

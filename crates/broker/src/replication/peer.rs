@@ -3,7 +3,6 @@
 //! A [`Peer`] owns one HTTP/2 connection. It carries the [`PeerStream`] of all partitions, and every other
 //! call: votes, probes, snapshots.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -18,13 +17,14 @@ use evenkeel_protocol::{
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 
-use super::catch_up::CatchUpLimiter;
 use super::duplicate_id::{DuplicateDetector, Process};
 use super::in_flight::InFlightCounter;
 use super::peer_stream::{AppendStream, Frames, PeerStream};
+pub use super::peers::Peers;
 use crate::clock;
 use crate::stop::Stop;
 
@@ -55,6 +55,7 @@ pub struct Peer {
     failures: AtomicU32,
     retry: Notify,
     disconnect: Notify,
+    retired: CancellationToken,
     duplicates: Mutex<DuplicateDetector>,
     next_stream_id: AtomicU64,
     /// Bytes of entries, over all partitions, that are queued or sent and have no response yet.
@@ -112,6 +113,7 @@ impl Peer {
             failures: AtomicU32::new(0),
             retry: Notify::new(),
             disconnect: Notify::new(),
+            retired: CancellationToken::new(),
             duplicates: Mutex::default(),
             next_stream_id: AtomicU64::new(1),
             in_flight_bytes: InFlightCounter::default(),
@@ -127,28 +129,48 @@ impl Peer {
         }))
     }
 
+    /// The connection, for clients of other services.
+    pub fn channel(&self) -> PrefixedChannel {
+        self.channel.read().clone()
+    }
+
     /// A client for votes, transfers, snapshots and probes.
     pub fn client(&self) -> RaftClient<PrefixedChannel> {
-        RaftClient::new(self.channel.read().clone())
+        RaftClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// A client for the service that gateways use, for example for the broker's status.
     pub fn broker_client(&self) -> BrokerClient<PrefixedChannel> {
-        BrokerClient::new(self.channel.read().clone())
+        BrokerClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// A client for divergence checks.
     pub fn integrity_client(&self) -> IntegrityClient<PrefixedChannel> {
-        IntegrityClient::new(self.channel.read().clone())
+        IntegrityClient::new(self.channel())
     }
 
     /// A client for the handshake.
     pub fn handshake_client(&self) -> HandshakeClient<PrefixedChannel> {
-        HandshakeClient::new(self.channel.read().clone())
+        HandshakeClient::new(self.channel())
+    }
+
+    /// Completes once the broker has been removed from [`Peers`], or has another address there.
+    pub async fn retired(&self) {
+        self.retired.cancelled().await;
+    }
+
+    /// Closes the connection for good. Leaders may still count this peer's last responses, so the lease of its
+    /// `successor` is unknown until that reports, or they are too old.
+    pub(super) fn retire(&self, successor: Option<&Self>) {
+        if let Some(successor) = successor {
+            successor.lease_ms.store(0, Ordering::Relaxed);
+            *successor.responded_at.lock() = Some(clock::now());
+        }
+        self.retired.cancel();
     }
 
     /// Ends the pause before the next attempt to connect.
@@ -261,7 +283,8 @@ impl Peer {
         stream.ok_or_else(|| NotConnected { node: self.node, address: self.address.clone() })
     }
 
-    /// Keeps the peer stream up until `stop`, and passes on the peer's responses to node heartbeats.
+    /// Keeps the peer stream up until `stop` or [`Self::retired`], and passes on the peer's responses to node
+    /// heartbeats.
     pub async fn run(
         self: Arc<Self>,
         lease: Duration,
@@ -273,12 +296,14 @@ impl Peer {
             tokio::select! {
                 connected = self.run_stream(&on_response) => if connected { pause_ms = RECONNECT_MS_MIN },
                 () = stop.requested() => return,
+                () = self.retired() => return,
             }
             let jitter = rand::random_range(0..=pause_ms / 2);
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_millis(pause_ms + jitter)) => {}
                 () = self.retry.notified() => {}
                 () = stop.requested() => return,
+                () = self.retired() => return,
             }
             pause_ms = (pause_ms * 2).min(RECONNECT_MS_MAX);
             if self.responded_at.lock().is_none_or(|at| clock::now() - at > lease) {
@@ -411,45 +436,6 @@ impl Drop for Connection<'_> {
         *self.peer.stream.lock() = None;
         self.peer.connected.send_replace(false);
         self.stream.close();
-    }
-}
-
-/// Every other broker, by node id.
-#[derive(Clone, Default)]
-pub struct Peers {
-    by_node: Arc<HashMap<NodeId, Arc<Peer>>>,
-    /// Limits the catch-up traffic to all of them together.
-    pub(super) catch_up_limiter: CatchUpLimiter,
-}
-
-impl Peers {
-    /// These peers, with no limit on catch-up traffic.
-    pub fn new(peers: impl IntoIterator<Item = Arc<Peer>>) -> Self {
-        let by_node = Arc::new(peers.into_iter().map(|p| (p.node, p)).collect());
-        Self { by_node, catch_up_limiter: CatchUpLimiter::default() }
-    }
-
-    /// Limits catch-up traffic as [`CatchUpLimiter::new`] describes.
-    pub fn with_catch_up_limit(self, bytes_per_s_max: u64, bytes_per_s_min: u64) -> Self {
-        Self { catch_up_limiter: CatchUpLimiter::new(bytes_per_s_max, bytes_per_s_min), ..self }
-    }
-
-    pub fn get(&self, node: NodeId) -> Option<&Arc<Peer>> {
-        self.by_node.get(&node)
-    }
-
-    /// Whether the peer stream to `node` is up.
-    pub fn is_connected(&self, node: NodeId) -> bool {
-        self.get(node).is_some_and(|peer| peer.is_connected())
-    }
-
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Peer>> {
-        self.by_node.values()
-    }
-
-    /// The ids of the peers that would accept and persist entries from a leader on this broker.
-    pub fn writable(&self) -> Vec<u64> {
-        self.iter().filter(|peer| peer.is_writable()).map(|peer| peer.node.0).collect()
     }
 }
 

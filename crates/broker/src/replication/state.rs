@@ -31,6 +31,12 @@ pub struct ReplicationState {
 }
 
 impl ReplicationState {
+    /// Forgets what an earlier replica on that broker reported, before an empty one is added in its place.
+    pub fn forget(&self, follower: NodeId) {
+        self.voter_logs.forget(follower);
+        self.acknowledged.lock().remove(&follower);
+    }
+
     /// The follower's match index; `None` if it has not responded to this leader.
     pub fn matched(
         &self,

@@ -3,7 +3,7 @@
 //! A command's bytes pass through untouched: what the log holds is what the peer receives.
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::type_config::raft::Vote;
+use evenkeel_raft_storage::type_config::raft::{LogId, StoredMembership, Vote};
 pub use evenkeel_raft_storage::type_config::{
     decode_log_id as log_id_from_wire, encode_log_id as log_id_to_wire,
 };
@@ -41,6 +41,29 @@ pub fn vote_to_wire(vote: &Vote) -> pb::RaftVote {
 
 pub fn vote_from_wire(vote: &pb::RaftVote) -> Vote {
     Vote { leader_id: LeaderId::new(vote.term, vote.node_id), committed: vote.committed }
+}
+
+/// A replica's `newest` membership, given the last one that it knows to be `committed`. `None` if its log names
+/// nobody.
+pub fn members_to_wire(newest: &StoredMembership, committed: &StoredMembership) -> Option<pb::GroupMembers> {
+    let id = (*newest.log_id())?;
+    let set = |at: usize| newest.get_joint_config().get(at).into_iter().flatten().copied().collect();
+    Some(pb::GroupMembers {
+        id: Some(pb::MembershipId {
+            term: id.leader_id.term,
+            node_id: id.leader_id.node_id,
+            index: id.index,
+        }),
+        voters: set(0),
+        next_voters: set(1),
+        learners: newest.membership().learner_ids().collect(),
+        // Every replica begins with the same first entry, so nothing can replace it.
+        committed: id.index == 0 || newest.log_id() == committed.log_id(),
+    })
+}
+
+pub fn membership_id_from_wire(id: &pb::MembershipId) -> LogId {
+    log_id_from_wire(&pb::LogId { term: id.term, node_id: id.node_id, index: id.index })
 }
 
 fn entry_to_wire(group: u32, entry: Entry) -> Result<pb::Entry, WireError> {

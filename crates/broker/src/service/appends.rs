@@ -199,7 +199,9 @@ impl Receiver {
             }
             self.heard = Some((broker, newest));
             let process = Process { id: heartbeat.process, address: self.address };
-            self.peers.get(broker).inspect(|peer| peer.on_inbound_connection(process));
+            if let Some(peer) = self.peers.get(broker) {
+                peer.on_inbound_connection(process);
+            }
         }
         let full = self.free_space.headroom() == Headroom::Exhausted;
         let takers = self.peers.writable();

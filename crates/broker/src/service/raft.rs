@@ -17,7 +17,7 @@ use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::election::deposed::SLOW_SUCCESSOR_MAX;
 use crate::election::elector::Elector;
 use crate::membership::bootstrap::Bootstrap;
-use crate::membership::recovery;
+use crate::membership::hard_state;
 use crate::registry::Registry;
 use crate::replica::Replica;
 use crate::replication::peer::Peers;
@@ -54,6 +54,9 @@ impl RaftService {
             Ok(()) if !replica.is_voter() => {
                 format!("the replica of partition {group} is being rebuilt and has no vote")
             }
+            Ok(()) if !may_lead(replica) => {
+                format!("the replica of partition {group} is being added or removed")
+            }
             // A transfer would bring the partition's writes here.
             Ok(()) if self.free_space.headroom() != Headroom::Enough => self.free_space.refusal(),
             Ok(()) if self.elector.is_stopping() => IS_STOPPING.to_owned(),
@@ -86,21 +89,35 @@ impl RaftService {
         request: &VoteRequest<evenkeel_raft_storage::TypeConfig>,
         is_pre_vote: bool,
     ) -> bool {
+        let candidate = NodeId(request.vote.leader_id.node_id);
+        // A removed replica may never learn of its removal. It cannot win, and must neither unquiesce the partition
+        // nor hold back this replica's campaigns.
+        if !replica.replica_set().contains(candidate)
+            && request.last_log_id < replica.log().state().last_log_id
+        {
+            return true;
+        }
         // A leader that transfers its leadership no longer relies on its lease.
         if !request.leadership_transfer && replica.may_have_promised() {
             return true;
         }
         // While this replica's vote awaits fsync, its candidate may be about to win. Granting a pre-vote to
         // another would let that one depose the winner at once.
-        let candidate = NodeId(request.vote.leader_id.node_id);
         is_pre_vote && (replica.is_voting() || self.leader_is_trusted(replica, candidate))
     }
 }
 
+/// openraft lets any replica campaign after TimeoutNow, even a learner.
+fn may_lead(replica: &Replica) -> bool {
+    #[cfg(feature = "known-bugs")]
+    if evenkeel_raft_storage::known_bugs::KnownBug::TransferToLearner.is_awake() {
+        return true;
+    }
+    !replica.is_learner()
+}
+
 pub fn not_hosted(group: u32) -> String {
-    format!(
-        "partition {group} has no replica on this broker: compare [cluster] and [partitioning] of both brokers"
-    )
+    format!("partition {group} has no replica on this broker")
 }
 
 /// An error rather than a rejection, from which openraft would read a vote.
@@ -127,7 +144,7 @@ impl raft_server::Raft for RaftService {
         replica.metrics().message_received(if request.pre_vote { "PollRequest" } else { "VoteRequest" });
         let decoded =
             wire::vote_request_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        if replica.participation().withholds_vote(NodeId(decoded.vote.leader_id.node_id)) {
+        if replica.participation().withholds_vote(&decoded.vote, decoded.last_log_id) {
             return Err(has_no_vote(request.group));
         }
         if self.must_reject(replica, &decoded, request.pre_vote) {
@@ -171,19 +188,19 @@ impl raft_server::Raft for RaftService {
         if is_target && self.elector.is_stopping() {
             return Err(Status::failed_precondition(IS_STOPPING));
         }
+        if is_target && !may_lead(replica) {
+            return Err(Status::failed_precondition("its replica is being added or removed"));
+        }
         let decoded =
             wire::transfer_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let leader = *decoded.from_leader();
         if is_target {
             replica.metrics().election_began();
         }
         let response = replica.raft().handle_transfer_leader(decoded).await;
         let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
+        // For the other replicas, the message only ends the lease.
         if response.is_ok() && is_target {
             self.elector.campaigned(replica.partition());
-        } else if !is_target {
-            // For the other replicas, the message only ends the lease.
-            replica.release_promise(&leader);
         }
         let rejection = response.err().map(|e| e.to_string());
         Ok(Response::new(pb::TransferLeaderResponse { rejection }))
@@ -218,7 +235,7 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<pb::StandingResponse>, Status> {
         let request = request.into_inner();
         let replica = &self.replica(request.group)?;
-        Ok(Response::new(recovery::report_hard_state(replica, NodeId(request.node_id)).await))
+        Ok(Response::new(hard_state::report(replica, &request).await))
     }
 
     async fn introduce(

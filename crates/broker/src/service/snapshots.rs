@@ -58,7 +58,11 @@ pub async fn receive(
     let heard = || {
         elector.heard(replica.partition());
     };
-    let snapshot = store_chunks(chunks, receiver, refusal, heard).await?;
+    let snapshot = tokio::select! {
+        stored = store_chunks(chunks, receiver, refusal, heard) => stored?,
+        // A move was cancelled, and the replica is about to be deleted.
+        () = replica.stopped() => return Err(Status::unavailable(format!("the replica of partition {group} has stopped"))),
+    };
     let snapshot = SnapshotOf::<TypeConfig, Snapshot> { meta, snapshot };
     let response = with_timeout("install", replica.raft().install_full_snapshot(vote, snapshot)).await?;
     let response = response.map_err(|e| Status::unavailable(e.to_string()))?;

@@ -23,6 +23,8 @@ impl StatusHub {
     pub(super) fn role_and_health(&self, replica: &Replica, metrics: &RaftMetrics) -> (Role, Health) {
         let health = health_of(metrics);
         match role_of(metrics) {
+            // Nothing is wrong with it, and nothing may count on it.
+            Role::Follower | Role::Candidate if replica.is_learner() => (Role::Inactive, Health::Healthy),
             // It takes part in replication only.
             _ if !replica.is_voter() => (Role::Inactive, Health::Unhealthy),
             Role::Leader if metrics.current_leader != Some(replica.node().0) => (Role::Candidate, health),
@@ -50,20 +52,21 @@ impl StatusHub {
         let metrics = replica.raft_metrics();
         let (role, health) = self.role_and_health(replica, &metrics);
         let leads = role == Role::Leader;
-        let others = replica.replica_set().members().iter().filter(|m| m.node != replica.node() && leads);
+        let set = replica.replica_set();
+        let others = set.with_learners().filter(|node| *node != replica.node() && leads);
         let followers = others
-            .map(|m| {
-                let lag = replica.lag_of(&metrics, m.node);
+            .map(|node| {
+                let lag = replica.lag_of(&metrics, node);
                 pb::FollowerLag {
-                    node_id: m.node.0,
+                    node_id: node.0,
                     entries: lag.map(|l| l.0),
                     bytes: lag.and_then(|l| l.1),
-                    unreachable: !self.0.peers.is_connected(m.node),
+                    unreachable: !self.0.peers.is_connected(node),
                     silent: false,
                 }
             })
             .collect();
-        let members = replica.replica_set().members().iter();
+        let members = set.members().iter();
         pb::ReplicaStatus {
             partition_id: replica.partition().0,
             role: role as i32,
@@ -83,14 +86,20 @@ impl StatusHub {
             catching_up: leads && !replica.has_applied_entry_of(&metrics, metrics.current_term),
             quarantined: replica.is_quarantined(),
             differs_from: replica.differs_from().iter().map(|node| node.0).collect(),
+            members: replica.logged_members(),
+            learner: role == Role::Inactive && replica.is_learner(),
+            recovering: !replica.is_voter() && !replica.is_quarantined(),
+            size_bytes: replica.reader().size_bytes(),
+            received_bytes: replica.reader().received_bytes(),
+            since: replica.since(),
         }
     }
 }
 
 /// The penalized transfer targets, which a rebalance tries last.
 fn penalties(replica: &Replica) -> Vec<pb::Setbacks> {
-    let (penalties, now) = (replica.penalties(), clock::now());
-    let all = replica.replica_set().members().iter().map(|member| {
+    let (set, penalties, now) = (replica.replica_set(), replica.penalties(), clock::now());
+    let all = set.members().iter().map(|member| {
         let level = penalties.level(member.node, TRIES_WHILE_IDLE, PENALTY_DURATION, now);
         pb::Setbacks { node_id: member.node.0, count: u32::try_from(level).unwrap_or(u32::MAX) }
     });

@@ -19,8 +19,9 @@ const CONCURRENCY: usize = 8;
 
 /// Transfers all leaderships to brokers with space whenever this disk is short of it.
 pub async fn while_disk_is_full(free_space: &FreeSpace, registry: &Registry, transfers: &Transfers) {
-    let peer_states =
-        || transfers.peers().map(|peer| (peer.is_deprioritized(), peer.is_writable())).collect::<Vec<_>>();
+    let peer_states = || {
+        transfers.peers().iter().map(|peer| (peer.is_deprioritized(), peer.is_writable())).collect::<Vec<_>>()
+    };
     let mut headroom = free_space.subscribe();
     let mut interval = RETRY_INTERVAL;
     while headroom.wait_for(|headroom| *headroom != Headroom::Enough).await.is_ok() {
@@ -62,7 +63,7 @@ async fn transfer_all(registry: &Registry, transfers: &Transfers) -> bool {
 /// Transfers every leadership for which a broker that is not deprioritized is connected. Never returns.
 pub async fn after_damage(registry: &Registry, transfers: &Transfers) {
     let has_willing_peer = |replica: &Replica| {
-        let mut peers = transfers.peers().filter(|peer| replica.replica_set().contains(peer.node));
+        let mut peers = replica.others().filter_map(|node| transfers.peers().get(node));
         peers.any(|peer| peer.is_connected() && !peer.is_deprioritized())
     };
     let mut interval = RETRY_INTERVAL;

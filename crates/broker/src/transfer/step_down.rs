@@ -1,6 +1,5 @@
 //! One step-down: a leader tries its candidates in turn until one of them leads.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_cluster::Member;
@@ -16,7 +15,7 @@ use super::{attempt, response};
 use crate::config::{DURATION_MAX, Options};
 use crate::replica::penalties::{PENALTY_DURATION, TRIES_WHILE_IDLE};
 use crate::replica::{RaftMetrics, Replica};
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peers;
 use crate::{clock, metric_definitions as metric};
 
 /// How long a step-down waits until few writes are in flight.
@@ -31,7 +30,7 @@ const EVACUATION_PENALTY_DURATION: Duration = Duration::from_secs(10);
 pub enum Purpose {
     /// The first of these that can take over. The controller has chosen them.
     Plan(Vec<NodeId>),
-    /// The best other replica: this broker is stopping, or its disk is full or damaged.
+    /// The best other replica: this one is being removed, its broker is stopping, or its disk is full or damaged.
     Evacuate,
 }
 
@@ -81,8 +80,12 @@ impl Transfers {
         self.limits
     }
 
-    pub(super) fn peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
-        self.peers.iter()
+    pub fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
     }
 
     pub(super) fn begin_stopping(&self) {
@@ -140,7 +143,9 @@ impl Transfers {
         let Some(transfer) = replica.try_begin_transfer() else {
             return Err((
                 Code::TransferInProgress,
-                format!("partition {partition} is being transferred already; ask again"),
+                format!(
+                    "partition {partition} is being transferred already, or changes its members; ask again"
+                ),
             ));
         };
         // Writes in flight would count as the followers' lag.
@@ -249,11 +254,10 @@ impl Transfers {
         limits: Limits,
     ) -> (Outcome, Spent) {
         let (outcome, spent) = match self.peers.get(target) {
-            Some(peer) => attempt::run(replica, peer, epoch, limits, &self.stopping).await,
-            None => (
-                Outcome::Unreachable(format!("broker {target} is not in [cluster] brokers")),
-                Spent::default(),
-            ),
+            Some(peer) => attempt::run(replica, &peer, epoch, limits, &self.stopping).await,
+            None => {
+                (Outcome::Unreachable(format!("broker {target} is not in the cluster map")), Spent::default())
+            }
         };
         tracing::info!(partition = %replica.partition(), from = %replica.node(), to = %target, ?outcome,
             frozen = ?spent.paused, phases = ?spent.phases, "transfer ended");
@@ -282,14 +286,20 @@ impl Transfers {
                 lag_bytes: lag.and_then(|(_, bytes)| bytes),
             }
         };
-        replica
-            .replica_set()
-            .members()
-            .iter()
-            .filter(|member| member.node != replica.node())
-            .map(view)
-            .collect()
+        possible_targets(replica).iter().map(view).collect()
     }
+}
+
+/// The other voters, without one that is being removed.
+fn possible_targets(replica: &Replica) -> Vec<Member> {
+    let set = replica.replica_set();
+    #[cfg(feature = "known-bugs")]
+    if evenkeel_raft_storage::known_bugs::KnownBug::TransferToLearner.is_awake() && !set.learners().is_empty()
+    {
+        return set.learners().iter().map(|&node| Member { node, priority: replica.priority() }).collect();
+    }
+    let is_target = |member: &Member| member.node != replica.node() && set.keeps(member.node);
+    set.members().iter().copied().filter(is_target).collect()
 }
 
 /// After a failed attempt. A stall may be brief, so a run asks for the same target again; and writes that do not
@@ -354,13 +364,14 @@ fn leadership_to_transfer(replica: &Replica, term: u64, purpose: &Purpose) -> Re
     }
 }
 
-/// The planned targets that hold a replica of this partition.
+/// The planned targets that are voters of this partition.
 fn planned_members(replica: &Replica, planned: &[NodeId]) -> Result<Vec<NodeId>, Refusal> {
     let (partition, me) = (replica.partition(), replica.node());
     if planned.first() == Some(&me) {
         return Err((Code::AlreadyLeader, format!("broker {me} leads partition {partition}, as planned")));
     }
-    let is_other_member = |node: &NodeId| *node != me && replica.replica_set().contains(*node);
+    let possible = possible_targets(replica);
+    let is_other_member = |node: &NodeId| possible.iter().any(|member| member.node == *node);
     let members: Vec<NodeId> = planned.iter().copied().filter(is_other_member).collect();
     if members.is_empty() {
         let planned: Vec<String> = planned.iter().map(ToString::to_string).collect();

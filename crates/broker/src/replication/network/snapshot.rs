@@ -29,7 +29,7 @@ impl NetSnapshot<C> for Box<Client> {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-        let peer = self.peer()?.clone();
+        let peer = self.peer()?;
         let permits = self.snapshot_permits.clone();
         let permit = self.snapshot_permit.take().or_else(|| permits.clone().try_acquire_owned().ok());
         let Some(permit) = permit.filter(|_| peer.is_connected()) else {
@@ -69,7 +69,11 @@ async fn wait_for_permit(
     permits: Arc<Semaphore>,
     throttle: Throttle,
 ) -> Option<OwnedSemaphorePermit> {
-    drop(peer.connected().wait_for(|connected| *connected).await);
+    let mut connected = peer.connected();
+    tokio::select! {
+        _ = connected.wait_for(|connected| *connected) => {}
+        () = peer.retired() => return None,
+    }
     tokio::select! {
         biased;
         permit = permits.acquire_owned() => permit.ok(),
