@@ -1,0 +1,86 @@
+"""Reads a failed gRPC attempt: whether to repeat it, and whether it may have had an effect."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import cast
+
+import grpc
+from google.protobuf.message import DecodeError
+from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]
+
+from evenkeel import errors
+
+Code = grpc.StatusCode
+
+_BY_REASON: dict[str, type[errors.Refused]] = {
+    "PRECONDITION_FAILED": errors.PreconditionFailed,
+    "FENCED": errors.Fenced,
+    "POSITION_NOT_AVAILABLE": errors.PositionNotAvailable,
+    "MEMBER_GONE": errors.MemberGone,
+}
+_BY_CODE: dict[Code, type[errors.Refused]] = {
+    Code.INVALID_ARGUMENT: errors.InvalidArgument,
+    Code.OUT_OF_RANGE: errors.InvalidArgument,
+    Code.UNAUTHENTICATED: errors.Unauthenticated,
+    Code.PERMISSION_DENIED: errors.PermissionDenied,
+    Code.NOT_FOUND: errors.NotFound,
+    Code.RESOURCE_EXHAUSTED: errors.Overloaded,
+}
+_TRANSIENT = {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.ABORTED, Code.CANCELLED}
+# grpcio tells a connection that never opened from one that broke only by its message.
+_NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
+
+
+@dataclass
+class Status:
+    code: Code
+    message: str
+    # Empty unless a gateway sent the status.
+    reason: str = ""
+    metadata: dict[str, str] = field(default_factory=dict)
+    retry_after: float | None = None
+
+    @classmethod
+    def of(cls, error: grpc.RpcError) -> "Status":
+        status = cls(error.code(), error.details() or "")
+        trailers = dict(cast("Iterable[tuple[str, bytes]]", error.trailing_metadata() or ()))
+        with suppress(DecodeError):
+            status._read_details(trailers.get("grpc-status-details-bin", b""))
+        return status
+
+    def _read_details(self, encoded: bytes) -> None:
+        info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
+        for detail in status_pb2.Status.FromString(encoded).details:
+            if detail.Unpack(info) and info.domain == "evenkeel":
+                self.reason, self.metadata = info.reason, dict(info.metadata)
+            elif detail.Unpack(retry):
+                self.retry_after = retry.retry_delay.ToMilliseconds() / 1000
+
+    @property
+    def may_pass(self) -> bool:
+        """Whether the same request may succeed later."""
+        broke = self.code in (Code.INTERNAL, Code.UNKNOWN) and not self.reason
+        return self.retry_after is not None or self.code in _TRANSIENT or broke or self.reason == "SLOW_WATCHER"
+
+    @property
+    def is_overload(self) -> bool:
+        return self.code == Code.RESOURCE_EXHAUSTED and bool(self.reason)
+
+    @property
+    def is_verdict(self) -> bool:
+        """Whether the request itself was judged, so that every attempt had the same result."""
+        return self.code in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT) and bool(self.reason)
+
+    @property
+    def did_nothing(self) -> bool:
+        """Whether the attempt certainly wrote nothing."""
+        if self.reason:
+            return self.reason not in ("OUTCOME_UNKNOWN", "BROKER_MISBEHAVED")
+        if self.code == Code.UNAVAILABLE:
+            return self.message.startswith(_NOT_CONNECTED)
+        return self.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED, Code.OUT_OF_RANGE)
+
+    def refusal(self) -> errors.Refused:
+        kind = _BY_REASON.get(self.reason) or _BY_CODE.get(self.code, errors.Refused)
+        return kind(self.message, self.reason, self.metadata)

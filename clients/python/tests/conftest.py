@@ -1,0 +1,45 @@
+"""The tests use the cluster that tests/interfaces/python_client.rs starts, and names in these variables."""
+
+import os
+import time
+import uuid
+
+import pytest
+from proxy import Proxy
+
+import evenkeel
+
+
+@pytest.fixture
+def gateways():
+    return os.environ["EVENKEEL_GATEWAY"].split(",")
+
+
+@pytest.fixture
+def client():
+    with evenkeel.Client(timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def name():
+    """A prefix or pool that no other test uses."""
+    return uuid.uuid4().hex
+
+
+@pytest.fixture
+def until():
+    def until(holds):
+        deadline = time.monotonic() + 60
+        while not holds():
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+
+    return until
+
+
+@pytest.fixture
+def proxy(gateways):
+    proxy = Proxy(gateways[0])
+    yield proxy
+    proxy.close()

@@ -1,0 +1,48 @@
+"""A TCP proxy in front of a gateway, which a test can cut."""
+
+import socket
+import threading
+from contextlib import suppress
+
+
+class Proxy:
+    def __init__(self, gateway):
+        host, port = gateway.split(":")
+        self._gateway = (host, int(port))
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self._sockets = []
+        self.drops_responses = False
+        self._refuses = False
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def cut(self):
+        self._refuses = True
+        for connection in self._sockets:
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def restore(self):
+        self._refuses = self.drops_responses = False
+
+    def close(self):
+        self.cut()
+        self._listener.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self):
+        with suppress(OSError):
+            while True:
+                near, _ = self._listener.accept()
+                if self._refuses:
+                    near.close()
+                    continue
+                far = socket.create_connection(self._gateway)
+                self._sockets += [near, far]
+                threading.Thread(target=self._copy, args=(near, far, False), daemon=True).start()
+                threading.Thread(target=self._copy, args=(far, near, True), daemon=True).start()
+
+    def _copy(self, source, sink, responses):
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                if not (responses and self.drops_responses):
+                    sink.sendall(data)

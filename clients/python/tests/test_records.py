@@ -1,0 +1,115 @@
+import os
+import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import evenkeel
+from evenkeel import ABSENT, PRESENT, Client, Delete, Put, Version
+
+
+def test_records_are_written_read_and_deleted(client, name):
+    assert client.get(name) is None
+    written = client.put(name, b"\xff\x00")
+    record = client.get(name.encode())
+    assert (record.value, record.version, record.revision) == (b"\xff\x00", 1, written.revision)
+    assert [client.delete(name).existed for _ in range(2)] == [True, False]
+
+
+def test_a_revision_outlives_a_delete_and_a_version_does_not(client, name):
+    old = client.put(name, "a", expect=ABSENT)
+    client.delete(name, expect=PRESENT)
+    client.put(name, "b")
+    for expect in (old.revision, ABSENT, Version(2)):
+        with pytest.raises(evenkeel.PreconditionFailed):
+            client.put(name, "c", expect=expect)
+    with pytest.raises(TypeError):
+        client.put(name, "c", expect=None)
+    assert client.put(name, "c", expect=Version(old.version)).version == 2
+
+
+def test_a_batch_is_atomic(client, name):
+    with pytest.raises(evenkeel.PreconditionFailed) as failed:
+        client.batch([Put(name, "a"), Delete(name, ABSENT)])
+    assert failed.value.metadata["operation"] == "1"
+    assert client.get(name) is None
+
+
+def test_threads_share_a_client_and_a_scan_reads_all_pages(client, name):
+    keys = [f"{name}/{number:02}".encode() for number in range(25)]
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda key: client.put(key, key), keys))
+    assert [record.value for record in client.scan(name, page_size=4)] == keys
+
+
+def test_bad_input_gets_a_typed_error(client):
+    for key, value, reason in [("", "v", "EMPTY_KEY"), ("k", bytes(2 << 20), "VALUE_TOO_LARGE")]:
+        with pytest.raises(evenkeel.InvalidArgument) as refused:
+            client.put(key, value)
+        assert refused.value.reason == reason
+    for gateways in ([], "", "http://localhost:1", "::1"):
+        with pytest.raises(ValueError):
+            Client(gateways)
+    with pytest.raises(ValueError, match="unencrypted"):
+        Client("gateway.invalid", token="secret")
+
+
+def test_a_write_whose_response_is_lost_is_applied_once(client, gateways, proxy, name):
+    with Client([proxy.address, gateways[1]], timeout=60, attempt_timeout=1) as failing:
+        failing._gateways.failed(1)
+        failing.get(name)
+        proxy.drops_responses = True
+        assert failing.put(name, "v", expect=ABSENT).version == 1
+    assert client.get(name).version == 1
+
+
+def test_an_unsent_write_is_told_from_one_in_doubt(client, proxy, name, until):
+    with Client(proxy.address, timeout=5) as failing:
+        failing.get(name)
+        proxy.drops_responses = True
+        with pytest.raises(evenkeel.OutcomeUnknown):
+            failing.put(name, "v")
+    until(lambda: client.get(name))
+    proxy.cut()
+    with Client(proxy.address, timeout=0.5) as failing, pytest.raises(evenkeel.Unavailable):
+        failing.put(name, "w")
+
+
+def test_both_sides_of_a_fork_write(client, name):
+    program = """
+import os, sys, evenkeel
+client = evenkeel.Client(timeout=60)
+client.put(sys.argv[1], "before")
+if os.fork() == 0:
+    client.put(sys.argv[1], "same")
+    os._exit(0)
+assert os.wait()[1] == 0
+client.put(sys.argv[1], "same")
+"""
+    subprocess.run([sys.executable, "-c", program, name], check=True, timeout=120)
+    assert client.get(name).version == 3
+
+
+def test_the_readme_runs():
+    blocks = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[1] / "README.md").read_text(), re.DOTALL)
+    ran = subprocess.run([sys.executable, "-c", "".join(blocks)], capture_output=True, timeout=120, check=False)
+    assert ran.returncode == 0, ran.stderr.decode()
+
+
+def test_tls_and_tokens(name):
+    folder, gateway = Path(os.environ["SECURED_FOLDER"]), os.environ["SECURED_GATEWAY"]
+    tls = evenkeel.Tls(folder / "ca.crt")
+    writer, reader = (
+        Client(gateway, tls=tls, token=(folder / f"{who}.token").read_text()) for who in ("writer", "reader")
+    )
+    writer.put(name, "v")
+    assert reader.get(name).value == b"v"
+    with pytest.raises(evenkeel.PermissionDenied):
+        reader.put(name, "w")
+    with pytest.raises(evenkeel.Unauthenticated):
+        Client(gateway, tls=tls).get(name)
+    with pytest.raises(evenkeel.Unavailable):
+        Client(gateway, tls=evenkeel.Tls(), timeout=1).put(name, "w")
