@@ -25,5 +25,6 @@ pub mod records;
 pub mod restart_risk;
 pub mod topology;
 pub mod verify;
+pub mod zeebe_cluster;
 
 pub use open::Open;

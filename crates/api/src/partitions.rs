@@ -39,6 +39,9 @@ pub struct ReplicaView {
     #[schema(value_type = ReplicaHealth)]
     pub health: Open<ReplicaHealth>,
     pub priority: u32,
+    /// It does not vote, because a move is adding or removing it. Its role is `inactive`.
+    #[serde(default)]
+    pub learner: bool,
     pub lag_entries: Option<u64>,
     pub lag_bytes: Option<u64>,
     /// Absent unless a single partition is requested.

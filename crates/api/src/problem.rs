@@ -50,6 +50,10 @@ pub struct Cause {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub rebalance_id: Option<u64>,
+    /// With `CHANGE_ACTIVE`, the running change. With `UNKNOWN_CHANGE`, the requested one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub change_id: Option<u64>,
     /// With `UNKNOWN_BROKER`, the requested broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -92,6 +96,14 @@ pub enum Reason {
     UnknownPartition,
     /// The history has no such rebalance. Release 0.1.0 sends no reason in this case.
     UnknownRun,
+    /// Another change of the cluster is running.
+    ChangeActive,
+    /// The history has no such change.
+    UnknownChange,
+    /// The cluster cannot carry out the change in its present state.
+    ChangeRefused,
+    /// The cluster has not stored its map.
+    NoMap,
     /// No reachable broker reports which replicas the requested broker has.
     NotKnown,
     /// Some brokers did not pause or resume their exporters.

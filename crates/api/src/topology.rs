@@ -67,6 +67,10 @@ pub enum MembershipState {
     /// It is a member, and is neither joining nor leaving.
     #[default]
     Active,
+    /// A move is adding it.
+    Joining,
+    /// A move is removing it.
+    Leaving,
 }
 
 /// The data of a `snapshot` event: the whole cluster.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use evenkeel_protocol::internal::v1::ReplicaStatus;
 use evenkeel_protocol::{ClusterVersion, NodeId};
 
-use super::directory::Listed;
+use super::directory::{Contact, Listed};
 use super::identity::ForeignBroker;
 use super::reported_status::ReportedStatus;
 use super::view::{BrokerView, HostFacts, Integrity};
@@ -63,6 +63,8 @@ pub enum StatusRefused {
 #[derive(Debug)]
 pub(super) struct BrokerState {
     pub(super) listed: Listed,
+    /// Its contact in the map, while `listed` has the address that it has announced since.
+    pub(super) moved_from: Option<Contact>,
     /// Its zone in the map.
     pub(super) zone: String,
     /// The cluster that was last reported from its address, even if that status was refused.
@@ -80,6 +82,7 @@ impl BrokerState {
     pub(super) fn new(listed: Listed) -> Self {
         Self {
             listed,
+            moved_from: None,
             zone: String::new(),
             cluster_id: None,
             status: None,

@@ -117,6 +117,7 @@ impl ClusterState {
                 if self.seed_size.take_if(|seeded| size.is_some_and(|size| size != *seeded)).is_some() {
                     self.relist(None);
                 }
+                self.follow_announcements(now);
                 Ok(())
             }
         }
@@ -151,10 +152,14 @@ impl ClusterState {
     /// Makes the brokers those of `map`. Only what members claim counts.
     fn relist(&mut self, map: Option<&ClusterMap>) {
         let mut before = std::mem::take(&mut self.brokers);
-        for listed in directory::list(&self.configured, map) {
+        for mut listed in directory::list(&self.configured, map) {
             let node = listed.contact.node;
             let mut broker = before.remove(&node).unwrap_or_else(|| BrokerState::new(listed.clone()));
             let is_admitted = listed.state.is_member() && !broker.is_member();
+            broker.moved_from.take_if(|mapped| *mapped != listed.contact);
+            if broker.moved_from.is_some() {
+                listed.contact = broker.listed.contact.clone();
+            }
             if broker.listed.contact != listed.contact {
                 broker.last_status_at = None;
             }
@@ -170,6 +175,22 @@ impl ClusterState {
         let is_member = |node| self.brokers.get(&node).is_some_and(BrokerState::is_member);
         self.highest_epochs.retain(|_, epoch| is_member(epoch.node));
         self.identity.retain(is_member);
+    }
+
+    /// Tries the address that an unreachable broker has announced. The map cannot show it first: the system
+    /// group may need that broker.
+    fn follow_announcements(&mut self, now: Instant) {
+        let mut joiners = self.joiners(now);
+        joiners.retain(|joiner| self.configured.iter().all(|contact| contact.node.0 != joiner.node_id));
+        joiners.dedup_by_key(|joiner| joiner.node_id);
+        for joiner in joiners {
+            let announced = directory::contact_of(NodeId(joiner.node_id), &joiner.address);
+            let Some(broker) = self.brokers.get_mut(&announced.node) else { continue };
+            if !broker.is_reachable(now) && broker.listed.contact != announced {
+                let before = std::mem::replace(&mut broker.listed.contact, announced);
+                broker.moved_from.get_or_insert(before);
+            }
+        }
     }
 
     fn entry(&self, id: u32) -> Option<&GroupEntry> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use evenkeel_protocol::NodeId;
 
-use crate::map::{BrokerEntry, ClusterMap, MemberState};
+use crate::map::{ClusterMap, MemberState};
 
 /// How to reach one broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,15 +36,15 @@ pub(super) fn list(configured: &[Contact], map: Option<&ClusterMap>) -> Vec<List
     }
     for (&node, entry) in map.into_iter().flat_map(|map| &map.brokers) {
         let given = configured.iter().find(|contact| contact.node == node).cloned();
-        let contact = given.unwrap_or_else(|| contact_of(node, entry));
+        let contact = given.unwrap_or_else(|| contact_of(node, &entry.address));
         listed.insert(node, Listed { contact, state: entry.state });
     }
     listed.into_values().collect()
 }
 
 /// An address without a port gets port 0, so that its broker is shown as unreachable.
-fn contact_of(node: NodeId, entry: &BrokerEntry) -> Contact {
-    let parts = entry.address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = parts.unwrap_or((&entry.address, 0));
+pub(super) fn contact_of(node: NodeId, address: &str) -> Contact {
+    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = parts.unwrap_or((address, 0));
     Contact { node, host: host.to_owned(), port }
 }

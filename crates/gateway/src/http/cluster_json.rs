@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use evenkeel_api::brokers::{Broker, Disagreement, SettingValue};
 use evenkeel_api::partitions::{self as api, Partition, ReplicaHealth, Role};
 use evenkeel_api::topology::{self, ClusterSnapshot, MembershipState, TopologyBroker, TopologyReplica};
+use evenkeel_cluster::map::{GroupEntry, Placed};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, ReplicaView, Topology};
 use evenkeel_controller::clock::timestamp;
 use evenkeel_protocol::{NodeId, PartitionId, v1};
@@ -16,18 +17,18 @@ const GATEWAY_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Zeebe lists only reachable brokers, and shows a candidate as a follower.
 pub(super) fn zeebe_topology(topology: &Topology) -> topology::Topology {
-    let replica = |view: &ReplicaView| TopologyReplica {
+    let replica = |node, view: &ReplicaView| TopologyReplica {
         partition_id: view.partition.0,
         role: if view.role == v1::Role::Candidate { Role::Follower } else { role(view) }.into(),
         health: health(view).into(),
-        state: MembershipState::Active.into(),
+        state: membership_state(topology, node, view).into(),
     };
     let broker = |view: &BrokerView| TopologyBroker {
         node_id: view.node.0,
         broker_id: view.node.to_string(),
         host: view.host.clone(),
         port: view.port,
-        partitions: view.replicas.iter().map(replica).collect(),
+        partitions: view.replicas.iter().map(|held| replica(view.node, held)).collect(),
         version: view.version.clone(),
     };
     topology::Topology {
@@ -38,6 +39,18 @@ pub(super) fn zeebe_topology(topology: &Topology) -> topology::Topology {
         replication_factor: topology.replication_factor,
         gateway_version: GATEWAY_VERSION.into(),
         last_completed_change_id: topology::no_change_id(),
+    }
+}
+
+fn membership_state(topology: &Topology, node: NodeId, replica: &ReplicaView) -> MembershipState {
+    let entry = topology.map.as_ref().and_then(|map| map.group(replica.partition));
+    let is_here = |placed: Option<Placed>| placed.is_some_and(|placed| placed.node == node);
+    if is_here(entry.and_then(GroupEntry::outgoing)) {
+        MembershipState::Leaving
+    } else if is_here(entry.and_then(GroupEntry::incoming)) || replica.learner {
+        MembershipState::Joining
+    } else {
+        MembershipState::Active
     }
 }
 
@@ -69,7 +82,7 @@ pub(super) fn broker(topology: &Topology, broker: &BrokerView) -> Broker {
         stopping: broker.stopping,
         leaders: led().count(),
         primaries: topology.partitions.iter().filter(|p| p.preferred_leader == Some(broker.node)).count(),
-        replicas: broker.replicas.len(),
+        replicas: broker.replicas.iter().filter(|replica| !replica.learner).count(),
         records: led().map(|partition| partition.records).sum(),
         replicated_bytes_total: broker.replicated_bytes_total,
         disk_free_bytes: broker.facts.disk_free_bytes,
@@ -146,6 +159,7 @@ fn replica(node: NodeId, view: &ReplicaView) -> api::ReplicaView {
         role: role(view).into(),
         health: health(view).into(),
         priority: view.priority,
+        learner: view.learner,
         lag_entries: view.lag_entries,
         lag_bytes: view.lag_bytes,
         ..Default::default()
