@@ -4,6 +4,7 @@
 
 mod check_quorum;
 mod elections;
+mod moves;
 mod requests;
 mod stopping;
 mod transfers;

@@ -50,6 +50,8 @@ pub async fn finish(replica: Arc<Replica>, transfers: Transfers) {
             .leads()
             .and_then(|epoch| Some((epoch.term, duty(replica.logged_members()?, replica.node())?)));
         let changed = if let Some((term, duty)) = due {
+            // With slow disks or links, no transfer of a busy partition fits into the usual pause.
+            let transfers = if pause < RETRY_MAX { transfers.clone() } else { transfers.with_long_pause() };
             // Boxed, because every replica has this task and few ever get here.
             Box::pin(attempt(&replica, &transfers, term, duty)).await;
             let wait = pause + pause.mul_f64(rand::random_range(0.0..0.5));

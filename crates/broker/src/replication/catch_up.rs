@@ -10,7 +10,8 @@
 //! - A follower is exempt while a commit waits for it, or its partition's leadership is being transferred.
 //! - Few snapshots are sent at once. While an exempt follower's snapshot waits for others, all are exempt.
 //! - A snapshot is exempt once the log after it is long. Otherwise that log could be purged before the
-//!   snapshot is installed, and the follower would need one snapshot after another.
+//!   snapshot is installed, and the follower would need one snapshot after another. If that happens all the
+//!   same, as with little disk space for logs, the next snapshot is exempt from its start.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -99,6 +100,11 @@ impl Throttle {
             appended: None,
             progressed_at: clock::now(),
         }
+    }
+
+    /// Exempts this follower.
+    pub fn lifted(self) -> Self {
+        Self { limiter: CatchUpLimiter::default(), ..self }
     }
 
     /// Charges for `bytes` of entries that end at `index`. Returns the same as [`Self::poll`].

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Instant;
 
 use evenkeel_protocol::NodeId;
 use evenkeel_raft_storage::{GroupLog, TypeConfig};
@@ -28,6 +29,8 @@ pub struct ReplicationState {
     pub(super) voter_logs: VoterLogs,
     /// The highest index that each follower has acknowledged to this leader, for entries or heartbeats.
     pub(super) acknowledged: Arc<Mutex<HashMap<NodeId, u64>>>,
+    /// When each follower last installed a snapshot from this replica.
+    pub(super) snapshot_sent_at: Arc<Mutex<HashMap<NodeId, Instant>>>,
 }
 
 impl ReplicationState {
@@ -35,6 +38,7 @@ impl ReplicationState {
     pub fn forget(&self, follower: NodeId) {
         self.voter_logs.forget(follower);
         self.acknowledged.lock().remove(&follower);
+        self.snapshot_sent_at.lock().remove(&follower);
     }
 
     /// The follower's match index; `None` if it has not responded to this leader.

@@ -90,20 +90,21 @@ impl RaftService {
         is_pre_vote: bool,
     ) -> bool {
         let candidate = NodeId(request.vote.leader_id.node_id);
+        let last_log_id = replica.log().state().last_log_id;
         // A removed replica may never learn of its removal. It cannot win, and must neither unquiesce the partition
         // nor hold back this replica's campaigns.
-        if !replica.replica_set().contains(candidate)
-            && request.last_log_id < replica.log().state().last_log_id
-        {
+        if !replica.replica_set().contains(candidate) && request.last_log_id < last_log_id {
             return true;
         }
         // A leader that transfers its leadership no longer relies on its lease.
         if !request.leadership_transfer && replica.may_have_promised() {
             return true;
         }
+        // A longer log shows that the partition has unquiesced. Its leader may have been removed since.
+        let is_quiesced = || request.last_log_id <= last_log_id && self.leader_is_trusted(replica, candidate);
         // While this replica's vote awaits fsync, its candidate may be about to win. Granting a pre-vote to
         // another would let that one depose the winner at once.
-        is_pre_vote && (replica.is_voting() || self.leader_is_trusted(replica, candidate))
+        is_pre_vote && (replica.is_voting() || is_quiesced())
     }
 }
 

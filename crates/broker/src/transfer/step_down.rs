@@ -106,6 +106,11 @@ impl Transfers {
         own
     }
 
+    /// A copy that may pause writes for as long as a stopping broker does.
+    pub fn with_long_pause(&self) -> Self {
+        Self { limits: Limits { freeze: STOPPING_FREEZE, ..self.limits }, ..self.clone() }
+    }
+
     /// Transfers the partition if this replica leads it (in `term`, unless that is 0) and another can take over.
     /// Dropping the future abandons the transfer.
     pub async fn step_down(&self, replica: &Replica, term: u64, purpose: Purpose) -> pb::StepDownResponse {

@@ -1,6 +1,7 @@
 //! Decides when a snapshot that openraft offers is sent.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use evenkeel_raft_storage::Snapshot;
 use evenkeel_raft_storage::type_config::raft::Vote;
@@ -18,6 +19,9 @@ use crate::replication::catch_up::Throttle;
 use crate::replication::peer::Peer;
 use crate::replication::progress::Backoff;
 use crate::replication::snapshot_sender;
+
+/// A follower that needs another snapshot this soon has not kept up with the purges of the log.
+const REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
 impl NetSnapshot<C> for Box<Client> {
     type SnapshotData = Snapshot;
@@ -45,10 +49,14 @@ impl NetSnapshot<C> for Box<Client> {
             return Err(self.timed_out(RPCTypes::InstallSnapshot, started.elapsed()).into());
         };
         self.metrics.message_sent("InstallRequest");
+        let previous = self.state.snapshot_sent_at.lock().get(&self.target).copied();
+        let is_repeated = previous.is_some_and(|at| clock::now() - at < REPEATED_WITHIN);
+        let throttle = if is_repeated { self.throttle().lifted() } else { self.throttle() };
         let send = async {
-            let sent =
-                snapshot_sender::send(&peer, self.group, vote, snapshot, permit, self.throttle()).await;
-            if sent.is_err() {
+            let sent = snapshot_sender::send(&peer, self.group, vote, snapshot, permit, throttle).await;
+            if sent.is_ok() {
+                self.state.snapshot_sent_at.lock().insert(self.target, clock::now());
+            } else {
                 let backoff = Backoff::after_refusal(self.backoff, clock::now());
                 self.backoff = Some(backoff);
                 sleep_until(backoff.until.into()).await;

@@ -276,7 +276,7 @@ async fn a_backlogged_peer_gets_one_request_and_more_time() {
 async fn send_ms(bytes_per_s: u64, lag: u64, others_commit: bool, transfers: usize) -> u128 {
     const TICK: Duration = Duration::from_millis(10);
     let mut fixture = Fixture::new();
-    fixture.client.catch_up_limiter = CatchUpLimiter::new(bytes_per_s, 1);
+    fixture.client.peers.catch_up_limiter = CatchUpLimiter::new(bytes_per_s, 1);
     let _transfers = fixture.client.state.transfers.many(transfers);
     let mut log = fixture.client.log.clone();
     let (mut pipeline, mut ends) = fixture.pipeline();
