@@ -3,11 +3,14 @@
 import { onUnauthorized, token } from "./api.js";
 import * as audit from "./history.js";
 import * as broker from "./broker.js";
+import * as change from "./change.js";
 import { cluster, start, stop, subscribe } from "./cluster.js";
 import * as matrix from "./matrix.js";
+import * as membership from "./membership.js";
 import * as overview from "./overview.js";
 import { announce, fill, h } from "./page.js";
 import * as partition from "./partition.js";
+import * as pools from "./pools.js";
 import { openRebalance } from "./rebalance.js";
 import * as run from "./run.js";
 import { signIn } from "./sign_in.js";
@@ -19,6 +22,10 @@ const PAGES = [
   [/^#\/partitions\/(\d+)$/, partition.show],
   [/^#\/brokers\/(\d+)$/, broker.show],
   [/^#\/runs\/(\d+)$/, run.show],
+  [/^#\/cluster$/, membership.show],
+  [/^#\/changes\/(\d+)$/, change.show],
+  [/^#\/pools$/, pools.showPools],
+  [/^#\/pools\/(\w[\w.:-]*)$/, pools.showPool],
   [/^#\/history$/, audit.showHistory],
   [/^#\/audit$/, audit.showAudit],
 ];
@@ -55,7 +62,8 @@ function navigate(byHand = true) {
   page = found ? found[1](place, ...found[0].slice(1)) : missing(place);
   document.title = `${page.title} · Evenkeel`;
   for (const link of document.querySelectorAll("#pages a")) {
-    const here = link.getAttribute("href") === (hash || "#/") || (link.hash === "#/partitions" && /^#\/partitions\//.test(hash)) || (link.hash === "#/history" && /^#\/runs\//.test(hash));
+    const here = link.getAttribute("href") === (hash || "#/") || (link.hash === "#/partitions" && /^#\/partitions\//.test(hash)) || (link.hash === "#/history" && /^#\/runs\//.test(hash))
+      || (link.hash === "#/cluster" && /^#\/changes\//.test(hash)) || (link.hash === "#/pools" && /^#\/pools\//.test(hash));
     if (here) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }

@@ -41,11 +41,11 @@ const list = (items) => (items.length < 2 ? items.join("") : `${items.slice(0, -
 export const some = (ids, most = 4) => (ids.length <= most ? list(ids) : `${ids.slice(0, most).join(", ")} and ${ids.length - most} more`);
 
 // What a replica does. Nobody hears one whose broker is away; one that is fetched from the others takes no part either.
-export const role = (replica, brokers) => (replica.role === "inactive" && brokers.some((broker) => broker.nodeId === replica.nodeId && !broker.reachable) ? "down" : replica.role);
+export const role = (replica, brokers) => (replica.role === "inactive" && brokers.some((broker) => broker.nodeId === replica.nodeId && !broker.reachable) ? "down" : replica.learner ? "learner" : replica.role);
 
 // As evenkeel status judges it, and a rebalance. Entries without bytes are more than the leader's log still holds.
 const LAG_BYTES_MAX = 8 * 1024 * 1024;
-const lags = (replica) => (replica.lagBytes === null ? replica.lagEntries > 0 : replica.lagBytes > LAG_BYTES_MAX);
+const lags = (replica) => !replica.learner && (replica.lagBytes === null ? replica.lagEntries > 0 : replica.lagBytes > LAG_BYTES_MAX);
 
 // The cluster in one sentence, what would help in another, and how bad it is: good, note, warn or bad.
 export function verdict(view, operations) {
@@ -90,7 +90,7 @@ export function verdict(view, operations) {
   }
   if (disks) return told("warn", `${disks} Every partition is served by other brokers.`, mend);
   if (damaged.length) return told("warn", `Damage was found in the state database of ${damaged.length === 1 ? "broker" : "brokers"} ${some(damaged)}.`, look);
-  const sick = partitions.filter((partition) => partition.replicas.some((replica) => replica.health !== "healthy"));
+  const sick = partitions.filter((partition) => partition.replicas.some((replica) => !replica.learner && replica.health !== "healthy"));
   if (sick.length) return told("warn", `All brokers are up, but ${plural(sick.length, "partition")} ${sick.length === 1 ? "has" : "have"} an unhealthy replica (${some(sick.map((p) => p.partitionId))}).`, "This is temporary after a restart.");
   const behind = partitions.filter((partition) => partition.replicas.some(lags));
   if (behind.length) {

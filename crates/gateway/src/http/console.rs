@@ -65,6 +65,11 @@ static FILES: &[File] = files! {
     "broker.js": SCRIPT,
     "history.js": SCRIPT,
     "sign_in.js": SCRIPT,
+    "polling.js": SCRIPT,
+    "membership.js": SCRIPT,
+    "change.js": SCRIPT,
+    "change_plan.js": SCRIPT,
+    "pools.js": SCRIPT,
 };
 
 pub(super) fn operations() -> Vec<Operation> {

@@ -1,0 +1,139 @@
+// The brokers in the cluster map, what can be done with each, and the changes so far.
+
+import { CHANGES, changeLink, isPending, progressOf, status, took, warnings } from "./change.js";
+import { openChange } from "./change_plan.js";
+import { brokerLink, facts, fill, h, table } from "./page.js";
+import { loading, poll } from "./polling.js";
+import { bytes, clock, count, some } from "./words.js";
+
+const MAP_POLL_MS = 2_000;
+const CHANGES_POLL_MS = 1_000;
+const STATE_TONES = { ACTIVE: "good", WAITING: "note", LEAVING: "warn", LEFT: "same" };
+
+const isMember = (broker) => broker.state === "ACTIVE" || broker.state === "LEAVING";
+const canJoin = (broker) => !isMember(broker) && broker.reachable;
+
+function openAdd(nodes) {
+  openChange({
+    title: `Add ${nodes.length === 1 ? "broker" : "brokers"} ${some(nodes)}`,
+    verb: "Add",
+    choices: [{ request: { add: nodes }, commandLine: `evenkeel cluster add ${nodes.join(" ")}` }],
+  });
+}
+
+function openDecommission(node) {
+  openChange({
+    title: `Decommission broker ${node}`,
+    verb: "Decommission",
+    choices: [{ request: { remove: [node] }, commandLine: `evenkeel cluster decommission ${node}` }],
+  });
+}
+
+function openReplace(node, spares) {
+  openChange({
+    title: `Replace broker ${node}`,
+    verb: "Replace",
+    question: "With",
+    choices: spares.map(({ nodeId, zone }) => ({
+      label: zone ? `broker ${nodeId} in ${zone}` : `broker ${nodeId}`,
+      request: { add: [nodeId], remove: [node] },
+      commandLine: `evenkeel cluster replace ${node} --with ${nodeId}`,
+    })),
+  });
+}
+
+function actions(broker, spares, disabled) {
+  const node = broker.nodeId;
+  const button = (verb, onclick) => {
+    const names = { id: `${verb.toLowerCase()}-${node}`, "aria-label": `${verb} broker ${node}` };
+    return h("button", { type: "button", ...names, disabled, onclick }, `${verb}…`);
+  };
+  if (!isMember(broker)) return canJoin(broker) && button("Add", () => openAdd([node]));
+  return [
+    button("Decommission", () => openDecommission(node)),
+    spares.length > 0 && button("Replace", () => openReplace(node, spares)),
+  ];
+}
+
+function brokersTable({ brokers }, isChanging) {
+  const spares = brokers.filter(canJoin);
+  const numbers = ["Replicas", "Leads", "Size"].map((title) => ({ title, n: true }));
+  const columns = ["Broker", "State", { title: "Zone", class: "text" }, "Address", ...numbers];
+  const row = (broker) => [
+    isMember(broker) ? brokerLink(broker.nodeId) : `broker ${broker.nodeId}`,
+    [
+      h("span", { class: `state ${STATE_TONES[broker.state]}` }, broker.state.toLowerCase()),
+      !broker.reachable && broker.state !== "LEFT" && [" ", h("span", { class: "state bad" }, "down")],
+    ],
+    h("bdi", null, broker.zone || "–"),
+    h("code", null, broker.address),
+    count(broker.replicas),
+    count(broker.leaders),
+    bytes(broker.bytes),
+    actions(broker, spares, isChanging),
+  ];
+  const waiting = spares.filter((broker) => broker.state === "WAITING").map((broker) => broker.nodeId);
+  const addAll = { type: "button", id: "add-all", disabled: isChanging, onclick: () => openAdd(waiting) };
+  return [
+    h(
+      "div",
+      { class: "section-head" },
+      h("h2", null, "Brokers"),
+      waiting.length > 1 && h("button", addAll, `Add all ${count(waiting.length)} waiting…`),
+    ),
+    table("Brokers", [...columns, { title: "Actions", class: "buttons" }], brokers.map(row)),
+    h("p", { class: "hint" }, "To add or replace a broker, start the new one with cluster.join. It then waits here."),
+  ];
+}
+
+function mapFacts(map) {
+  const members = map.brokers.filter(isMember);
+  const zones = new Set(members.map((broker) => broker.zone).filter(Boolean));
+  return facts(
+    ["Members", count(members.length)],
+    ["Zones", zones.size > 0 ? count(zones.size) : "–"],
+    ["Replication factor", count(map.replicationFactor)],
+    map.leaderZones.length > 0 && ["Leader zones", map.leaderZones.join(", ")],
+    ["Map version", count(map.version)],
+  );
+}
+
+function historyTable(changes) {
+  const numbers = ["Copies", "Copied"].map((title) => ({ title, n: true }));
+  const columns = [{ title: "Change", n: true }, "Status", "Request", "Caller", "Started", "Duration", ...numbers];
+  const row = (change) => [
+    changeLink(change, `${change.id}`),
+    status(change),
+    change.summary,
+    change.requestedBy,
+    clock(change.startedAt),
+    took(change),
+    count(change.copiesDone),
+    bytes(change.bytesDone),
+  ];
+  return table("Changes, newest first", columns, changes.map(row), "No changes yet.");
+}
+
+export function show(content) {
+  const draw = () => {
+    const pending = history.value?.changes.find(isPending);
+    fill(
+      content,
+      h("h1", { tabindex: "-1" }, "Cluster"),
+      h("div", null, pending && progress(pending, changeLink(pending, "Show moves"))),
+      h("div", null, loading(map), map.value && warnings(map.value.warnings)),
+      h("div", { id: "brokers" }, map.value && [mapFacts(map.value), brokersTable(map.value, Boolean(pending))]),
+      h("h2", null, "Changes"),
+      h("div", { id: "changes" }, loading(history), history.value && historyTable(history.value.changes)),
+    );
+  };
+  const map = poll("/cluster/v2/map", MAP_POLL_MS, draw);
+  const history = poll(CHANGES, CHANGES_POLL_MS, draw);
+  const progress = progressOf(history, draw);
+  draw();
+  const close = () => {
+    map.close();
+    history.close();
+  };
+  return { title: "Cluster", close };
+}
