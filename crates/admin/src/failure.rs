@@ -18,7 +18,8 @@ pub const EXIT_UNREACHABLE: u8 = 3;
 pub const EXIT_AUTH: u8 = 4;
 /// The command timed out.
 pub const EXIT_TIMED_OUT: u8 = 5;
-/// A rebalance ran, and some transfers failed; or a change of the cluster was cancelled.
+/// A rebalance ran, and some transfers failed or shards were declined; or a change of the cluster was
+/// cancelled.
 pub const EXIT_TRANSFERS_FAILED: u8 = 6;
 /// A rebalance, or a change of the cluster, is already running.
 pub const EXIT_ALREADY_ACTIVE: u8 = 7;
@@ -36,7 +37,7 @@ Exit codes:
   3  the cluster is unreachable, or refused the request
   4  credentials or certificates were rejected
   5  timed out, or the outcome is unknown
-  6  partly done: some leader transfers failed, or a cluster change was cancelled
+  6  partly done: leader transfers failed, a change was cancelled, or shards were declined
   7  a rebalance or a cluster change is already running
  10  not healthy, or not safe
  11  not balanced

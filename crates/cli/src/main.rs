@@ -25,6 +25,7 @@ use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::{note, suggestions};
 use evenkeel_devtools::{bench, demo, dev};
 
+use crate::commands::pools::{self, lock, process_group};
 use crate::commands::records::{backup, delete, get, import, list, put, restore, watch};
 use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, ownership,
@@ -125,6 +126,11 @@ enum Command {
     List(list::ListArgs),
     /// Print changes as they happen
     Watch(watch::WatchArgs),
+    /// Run a command while holding a lock; exits with the command's code, or with 5 if the lock was lost or not
+    /// acquired in time
+    Lock(lock::LockArgs),
+    /// Share shards out between processes, and show who owns them
+    Pools(pools::PoolsArgs),
     /// Import JSON, CSV or an export as records; a rerun writes only what is missing or differs
     Import(import::ImportArgs),
     /// Back up all records into one file, while the cluster is in use
@@ -210,6 +216,9 @@ fn calls_plugin(words: impl IntoIterator<Item = impl Into<OsString>>) -> bool {
 }
 
 fn main() -> ExitCode {
+    if process_group::is_guard() {
+        return process_group::guard();
+    }
     let matches = command_line().try_get_matches().unwrap_or_else(|error| refuse(as_typed(error)));
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let serves = matches!(cli.command, Command::Broker(_) | Command::Gateway(_));
@@ -266,6 +275,8 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::Delete(args) => delete::run(args, connection).await,
         Command::List(args) => list::run(args, connection).await,
         Command::Watch(args) => watch::run(args, connection).await,
+        Command::Lock(args) => Box::pin(lock::run(args, connection)).await,
+        Command::Pools(args) => pools::run(args, connection).await,
         Command::Status(args) => status::run(args, connection).await,
         Command::Brokers(shown) => brokers::run(shown, connection).await,
         Command::Version(shown) => version::run(shown),
@@ -329,7 +340,8 @@ mod tests {
                 }
                 let variable = arg.get_env().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
                 assert!(variable.starts_with("EVENKEEL_"), "{path} --{id}: {variable:?}");
-                let shared = matches!(variable.as_str(), "EVENKEEL_OUTPUT" | "EVENKEEL_CONFIG");
+                let shared =
+                    matches!(variable.as_str(), "EVENKEEL_OUTPUT" | "EVENKEEL_CONFIG" | "EVENKEEL_FENCE");
                 let before = named.insert(variable.clone(), format!("{path} --{id}"));
                 assert!(shared || before.is_none(), "{variable}: {path} --{id} and {before:?}");
             }
@@ -346,6 +358,8 @@ mod tests {
             "demo",
             "broker",
             "gateway",
+            "lock",
+            "run",
             "pre-stop",
             "check",
             "dashboards",

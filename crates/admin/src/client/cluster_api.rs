@@ -64,6 +64,10 @@ impl ClusterApi {
         Self { http: self.http.with_idempotency_key(), ..self.clone() }
     }
 
+    pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { http: self.http.with_timeout(timeout), ..self.clone() }
+    }
+
     /// Finds a gateway that responds, and stays with it. The probe is read-only: a hung gateway may still
     /// carry out a request later, and another one would repeat it. A slow gateway is not abandoned, since the
     /// others may be down.

@@ -1,6 +1,7 @@
 //! The global options that say where the cluster is and which credentials to use.
 
 use std::convert::Infallible;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
@@ -87,6 +88,25 @@ impl Connection {
             Some(flag(option.get_long()?, values.join(&b',')))
         });
         typed.collect()
+    }
+
+    /// The variables to set, or else to remove, so that a child process gets these options wherever it runs.
+    pub fn variables(&self) -> Vec<(&'static str, Option<OsString>)> {
+        let text = |text: &Option<String>| text.as_ref().map(OsString::from);
+        let file = |path: &Option<PathBuf>| {
+            path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()).into())
+        };
+        vec![
+            ("EVENKEEL_GATEWAY", Some(self.gateway.join(",").into())),
+            ("EVENKEEL_API", text(&self.api)),
+            ("EVENKEEL_MONITORING", text(&self.monitoring)),
+            ("EVENKEEL_CA", file(&self.ca)),
+            ("EVENKEEL_CLI_TLS_SERVER_NAME", text(&self.tls_server_name)),
+            ("EVENKEEL_CERT", file(&self.cert)),
+            ("EVENKEEL_CERT_KEY", file(&self.key)),
+            ("EVENKEEL_CONTEXT", None),
+            ("EVENKEEL_TOKEN_FILE", file(&self.token_file)),
+        ]
     }
 
     /// Connects a client.
@@ -258,6 +278,16 @@ mod tests {
         let matches = <Cli as clap::CommandFactory>::command().get_matches_from(words);
         assert_eq!(Connection::typed_flags(&matches), " --gateway a,b:2 --cert-key=-k --context 'my prod'");
         assert_eq!(connection(&words[1..]).gateway, ["a:26500", "b:2"]);
+    }
+
+    #[test]
+    fn a_child_gets_every_option() {
+        let variables = connection(&["--gateway", "a,b:2", "--ca", "ca.crt"]).variables();
+        let options = <Cli as clap::CommandFactory>::command();
+        let all: Vec<_> = options.get_arguments().filter_map(|option| option.get_env()?.to_str()).collect();
+        assert_eq!(variables.iter().map(|(name, _)| *name).collect::<Vec<_>>(), all);
+        assert_eq!(variables[0].1, Some("a:26500,b:2".into()));
+        assert!(Path::new(variables[3].1.as_ref().unwrap()).is_absolute());
     }
 
     #[test]

@@ -14,6 +14,10 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
     }
     let message = if let Ok(Problem { cause, detail, .. }) = serde_json::from_slice(&response.body) {
         if cause.reason == Some(Reason::Active.into()) {
+            // `evenkeel rebalance` knows nothing of a pool's rebalance.
+            if url.contains("/v1/pools/") {
+                return Err(Failure::new(EXIT_ALREADY_ACTIVE, escape(&detail)));
+            }
             return Err(already_active(cause.rebalance_id));
         }
         if has_reason(&cause, "CHANGE_ACTIVE") {

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::failure::{EXIT_AUTH, Failure};
 
-/// A drain, the slowest request, completes within 15 seconds.
+/// The default. A drain completes within 15 seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Metrics of 10,000 partitions fit.
 const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -49,6 +49,7 @@ pub struct Http {
     dialer: Dialer,
     authorization: Option<HeaderValue>,
     idempotency_key: Option<u128>,
+    timeout: Duration,
     encrypts: bool,
 }
 
@@ -73,6 +74,7 @@ impl Http {
             dialer,
             authorization,
             idempotency_key: None,
+            timeout: TIMEOUT,
             encrypts: tls.is_some(),
         }
     }
@@ -81,6 +83,12 @@ impl Http {
     #[must_use]
     pub fn with_idempotency_key(&self) -> Self {
         Self { idempotency_key: Some(rand::random()), ..self.clone() }
+    }
+
+    /// A client that waits this long for each response.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
     }
 
     pub async fn get(&self, url: &str) -> Result<HttpResponse, Failure> {
@@ -100,7 +108,7 @@ impl Http {
             let response = response.map_err(|error| self.transport_failure(method, &error))?;
             whole(method, response).await
         };
-        with_deadline(method, url, exchange).await
+        with_deadline(self.timeout, method, url, exchange).await
     }
 
     /// Sends a request without a body. Streams the body of a success, with no timeout; buffers any other
@@ -119,7 +127,7 @@ impl Http {
             }
             Ok(Ok(response.into_body().into_data_stream().map_err(|error| innermost(&error)).boxed()))
         };
-        with_deadline(method, url, exchange).await
+        with_deadline(self.timeout, method, url, exchange).await
     }
 
     fn request(
@@ -190,14 +198,15 @@ where
     Ok(HttpResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
-/// Applies [`TIMEOUT`], and names the request in any failure.
+/// Applies the timeout, and names the request in any failure.
 async fn with_deadline<T>(
+    timeout: Duration,
     method: &Method,
     url: &str,
     exchange: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let late = |_| Err(Failure::timed_out(format!("no response within {TIMEOUT:?}")));
-    let ended = tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or_else(late);
+    let late = |_| Err(Failure::timed_out(format!("no response within {timeout:?}")));
+    let ended = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(late);
     ended.map_err(|Failure { code, message }| Failure::new(code, format!("{method} {url}: {message}")))
 }
 

@@ -8,4 +8,5 @@ pub mod contexts;
 mod errors;
 pub mod http;
 pub mod metrics_text;
+mod pools_api;
 pub mod verify_api;

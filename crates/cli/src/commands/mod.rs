@@ -15,6 +15,7 @@ mod live;
 pub mod ownership;
 pub mod partitions;
 mod polling;
+pub mod pools;
 pub mod pre_stop;
 pub mod probe;
 pub mod rebalance;

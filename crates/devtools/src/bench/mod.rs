@@ -5,6 +5,7 @@ mod failover;
 mod overload;
 pub(crate) mod own_cluster;
 mod own_records;
+mod pool;
 mod processors;
 mod reads;
 mod rebalance;
@@ -22,6 +23,7 @@ use evenkeel_server::process_metrics::MachineTimes;
 use crate::bench::catch_up::CatchUpBenchArgs;
 use crate::bench::failover::FailoverBenchArgs;
 use crate::bench::overload::OverloadBenchArgs;
+use crate::bench::pool::PoolBenchArgs;
 use crate::bench::rebalance::RebalanceBenchArgs;
 use crate::bench::scale::ScaleBenchArgs;
 use crate::bench::writes::{WriteArgs, bench_writes};
@@ -53,6 +55,9 @@ enum Action {
     /// Measure growing and shrinking a temporary cluster under load; exits 0 only if no request failed, and no
     /// watch or exporter missed a change
     Scale(ScaleBenchArgs),
+    /// Measure pools on a temporary cluster: how long shards have no owner; exits 0 only if none had two, and no
+    /// member expired in a rolling restart
+    Pool(PoolBenchArgs),
 }
 
 /// Prepares this process to generate load beside the four processes of `evenkeel dev` without taking their
@@ -70,6 +75,7 @@ pub async fn run(args: BenchArgs, connection: &Connection) -> Result<(), Failure
         Some(Action::Failover(args)) => Box::pin(failover::run(args)).await,
         Some(Action::CatchUp(args)) => Box::pin(catch_up::run(args)).await,
         Some(Action::Overload(args)) => Box::pin(overload::run(args)).await,
+        Some(Action::Pool(args)) => Box::pin(pool::run(args)).await,
         Some(Action::Scale(args)) => Box::pin(scale::run(args)).await,
         Some(Action::Rebalance(args)) => Box::pin(rebalance::run(args, connection)).await,
     };

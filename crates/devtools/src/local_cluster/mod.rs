@@ -117,6 +117,14 @@ pub struct Member {
     pub process: ChildProcess,
 }
 
+impl Member {
+    /// Starts it again, after it has ended.
+    pub fn restart(&mut self) -> anyhow::Result<()> {
+        self.process = ChildProcess::start(&self.command, STOP_FLAG, &self.log)?;
+        Ok(())
+    }
+}
+
 /// Every process of a cluster; dropping it kills them.
 #[derive(Debug)]
 pub struct LocalCluster {
@@ -168,6 +176,18 @@ impl LocalCluster {
         self.brokers.push(start_broker(&plan, &self.gateway.command.program, &cluster_id(&plan)?, node)?);
         self.plan = plan;
         Ok(node)
+    }
+
+    /// Waits until the cluster has stored its map. Changes and pools work from then on.
+    pub async fn until_mapped(&self) -> anyhow::Result<()> {
+        let (api, began) = (self.api(), Instant::now());
+        while let Err(failure) = api.map().await {
+            if began.elapsed() > READY_TIMEOUT {
+                bail!("the cluster has no map after {READY_TIMEOUT:?}: {failure}");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Starts this many more brokers on free ports, and waits until they can be added. Returns their ids.
@@ -245,8 +265,7 @@ impl LocalCluster {
     /// Restarts a broker that has ended.
     pub fn restart_broker(&mut self, node: usize) -> anyhow::Result<()> {
         let member = self.brokers.get_mut(node).ok_or_else(|| anyhow!("there is no broker {node}"))?;
-        member.process = ChildProcess::start(&member.command, STOP_FLAG, &member.log)?;
-        Ok(())
+        member.restart()
     }
 
     /// Stops the processes that were started here: the gateway first, so that no request meets a stopping

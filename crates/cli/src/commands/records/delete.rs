@@ -11,6 +11,7 @@ use evenkeel_client::{Expect, Revision};
 use serde_json::json;
 
 use super::delete_prefix::{IN_FLIGHT, counted, delete_prefix};
+use super::fence::FenceArgs;
 use super::keys::KeyEncodingArgs;
 
 #[derive(Args, Debug)]
@@ -33,6 +34,8 @@ pub struct DeleteArgs {
     #[arg(long, value_name = "REVISION", conflicts_with = "if_version")]
     if_revision: Option<Revision>,
     #[command(flatten)]
+    fence: FenceArgs,
+    #[command(flatten)]
     shown: PrintArgs,
 }
 
@@ -46,10 +49,8 @@ pub async fn run(args: DeleteArgs, connection: &Connection) -> Result<(), Failur
 async fn one(args: &DeleteArgs, word: &OsStr, connection: &Connection) -> Result<(), Failure> {
     let key = args.keys.decode(word)?;
     let client = connection.client().await?;
-    let deleted = match args.if_version.map(Expect::Version).or(args.if_revision.map(Expect::Revision)) {
-        Some(expect) => client.delete_if(key, expect).await?,
-        None => client.delete(key, None).await?,
-    };
+    let expect = args.if_version.map(Expect::Version).or(args.if_revision.map(Expect::Revision));
+    let deleted = args.fence.delete(&client, key, expect).await?;
     let (partition, position, existed) = (deleted.partition_id, deleted.position, deleted.existed);
     args.shown.output.show(
         || match existed {
@@ -67,7 +68,7 @@ async fn all(args: &DeleteArgs, word: &OsStr, connection: &Connection) -> Result
         return Err(Failure::usage("--prefix is empty, which would delete every record; give a prefix"));
     }
     let client = connection.client_for(IN_FLIGHT).await?;
-    let deleted = Box::pin(delete_prefix(&client, &prefix, args.yes)).await?;
+    let deleted = Box::pin(delete_prefix(&client, &args.fence, &prefix, args.yes)).await?;
     args.shown.output.show(
         || match deleted {
             0 => format!(

@@ -10,6 +10,7 @@ use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_client::{Client, ListQuery};
 use futures::{StreamExt, stream};
 
+use super::fence::FenceArgs;
 use super::pages::Pages;
 
 /// Deletes in flight.
@@ -19,7 +20,12 @@ const NOT_ATOMIC: &str =
     "this is not atomic: records are deleted one by one, and some written meanwhile may remain";
 
 /// Deletes the records, and returns how many there were. Asks first, unless `is_confirmed`.
-pub async fn delete_prefix(client: &Client, prefix: &Bytes, is_confirmed: bool) -> Result<u64, Failure> {
+pub async fn delete_prefix(
+    client: &Client,
+    fence: &FenceArgs,
+    prefix: &Bytes,
+    is_confirmed: bool,
+) -> Result<u64, Failure> {
     let pages = || Pages::new(client, ListQuery { prefix: prefix.clone(), ..ListQuery::default() }, u64::MAX);
     if is_confirmed {
         note(NOT_ATOMIC);
@@ -31,7 +37,7 @@ pub async fn delete_prefix(client: &Client, prefix: &Bytes, is_confirmed: bool) 
     }
     let (stopped, mut deleted) = (stopped_early()?, 0);
     let ended = tokio::select! {
-        ended = delete_pages(client, pages(), &mut deleted) => ended,
+        ended = delete_pages(client, fence, pages(), &mut deleted) => ended,
         failure = stopped => Err(failure),
     };
     ended.map(|()| deleted).map_err(|Failure { code, message }| {
@@ -63,9 +69,14 @@ fn confirm(records: &str) -> Result<(), Failure> {
     }
 }
 
-async fn delete_pages(client: &Client, mut pages: Pages<'_>, deleted: &mut u64) -> Result<(), Failure> {
+async fn delete_pages(
+    client: &Client,
+    fence: &FenceArgs,
+    mut pages: Pages<'_>,
+    deleted: &mut u64,
+) -> Result<(), Failure> {
     while let Some(page) = pages.next().await? {
-        let deletes = stream::iter(page.records).map(|record| client.delete(record.key, None));
+        let deletes = stream::iter(page.records).map(|record| fence.delete(client, record.key, None));
         let mut deletes = deletes.buffer_unordered(IN_FLIGHT);
         while let Some(response) = deletes.next().await {
             *deleted += u64::from(response?.existed);

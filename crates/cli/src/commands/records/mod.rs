@@ -4,6 +4,7 @@ pub mod backup;
 mod backup_file;
 pub mod delete;
 mod delete_prefix;
+pub mod fence;
 pub mod get;
 pub mod import;
 mod keys;

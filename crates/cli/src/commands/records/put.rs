@@ -14,6 +14,7 @@ use evenkeel_input::read_bytes;
 use serde_json::json;
 use tonic::Code;
 
+use super::fence::FenceArgs;
 use super::keys::KeyEncodingArgs;
 
 #[derive(Args, Debug)]
@@ -36,6 +37,8 @@ pub struct PutArgs {
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["if_absent", "if_version"])]
     if_revision: Option<Revision>,
     #[command(flatten)]
+    fence: FenceArgs,
+    #[command(flatten)]
     shown: PrintArgs,
 }
 
@@ -45,11 +48,7 @@ pub async fn run(args: PutArgs, connection: &Connection) -> Result<(), Failure> 
     let absent = args.if_absent.then_some(Expect::Absent);
     let expect = absent.or(args.if_version.map(Expect::Version)).or(args.if_revision.map(Expect::Revision));
     let client = connection.client().await?;
-    let put = match expect {
-        Some(expect) => client.put_if(key, value, expect).await,
-        None => client.put(key, value, None).await,
-    };
-    let put = put.map_err(refused)?;
+    let put = args.fence.put(&client, key, value, expect).await.map_err(refused)?;
     let (partition, position, version) = (put.partition_id, put.position, put.version);
     let revision = revision_text(put.revision);
     let line = format!("partition {partition}, position {position}, version {version}");

@@ -1,0 +1,123 @@
+//! `evenkeel lock`: runs a command while it holds a lock, and exits with the command's code.
+
+use std::os::unix::process::ExitStatusExt;
+use std::pin::pin;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
+use evenkeel_admin::process::signals::stopped_early;
+use evenkeel_client::{Client, Lock};
+
+use crate::commands::polling::parse_timeout;
+use crate::commands::pools::member::{Launcher, MemberArgs};
+use crate::commands::pools::pool_name;
+
+/// A longer wait for the lock is reported.
+const WAIT_EXPECTED: Duration = Duration::from_secs(1);
+/// Time for a contender that gives up to leave the queue. Otherwise it delays the others until its timeout.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Args, Debug)]
+pub struct LockArgs {
+    /// Name of the lock, which is a pool with one shard
+    #[arg(value_parser = pool_name)]
+    name: String,
+    /// Exit with 5 if the lock is not acquired within this time [default: wait until it is]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_timeout)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure> {
+    let LockArgs { name, wait, member } = args;
+    let launcher = Launcher::new(member, connection)?;
+    let client = connection.client().await?;
+    let mut stop = pin!(stopped_early()?);
+    let lock = acquire(&client, &launcher, &name, wait, &mut stop).await?;
+    let ended = hold(&lock, &launcher, &name, stop).await;
+    if let Err(error) = lock.release().await
+        && ended.is_ok()
+    {
+        note(format_args!("the lock {name} passes on after its timeout, since it was not released: {error}"));
+    }
+    match exit_code(ended?) {
+        0 => Ok(()),
+        code => Err(Failure::silent(code)),
+    }
+}
+
+async fn acquire(
+    client: &Client,
+    launcher: &Launcher,
+    name: &str,
+    wait: Option<Duration>,
+    stop: impl Future<Output = Failure>,
+) -> Result<Lock, Failure> {
+    let holder = format!("`evenkeel pools describe {name}` shows who holds it");
+    let late = async {
+        let reported = async {
+            tokio::time::sleep(WAIT_EXPECTED).await;
+            note(format_args!("waiting for the lock {name}; {holder}"));
+            std::future::pending::<()>().await;
+        };
+        let _ = tokio::time::timeout(wait.unwrap_or(Duration::MAX), reported).await;
+    };
+    let mut options = launcher.join_options(name, 1);
+    // Only this process has this text, so it can find itself in the queue.
+    options.info = format!("evenkeel lock {:016x}", rand::random::<u64>());
+    let info = options.info.clone();
+    let failure = tokio::select! {
+        lock = client.lock_with(options) => return Ok(lock?),
+        () = late => Failure::timed_out(format!("the lock {name} was not acquired in time; {holder}")),
+        failure = stop => failure,
+    };
+    // The dropped contender leaves in the background, which the end of this process would cut short.
+    let left = async {
+        let mut pool = client.watch_pool(name).await.ok()?;
+        while pool.next().await.ok()?.members.iter().any(|member| member.info == info) {}
+        Some(())
+    };
+    let _ = tokio::time::timeout(LEAVE_TIMEOUT, left).await;
+    Err(failure)
+}
+
+/// Runs the command. When this returns, none of its processes is left.
+async fn hold(
+    lock: &Lock,
+    launcher: &Launcher,
+    name: &str,
+    stop: impl Future<Output = Failure>,
+) -> Result<ExitStatus, Failure> {
+    let lost = |what: &str| {
+        Failure::timed_out(format!(
+            "the lock {name} was lost, so the command was {what}: heartbeats were not confirmed in time; if that \
+             recurs, raise --timeout"
+        ))
+    };
+    let mut stop = pin!(stop);
+    let mut group = tokio::select! {
+        biased;
+        () = lock.lost() => return Err(lost("not started")),
+        failure = &mut stop => return Err(failure),
+        started = launcher.start(lock, 1, true) => started?,
+    };
+    let is_lost = tokio::select! {
+        biased;
+        () = lock.lost() => true,
+        _ = group.exited() => false,
+        _ = stop => false,
+    };
+    let status = group.stop(launcher.grace).await?;
+    if is_lost { Err(lost("stopped")) } else { Ok(status) }
+}
+
+/// As in a shell.
+fn exit_code(status: ExitStatus) -> u8 {
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}
