@@ -25,11 +25,21 @@ pub enum KnownBug {
     KeepGateClosed,
     /// A watch that resumes after a position receives nothing.
     DeafWatch,
+    /// An empty replica that the map names as its group's only one leads at once.
+    LeadEmptyReplica,
+    /// An empty replica writes entry 0 with today's members instead of the founders.
+    RewriteFirstEntry,
+    /// A new replica votes and campaigns before it holds its leader's log.
+    VoteWhileEmpty,
+    /// A learner accepts a leader transfer.
+    TransferToLearner,
+    /// A replica that is added again reuses generations of its state that are still being dropped.
+    ReuseGeneration,
 }
 
 impl KnownBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 7] = [
+    pub const ALL: [(Self, &str); 12] = [
         (Self::AcknowledgeBeforeSync, "acknowledge-before-sync"),
         (Self::SkipRequestIds, "skip-request-ids"),
         (Self::ServeExpiredLease, "serve-expired-lease"),
@@ -37,6 +47,11 @@ impl KnownBug {
         (Self::ClaimTransfer, "claim-transfer"),
         (Self::KeepGateClosed, "keep-gate-closed"),
         (Self::DeafWatch, "deaf-watch"),
+        (Self::LeadEmptyReplica, "lead-empty-replica"),
+        (Self::RewriteFirstEntry, "rewrite-first-entry"),
+        (Self::VoteWhileEmpty, "vote-while-empty"),
+        (Self::TransferToLearner, "transfer-to-learner"),
+        (Self::ReuseGeneration, "reuse-generation"),
     ];
 
     /// Gives this process the bug from now on.

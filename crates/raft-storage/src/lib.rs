@@ -43,7 +43,7 @@ pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
     EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, OpenPartitionError, OpenStoreError,
     PartitionReader, PartitionStateMachine, RecordsHasher, Snapshot, SnapshotBuilder, SnapshotChunks,
-    SnapshotReceiver, StateStore, entry_checksum,
+    SnapshotReceiver, StateStore, entry_checksum, forget_replica,
 };
 pub use store_options::StoreOptions;
 pub use type_config::{Command, GroupId, TypeConfig};

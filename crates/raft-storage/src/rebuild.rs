@@ -1,6 +1,6 @@
 //! Wipes replicas of a stopped broker, so that they can be recovered from their peers.
 //!
-//! The WAL is copied without them, since a group cannot be removed in place and damaged segments cannot stay.
+//! The WAL is copied without them, since damaged segments cannot stay.
 //! If the state database still opens, their rows are removed from it. Otherwise it is recreated, and every
 //! replica of the broker is wiped. Replaced directories are kept under another name. If every replica is
 //! wiped, nothing is read, since the disk may not be readable.

@@ -1,7 +1,8 @@
 //! `identity.json`: which broker of which cluster a data directory belongs to.
 //!
 //! Format 1 is what release 0.1.0 reads; it ignores `cluster`. Format 2 has the same fields, and is written
-//! from cluster version 0.2 on, so that 0.1.0 refuses a directory whose WAL it would misread.
+//! from cluster version 0.2 on, so that 0.1.0 refuses a directory whose WAL it would misread. Format 3
+//! does the same to 0.2.0 from cluster version 0.3 on: it knows neither forgotten groups nor fences.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +17,7 @@ use crate::disk::files::write_json_atomically;
 
 pub(super) const IDENTITY_FILE: &str = "identity.json";
 /// The newest version of the directory's layout and of the identity file.
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 3;
 
 /// The one field that every version of a JSON file has. It is read before the rest.
 #[derive(Deserialize)]
@@ -72,7 +73,11 @@ impl Identity {
     }
 
     pub(super) fn with_cluster(&self, cluster: ClusterIdentity) -> Self {
-        let format = if cluster.version >= ClusterVersion::V0_2 { FORMAT } else { 1 };
+        let format = match cluster.version {
+            version if version >= ClusterVersion::V0_3 => FORMAT,
+            version if version >= ClusterVersion::V0_2 => 2,
+            _ => 1,
+        };
         Self { format, cluster, ..self.clone() }
     }
 
@@ -99,7 +104,9 @@ mod tests {
         assert!(cluster.bootstrapping);
         cluster.uuid = Some(ClusterUuid::random());
         cluster.known_folders.insert(NodeId(0), Uuid::new_v4());
-        for (version, format) in [(ClusterVersion::V0_1, 1), (ClusterVersion::V0_2, 2)] {
+        for (version, format) in
+            [(ClusterVersion::V0_1, 1), (ClusterVersion::V0_2, 2), (ClusterVersion::V0_3, 3)]
+        {
             cluster.version = version;
             open().set_cluster_identity(cluster.clone()).unwrap();
             assert_eq!((open().cluster_identity(), format_in(dir.path())), (cluster.clone(), format));

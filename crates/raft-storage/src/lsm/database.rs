@@ -98,6 +98,10 @@ pub(crate) trait StateDatabase: Send + Sync + 'static {
     fn borrowed_bytes(&self) -> u64 {
         0
     }
+    /// How long a simulation takes to drop a generation, which on a real disk may be minutes.
+    fn cleanup_delay(&self) -> Duration {
+        Duration::ZERO
+    }
     /// From now on nothing waits. Whatever there is no space for fails.
     fn stop_waiting(&self) {}
 }

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU64;
 
+use evenkeel_protocol::internal::v1::Fence;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::{BatchOperation, Precondition};
@@ -24,6 +25,13 @@ impl Fingerprint {
             let (condition, operand) = precondition.map_or((0, 0), condition_and_operand);
             hash([earlier, kind, key, value, condition, operand])
         });
+        Self(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN))
+    }
+
+    /// The fingerprint of the same operations under a fence, if there is one.
+    pub(crate) fn fenced(self, fence: Option<&Fence>) -> Self {
+        let Some(Fence { pool, shard, token }) = fence else { return self };
+        let hash = hash([self.0.get(), xxh3_64(pool.as_bytes()), u64::from(*shard), *token]);
         Self(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN))
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct GenerationCleaner {
     queue: Option<SyncSender<Scope>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
-    /// Set in a simulation, where generations are small: they are dropped at once.
+    /// Set in a simulation, where generations are small: each is dropped in one step.
     in_place: Option<Arc<dyn StateDatabase>>,
 }
 
@@ -52,7 +52,19 @@ impl GenerationCleaner {
     /// Queues a generation that has its `g` row.
     pub(crate) fn drop_later(&self, scope: Scope) {
         if let Some(database) = &self.in_place {
-            try_drop(&**database, scope, &self.stop, |_| ());
+            let delay = database.cleanup_delay();
+            if delay.is_zero() {
+                return try_drop(&**database, scope, &self.stop, |_| ());
+            }
+            let (database, stop) = (Arc::downgrade(database), Arc::clone(&self.stop));
+            // There is no runtime while a simulated machine is torn down; the next start drops it then.
+            let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+            runtime.spawn(async move {
+                tokio::time::sleep(delay).await;
+                if let Some(database) = database.upgrade() {
+                    try_drop(&*database, scope, &stop, |_| ());
+                }
+            });
         }
         if let Some(queue) = &self.queue
             && queue.try_send(scope).is_err()
@@ -98,7 +110,7 @@ fn drop_generation(
     stop: &AtomicBool,
     pause: fn(Duration),
 ) -> io::Result<()> {
-    for kind in [Kind::Record, Kind::Responses, Kind::Change] {
+    for kind in [Kind::Record, Kind::Responses, Kind::Change, Kind::Fence] {
         let mut from = scope.prefix(kind).to_vec();
         let mut keys: KeyIter = Box::new(std::iter::empty());
         for batch in 0.. {

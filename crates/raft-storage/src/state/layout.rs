@@ -9,6 +9,7 @@
 //! | `r` scope, key | version u64, position u64, value |
 //! | `a` scope, number u64 | responses to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` with the write's fingerprint as an extra field |
 //! | `c` scope, position u64 of the last event | event count u32, then each `WatchEvent` length-delimited |
+//! | `e` scope, shard u32, pool | a fence: token u64. Only from cluster version 0.3 on |
 //!
 //! A *scope* is (partition u32, generation u32). Integers are big-endian in keys, so that they sort, and
 //! little-endian in values.
@@ -43,6 +44,7 @@ pub(crate) enum Kind {
     Record = b'r',
     Responses = b'a',
     Change = b'c',
+    Fence = b'e',
 }
 
 /// Which of a partition's states a key belongs to: installing a snapshot begins a new generation.
@@ -116,17 +118,26 @@ pub(crate) fn encode_record(version: u64, position: u64, value: &[u8]) -> Vec<u8
     stored
 }
 
-/// What a precondition can compare. Both are 0 for a record that does not exist.
+/// What a precondition can compare, and the record's size. All are 0 for a record that does not exist.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RecordHead {
     pub version: u64,
     pub position: u64,
+    /// Of the stored value, with version and position.
+    pub bytes: u32,
+}
+
+impl RecordHead {
+    /// What the record adds to [`PartitionRow::records_bytes`].
+    pub(crate) fn size(self, key: &[u8]) -> u64 {
+        if self.version == 0 { 0 } else { key.len() as u64 + u64::from(self.bytes) }
+    }
 }
 
 /// The head of a stored record.
 pub(crate) fn record_head(stored: &[u8]) -> io::Result<RecordHead> {
     let mut numbers = Cursor(stored);
-    Ok(RecordHead { version: numbers.u64_le()?, position: numbers.u64_le()? })
+    Ok(RecordHead { version: numbers.u64_le()?, position: numbers.u64_le()?, bytes: stored.len() as u32 })
 }
 
 /// Reads numbers off the front of bytes from disk or network.
@@ -179,6 +190,9 @@ pub(crate) struct PartitionRow {
     pub checksum_since: u64,
     #[prost(fixed64, optional, tag = "10")]
     pub checksum: Option<u64>,
+    /// Bytes of the records' keys and stored values. Releases before 0.3.0 drop it; it is then estimated.
+    #[prost(uint64, optional, tag = "11")]
+    pub records_bytes: Option<u64>,
 }
 
 impl PartitionRow {
@@ -195,6 +209,11 @@ impl PartitionRow {
     /// complete there, because a generation is dropped only after the row names another.
     pub(crate) fn of_view(view: &dyn StateView, partition: GroupId) -> io::Result<Self> {
         view.get(&row_key(partition))?.map_or(Ok(Self::empty(0)), |row| Self::parse(partition, &row))
+    }
+
+    /// Approximate bytes of a snapshot.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.records_bytes.unwrap_or_default().saturating_add(self.changes_bytes)
     }
 
     /// Index of the last applied entry, 0 if there is none.

@@ -5,13 +5,17 @@
 //! state database, whose contents [`layout`] describes.
 
 mod applier;
+mod apply_batch;
 mod change_rows;
 mod change_tail;
 mod changes_page;
 mod checksum;
 mod exporter_positions;
+mod fences;
 mod fingerprint;
+mod forget;
 mod generation_cleaner;
+mod incarnation;
 pub(crate) mod layout;
 mod markers;
 mod open;
@@ -23,6 +27,7 @@ mod records;
 mod records_hasher;
 mod request_ids;
 mod response_rows;
+mod size_estimate;
 mod snapshot;
 mod snapshot_receiver;
 mod state_machine;
@@ -36,6 +41,7 @@ pub use change_tail::ChangeTail;
 pub use changes_page::{Changes, ChangesPage};
 pub use checksum::{Checksum, entry_checksum};
 pub use exporter_positions::{EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX};
+pub use forget::forget_replica;
 pub use markers::MarkerWait;
 pub use open::OpenStoreError;
 pub use partition_reader::{ChangesError, ListPage, PartitionReader};

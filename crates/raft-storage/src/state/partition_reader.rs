@@ -2,7 +2,7 @@
 //!
 //! Readers never wait for the writer. Installing a snapshot moves the partition to a new generation and drops
 //! the old one afterwards; a `get` that began on the old one notices and starts over. Other reads take the
-//! generation from the view that they read.
+//! generation from the view that they read. Once the partition is forgotten, every read fails.
 
 use std::borrow::Cow;
 use std::io;
@@ -20,6 +20,7 @@ use super::change_rows;
 use super::change_tail::{ChangeTail, TailSlot};
 use super::changes_page::{Changes, ChangesPage};
 use super::checksum::Checksum;
+use super::incarnation::Incarnation;
 use super::layout::{Kind, PartitionRow, RECORD_HEAD_BYTES, RecordHead, Scope, record_head};
 use super::markers::{MarkerWait, Markers};
 use super::store::StoreInner;
@@ -37,6 +38,8 @@ pub(crate) struct PartitionShared {
     pub generation: AtomicU32,
     pub changes_first: AtomicU64,
     pub records_count: AtomicU64,
+    pub size_bytes: AtomicU64,
+    pub incarnation: Arc<Incarnation>,
     pub exported: Mutex<Vec<ExportedPosition>>,
     pub checksum: Mutex<Checksum>,
     pub markers: Weak<Markers>,
@@ -219,6 +222,16 @@ impl PartitionReader {
         self.shared.records_count.load(Ordering::Acquire)
     }
 
+    /// Approximate bytes of the records and retained changes: what a copy of the partition transfers.
+    pub fn size_bytes(&self) -> u64 {
+        self.shared.size_bytes.load(Ordering::Relaxed)
+    }
+
+    /// How much of a snapshot has arrived, counted like [`Self::size_bytes`]; 0 if none is arriving.
+    pub fn received_bytes(&self) -> u64 {
+        self.shared.incarnation.received_bytes.load(Ordering::Relaxed)
+    }
+
     /// How far an exporter has got according to the partition's log; `None` if it never exported anything.
     pub fn exported(&self, exporter: &str) -> Option<Position> {
         let exported = self.shared.exported.lock();
@@ -233,6 +246,7 @@ impl PartitionReader {
     /// A view of everything committed, with the partition's scope and row in that view.
     fn view(&self) -> io::Result<(Box<dyn StateView>, Scope, PartitionRow)> {
         let (view, partition) = (self.store.database.view()?, self.shared.partition);
+        self.shared.incarnation.check(partition)?;
         let row = PartitionRow::of_view(&*view, partition)?;
         Ok((view, Scope { partition, generation: row.generation }, row))
     }
@@ -243,6 +257,7 @@ impl PartitionReader {
         for _ in 0..ATTEMPTS_MAX {
             let generation = self.shared.generation.load(Ordering::Acquire);
             let result = read(Scope { partition: self.shared.partition, generation });
+            self.shared.incarnation.check(self.shared.partition)?;
             if self.shared.generation.load(Ordering::Acquire) == generation {
                 return result;
             }
@@ -254,7 +269,7 @@ impl PartitionReader {
     }
 
     fn record(&self, key: Bytes, stored: Bytes) -> io::Result<Record> {
-        let RecordHead { version, position } = record_head(&stored)?;
+        let RecordHead { version, position, .. } = record_head(&stored)?;
         let value = stored.slice(RECORD_HEAD_BYTES..);
         Ok(Record { key, value, version, position, partition_id: self.shared.partition, revision: None })
     }

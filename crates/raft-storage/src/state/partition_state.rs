@@ -1,7 +1,6 @@
 //! Applies entries to one partition's state: its records, change history and request ids. Snapshots are made
 //! from this state, and replace it.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -9,17 +8,17 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Outcome, outcome};
 use evenkeel_protocol::v1::batch_operation::Operation;
-use evenkeel_protocol::v1::{RequestId, WatchEvent};
+use evenkeel_protocol::v1::{BatchOperation, RequestId, WatchEvent};
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
-use super::applier::Apply;
 use super::change_rows::{ChangeRows, RetainedChanges};
 use super::change_tail::TailSlot;
 use super::checksum::Checksum;
 use super::exporter_positions;
+use super::fences::{self, Fences};
 use super::fingerprint::Fingerprint;
 use super::layout::{
     Kind, PartitionRow, RecordHead, Scope, encode_membership, encode_record, membership_key, record_head,
@@ -30,6 +29,7 @@ use super::partition_reader::{PartitionReader, PartitionShared};
 use super::records::{Rejection, StagedRecord, StagedRecords, Written};
 use super::request_ids::{RequestIds, Seen};
 use super::response_rows::Response;
+use super::size_estimate;
 use super::snapshot::{Snapshot, SnapshotView};
 use super::snapshot_receiver::ReceivedGeneration;
 use super::store::StoreInner;
@@ -39,18 +39,12 @@ use crate::lsm::database::{Rows, UserValue};
 use crate::quiet_watch;
 use crate::type_config::{GroupId, TypeConfig, encode_log_id, raft};
 
-/// Bytes of commands that are applied inline. This admits full batches of small commands, for which waking
-/// another thread costs more than it gains. More would hold up the caller for too long.
-const INLINE_BYTES_MAX: u64 = 128 * 1024;
-/// Upper bound for the bytes of a change besides those in the command.
-const CHANGE_BYTES: u64 = 64;
-
 pub(super) type RaftSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Snapshot>;
 
 /// What was staged since the last commit, besides the state that it has already changed.
 #[derive(Default)]
-struct Batch {
-    bytes: usize,
+pub(super) struct Batch {
+    pub(super) bytes: usize,
     records: StagedRecords,
     changes: ChangeRows,
     membership: Option<Vec<u8>>,
@@ -58,24 +52,25 @@ struct Batch {
 
 /// The state that a partition's next entry is applied to.
 pub(super) struct PartitionState {
-    store: Arc<StoreInner>,
+    pub(super) store: Arc<StoreInner>,
     pub(super) partition: GroupId,
     shared: Arc<PartitionShared>,
-    row: PartitionRow,
-    changes: RetainedChanges,
+    pub(super) row: PartitionRow,
+    pub(super) changes: RetainedChanges,
     /// Includes the last applied entry.
     checksum: Checksum,
     pub(super) membership: raft::StoredMembership,
-    requests: RequestIds,
+    pub(super) requests: RequestIds,
     versions: VersionCache,
+    fences: Fences,
     /// Rows of changes since `applied` was last published, if the partition has a tail.
     tail: Option<Vec<UserValue>>,
     /// Shared by the snapshots in flight to other replicas.
     pub(super) in_flight: Arc<()>,
     /// False while memory is ahead of the database; stays false if a commit failed or was interrupted.
-    usable: bool,
+    pub(super) usable: bool,
     /// Marks this partition's state machine as in use.
-    _in_use: Arc<()>,
+    in_use: Arc<()>,
 }
 
 impl PartitionState {
@@ -86,7 +81,11 @@ impl PartitionState {
         markers: &Arc<Markers>,
     ) -> io::Result<(Self, PartitionReader)> {
         let row = store.read_row(partition)?;
-        let row = row.unwrap_or_else(|| PartitionRow::empty(0));
+        let mut row = row.unwrap_or_else(|| PartitionRow::empty(0));
+        let scope = Scope { partition, generation: row.generation };
+        if row.records_bytes.is_none() && row.records_count > 0 {
+            row.records_bytes = Some(size_estimate::records_bytes(&*store.database.view()?, scope, &row));
+        }
         let checksum = Checksum::of_row(&row);
         let (applied_sender, _) = watch::channel(row.position());
         let shared = Arc::new(PartitionShared {
@@ -94,6 +93,8 @@ impl PartitionState {
             generation: AtomicU32::new(row.generation),
             changes_first: AtomicU64::new(row.changes_first),
             records_count: AtomicU64::new(row.records_count),
+            size_bytes: AtomicU64::new(row.size_bytes()),
+            incarnation: store.incarnation(partition),
             exported: Mutex::new(row.exported.clone()),
             checksum: Mutex::new(checksum),
             markers: Arc::downgrade(markers),
@@ -101,7 +102,7 @@ impl PartitionState {
             tail: TailSlot::default(),
             snapshot_wanted: AtomicBool::new(false),
         });
-        let requests = load_requests(&store, Scope { partition, generation: row.generation })?;
+        let requests = load_requests(&store, scope)?;
         let membership = store.read_membership(partition)?;
         let versions = VersionCache::new(store.version_budget.clone(), row.records_count);
         let reader = PartitionReader::new(Arc::clone(&store), Arc::clone(&shared));
@@ -115,10 +116,11 @@ impl PartitionState {
             membership,
             requests,
             versions,
+            fences: Fences::default(),
             tail: None,
             in_flight: Arc::default(),
             usable: true,
-            _in_use: in_use,
+            in_use,
         };
         Ok((machine, reader))
     }
@@ -141,8 +143,11 @@ impl PartitionState {
         )))
     }
 
-    /// Whether the versions of the records that a command writes are in memory.
-    fn has_cached(&self, command: &internal::Command) -> bool {
+    /// Whether a command's fence, and the versions of the records that it writes, are in memory.
+    pub(super) fn has_cached(&self, command: &internal::Command) -> bool {
+        if command.fence.as_ref().is_some_and(|fence| !self.fences.knows(&fences::key(self.scope(), fence))) {
+            return false;
+        }
         command.operations.iter().all(|operation| {
             let key = match &operation.operation {
                 Some(Operation::Put(put)) => &put.key,
@@ -154,7 +159,7 @@ impl PartitionState {
     }
 
     /// Adds one entry to the batch; its command may have been decoded already.
-    fn stage(
+    pub(super) fn stage(
         &mut self,
         batch: &mut Batch,
         entry: raft::Entry,
@@ -195,7 +200,8 @@ impl PartitionState {
         let known = !crate::known_bugs::KnownBug::SkipRequestIds.is_awake();
         #[cfg(not(feature = "known-bugs"))]
         let known = true;
-        let request = command.request_id.map(|id| (id, Fingerprint::of(&command.operations)));
+        let fingerprint = || Fingerprint::of(&command.operations).fenced(command.fence.as_ref());
+        let request = command.request_id.map(|id| (id, fingerprint()));
         if let Some((id, fingerprint)) = request.filter(|_| known) {
             match self.requests.check(&id, fingerprint) {
                 Seen::New => {}
@@ -212,8 +218,48 @@ impl PartitionState {
         {
             return Ok(malformed(reason));
         }
+        let outcome = match &command.fence {
+            None => self.stage_operations(batch, position, command.operations)?,
+            Some(fence) if !fences::is_well_formed(fence) => {
+                return Ok(malformed("a fence's pool name is empty or too long"));
+            }
+            Some(fence) => self.stage_fenced(batch, position, fence, command.operations)?,
+        };
+        let outcome = Outcome { outcome: Some(outcome) };
+        let Some((id, fingerprint)) = request else { return Ok(outcome) };
+        let response = Response { sequence: id.sequence, position, outcome, fingerprint: Some(fingerprint) };
+        self.requests.remember(id.client_id, &response);
+        Ok(response.outcome)
+    }
+
+    fn stage_fenced(
+        &mut self,
+        batch: &mut Batch,
+        position: u64,
+        fence: &internal::Fence,
+        operations: Vec<BatchOperation>,
+    ) -> io::Result<outcome::Outcome> {
+        let key = fences::key(self.scope(), fence);
+        let current_token = self.fences.token(&key, &*self.store.database)?;
+        if fence.token < current_token {
+            return Ok(outcome::Outcome::Fenced(outcome::Fenced { current_token }));
+        }
+        let outcome = self.stage_operations(batch, position, operations)?;
+        // A failed precondition has told the new owner something that the old one must not change.
+        if fence.token > current_token && !matches!(outcome, outcome::Outcome::Malformed(_)) {
+            self.fences.raise(key, fence.token);
+        }
+        Ok(outcome)
+    }
+
+    fn stage_operations(
+        &mut self,
+        batch: &mut Batch,
+        position: u64,
+        operations: Vec<BatchOperation>,
+    ) -> io::Result<outcome::Outcome> {
         let (scope, versions, database) = (self.scope(), &self.versions, &self.store.database);
-        let executed = batch.records.execute(self.partition, position, command.operations, |key| {
+        let executed = batch.records.execute(self.partition, position, operations, |key| {
             if let Some(head) = versions.get(key) {
                 return Ok(head);
             }
@@ -222,20 +268,17 @@ impl PartitionState {
             let stored = wait_for_fd(|| database.get(&key))?;
             stored.map_or(Ok(RecordHead::default()), |stored| record_head(&stored))
         })?;
-        let outcome = match executed {
-            Ok(Written { results, events, records_added }) => {
+        Ok(match executed {
+            Ok(Written { results, events, records_added, bytes_added }) => {
+                let bytes = self.row.records_bytes.get_or_insert_default();
+                *bytes = bytes.saturating_add_signed(bytes_added);
                 self.row.records_count = self.row.records_count.saturating_add_signed(records_added);
                 self.stage_changes(batch, position, events);
                 outcome::Outcome::Applied(outcome::Applied { position, results })
             }
             Err(Rejection::PreconditionFailed(failed)) => outcome::Outcome::PreconditionFailed(failed),
             Err(Rejection::Malformed(malformed)) => outcome::Outcome::Malformed(malformed),
-        };
-        let outcome = Outcome { outcome: Some(outcome) };
-        let Some((id, fingerprint)) = request else { return Ok(outcome) };
-        let response = Response { sequence: id.sequence, position, outcome, fingerprint: Some(fingerprint) };
-        self.requests.remember(id.client_id, &response);
-        Ok(response.outcome)
+        })
     }
 
     fn stage_changes(&mut self, batch: &mut Batch, position: u64, events: Vec<WatchEvent>) {
@@ -247,7 +290,7 @@ impl PartitionState {
     }
 
     /// Writes the rows of what is staged.
-    fn write_rows(&mut self, mut batch: Batch, write: &mut Rows) -> io::Result<()> {
+    pub(super) fn write_rows(&mut self, mut batch: Batch, write: &mut Rows) -> io::Result<()> {
         let scope = self.scope();
         self.changes.take(&mut batch.changes, &mut self.row, scope, &*self.store.database, write)?;
         // Before the commit, so that no trimmed change is reported as available.
@@ -274,6 +317,7 @@ impl PartitionState {
             write.insert(scope.number_key(Kind::Change, changes.last), row);
         }
         self.requests.write_rows(scope, write);
+        self.fences.write_rows(write);
         if let Some(membership) = batch.membership {
             write.insert(membership_key(self.partition), membership);
         }
@@ -285,8 +329,9 @@ impl PartitionState {
     }
 
     /// Publishes to readers what was committed.
-    fn publish(&mut self) {
+    pub(super) fn publish(&mut self) {
         self.shared.records_count.store(self.row.records_count, Ordering::Release);
+        self.shared.size_bytes.store(self.row.size_bytes(), Ordering::Relaxed);
         self.shared.exported.lock().clone_from(&self.row.exported);
         *self.shared.checksum.lock() = self.checksum;
         let applied = self.row.position();
@@ -337,9 +382,11 @@ impl PartitionState {
         let membership = encode_membership(&meta.last_membership)?;
         let old = self.scope();
         assert_ne!(scope, old, "the live generation would be dropped");
-        let store = Arc::clone(&self.store);
+        let (store, in_use) = (Arc::clone(&self.store), Arc::clone(&self.in_use));
         self.usable = false;
         let install = move || {
+            // Otherwise this could bring back a partition that was forgotten meanwhile.
+            let _in_use = in_use;
             let requests = wait_for_fd(|| load_requests(&store, scope))?;
             let mut rows = Rows::default();
             rows.insert(row_key(scope.partition), row.encode_to_vec());
@@ -358,6 +405,7 @@ impl PartitionState {
         self.changes = RetainedChanges::new(&self.store.options, &row);
         self.row = row;
         self.requests = requests;
+        self.fences = Fences::default();
         self.checksum = checksum;
         self.membership = meta.last_membership.clone();
         self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
@@ -366,71 +414,6 @@ impl PartitionState {
         self.publish();
         self.store.cleaner.drop_later(old);
         Ok(())
-    }
-}
-
-/// One batch of one partition, on its way through the applier.
-pub(super) struct ApplyBatch<A, F> {
-    pub(super) state: Box<PartitionState>,
-    pub(super) entries: Vec<(raft::Entry, Option<A>)>,
-    /// The commands of the first entries, as far as they were examined.
-    pub(super) decoded: VecDeque<Option<internal::Command>>,
-    pub(super) responses: Vec<(A, Outcome)>,
-    pub(super) respond: F,
-    pub(super) done: oneshot::Sender<(Box<PartitionState>, io::Result<()>)>,
-}
-
-impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
-    fn can_apply_inline(&mut self) -> bool {
-        let Self { state, entries, decoded, .. } = self;
-        let (mut operations, mut bytes) = (0, 0);
-        let are_small = entries.iter().all(|(entry, _)| {
-            let EntryPayload::Normal(command) = &entry.payload else {
-                decoded.push_back(None);
-                return true;
-            };
-            bytes += command.0.len() as u64;
-            if bytes > INLINE_BYTES_MAX {
-                return false;
-            }
-            // A command that cannot be decoded is refused when its turn comes.
-            let command = internal::Command::decode(command.0.clone()).ok();
-            operations += command.as_ref().map_or(0, |command| command.operations.len() as u64);
-            let is_cached = command.as_ref().is_none_or(|command| state.has_cached(command));
-            decoded.push_back(command);
-            is_cached
-        });
-        are_small
-            && !state.changes.exceed_retention(&state.row, operations, bytes + operations * CHANGE_BYTES)
-            && state.store.database.has_memory()
-    }
-
-    fn stage(&mut self, rows: &mut Rows) -> io::Result<usize> {
-        self.state.usable = false;
-        let mut batch = Batch::default();
-        let commands = self.decoded.iter().flatten();
-        self.state.requests.prefetch(commands.filter_map(|command| command.request_id.as_ref()));
-        for (entry, responder) in self.entries.drain(..) {
-            let decoded = self.decoded.pop_front().flatten();
-            let outcome = self.state.stage(&mut batch, entry, decoded)?;
-            self.responses.extend(responder.map(|responder| (responder, outcome)));
-        }
-        // The record and the change each contain the value.
-        let bytes = 2 * batch.bytes;
-        self.state.write_rows(batch, rows)?;
-        Ok(bytes)
-    }
-
-    fn finish(mut self: Box<Self>, result: io::Result<()>) {
-        if result.is_ok() {
-            self.state.usable = true;
-            self.state.publish();
-            for (responder, outcome) in self.responses {
-                (self.respond)(responder, outcome);
-            }
-        }
-        // Nobody waits any more if openraft was shut down meanwhile.
-        let _ = self.done.send((self.state, result));
     }
 }
 

@@ -14,7 +14,7 @@ use evenkeel_protocol::v1::{
     precondition::Condition, watch_event::Kind,
 };
 
-use super::layout::{KEY_BYTES_MAX, RecordHead};
+use super::layout::{KEY_BYTES_MAX, RECORD_HEAD_BYTES, RecordHead};
 use crate::type_config::GroupId;
 
 /// A record as the batch leaves it.
@@ -27,7 +27,8 @@ pub(crate) struct StagedRecord {
 
 impl StagedRecord {
     pub(crate) fn head(&self) -> RecordHead {
-        RecordHead { version: self.version, position: self.position }
+        let bytes = (RECORD_HEAD_BYTES + self.value.len()) as u32;
+        RecordHead { version: self.version, position: self.position, bytes }
     }
 }
 
@@ -45,6 +46,8 @@ pub(crate) struct Written {
     pub events: Vec<WatchEvent>,
     /// How many more records there are than before.
     pub records_added: i64,
+    /// How many more bytes they take.
+    pub bytes_added: i64,
 }
 
 /// One operation, checked for form.
@@ -97,6 +100,7 @@ impl StagedRecords {
             results: Vec::with_capacity(operations_count),
             events: Vec::with_capacity(operations_count),
             records_added: 0,
+            bytes_added: 0,
         };
         let mut undo = Vec::new();
         for (index, op) in operations.into_iter().enumerate() {
@@ -137,6 +141,8 @@ impl StagedRecords {
             });
             written.records_added += i64::from(!deletes) - i64::from(existed);
             let staged = op.value.map(|value| StagedRecord { version, position, value });
+            let size = staged.as_ref().map_or(0, |staged| staged.head().size(&op.key));
+            written.bytes_added += size as i64 - current.size(&op.key) as i64;
             if operations_count == 1 {
                 self.records.insert(op.key, staged);
             } else {

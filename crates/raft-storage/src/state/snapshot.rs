@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | 1 header, first | [`SnapshotHeader`] |
 //! | 2 record, in key order | length of the key u32, key, value as in the state database |
+//! | 7 fence; format 3 | an encoded `Fence` |
 //! | 3 request id | client id u64, its last response as in the state database |
 //! | 5 changes, oldest first; format 2 | a row of changes as in the state database |
 //! | 6 changes lost; format 2 | empty: the sender cannot read its other changes, and the receiver keeps none |
@@ -16,7 +17,8 @@
 //!
 //! Format 1 has no changes for watchers: the receiver's first available change is the one after the sender's
 //! last. Format 2 has all that the sender retains. Release 0.1.0 refuses format 2, so it is sent from cluster
-//! version 0.2 on. Both are always accepted.
+//! version 0.2 on. Format 3 is format 2 with fences. It is sent exactly if the partition has any, so an older
+//! release refuses the snapshot instead of losing them. All formats are always accepted.
 
 use std::fmt;
 use std::io;
@@ -29,6 +31,7 @@ use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::mpsc;
 
+use super::fences;
 use super::layout::{Kind, PartitionRow, Scope, damaged};
 use super::request_ids::RequestIds;
 use super::response_rows::Response;
@@ -41,6 +44,7 @@ use crate::type_config::GroupId;
 /// Versions of the stream's format.
 pub(crate) const FORMAT_WITHOUT_CHANGES: u32 = 1;
 pub(crate) const FORMAT_WITH_CHANGES: u32 = 2;
+pub(crate) const FORMAT_WITH_FENCES: u32 = 3;
 /// Most bytes in a chunk.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// Chunks read ahead of the sender.
@@ -52,6 +56,7 @@ pub(crate) const FRAME_REQUEST: u8 = 3;
 pub(crate) const FRAME_END: u8 = 4;
 pub(crate) const FRAME_CHANGES: u8 = 5;
 pub(crate) const FRAME_CHANGES_LOST: u8 = 6;
+pub(crate) const FRAME_FENCE: u8 = 7;
 /// Kind and length.
 pub(crate) const FRAME_HEAD_BYTES: usize = 5;
 
@@ -218,6 +223,7 @@ fn without_content() -> io::Error {
 enum Section {
     Header(SnapshotHeader),
     Records,
+    Fences,
     Requests(Box<dyn Iterator<Item = (u64, Response)> + Send>),
     Changes,
     End,
@@ -229,6 +235,7 @@ pub struct SnapshotChunks {
     section: Section,
     records: RowIter,
     records_count: u64,
+    fences: std::iter::Peekable<RowIter>,
     /// Present until they have been read.
     responses: Option<RowIter>,
     /// `None` in format 1.
@@ -246,10 +253,17 @@ impl SnapshotChunks {
     fn new(SnapshotView { store, view, partition, row, in_flight }: SnapshotView) -> Self {
         let scope = Scope { partition, generation: row.generation };
         let all = |kind| view.range(&scope.prefix(kind), &scope.end(kind));
-        let has_changes = store.cluster_version() >= ClusterVersion::V0_2;
+        let mut fences = all(Kind::Fence).peekable();
+        // A fence proves cluster version 0.3, even if this broker has not heard of it yet.
+        let format = match fences.peek() {
+            Some(_) => FORMAT_WITH_FENCES,
+            None if store.cluster_version() >= ClusterVersion::V0_2 => FORMAT_WITH_CHANGES,
+            None => FORMAT_WITHOUT_CHANGES,
+        };
+        let has_changes = format >= FORMAT_WITH_CHANGES;
         let changes_from = scope.number_key(Kind::Change, row.changes_first);
         let header = SnapshotHeader {
-            format: if has_changes { FORMAT_WITH_CHANGES } else { FORMAT_WITHOUT_CHANGES },
+            format,
             partition,
             applied: row.applied,
             exported: row.exported.clone(),
@@ -262,6 +276,7 @@ impl SnapshotChunks {
             section: Section::Header(header),
             records: all(Kind::Record),
             records_count: row.records_count,
+            fences,
             responses: Some(all(Kind::Responses)),
             changes: has_changes.then(|| view.range(&changes_from, &scope.end(Kind::Change))),
             buffer: BytesMut::with_capacity(CHUNK_BYTES_MAX),
@@ -292,6 +307,15 @@ impl SnapshotChunks {
                             let (found, counted) = (self.end.records_count, self.records_count);
                             return Err(damaged(format!("{found} records where {counted} were counted")));
                         }
+                        self.section = Section::Fences;
+                    }
+                },
+                Section::Fences => match self.fences.next() {
+                    Some(item) => {
+                        let (key, token) = item?;
+                        self.put_frame(FRAME_FENCE, &[&fences::of_row(&key, &token)?.encode_to_vec()])?;
+                    }
+                    None => {
                         let responses = self.responses.take().map(RequestIds::of_rows).transpose()?;
                         self.section = Section::Requests(Box::new(responses.into_iter().flatten()));
                     }

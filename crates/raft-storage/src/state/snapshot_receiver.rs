@@ -2,17 +2,21 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::{Buf, Bytes, BytesMut};
+use evenkeel_protocol::internal::v1::Fence;
 use prost::Message;
 
+use super::fences;
+use super::incarnation::Incarnation;
 use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope};
 use super::received_changes::ReceivedChanges;
 use super::response_rows::{Response, ResponseRows};
 use super::snapshot::{
-    FORMAT_WITH_CHANGES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST, FRAME_END,
-    FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, Snapshot, SnapshotEnd, SnapshotHeader,
-    invalid,
+    FORMAT_WITH_CHANGES, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST,
+    FRAME_END, FRAME_FENCE, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, Snapshot,
+    SnapshotEnd, SnapshotHeader, invalid,
 };
 use super::store::StoreInner;
 use crate::lsm::database::Rows;
@@ -25,11 +29,13 @@ const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 struct Filling {
     store: Arc<StoreInner>,
     scope: Scope,
+    incarnation: Arc<Incarnation>,
     kept: bool,
 }
 
 impl Drop for Filling {
     fn drop(&mut self) {
+        self.incarnation.received_bytes.store(0, Ordering::Relaxed);
         if !self.kept {
             self.store.cleaner.drop_later(self.scope);
         }
@@ -67,8 +73,9 @@ struct Receiving {
     /// What has been counted so far.
     counted: SnapshotEnd,
     responses: ResponseRows,
-    /// Present after a header of format 2.
+    /// Present after a header of format 2 or later.
     changes: Option<ReceivedChanges>,
+    may_have_fences: bool,
     ended: bool,
 }
 
@@ -82,13 +89,13 @@ pub struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     pub(crate) async fn begin(store: Arc<StoreInner>, partition: GroupId) -> io::Result<Self> {
-        let begun = Arc::clone(&store);
+        let (begun, incarnation) = (Arc::clone(&store), store.incarnation(partition));
         // Created in there, so that it is dropped even if nobody waits for it any more.
         let fill = move || {
             // Otherwise it would wait for a table that never comes.
             begun.database.check_compactor()?;
             let scope = begun.begin_generation(partition)?;
-            Ok(Filling { store: begun, scope, kept: false })
+            Ok(Filling { store: begun, scope, incarnation, kept: false })
         };
         let receiving = Receiving {
             filling: store.blocking(fill).await?,
@@ -97,6 +104,7 @@ impl SnapshotReceiver {
             counted: SnapshotEnd::default(),
             responses: ResponseRows::default(),
             changes: None,
+            may_have_fences: false,
             ended: false,
         };
         Ok(Self { receiving: Some(receiving) })
@@ -139,6 +147,7 @@ impl SnapshotReceiver {
 
 impl Receiving {
     fn push(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.filling.incarnation.check(self.filling.scope.partition)?;
         self.buffer.extend_from_slice(chunk);
         let mut rows = Rows::default();
         while let Some((kind, payload)) = self.next_frame()? {
@@ -149,6 +158,8 @@ impl Receiving {
         if let (Some(changes), Some(row)) = (&mut self.changes, &mut self.row) {
             changes.write(row, database, &mut rows)?;
         }
+        let received = self.row.as_ref().map_or(0, PartitionRow::size_bytes);
+        self.filling.incarnation.received_bytes.store(received, Ordering::Relaxed);
         database.commit(rows, false)
     }
 
@@ -181,7 +192,8 @@ impl Receiving {
         match kind {
             FRAME_HEADER => {
                 let header = SnapshotHeader::decode(payload).map_err(|e| invalid(format!("header: {e}")))?;
-                let has_changes = header.format == FORMAT_WITH_CHANGES;
+                let has_changes = header.format >= FORMAT_WITH_CHANGES;
+                self.may_have_fences = header.format >= FORMAT_WITH_FENCES;
                 let row = self.row.insert(row_of_header(header, scope)?);
                 let options = &self.filling.store.options;
                 self.changes = has_changes.then(|| ReceivedChanges::new(options, scope, row));
@@ -192,11 +204,20 @@ impl Receiving {
                 if key_bytes > KEY_BYTES_MAX || payload.len() < key_bytes + RECORD_HEAD_BYTES {
                     return Err(invalid("a record is truncated"));
                 }
+                if let Some(row) = &mut self.row {
+                    *row.records_bytes.get_or_insert_default() += payload.len() as u64;
+                }
                 let key = payload.split_to(key_bytes);
                 self.counted.records_count += 1;
                 // Copied: a slice would keep the whole chunk in the memtable.
                 rows.insert(scope.key(Kind::Record, &key), payload.as_ref());
             }
+            FRAME_FENCE if self.may_have_fences => {
+                let fence = Fence::decode(payload).ok().filter(fences::is_well_formed);
+                let fence = fence.ok_or_else(|| invalid("a fence cannot be decoded"))?;
+                rows.insert(fences::key(scope, &fence), fence.token.to_le_bytes());
+            }
+            FRAME_FENCE => return Err(invalid("has a fence, which its format does not allow")),
             FRAME_REQUEST => {
                 let client = payload.try_get_u64_le().map_err(|_| invalid("a request id is truncated"))?;
                 let response = Response::decode(&payload).map_err(|e| invalid(format!("request id: {e}")))?;
@@ -226,7 +247,7 @@ impl Receiving {
 
 /// Checks a header, and returns the row of a generation that has received nothing else yet.
 fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRow> {
-    if ![FORMAT_WITHOUT_CHANGES, FORMAT_WITH_CHANGES].contains(&header.format) {
+    if !(FORMAT_WITHOUT_CHANGES..=FORMAT_WITH_FENCES).contains(&header.format) {
         let format = header.format;
         return Err(invalid(format!(
             "format {format} is unknown; upgrade this broker to the sender's release"
@@ -238,9 +259,9 @@ fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRo
     let position = header.applied.map_or(0, |applied| applied.index);
     let changes_last = header.changes_last.unwrap_or(position);
     let changes_first = match header.format {
-        FORMAT_WITH_CHANGES => header.changes_first,
         // Between the last change and the snapshot there was none to keep.
-        _ => changes_last.saturating_add(1),
+        FORMAT_WITHOUT_CHANGES => changes_last.saturating_add(1),
+        _ => header.changes_first,
     };
     if position == u64::MAX
         || changes_last.max(header.checksum_since) > position

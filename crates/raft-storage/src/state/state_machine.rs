@@ -12,9 +12,10 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
+use super::apply_batch::ApplyBatch;
 use super::markers::Markers;
 use super::partition_reader::PartitionReader;
-use super::partition_state::{ApplyBatch, PartitionState, RaftSnapshot};
+use super::partition_state::{PartitionState, RaftSnapshot};
 use super::records_hasher::RecordsHasher;
 use super::snapshot::Snapshot;
 use super::store::StoreInner;

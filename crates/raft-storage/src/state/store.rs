@@ -34,6 +34,7 @@ use tokio::sync::watch;
 
 use super::applier::Applier;
 use super::generation_cleaner::GenerationCleaner;
+use super::incarnation::Incarnation;
 use super::layout::{Kind, PartitionRow, Scope, decode_membership, membership_key, row_key};
 use super::partition_reader::PartitionReader;
 use super::snapshot_receiver::SnapshotReceiver;
@@ -75,15 +76,16 @@ pub(crate) struct StoreInner {
     /// Highest generation of each partition that was ever begun.
     generations: Mutex<HashMap<GroupId, u32>>,
     /// Index of the last entry that each partition had applied when the store was opened.
-    applied_at_open: HashMap<GroupId, u64>,
+    applied_at_open: Mutex<HashMap<GroupId, u64>>,
     open_partitions: Mutex<HashMap<GroupId, Weak<()>>>,
+    incarnations: Mutex<HashMap<GroupId, Arc<Incarnation>>>,
 }
 
 /// The state of all partitions of a broker. Cheap to clone; closes when the last clone, state machine, reader
 /// and snapshot is gone.
 #[derive(Clone)]
 pub struct StateStore {
-    inner: Arc<StoreInner>,
+    pub(super) inner: Arc<StoreInner>,
 }
 
 impl StateStore {
@@ -114,7 +116,8 @@ impl StateStore {
             expedited: AtomicBool::new(false),
             cluster_version: AtomicU32::new(ClusterVersion::V0_1.to_wire()),
             generations: Mutex::new(found.generations),
-            applied_at_open: found.applied,
+            applied_at_open: Mutex::new(found.applied),
+            incarnations: Mutex::default(),
             open_partitions: Mutex::default(),
         });
         Ok(Self { inner })
@@ -125,13 +128,7 @@ impl StateStore {
         &self,
         partition: GroupId,
     ) -> Result<(PartitionStateMachine, PartitionReader), OpenPartitionError> {
-        let mut open = self.inner.open_partitions.lock();
-        if is_open(&open, partition) {
-            return Err(OpenPartitionError::InUse { partition });
-        }
-        let token = Arc::new(());
-        open.insert(partition, Arc::downgrade(&token));
-        drop(open);
+        let token = self.inner.claim(partition)?;
         PartitionStateMachine::load(Arc::clone(&self.inner), partition, token)
             .map_err(|source| OpenPartitionError::Io { partition, source })
     }
@@ -179,9 +176,9 @@ impl StateStore {
     }
 
     /// Index of the last entry that a partition had applied when the store was opened: everything up to there
-    /// is durable.
+    /// is durable. 0 once the partition was forgotten.
     pub fn applied_at_open(&self, partition: GroupId) -> u64 {
-        self.inner.applied_at_open.get(&partition).copied().unwrap_or_default()
+        self.inner.applied_at_open.lock().get(&partition).copied().unwrap_or_default()
     }
 
     /// With `true`, later calls to [persist](Self::persist) do not wait for a full memtable, because the WAL
@@ -204,16 +201,7 @@ impl StateStore {
         let inner = &self.inner;
         for partition in partitions {
             assert!(!is_open(&inner.open_partitions.lock(), partition), "partition {partition} is in use");
-            let old = inner.read_row(partition)?.map_or(0, |row| row.generation);
-            let garbage = Scope { partition, generation: old };
-            let Scope { generation, .. } = inner.begin_generation(partition)?;
-            let row = PartitionRow::empty(generation);
-            let mut rows = Rows::default();
-            rows.insert(row_key(partition), row.encode_to_vec());
-            rows.remove(membership_key(partition));
-            rows.insert(garbage.prefix(Kind::Garbage), []);
-            rows.remove(Scope { partition, generation }.prefix(Kind::Garbage));
-            inner.database.commit(rows, false)?;
+            inner.switch_to_empty(partition)?;
         }
         inner.database.persist()
     }
@@ -227,9 +215,9 @@ impl StateStore {
 
 #[cfg(test)]
 impl StateStore {
-    /// Keys of all records, request ids and changes, live or not.
+    /// Keys of all records, request ids, changes and fences, live or not.
     pub(crate) fn keys_count(&self) -> io::Result<usize> {
-        let kinds: [(&[u8], &[u8]); 3] = [(b"r", b"s"), (b"a", b"b"), (b"c", b"d")];
+        let kinds: [(&[u8], &[u8]); 4] = [(b"r", b"s"), (b"a", b"b"), (b"c", b"d"), (b"e", b"f")];
         let counts = kinds.map(|(from, to)| {
             self.inner.database.view()?.range(from, to).try_fold(0, |count, row| row.map(|_| count + 1))
         });
@@ -240,6 +228,53 @@ impl StateStore {
 impl StoreInner {
     pub(crate) fn cluster_version(&self) -> ClusterVersion {
         ClusterVersion::from_wire(self.cluster_version.load(Relaxed))
+    }
+
+    /// Marks a partition as in use for as long as the result lives.
+    pub(super) fn claim(&self, partition: GroupId) -> Result<Arc<()>, OpenPartitionError> {
+        let mut open = self.open_partitions.lock();
+        if is_open(&open, partition) {
+            return Err(OpenPartitionError::InUse { partition });
+        }
+        let token = Arc::new(());
+        open.insert(partition, Arc::downgrade(&token));
+        Ok(token)
+    }
+
+    pub(super) fn incarnation(&self, partition: GroupId) -> Arc<Incarnation> {
+        Arc::clone(self.incarnations.lock().entry(partition).or_default())
+    }
+
+    /// Empties a partition that the caller has [claimed](Self::claim), not yet durably. Blocks.
+    pub(super) fn forget(&self, partition: GroupId, _in_use: &Arc<()>) -> io::Result<()> {
+        if let Some(incarnation) = self.incarnations.lock().remove(&partition) {
+            incarnation.end();
+        }
+        self.applied_at_open.lock().remove(&partition);
+        let old = self.switch_to_empty(partition)?;
+        #[cfg(feature = "known-bugs")]
+        if crate::known_bugs::KnownBug::ReuseGeneration.is_awake() {
+            self.generations.lock().remove(&partition);
+            let mut rows = Rows::default();
+            rows.remove(row_key(partition));
+            self.database.commit(rows, false)?;
+        }
+        self.cleaner.drop_later(old);
+        Ok(())
+    }
+
+    /// Makes a new, empty generation the live one, and returns the one before. The partition keeps its row:
+    /// without it, it would start again at generation 0, which may still be being dropped.
+    fn switch_to_empty(&self, partition: GroupId) -> io::Result<Scope> {
+        let old = Scope { partition, generation: self.read_row(partition)?.map_or(0, |row| row.generation) };
+        let new = self.begin_generation(partition)?;
+        let mut rows = Rows::default();
+        rows.insert(row_key(partition), PartitionRow::empty(new.generation).encode_to_vec());
+        rows.remove(membership_key(partition));
+        rows.insert(old.prefix(Kind::Garbage), []);
+        rows.remove(new.prefix(Kind::Garbage));
+        self.database.commit(rows, false)?;
+        Ok(old)
     }
 
     /// Begins a new generation of a partition: takes a number never used before and gives it its `g` row.

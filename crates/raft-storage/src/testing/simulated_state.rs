@@ -10,6 +10,7 @@ use std::io;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -23,6 +24,7 @@ type Map = BTreeMap<UserKey, UserValue>;
 #[derive(Debug, Default)]
 struct Disk {
     incarnation: u64,
+    cleanup_delay: Duration,
     /// What readers see.
     rows: Arc<Map>,
     synced: Arc<Map>,
@@ -44,6 +46,11 @@ impl SimulatedState {
     pub fn copy(&self) -> Self {
         let rows = self.0.lock().rows.clone();
         Self(Arc::new(Mutex::new(Disk { synced: rows.clone(), rows, ..Disk::default() })))
+    }
+
+    /// Makes generations that are no longer live stay for this long.
+    pub fn delay_cleanup(&self, delay: Duration) {
+        self.0.lock().cleanup_delay = delay;
     }
 
     /// Number of commits that a crash could lose.
@@ -117,6 +124,10 @@ impl StateDatabase for SimulatedDatabase {
             disk.unsynced.push(rows.0);
         })?;
         if sync { self.persist() } else { Ok(()) }
+    }
+
+    fn cleanup_delay(&self) -> Duration {
+        self.disk.lock().cleanup_delay
     }
 
     fn persist(&self) -> io::Result<()> {

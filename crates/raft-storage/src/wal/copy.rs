@@ -1,4 +1,4 @@
-//! Copies a WAL without some of its groups: the only way to remove a group, or a damaged segment.
+//! Copies a WAL without some of its groups: the only way to remove a damaged segment.
 
 use std::collections::BTreeSet;
 use std::io;

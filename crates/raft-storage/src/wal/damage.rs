@@ -210,6 +210,10 @@ impl Reader {
                     let length = frame::HEADER_BYTES + payload.len();
                     let location =
                         Location { segment: sequence, offset: offset as u64, bytes: length as u32 };
+                    if header.kind == Kind::Forget {
+                        // Whatever the group lost before no longer matters.
+                        self.affected.remove(&header.group);
+                    }
                     if !self.affected.contains(&header.group) && self.replay.apply(&header, location).is_err()
                     {
                         self.affected.insert(header.group);

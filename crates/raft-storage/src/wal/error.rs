@@ -53,6 +53,8 @@ pub enum WalUnavailable {
     Failed(std::sync::Arc<WalFailure>),
     #[error("the WAL is closed")]
     Closed,
+    #[error("the replica of group {0} was removed from this broker")]
+    Forgotten(u32),
 }
 
 impl OpenWalError {

@@ -37,6 +37,8 @@ pub enum Kind {
     CheckpointEnd = 9,
     /// Start of what is written and synced at once; see [`super::batches`].
     Batch = 10,
+    /// The group is gone, with its vote, positions and entries. Written from cluster version 0.3 on.
+    Forget = 11,
 }
 
 /// Flag of an entry that was written before and moved forward.
@@ -50,7 +52,7 @@ const KNOWN_FLAGS: u16 = MOVED | GRANTED | NO_LOG_ID;
 
 impl Kind {
     /// Every kind. A kind that is missing here cannot be decoded.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Blank,
         Self::Command,
         Self::Membership,
@@ -61,6 +63,7 @@ impl Kind {
         Self::GroupState,
         Self::CheckpointEnd,
         Self::Batch,
+        Self::Forget,
     ];
 
     fn from_code(code: u8) -> Option<Self> {

@@ -14,9 +14,10 @@ use tokio::time::Instant;
 use super::entry_codec::{self, EncodedEntry};
 use super::entry_source::{EntrySource, read_all};
 use super::error::WalUnavailable;
+use super::group_index::GroupIndex;
 use super::handle::{CommitterDriver, WalHandle, WalShared};
 use super::votes::Durable;
-use super::wal_core::Waiter;
+use super::wal_core::{Waiter, WalCore};
 use crate::quiet_watch;
 use crate::type_config::raft::{Entry, LogId, Vote};
 use crate::type_config::{GroupId, TypeConfig};
@@ -25,6 +26,8 @@ use crate::type_config::{GroupId, TypeConfig};
 #[derive(Clone)]
 pub struct GroupLog {
     group: GroupId,
+    /// See [`super::forget`].
+    incarnation: u64,
     handle: Arc<WalHandle>,
     /// Index of the last entry appended through this handle or a clone of it.
     appended: Arc<watch::Sender<u64>>,
@@ -36,7 +39,7 @@ pub struct Promised<'a>(&'a GroupLog);
 impl Drop for Promised<'_> {
     fn drop(&mut self) {
         let mut core = self.0.wal().core.lock();
-        if core.check_usable().is_ok() {
+        if self.0.check_writable(&core).is_ok() {
             core.withdraw_vote(self.0.group);
         }
         drop(core);
@@ -54,9 +57,12 @@ impl Debug for GroupLog {
 
 impl GroupLog {
     pub(super) fn new(group: GroupId, handle: Arc<WalHandle>) -> Self {
-        let last = handle.wal.core.lock().groups.get(&group).and_then(|group| group.last_log_id());
+        let (last, incarnation) = {
+            let core = handle.wal.core.lock();
+            (core.groups.get(&group).and_then(|group| group.last_log_id()), core.incarnation(group))
+        };
         let appended = Arc::new(watch::Sender::new(last.map_or(0, |last| last.index)));
-        Self { group, handle, appended }
+        Self { group, incarnation, handle, appended }
     }
 
     /// Number of the group.
@@ -67,24 +73,24 @@ impl GroupLog {
     /// Payload bytes of the entries with an index above `index`, or of all if `None`: what a follower that
     /// has everything up to `index` is missing. Constant time.
     pub fn bytes_after(&self, index: Option<u64>) -> u64 {
-        self.wal().core.lock().groups.get(&self.group).map_or(0, |group| group.bytes_after(index))
+        self.index(&self.wal().core.lock()).map_or(0, |group| group.bytes_after(index))
     }
 
     /// Indexes of the first and the last entry; `None` if the log holds none.
     pub fn range(&self) -> Option<(u64, u64)> {
-        self.wal().core.lock().groups.get(&self.group)?.range()
+        self.index(&self.wal().core.lock())?.range()
     }
 
     /// Index of the last entry that has to go so that those after it take at most this many payload bytes;
     /// `None` if none has to.
     pub fn last_beyond(&self, bytes: u64) -> Option<u64> {
-        self.wal().core.lock().groups.get(&self.group)?.last_beyond(bytes)
+        self.index(&self.wal().core.lock())?.last_beyond(bytes)
     }
 
     /// Last purged and last appended log id.
     pub fn state(&self) -> LogState<TypeConfig> {
         let core = self.wal().core.lock();
-        core.groups.get(&self.group).map_or_else(LogState::default, |group| LogState {
+        self.index(&core).map_or_else(LogState::default, |group| LogState {
             last_purged_log_id: group.purged,
             last_log_id: group.last_log_id(),
         })
@@ -93,7 +99,7 @@ impl GroupLog {
     /// The log id of the entry with this index, if the log holds it.
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         let core = self.wal().core.lock();
-        let slot = core.groups.get(&self.group)?.slot(index)?;
+        let slot = self.index(&core)?.slot(index)?;
         Some(LogId::new(slot.leader, index))
     }
 
@@ -102,7 +108,7 @@ impl GroupLog {
         let (sender, receiver) = oneshot::channel();
         {
             let mut core = self.wal().core.lock();
-            core.check_usable()?;
+            self.check_writable(&core)?;
             core.wait(Waiter::Caller(sender));
         }
         self.wal().wake_committer();
@@ -118,7 +124,7 @@ impl GroupLog {
     /// The last durable entry, or the last purged one.
     pub fn durable(&self) -> Option<LogId> {
         let core = self.wal().core.lock();
-        core.groups.get(&self.group).and_then(|group| group.durable(core.durable_until))
+        self.index(&core).and_then(|group| group.durable(core.durable_until))
     }
 
     /// Since when appends, of any group, have been blocked by a full queue; `None` while none is. The disk
@@ -137,7 +143,7 @@ impl GroupLog {
     /// unless the vote was cast.
     pub fn promise(&self, vote: Vote) -> Promised<'_> {
         let mut core = self.wal().core.lock();
-        if core.check_usable().is_ok() {
+        if self.check_writable(&core).is_ok() {
             core.promise_vote(self.group, vote);
         }
         drop(core);
@@ -147,21 +153,34 @@ impl GroupLog {
 
     /// The last vote saved, or promised.
     pub fn vote(&self) -> Option<Vote> {
-        self.wal().core.lock().groups.get(&self.group).and_then(|group| group.vote)
+        self.index(&self.wal().core.lock()).and_then(|group| group.vote)
     }
 
     /// The last vote saved; a promised vote does not count until it is cast.
     pub fn given_vote(&self) -> Option<Vote> {
-        self.wal().core.lock().given_vote(self.group)
+        let core = self.wal().core.lock();
+        self.index(&core).and_then(|_| core.given_vote(self.group))
     }
 
     /// The last committed log id saved.
     pub fn committed(&self) -> Option<LogId> {
-        self.wal().core.lock().groups.get(&self.group).and_then(|group| group.committed)
+        self.index(&self.wal().core.lock()).and_then(|group| group.committed)
     }
 
     fn wal(&self) -> &WalShared {
         &self.handle.wal
+    }
+
+    /// What the WAL holds of this incarnation of the group.
+    fn index<'a>(&self, core: &'a WalCore) -> Option<&'a GroupIndex> {
+        core.groups.get(&self.group).filter(|_| core.incarnation(self.group) == self.incarnation)
+    }
+
+    fn check_writable(&self, core: &WalCore) -> Result<(), WalUnavailable> {
+        if core.incarnation(self.group) != self.incarnation {
+            return Err(WalUnavailable::Forgotten(self.group));
+        }
+        core.check_usable()
     }
 
     fn prepare(&self, entries: impl IntoIterator<Item = Entry>) -> io::Result<Vec<EncodedEntry>> {
@@ -173,7 +192,7 @@ impl GroupLog {
     fn queue_append(&self, entries: Vec<EncodedEntry>, callback: IOFlushed<TypeConfig>) -> io::Result<()> {
         let last = entries.last().map(|encoded| encoded.entry.log_id.index);
         let mut core = self.wal().core.lock();
-        let checked = core.check_usable().map_err(io::Error::from).and_then(|()| {
+        let checked = self.check_writable(&core).map_err(io::Error::from).and_then(|()| {
             core.check_append(self.group, &entries).map_err(|inconsistency| {
                 io::Error::new(
                     io::ErrorKind::InvalidInput,
@@ -207,7 +226,7 @@ impl GroupLog {
 
     fn sources(&self, range: Range<u64>, bytes_max: u64) -> io::Result<(Vec<EntrySource>, bool)> {
         let mut core = self.wal().core.lock();
-        let group = core.groups.get(&self.group);
+        let group = self.index(&core);
         let Some((group, (first, last))) = group.and_then(|group| Some((group, group.range()?))) else {
             return Ok((Vec::new(), false));
         };
@@ -256,7 +275,7 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
     start..end
 }
 
-async fn durable(receiver: Durable) -> io::Result<()> {
+pub(super) async fn durable(receiver: Durable) -> io::Result<()> {
     match receiver.await {
         Ok(outcome) => outcome.map_err(|failure| WalUnavailable::Failed(failure).into()),
         Err(_) => Err(WalUnavailable::Closed.into()),
@@ -313,7 +332,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let awaited = {
             let mut core = self.wal().core.lock();
-            core.check_usable()?;
+            self.check_writable(&core)?;
             core.save_vote(self.group, *vote, self.wal().options.node)
         };
         // A vote that a majority has granted goes with the next batch if nobody waits for it.
@@ -330,7 +349,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     /// record is lost; the group only has to learn again what was committed.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut core = self.wal().core.lock();
-        core.check_usable()?;
+        self.check_writable(&core)?;
         core.save_committed(self.group, committed);
         Ok(())
     }
@@ -358,7 +377,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let (sender, receiver) = oneshot::channel();
         let removed = {
             let mut core = self.wal().core.lock();
-            core.check_usable()?;
+            self.check_writable(&core)?;
             core.truncate_after(self.group, last_log_id.as_ref(), Waiter::Caller(sender))
         };
         drop(removed);
@@ -370,7 +389,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         let removed = {
             let mut core = self.wal().core.lock();
-            core.check_usable()?;
+            self.check_writable(&core)?;
             core.purge(self.group, log_id)
         };
         drop(removed);

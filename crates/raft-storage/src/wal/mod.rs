@@ -46,7 +46,7 @@
 //!
 //! A segment is deleted, oldest first, once it holds no live entry. Since every segment begins with a
 //! checkpoint, votes and positions never hold an old one back. Entries of slow or idle groups that do are
-//! written again at the end of the WAL (`rewrite`).
+//! written again at the end of the WAL (`rewrite`). A group whose replica has left is dropped (`forget`).
 //!
 //! The location of each live entry is kept in memory, at some 100 bytes per entry. How many there are depends
 //! on how far the callers purge.
@@ -68,6 +68,7 @@ mod entry_cache;
 mod entry_codec;
 mod entry_source;
 mod error;
+mod forget;
 pub(crate) mod frame;
 mod group_index;
 mod group_log;

@@ -368,6 +368,9 @@ impl Replay {
                 group.purge(position);
             }
             Kind::Committed => group.committed = named,
+            Kind::Forget => {
+                self.groups.remove(&header.group);
+            }
             Kind::GroupState | Kind::CheckpointEnd | Kind::Batch => {
                 return Err(Inconsistency::MalformedCheckpoint);
             }

@@ -50,6 +50,14 @@ pub struct Votes {
     promises: HashMap<GroupId, Promise>,
 }
 
+impl Votes {
+    /// Drops what a forgotten group had in flight.
+    pub fn forget(&mut self, group: GroupId) {
+        self.own_votes.remove(&group);
+        self.promises.remove(&group);
+    }
+}
+
 struct Promise {
     vote: Vote,
     durable: Durable,

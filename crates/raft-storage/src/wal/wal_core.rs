@@ -124,6 +124,8 @@ pub struct Batch {
 pub struct WalCore {
     pub salt: Salt,
     pub groups: BTreeMap<GroupId, GroupIndex>,
+    /// How often each group was forgotten since the WAL was opened.
+    pub incarnations: BTreeMap<GroupId, u64>,
     pub segments: BTreeMap<u64, Segment>,
     /// The segment and offset of the next frame to be queued.
     open_segment: u64,
@@ -177,6 +179,7 @@ impl WalCore {
         Self {
             salt,
             groups,
+            incarnations: BTreeMap::new(),
             segments,
             open_segment,
             open_offset,
@@ -342,7 +345,7 @@ impl WalCore {
 
     /// A purge removes tens of thousands of entries while all groups wait for the lock, so neighbours in the
     /// same segment share one lookup of it.
-    fn release(&mut self, group: GroupId, removed: &Removed<Slot>) {
+    pub fn release(&mut self, group: GroupId, removed: &Removed<Slot>) {
         let together = |one: &Slot, next: &Slot| one.location.segment == next.location.segment;
         for neighbours in removed.iter().flat_map(|slots| slots.chunk_by(together)) {
             if let Some(segment) = self.segments.get_mut(&neighbours[0].location.segment) {

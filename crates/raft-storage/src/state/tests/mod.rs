@@ -4,8 +4,11 @@ mod bad_snapshots;
 mod changes;
 mod checksums;
 mod commands;
+mod fences;
+mod forget;
 mod markers;
 mod model;
+mod sizes;
 mod snapshot_history;
 mod snapshots;
 
@@ -112,9 +115,18 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-/// `[#client.sequence] put KEY VALUE [CONDITION] ; del KEY [CONDITION] ; ...`, where a condition is `absent`,
+/// `[^pool/shard/token] [#client.sequence] put KEY VALUE [CONDITION] ; del KEY [CONDITION] ; ...`, where a condition is `absent`,
 /// `exists`, `vN` for a version or `@N` for the revision at a position. `!absent` and `!exists` are false.
 fn parse(text: &str) -> Bytes {
+    let (fence, text) = match text.strip_prefix('^') {
+        Some(rest) => {
+            let (fence, rest) = rest.split_once(' ').unwrap_or((rest, ""));
+            let parts: Vec<_> = fence.split('/').collect();
+            let (shard, token) = (parts[1].parse().unwrap(), parts[2].parse().unwrap());
+            (Some(internal::Fence { pool: parts[0].into(), shard, token }), rest)
+        }
+        None => (None, text),
+    };
     let (request_id, operations) = match text.strip_prefix('#').and_then(|rest| rest.split_once(' ')) {
         Some((id, rest)) => {
             let (client, sequence) = id.split_once('.').unwrap();
@@ -126,7 +138,7 @@ fn parse(text: &str) -> Bytes {
         None => (None, text),
     };
     let operations = operations.split(" ; ").filter(|op| !op.is_empty()).map(parse_operation).collect();
-    internal::Command { request_id, operations, ..Default::default() }.encode_to_vec().into()
+    internal::Command { request_id, operations, fence, ..Default::default() }.encode_to_vec().into()
 }
 
 fn parse_operation(text: &str) -> BatchOperation {
@@ -175,6 +187,7 @@ fn describe(outcome: &Outcome) -> String {
                 if f.current_position > 0 { format!("@{}", f.current_position) } else { String::new() };
             format!("failed {} at v{}{position}", f.operation, f.current_version)
         }
+        Some(outcome::Outcome::Fenced(f)) => format!("fenced by {}", f.current_token),
         Some(outcome::Outcome::Superseded(s)) => format!("superseded by {}", s.last_sequence),
         Some(outcome::Outcome::Malformed(m)) if m.request_id_reused => "reused".into(),
         Some(outcome::Outcome::Malformed(m)) => format!("malformed: {}", m.reason),

@@ -77,7 +77,8 @@ async fn cancelled_install_completes() {
     drop(tail);
 
     let installed = async {
-        while Partition::open(&there, 1).keys() != leader.keys() {
+        // It stays in use until the installation has ended.
+        while there.partition(1).is_err() || Partition::open(&there, 1).keys() != leader.keys() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

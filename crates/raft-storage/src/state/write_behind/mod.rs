@@ -319,6 +319,10 @@ impl StateDatabase for WriteBehind {
         self.shared.inner.borrowed_bytes()
     }
 
+    fn cleanup_delay(&self) -> Duration {
+        self.shared.inner.cleanup_delay()
+    }
+
     fn stop_waiting(&self) {
         self.shared.inner.stop_waiting();
     }

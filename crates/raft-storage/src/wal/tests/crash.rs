@@ -31,6 +31,9 @@ enum Step {
         group: u32,
         part: u64,
     },
+    Forget {
+        group: u32,
+    },
     /// Lets the committer run.
     Settle,
 }
@@ -43,6 +46,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (group.clone(), any::<bool>()).prop_map(|(group, committed)| Step::Vote { group, committed }),
         3 => group.clone().prop_map(|group| Step::Committed { group }),
         1 => (group.clone(), 0..5_u64).prop_map(|(group, back)| Step::Truncate { group, back }),
+        1 => group.clone().prop_map(|group| Step::Forget { group }),
         3 => (group, 1..4_u64).prop_map(|(group, part)| Step::Purge { group, part }),
         4 => Just(Step::Settle),
     ]
@@ -184,6 +188,16 @@ async fn take_step(log: &Wal, models: &mut [Model], step: &Step, number: u64) ->
                 state.purged = Some(upto);
             });
             log.group(*group).purge(upto).await.is_ok()
+        }
+        Step::Forget { group } => {
+            let model = &mut models[*group as usize];
+            let reached = model.next(|state| *state = State::default());
+            model.committed.push(None);
+            let forgotten = log.forget(*group).await.is_ok();
+            if forgotten {
+                model.acknowledged = reached;
+            }
+            forgotten
         }
         Step::Settle => {
             for _ in 0..10 {

@@ -4,6 +4,7 @@ mod copy;
 mod corruption;
 mod crash;
 mod failure;
+mod forget;
 mod space;
 mod state_ahead;
 mod votes;
