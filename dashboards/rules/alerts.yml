@@ -43,8 +43,11 @@ groups:
             still serve. Do not restart or drain another broker.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelQuorumMarginZero.md
 
+      # A change of the cluster moves preferred replicas, and ends with a rebalance.
       - alert: EvenkeelLeadersUnbalanced
-        expr: cluster:evenkeel_partitions_unbalanced:sum > 0
+        expr: >-
+          cluster:evenkeel_partitions_unbalanced:sum > 0
+          unless on (cluster, namespace) evenkeel_cluster_change_active == 1
         for: 15m
         labels:
           severity: warning
@@ -85,6 +88,30 @@ groups:
             In the last 15 minutes a rebalance skipped partitions, or every automatic round waited, because the target
             replica lags. They stay unbalanced until it catches up and another rebalance runs.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRebalanceSkippedForLag.md
+
+      - alert: EvenkeelClusterChangeStalled
+        expr: max by (cluster, namespace) (evenkeel_cluster_change_stalled) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A change of the cluster is stalled.
+          description: >-
+            A change of brokers or replicas has made no progress for 15 minutes, and no other can start.
+            `evenkeel cluster status` names the reason.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelClusterChangeStalled.md
+
+      - alert: EvenkeelShardsUnowned
+        expr: max by (cluster, namespace) (evenkeel_pool_shards{state="unowned"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} shards have no owner."
+          description: >-
+            For five minutes a pool has had no member that can take its shards, so their work is not done.
+            `evenkeel pools list` names the pool.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelShardsUnowned.md
 
       - alert: EvenkeelFollowerLag
         expr: max by (cluster, namespace, follower) (partition:evenkeel_non_replicated_bytes:max) > 8388608

@@ -10,7 +10,8 @@ use crate::read;
 use crate::runbooks::documented_queries;
 
 const DASHBOARD: &str = "dashboards/evenkeel.json";
-const ROWS: [&str; 7] = ["Cluster", "Raft", "Rebalancing", "Gateway", "Storage", "Exporters", "Process"];
+const ROWS: [&str; 9] =
+    ["Cluster", "Raft", "Rebalancing", "Scaling", "Gateway", "Storage", "Exporters", "Pools", "Process"];
 /// First the data source, then from the whole to its parts.
 const VARIABLES: [&str; 6] = ["datasource", "cluster", "namespace", "pod", "partition", "follower"];
 /// Grafana's own variables.

@@ -1,12 +1,12 @@
-//! A real Prometheus scrapes a cluster that works, loses a broker and is rebalanced. Every query in the
-//! dashboard and in the rules answers with data, and the scraped text is as Prometheus wants it.
+//! A real Prometheus scrapes a cluster that works, loses a broker, is rebalanced, grows and shrinks. Every query
+//! in the dashboard and in the rules answers with data, and the scraped text is as Prometheus wants it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use evenkeel_protocol::v1::PutRequest;
 use http::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::dashboard::{COUNTER_FUNCTIONS, queries};
 use crate::harness::{
@@ -88,6 +88,28 @@ async fn live_through_everything(cluster: &mut Cluster, prometheus: &Prometheus)
     verdict(prometheus, |verdict| verdict == 2.0, "leaders off their primaries").await;
     cluster.rebalance_until_balanced().await;
     verdict(prometheus, |verdict| verdict == 0.0, "a healthy and balanced cluster").await;
+}
+
+/// A broker that waits, and one that has left and was switched off, are no cause for an alert.
+async fn standby_brokers_raise_no_alert(cluster: &mut Cluster, prometheus: &Prometheus) {
+    cluster.join(2).await;
+    cluster.changes_api(0).apply(&json!({"add": [3]})).await;
+    cluster.changes_api(0).apply(&json!({"remove": [3]})).await;
+    cluster.kill(3);
+    // The lag behind a removed follower would grow with these.
+    write_without_broker(cluster).await;
+    cluster.rebalance_until_balanced().await;
+    shown(prometheus, r#"evenkeel_cluster_brokers{state="left"}"#, true).await;
+    verdict(prometheus, |verdict| verdict == 0.0, "a cluster with a waiting and a removed broker").await;
+    // This includes pending alerts. Those about disks depend on the machine.
+    let alerts =
+        r#"ALERTS{alertname!~"EvenkeelSlowFsync|EvenkeelDiskFilling|EvenkeelRebalanceSkippedForLag"}"#;
+    let removed = r#"{broker=~"3|4"} or {follower="3", __name__=~".*non_replicated.*"} > 0"#;
+    wait_until("no alert, and no series of a standby broker", async || {
+        let found = prometheus.query(&format!("{alerts} or {removed}")).await?;
+        if found.is_empty() { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
 }
 
 async fn verdict(prometheus: &Prometheus, holds: impl Fn(f64) -> bool, what: &str) {
@@ -309,6 +331,7 @@ async fn every_dashboard_and_rule_query_returns_data() {
     let prometheus = Prometheus::start(folder.path(), port, &cluster.ports).await;
 
     live_through_everything(&mut cluster, &prometheus).await;
+    standby_brokers_raise_no_alert(&mut cluster, &prometheus).await;
 
     every_rule_is_evaluated(&prometheus).await;
     every_query_answers(&prometheus).await;

@@ -88,6 +88,9 @@ const LABELS: &[(&str, &str)] = &[
         "reason",
         "evenkeel_gateway_replays_total evenkeel_requests_denied_total evenkeel_tls_connections_refused_total",
     ),
+    ("state", "evenkeel_cluster_brokers evenkeel_cluster_change_moves evenkeel_pool_shards"),
+    ("status", "evenkeel_cluster_changes_total"),
+    ("trigger", "evenkeel_pool_rebalances_total"),
     (
         "result",
         "evenkeel_rebalance_partition_results_total evenkeel_rebalance_runs_total evenkeel_transfers_total",

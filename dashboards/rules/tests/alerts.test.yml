@@ -132,6 +132,63 @@ tests:
                 For two minutes no gateway has responded, or none has reached a broker. All reads and writes fail.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelClusterDown.md
 
+  # ---- changes of the cluster, and pools
+  - name: a long change that stalls briefly, and then for good, as two gateways see it
+    interval: 1m
+    input_series:
+      - series: evenkeel_cluster_change_active{cluster="c", namespace="n", pod="g0"}
+        values: 1x60
+      - series: evenkeel_cluster_change_stalled{cluster="c", namespace="n", pod="g0"}
+        values: 0x5 1x10 0x10 1x33
+      - series: evenkeel_cluster_change_stalled{cluster="c", namespace="n", pod="g1"}
+        values: 0x5 1x10 0x10 1x33
+      - series: evenkeel_partition_balanced{cluster="c", namespace="n", partition="1"}
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: EvenkeelClusterChangeStalled
+        exp_alerts: []
+      - eval_time: 35m
+        alertname: EvenkeelClusterChangeStalled
+        exp_alerts: []
+      - eval_time: 50m
+        alertname: EvenkeelLeadersUnbalanced
+        exp_alerts: []
+      - eval_time: 50m
+        alertname: EvenkeelClusterChangeStalled
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: A change of the cluster is stalled.
+              description: >-
+                A change of brokers or replicas has made no progress for 15 minutes, and no other can start.
+                `evenkeel cluster status` names the reason.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelClusterChangeStalled.md
+
+  - name: a released lock, beside a pool that loses its members briefly, and then for good
+    interval: 1m
+    input_series:
+      - series: evenkeel_pool_shards{cluster="c", namespace="n", pod="g0", state="idle"}
+        values: 1x30
+      - series: evenkeel_pool_shards{cluster="c", namespace="n", pod="g0", state="unowned"}
+        values: 0x6 16x2 0x5 16x15
+      - series: evenkeel_pool_shards{cluster="c", namespace="n", pod="g1", state="unowned"}
+        values: 0x6 16x2 0x5 16x15
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: EvenkeelShardsUnowned
+        exp_alerts: []
+      - eval_time: 25m
+        alertname: EvenkeelShardsUnowned
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: 16 shards have no owner.
+              description: >-
+                For five minutes a pool has had no member that can take its shards, so their work is not done.
+                `evenkeel pools list` names the pool.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelShardsUnowned.md
+
   # ---- leaders
   - name: a partition without leader, as two gateways see it
     interval: 30s
