@@ -228,3 +228,7 @@ impl ClusterMap {
         map.check().map(|()| Some(map))
     }
 }
+
+#[cfg(test)]
+#[path = "map_tests.rs"]
+mod tests;

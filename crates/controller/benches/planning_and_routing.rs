@@ -3,6 +3,9 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
+use evenkeel_api::changes::ChangeRequest;
+use evenkeel_cluster::map::{BrokerEntry, ClusterMap, GroupEntry, Head, MemberState};
+use evenkeel_cluster::placement::{self, Distribution, Facts};
 use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_gateway_controller::planner::{PlanRequest, Policy, plan};
 use evenkeel_protocol::{Epoch, NodeId, PartitionId, partition_of};
@@ -26,6 +29,55 @@ fn planning(criterion: &mut Criterion) {
         let request = PlanRequest { policy, ..PlanRequest::default() };
         benchmarks.bench_function(format!("{policy:?}"), |bencher| {
             bencher.iter(|| plan(black_box(&cluster), black_box(&request)));
+        });
+    }
+    benchmarks.finish();
+}
+
+/// The first `active` of 100 brokers hold the partitions. Their zones repeat `zones`.
+fn map_of(active: u64, zones: &[&str]) -> ClusterMap {
+    let nodes: Vec<NodeId> = (0..active).map(NodeId).collect();
+    let layout = Distribution::round_robin(&nodes, PARTITIONS, 3).expect("there are enough brokers");
+    let partitions = layout.partitions().map(|id| GroupEntry::seeded(layout.replicas(id).iter().copied()));
+    let system = GroupEntry::seeded(Distribution::system_group(&nodes));
+    let broker = |(node, zone): (u64, &&str)| {
+        let state = if node < active { MemberState::Active } else { MemberState::Waiting };
+        (
+            NodeId(node),
+            BrokerEntry { uuid: String::new(), address: String::new(), zone: (*zone).into(), state },
+        )
+    };
+    let head = Head {
+        version: 1,
+        cluster_uuid: None,
+        cluster_id: String::new(),
+        layout: String::new(),
+        replication_factor: 3,
+        leader_zones: Vec::new(),
+        exporting: None,
+    };
+    let brokers = (0..100).zip(zones.iter().cycle()).map(broker).collect();
+    ClusterMap { head, brokers, groups: std::iter::once(system).chain(partitions).collect() }
+}
+
+fn placing(criterion: &mut Criterion) {
+    let scale = |add: std::ops::Range<u64>, remove: std::ops::Range<u64>| ChangeRequest {
+        add: add.collect(),
+        remove: remove.collect(),
+        ..ChangeRequest::default()
+    };
+    let cases = [
+        ("add_one", map_of(99, &[""]), scale(99..100, 0..0)),
+        ("double", map_of(50, &[""]), scale(50..100, 0..0)),
+        ("halve", map_of(100, &[""]), scale(0..0, 50..100)),
+        ("spread_over_zones", map_of(99, &["a", "a", "b", "b", "c"]), scale(99..100, 0..0)),
+    ];
+    let facts = Facts::reachable((0..100).map(NodeId));
+    let mut benchmarks = criterion.benchmark_group("place_10000_partitions_on_100_brokers");
+    benchmarks.sample_size(10);
+    for (name, map, request) in &cases {
+        benchmarks.bench_function(*name, |bencher| {
+            bencher.iter(|| placement::plan(black_box(map), request, &facts).expect("the request is valid"));
         });
     }
     benchmarks.finish();
@@ -66,5 +118,5 @@ fn routing(criterion: &mut Criterion) {
     });
 }
 
-criterion_group!(benches, planning, routing);
+criterion_group!(benches, planning, placing, routing);
 criterion_main!(benches);

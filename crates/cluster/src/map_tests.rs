@@ -1,0 +1,61 @@
+use super::*;
+
+/// What release 0.3.0 stores: partition 1 is moving from broker 0 to broker 2.
+const STORED: &str = r#"{
+    "head": {"version": 7, "cluster_uuid": null, "cluster_id": "test", "layout": "x", "replication_factor": 2,
+             "leader_zones": ["a"], "exporting": "soft_paused"},
+    "brokers": {"0": {"uuid": "u", "address": "h:1", "zone": "a", "state": "leaving"},
+                "1": {"uuid": "", "address": "h:2", "zone": "", "state": "active"},
+                "2": {"uuid": "", "address": "h:3", "zone": "", "state": "active"},
+                "3": {"uuid": "", "address": "h:4", "zone": "", "state": "waiting"},
+                "4": {"uuid": "", "address": "h:5", "zone": "", "state": "left"}},
+    "groups": [{"replicas": [{"node": 1, "priority": 1, "since": 0}]},
+               {"replicas": [{"node": 0, "priority": 2, "since": 0}, {"node": 1, "priority": 1, "since": 3}],
+                "target": [{"node": 2, "priority": 2, "since": 7}, {"node": 1, "priority": 1, "since": 3}]}]
+}"#;
+
+fn stored() -> ClusterMap {
+    ClusterMap::decode(&EncodedMap { json: STORED.into() }).unwrap().unwrap()
+}
+
+#[test]
+fn the_stored_form_does_not_change() {
+    let written: serde_json::Value = serde_json::from_slice(&stored().encode().json).unwrap();
+    assert_eq!(written, serde_json::from_str::<serde_json::Value>(STORED).unwrap());
+}
+
+#[test]
+fn during_a_move_both_brokers_hold_the_replica() {
+    let map = stored();
+    let group = map.group(PartitionId(1)).unwrap();
+    assert_eq!(group.placed().map(|placed| placed.node.0).collect::<Vec<_>>(), [0, 1, 2]);
+    assert_eq!(group.incoming(), Some(Placed { node: NodeId(2), priority: Priority(2), since: 7 }));
+    assert_eq!(group.outgoing().map(|placed| placed.node), Some(NodeId(0)));
+    let held = |node| map.placed_on(NodeId(node)).map(|(id, _)| id.0).collect::<Vec<_>>();
+    assert_eq!([held(0), held(1), held(2), held(3)], [vec![1], vec![0, 1], vec![1], vec![]]);
+    let settled = map.group(SYSTEM_GROUP).unwrap();
+    assert_eq!((settled.incoming(), settled.outgoing()), (None, None));
+}
+
+#[test]
+fn waiting_and_left_brokers_are_no_members() {
+    assert_eq!(stored().members().map(|(node, _)| node.0).collect::<Vec<_>>(), [0, 1, 2]);
+}
+
+#[test]
+fn a_damaged_map_is_refused() {
+    let damages: [fn(&mut ClusterMap); 5] = [
+        |map| map.groups.truncate(1),
+        |map| map.groups[0].replicas.clear(),
+        |map| map.groups[1].target = Some(Vec::new()),
+        |map| map.groups[1].replicas[0].node = NodeId(1),
+        |map| map.brokers.retain(|node, _| node.0 != 2),
+    ];
+    for (case, damage) in damages.into_iter().enumerate() {
+        let mut map = stored();
+        damage(&mut map);
+        assert!(ClusterMap::decode(&map.encode()).is_err(), "case {case}");
+    }
+    assert!(ClusterMap::decode(&EncodedMap { json: STORED[..40].into() }).is_err());
+    assert_eq!(ClusterMap::decode(&EncodedMap::default()), Ok(None));
+}
