@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_api::audit::AuditEntry;
+use evenkeel_api::changes::Change;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -63,7 +64,7 @@ pub struct Entry {
     pub outcome: String,
     /// The rebalance that it started or concerned.
     pub rebalance_id: Option<u64>,
-    /// Why it was refused.
+    /// Why it was refused, or what the controller did by itself.
     pub detail: Option<String>,
 }
 
@@ -75,6 +76,18 @@ impl Entry {
             action: action.to_owned(),
             outcome: "started".to_owned(),
             rebalance_id: Some(rebalance_id),
+            ..Self::default()
+        }
+    }
+
+    /// A change that the controller started by itself.
+    pub(crate) fn started_change(who: &str, change: &Change) -> Self {
+        Self {
+            who: who.to_owned(),
+            action: "change".to_owned(),
+            target: Some(format!("change {}", change.id)),
+            outcome: "started".to_owned(),
+            detail: Some(change.summary.clone()),
             ..Self::default()
         }
     }

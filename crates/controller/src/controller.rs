@@ -9,7 +9,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::audit::Audit;
+use crate::changes::Changes;
 use crate::cluster::Cluster;
+use crate::maps::{MapStore, push_to_brokers};
 use crate::runs::Rebalancer;
 use crate::steps::outcome::PartitionResult;
 use crate::system_store::SystemStore;
@@ -17,6 +19,8 @@ use crate::triggers::automatic::decisions::Skipped;
 use crate::triggers::automatic::{self, AutomaticRebalancer};
 use crate::triggers::drain::Drains;
 use crate::triggers::esc::EscOwnership;
+use crate::triggers::healing::Healing;
+use crate::upkeep::Upkeep;
 use crate::{metric_definitions, pause_gauge};
 
 /// Handles to a running controller. Cheap to clone.
@@ -24,6 +28,8 @@ use crate::{metric_definitions, pause_gauge};
 pub struct Controller {
     /// Starts, shows and cancels runs.
     pub rebalancer: Rebalancer,
+    /// Starts, shows and cancels changes of brokers, replicas and priorities.
+    pub changes: Changes,
     /// Drains and undrains brokers.
     pub drains: Drains,
     /// Serves Cisco ESC's ownership API.
@@ -64,8 +70,25 @@ impl Controller {
         background.spawn(
             stopping.clone().run_until_cancelled_owned(pause_gauge::run(store.clone(), topology)).map(drop),
         );
-        let ownership = EscOwnership::new(cluster, rebalancer.clone(), tasks.clone());
-        Self { rebalancer, drains, ownership, audit, store }
+        let maps = MapStore::new(Arc::clone(&cluster));
+        let changes = Changes::new(
+            Arc::clone(&cluster),
+            maps.clone(),
+            rebalancer.clone(),
+            audit.clone(),
+            tasks.clone(),
+            stopping.clone(),
+        );
+        background.spawn(changes.clone().watch_for_takeover());
+        background.spawn(push_to_brokers(Arc::clone(&cluster)));
+        let upkeep = Upkeep::new(Arc::clone(&cluster), maps, changes.clone()).run();
+        let healing = Healing::new(Arc::clone(&cluster), changes.clone(), audit.clone()).run();
+        for task in [upkeep.boxed(), healing.boxed()] {
+            background.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
+        }
+        let ownership =
+            EscOwnership::new(cluster, rebalancer.clone(), changes.clone(), audit.clone(), tasks.clone());
+        Self { rebalancer, changes, drains, ownership, audit, store }
     }
 }
 

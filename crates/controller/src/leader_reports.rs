@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use evenkeel_cluster::map::MemberState;
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
 use evenkeel_protocol::internal::v1::BrokerStatus;
 use evenkeel_protocol::v1::Role;
@@ -77,6 +78,12 @@ impl LeaderReports {
         !self.unresponsive.is_empty()
     }
 
+    /// Whether any leader is connected to the broker, and got a response to its probe.
+    pub(crate) fn is_reached(&self, node: NodeId) -> bool {
+        let mut reports = self.by_epoch.values().filter_map(|report| report.followers.get(&node));
+        reports.any(|follower| follower.reachable && !follower.unresponsive)
+    }
+
     /// The topology with the reported record counts. Unresponsive brokers are shown as unreachable, and their
     /// partitions as leaderless.
     pub(crate) fn applied_to(&self, topology: &Topology) -> Topology {
@@ -101,10 +108,13 @@ impl LeaderReports {
 
 /// The cluster in the form that the planner needs.
 pub(crate) fn cluster_view(topology: &Topology, reports: &LeaderReports) -> ClusterView {
+    let state_of = |node| Some(topology.map.as_ref()?.brokers.get(&node)?.state);
     let broker = |broker: &BrokerView| BrokerState {
         node: broker.node,
         healthy: broker.reachable,
-        drained: broker.stopping || broker.is_deprioritized(),
+        drained: broker.stopping
+            || broker.is_deprioritized()
+            || state_of(broker.node) == Some(MemberState::Leaving),
     };
     let partitions =
         topology.partitions.iter().map(|partition| partition_state(topology, reports, partition));
@@ -124,7 +134,7 @@ fn partition_state(
     let replica = |node: &NodeId| {
         let broker = topology.broker(*node)?;
         let at = broker.replicas.binary_search_by_key(&partition.id, |replica| replica.partition).ok()?;
-        let replica = broker.replicas.get(at)?;
+        let replica = broker.replicas.get(at).filter(|replica| !replica.learner)?;
         let reported =
             report.and_then(|report| report.followers.get(node).copied()).unwrap_or(FollowerReport {
                 lag_entries: replica.lag_entries,
@@ -133,6 +143,8 @@ fn partition_state(
                 unresponsive: false,
                 penalty: 0,
             });
+        // No follower is a target during joint consensus. A run defers the partition, and plans it again.
+        let unless_joint = |lag: Option<u64>| lag.filter(|_| partition.joint.is_none());
         Some(ReplicaState {
             node: *node,
             priority: Priority(replica.priority),
@@ -141,8 +153,8 @@ fn partition_state(
             // Followers are probed by their leader, and the leader by the poll.
             unresponsive: reported.unresponsive
                 || partition.leader == Some(*node) && reports.unresponsive.contains(node),
-            lag_entries: reported.lag_entries,
-            lag_bytes: reported.lag_bytes,
+            lag_entries: unless_joint(reported.lag_entries),
+            lag_bytes: unless_joint(reported.lag_bytes),
             penalty: reported.penalty,
         })
     };

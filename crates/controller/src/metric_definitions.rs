@@ -1,5 +1,7 @@
 //! The controller's metrics, with their help texts.
 
+use evenkeel_api::changes::{Change, MoveState};
+use evenkeel_cluster::map::{ClusterMap, MemberState};
 use metrics::{
     Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
     histogram,
@@ -15,6 +17,14 @@ const OWNERSHIP_PAUSED: &str = "evenkeel_ownership_paused";
 const REBALANCE_ACTIVE: &str = "evenkeel_rebalance_active";
 const AUDIT_ENTRIES: &str = "evenkeel_audit_entries_total";
 const OWNERSHIP_REBALANCES: &str = "evenkeel_ownership_rebalances_total";
+const MAP_VERSION: &str = "evenkeel_cluster_map_version";
+const BROKERS: &str = "evenkeel_cluster_brokers";
+const CHANGE_ACTIVE: &str = "evenkeel_cluster_change_active";
+const CHANGE_STALLED: &str = "evenkeel_cluster_change_stalled";
+const CHANGE_MOVES: &str = "evenkeel_cluster_change_moves";
+const CHANGE_BYTES_REMAINING: &str = "evenkeel_cluster_change_bytes_remaining";
+const CHANGES: &str = "evenkeel_cluster_changes_total";
+const REPLICA_MOVES: &str = "evenkeel_replica_moves_total";
 
 /// From a target that has caught up to one that uses up its freeze several times.
 const GAP_SECONDS_BUCKETS: [f64; 12] =
@@ -81,6 +91,7 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
         OWNERSHIP_REBALANCES,
         "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed"
     );
+    register_membership();
     for outcome in ["stored", "lost"] {
         audit_entries(outcome).increment(0);
     }
@@ -97,6 +108,71 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
     for result in partition_results {
         counter!(REBALANCE_PARTITIONS, "result" => *result).absolute(0);
     }
+}
+
+fn register_membership() {
+    describe_gauge!(MAP_VERSION, "Version of the cluster map that this gateway has; 0 without one");
+    describe_gauge!(BROKERS, "Brokers in the cluster map by state: waiting, active, leaving or left");
+    describe_gauge!(CHANGE_ACTIVE, "1 while a membership change is active, whichever gateway owns it");
+    describe_gauge!(CHANGE_STALLED, "1 while the active membership change makes no progress");
+    describe_gauge!(
+        CHANGE_MOVES,
+        "Moves of the active membership change by state: pending, copying, switching or done"
+    );
+    describe_gauge!(
+        CHANGE_BYTES_REMAINING,
+        "Estimated bytes that the active membership change has yet to copy"
+    );
+    describe_counter!(
+        CHANGES,
+        "Membership changes that ended on this gateway, by status: completed or cancelled"
+    );
+    describe_counter!(
+        REPLICA_MOVES,
+        "Moves that this gateway finished. Each adds a replica, removes one, or both"
+    );
+    cluster_map(None, 0);
+    active_change(None);
+    for status in ["completed", "cancelled"] {
+        changes(status).increment(0);
+    }
+    replica_moves().increment(0);
+}
+
+/// Without a map, the `configured` brokers count as active.
+pub(crate) fn cluster_map(map: Option<&ClusterMap>, configured: usize) {
+    use MemberState::{Active, Leaving, Left, Waiting};
+    gauge!(MAP_VERSION).set(map.map_or(0, |map| map.head.version) as f64);
+    for (state, name) in [(Waiting, "waiting"), (Active, "active"), (Leaving, "leaving"), (Left, "left")] {
+        let count = match map {
+            Some(map) => map.brokers.values().filter(|broker| broker.state == state).count(),
+            None if state == Active => configured,
+            None => 0,
+        };
+        gauge!(BROKERS, "state" => name).set(count as f64);
+    }
+}
+
+pub(crate) fn active_change(change: Option<&Change>) {
+    use MoveState::{Copying, Done, Pending, Switching};
+    gauge!(CHANGE_ACTIVE).set(f64::from(u8::from(change.is_some())));
+    gauge!(CHANGE_STALLED).set(f64::from(u8::from(change.is_some_and(|change| change.stalled.is_some()))));
+    let remaining = change.map_or(0, |change| change.bytes.saturating_sub(change.bytes_done));
+    gauge!(CHANGE_BYTES_REMAINING).set(remaining as f64);
+    for (state, name) in
+        [(Pending, "pending"), (Copying, "copying"), (Switching, "switching"), (Done, "done")]
+    {
+        let moves = change.iter().flat_map(|change| &change.moves).filter(|moved| moved.state == state);
+        gauge!(CHANGE_MOVES, "state" => name).set(moves.count() as f64);
+    }
+}
+
+pub(crate) fn changes(status: &'static str) -> Counter {
+    counter!(CHANGES, "status" => status)
+}
+
+pub(crate) fn replica_moves() -> Counter {
+    counter!(REPLICA_MOVES)
 }
 
 pub(crate) fn rebalance_runs(result: &'static str) -> Counter {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use evenkeel_cluster::advice::{Brokers, Goal, advise};
+use evenkeel_cluster::map::MemberState;
 use evenkeel_cluster::topology::{BrokerView, Integrity, Topology};
 use evenkeel_cluster::{GroupHealth, LagVerdict, ReplicaHealth};
 use evenkeel_protocol::{NodeId, PartitionId};
@@ -37,7 +38,7 @@ impl DrainedBrokers {
 /// Why a broker cannot be drained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undrainable {
-    #[error("broker {0} is not in cluster.brokers; GET /cluster/v2/brokers lists those that are")]
+    #[error("broker {0} is not a member of the cluster; GET /cluster/v2/brokers lists those that are")]
     Unknown(NodeId),
     #[error(
         "broker {node} is the last one that is reachable and is not drained, so nobody would be left to lead; first {remedy}"
@@ -94,6 +95,14 @@ pub(super) struct Drift {
     pub(super) led: BTreeSet<PartitionId>,
     /// The drained broker that leads the system group.
     pub(super) system_leader: Option<NodeId>,
+}
+
+/// The list without the brokers that have left, if it names any. One that is added again may lead.
+pub(super) fn without_removed(topology: &Topology, drained: &DrainedBrokers) -> Option<DrainedBrokers> {
+    let brokers = &topology.map.as_ref()?.brokers;
+    let mut kept = drained.clone();
+    kept.0.retain(|node, _| brokers.get(node).is_none_or(|entry| entry.state != MemberState::Left));
+    (kept != *drained).then_some(kept)
 }
 
 /// Compares the list with what brokers report.

@@ -16,7 +16,7 @@ use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::decisions::{Backoff, drift, may_drain};
+use self::decisions::{Backoff, drift, may_drain, without_removed};
 pub use self::decisions::{DrainedBrokers, DrainedSince, Undrainable};
 use crate::audit::{Audit, Entry, STORED_WAIT};
 use crate::clock::{ticker, timestamp};
@@ -186,7 +186,7 @@ impl Drains {
         let topology = self.topology();
         let Some(group) = &topology.system else { return };
         let Some((leader, epoch)) = group.leader.zip(group.epoch) else { return };
-        if !topology.broker(leader).is_some_and(|broker| broker.drained) {
+        if group.joint.is_some() || !topology.broker(leader).is_some_and(|broker| broker.drained) {
             return;
         }
         let others = group.replicas.iter().filter_map(|node| topology.broker(*node));
@@ -257,6 +257,12 @@ impl Drains {
                     continue;
                 }
             };
+            if without_removed(&topology, &desired).is_some() {
+                let forget = |stored: Option<&DrainedBrokers>| without_removed(&self.topology(), stored?);
+                if let Err(error) = self.store.change(DRAINED_KEY, forget).await {
+                    tracing::warn!("could not forget the drains of removed brokers: {error}");
+                }
+            }
             let found = drift(&topology, &desired);
             for (node, drained) in found.flags {
                 self.set_flag(node, drained).await;

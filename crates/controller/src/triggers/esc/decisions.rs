@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_api::ownership::{Owner, OwnerCounts, Ownership};
+use evenkeel_cluster::map::MemberState;
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
@@ -95,10 +96,17 @@ pub(super) fn refused_by_brokers(topology: &Topology) -> Option<Refused> {
         0 => topology.brokers.len(),
         size => size,
     };
+    // A broker that waits to be added is somebody to share with.
+    let is_waiting = |broker: &&BrokerView| {
+        let entry = topology.map.as_ref().and_then(|map| map.brokers.get(&broker.node));
+        broker.is_healthy() && entry.is_some_and(|entry| entry.state == MemberState::Waiting)
+    };
+    let waiting = topology.standby.iter().filter(is_waiting).count();
+    let brokers = brokers + waiting;
     if brokers == 1 {
         return Some(Refused::Standalone);
     }
-    let healthy = topology.brokers.iter().filter(|broker| broker.is_healthy()).count();
+    let healthy = topology.brokers.iter().filter(|broker| broker.is_healthy()).count() + waiting;
     (healthy < HEALTHY_MIN).then_some(Refused::TooFewHealthy { healthy, brokers })
 }
 
@@ -186,6 +194,29 @@ pub(super) fn earmark(topology: &Topology, now: &LeaderReports) -> Result<Earmar
     let moves = planned.transfers.iter().filter_map(moving).collect();
     let led = topology.partitions.iter().filter_map(|partition| Some((partition.id, partition.leader?)));
     Ok(Earmarked { moves, is_blocked, brokers, owners: led.collect() })
+}
+
+impl Earmarked {
+    /// What to report if new brokers got replicas first, and leaders with them: the counts begin at `before`,
+    /// and what has moved until `now` was earmarked too.
+    pub(super) fn since(mut self, before: &Topology, now: &Topology) -> Self {
+        for (node, broker) in &mut self.brokers {
+            broker.owned = owned(before, *node).0;
+        }
+        let planned: BTreeMap<PartitionId, Move> =
+            self.moves.drain(..).map(|moving| (moving.partition, moving)).collect();
+        for old in &before.partitions {
+            let (Some(from), Some(new)) = (old.leader, now.partition(old.id)) else { continue };
+            let (to, epoch) = match planned.get(&old.id) {
+                Some(moving) => (Some(moving.to), Some(moving.epoch)),
+                None => (new.leader, old.epoch),
+            };
+            if let Some((to, epoch)) = to.filter(|to| *to != from).zip(epoch) {
+                self.moves.push(Move { partition: old.id, from, epoch, to, records: old.records });
+            }
+        }
+        self
+    }
 }
 
 /// The partitions of brokers that own more than the optimal count. No other broker is asked to unload, though

@@ -2,6 +2,7 @@
 //! with each broker's record counts. The API also shows who owns what, and pauses ownership.
 
 mod decisions;
+mod newcomers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +20,9 @@ use self::decisions::{
     refused_by_topology,
 };
 pub use self::decisions::{Leaderless, Refused};
+use self::newcomers::{add_newcomers, newcomers};
+use crate::audit::Audit;
+use crate::changes::Changes;
 use crate::cluster::{Cluster, Unavailable};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::leader_reports::LeaderReports;
@@ -58,6 +62,8 @@ pub struct EscOwnership {
     cluster: Arc<dyn Cluster>,
     store: SystemStore,
     rebalancer: Rebalancer,
+    changes: Changes,
+    audit: Audit,
     /// Held from planning until the run is stored. After that, the run itself makes other requests fail.
     planning: Arc<Mutex<()>>,
     tasks: TaskTracker,
@@ -66,9 +72,15 @@ pub struct EscOwnership {
 impl EscOwnership {
     /// Rebalances run on `tasks`, so they survive a client's disconnect, and a stopping gateway waits for
     /// their responses.
-    pub(crate) fn new(cluster: Arc<dyn Cluster>, rebalancer: Rebalancer, tasks: TaskTracker) -> Self {
+    pub(crate) fn new(
+        cluster: Arc<dyn Cluster>,
+        rebalancer: Rebalancer,
+        changes: Changes,
+        audit: Audit,
+        tasks: TaskTracker,
+    ) -> Self {
         let store = SystemStore::new(Arc::clone(&cluster));
-        Self { cluster, store, rebalancer, planning: Arc::default(), tasks }
+        Self { cluster, store, rebalancer, changes, audit, planning: Arc::default(), tasks }
     }
 
     /// Evens out the records that brokers own, and returns when that is done.
@@ -106,13 +118,18 @@ impl EscOwnership {
         let Ok(planning) = planning else {
             return Err(Refused::RebalanceRunning("requested a moment ago".to_owned()));
         };
+        let before = self.share_replicas().await?;
         let (topology, earmarked) = self.plan().await?;
-        if earmarked.moves.is_empty() {
+        let reported = match &before {
+            Some(before) => earmarked.clone().since(before, &topology),
+            None => earmarked.clone(),
+        };
+        if earmarked.moves.is_empty() && reported.moves.is_empty() {
             return Ok(Rebalanced::Nothing);
         }
         if earmarked.is_blocked {
             // A run that can move nothing would only fill the history, since callers ask again and again.
-            let accounts = account(&earmarked, &topology, &BTreeMap::new());
+            let accounts = account(&reported, &topology, &BTreeMap::new());
             return Ok(Rebalanced::Done { accounts, run: None });
         }
         let started = self.start(&earmarked).await?;
@@ -123,7 +140,23 @@ impl EscOwnership {
             Accepted::Noop { run } => (run, BTreeMap::new()),
         };
         let after = self.after(&earmarked, &transferred).await;
-        Ok(Rebalanced::Done { accounts: account(&earmarked, &after, &transferred), run })
+        Ok(Rebalanced::Done { accounts: account(&reported, &after, &transferred), run })
+    }
+
+    /// Gives new brokers replicas. If it did, returns who owned what before.
+    async fn share_replicas(&self) -> Result<Option<Topology>, Refused> {
+        let topology = self.topology();
+        let before = if newcomers(&topology).is_empty() {
+            None
+        } else {
+            Some(self.poll_counts(FAILOVER_WAIT_MAX).await.0)
+        };
+        if !Box::pin(add_newcomers(&self.changes, &self.audit, &topology)).await? {
+            return Ok(None);
+        }
+        // The change's last leaders may not have applied their logs yet, which would look like a failover.
+        self.poll_counts(TOPOLOGY_TIMEOUT).await;
+        Ok(before)
     }
 
     /// Earmarks partitions from fresh record counts, waiting briefly for brokers that are slow or catching
@@ -326,6 +359,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::tests::Hanging;
+    use crate::maps::MapStore;
 
     #[tokio::test(start_paused = true)]
     async fn hanging_brokers_are_unhealthy() {
@@ -350,7 +384,17 @@ mod tests {
         let cluster = Hanging::cluster(topology);
         let tasks = TaskTracker::new();
         let rebalancer = Rebalancer::new(Arc::clone(&cluster), tasks.clone(), CancellationToken::new());
-        let ownership = EscOwnership::new(cluster, rebalancer, tasks);
+        let (audit, _writer) = Audit::new(SystemStore::new(Arc::clone(&cluster)), tasks.clone());
+        let (maps, stopping) = (MapStore::new(Arc::clone(&cluster)), CancellationToken::new());
+        let changes = Changes::new(
+            Arc::clone(&cluster),
+            maps,
+            rebalancer.clone(),
+            audit.clone(),
+            tasks.clone(),
+            stopping,
+        );
+        let ownership = EscOwnership::new(cluster, rebalancer, changes, audit, tasks);
         let too_few = Err(Refused::TooFewHealthy { healthy: 0, brokers: 3 });
         assert_eq!(ownership.rebalance().await, too_few);
 

@@ -1,0 +1,156 @@
+//! A change as it is stored. Field names are fixed.
+//!
+//! The plan never changes, and there is no journal: the map shows how far each group is.
+
+use std::collections::BTreeMap;
+
+use evenkeel_api::changes::ChangeRequest;
+use evenkeel_cluster::Member;
+use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
+use evenkeel_cluster::placement::{GroupPlan, Plan};
+use evenkeel_protocol::{NodeId, PartitionId, Priority};
+use serde::{Deserialize, Serialize};
+
+use crate::jobs::Summary;
+
+/// A change's summary.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct ChangeHead {
+    pub(super) id: u64,
+    pub(super) request: ChangeRequest,
+    pub(super) requested_by: String,
+    /// RFC 3339. `None` for a plan that is not stored.
+    pub(super) started_at: Option<String>,
+    /// Brokers that become active at the start, and what they were before.
+    pub(super) admit: BTreeMap<NodeId, MemberState>,
+    /// Brokers that have left at the end.
+    pub(super) retire: Vec<NodeId>,
+    /// Set at the end, like `leader_zones`.
+    pub(super) replication_factor: Option<u32>,
+    pub(super) leader_zones: Option<Vec<String>>,
+    pub(super) copies: usize,
+    pub(super) bytes: u64,
+    pub(super) warnings: Vec<String>,
+    pub(super) end: Option<End>,
+}
+
+/// How a change ended.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct End {
+    /// RFC 3339.
+    pub(super) at: String,
+    pub(super) completed: bool,
+    /// If it was cancelled, how many swaps each group of the plan had made. Later changes alter the map.
+    pub(super) swaps_done: Vec<usize>,
+    pub(super) copies_done: usize,
+    pub(super) bytes_done: u64,
+    pub(super) rebalance_id: Option<u64>,
+}
+
+impl Summary for ChangeHead {
+    type Transition = ();
+
+    fn sealed(self, _: bool) -> Self {
+        assert!(self.end.is_some(), "a finished change has an end");
+        self
+    }
+}
+
+/// What a change does to one group.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct GroupSteps {
+    pub(super) id: PartitionId,
+    /// In order. No broker appears twice.
+    pub(super) swaps: Vec<SwapStep>,
+    /// New priorities of the replicas that stay.
+    pub(super) priorities: Vec<(NodeId, Priority)>,
+    /// The estimated size of one copy.
+    pub(super) bytes: u64,
+}
+
+/// One move.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct SwapStep {
+    pub(super) add: Option<NodeId>,
+    pub(super) remove: Option<NodeId>,
+    /// The priorities after it.
+    pub(super) ranks: Vec<(NodeId, Priority)>,
+}
+
+/// Why a change makes no progress, as its owner last found.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Stalls {
+    /// Set if no move makes any.
+    pub(super) change: Option<String>,
+    pub(super) moves: BTreeMap<PartitionId, String>,
+}
+
+/// The stored form of a plan.
+pub(super) fn from_plan(plan: Plan, map: &ClusterMap) -> (ChangeHead, Vec<GroupSteps>) {
+    let Plan { admit, retire, replication_factor, leader_zones, groups, copies, bytes, warnings } = plan;
+    let admit = admit.iter().filter_map(|node| Some((*node, map.brokers.get(node)?.state))).collect();
+    let head = ChangeHead {
+        admit,
+        retire,
+        replication_factor,
+        leader_zones,
+        copies,
+        bytes,
+        warnings,
+        ..ChangeHead::default()
+    };
+    (head, groups.iter().map(|group| GroupSteps::new(group, map)).collect())
+}
+
+impl GroupSteps {
+    fn new(plan: &GroupPlan, map: &ClusterMap) -> Self {
+        let rank = |member: &Member| (member.node, member.priority);
+        let is_reranked = |member: &&Member| {
+            let now = map.group(plan.id).and_then(|entry| entry.on(member.node));
+            now.is_some_and(|now| now.priority != member.priority)
+        };
+        let swaps = plan.swaps.iter().map(|swap| SwapStep {
+            add: swap.add,
+            remove: swap.remove,
+            ranks: swap.replicas.iter().map(rank).collect(),
+        });
+        let priorities = plan.replicas.iter().filter(is_reranked).map(rank).collect();
+        Self { id: plan.id, swaps: swaps.collect(), priorities, bytes: plan.bytes }
+    }
+
+    /// How many swaps the map shows as made.
+    pub(super) fn swaps_done(&self, map: &ClusterMap) -> usize {
+        let Some(entry) = map.group(self.id) else { return self.swaps.len() };
+        self.swaps.iter().take_while(|swap| swap.is_done(entry)).count()
+    }
+}
+
+impl SwapStep {
+    fn is_done(&self, entry: &GroupEntry) -> bool {
+        let holds = |node| entry.replicas.iter().any(|placed| placed.node == node);
+        self.add.is_none_or(holds) && !self.remove.is_some_and(holds)
+    }
+
+    pub(super) fn priority_of(&self, node: NodeId) -> Option<Priority> {
+        self.ranks.iter().find(|(ranked, _)| *ranked == node).map(|(_, priority)| *priority)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_forms_are_fixed() {
+        fn round_trip<T: Serialize + serde::de::DeserializeOwned>(json: &str) {
+            assert_eq!(serde_json::to_string(&serde_json::from_str::<T>(json).unwrap()).unwrap(), json);
+        }
+        round_trip::<GroupSteps>(
+            r#"{"id":1,"swaps":[{"add":3,"remove":null,"ranks":[[3,2]]}],"priorities":[[0,1]],"bytes":9}"#,
+        );
+        round_trip::<Stalls>(r#"{"change":"why","moves":{"1":"why"}}"#);
+        round_trip::<End>(
+            r#"{"at":"t","completed":false,"swaps_done":[1],"copies_done":1,"bytes_done":9,"rebalance_id":null}"#,
+        );
+    }
+}

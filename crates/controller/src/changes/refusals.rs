@@ -1,0 +1,127 @@
+//! What the topology says about a request: reasons to refuse it, and the facts for its plan. Pure.
+
+use evenkeel_cluster::placement::{BrokerFacts, Facts};
+use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
+use evenkeel_protocol::{ClusterVersion, NodeId};
+
+use crate::wording;
+
+/// Why no change can be stored now. The system group could not respond to say so.
+pub(super) fn refused_by_topology(topology: &Topology) -> Option<String> {
+    if !topology.is_reachable() {
+        return Some("no broker can be reached; check cluster.brokers and that the brokers run".to_owned());
+    }
+    too_old(topology).or_else(|| lost_majority(topology, topology.system.as_ref()?))
+}
+
+/// The first partition that has lost its majority. No plan is sound until its survivors are known.
+pub(super) fn refused_by_partitions(topology: &Topology) -> Option<String> {
+    topology.partitions.iter().find_map(|partition| lost_majority(topology, partition))
+}
+
+fn too_old(topology: &Topology) -> Option<String> {
+    let needed = ClusterVersion::V0_3;
+    if topology.cluster_version >= needed {
+        return None;
+    }
+    let cause =
+        format!("changes need cluster version {needed}, and the cluster is at {}", topology.cluster_version);
+    let is_old = |broker: &&BrokerView| broker.integrity.version_max.is_some_and(|max| max < needed);
+    let old = topology.brokers.iter().filter(is_old).map(|broker| {
+        let held_at = broker.integrity.version_max.unwrap_or_default();
+        match broker.version.parse::<ClusterVersion>() {
+            Ok(release) if release > held_at => {
+                format!("broker {} has cluster.version_max = \"{held_at}\"", broker.node)
+            }
+            _ => format!("broker {} runs {}", broker.node, evenkeel_input::escape(&broker.version)),
+        }
+    });
+    let old: Vec<String> = old.collect();
+    let down: Vec<NodeId> = topology.brokers.iter().filter(|b| !b.reachable).map(|b| b.node).collect();
+    Some(if !old.is_empty() {
+        format!(
+            "{cause}: {}; run release {needed} on every broker, without cluster.version_max",
+            old.join(", ")
+        )
+    } else if !down.is_empty() {
+        format!("{cause}, which rises only while all brokers run; start {}", wording::brokers(down))
+    } else {
+        format!("{cause}, which is about to rise; retry")
+    })
+}
+
+fn lost_majority(topology: &Topology, group: &PartitionView) -> Option<String> {
+    let is_up = |node| topology.any_broker(node).is_some_and(|broker| broker.reachable);
+    // With a leader, it may be only this gateway that does not reach the others.
+    if group.leader.is_some() || group.replicas.is_empty() || group.quorum().is_met(is_up) {
+        return None;
+    }
+    Some(format!(
+        "{} has lost its majority, so its members cannot change; start {}, or if their data is gone, follow \
+         `evenkeel health`, which prints the `evenkeel broker rebuild --rely-on` commands",
+        wording::group(group.id),
+        wording::brokers(group.replicas.iter().copied().filter(|node| !is_up(*node)))
+    ))
+}
+
+pub(super) fn facts(topology: &Topology) -> Facts {
+    let broker = |broker: &BrokerView| {
+        let (free_bytes, disk_full) = (broker.facts.disk_free_bytes, broker.facts.disk_full);
+        (broker.node, BrokerFacts { reachable: broker.reachable, free_bytes, disk_full })
+    };
+    let mut facts = Facts {
+        brokers: topology.brokers.iter().chain(&topology.standby).map(broker).collect(),
+        group_bytes: topology
+            .system
+            .iter()
+            .chain(&topology.partitions)
+            .map(|group| (group.id, group.size_bytes))
+            .collect(),
+        ..Facts::default()
+    };
+    for broker in topology.brokers.iter().filter(|broker| broker.reachable) {
+        let system = topology.system_replicas.iter().filter(|(node, _)| *node == broker.node);
+        let replicas = system.map(|(_, replica)| replica).chain(&broker.replicas);
+        let inactive =
+            replicas.filter(|r| r.recovering || broker.integrity.quarantined.contains(&r.partition.0));
+        facts.inactive.extend(inactive.map(|replica| (replica.partition, broker.node)));
+    }
+    facts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(change: impl FnOnce(&mut Topology)) -> Option<String> {
+        let system = PartitionView { replicas: (0..3).map(NodeId).collect(), ..PartitionView::unknown(0) };
+        let mut topology = Topology {
+            cluster_version: ClusterVersion::V0_3,
+            brokers: (0..3).map(BrokerView::reachable).collect(),
+            system: Some(system),
+            ..Topology::default()
+        };
+        change(&mut topology);
+        refused_by_topology(&topology)
+    }
+
+    #[test]
+    fn refusals_name_the_brokers_at_fault() {
+        assert_eq!(cluster(|topology| topology.brokers[1].reachable = false), None);
+        let lost =
+            cluster(|topology| topology.brokers[1..].iter_mut().for_each(|b| b.reachable = false)).unwrap();
+        assert!(
+            lost.starts_with("the system group has lost its majority")
+                && lost.contains("start brokers 1, 2,"),
+            "{lost}"
+        );
+        let old = cluster(|topology| {
+            topology.cluster_version = ClusterVersion::V0_1;
+            for (broker, release) in topology.brokers[1..].iter_mut().zip(["0.1.0", "0.3.0"]) {
+                (broker.version, broker.integrity.version_max) = (release.into(), Some(ClusterVersion::V0_1));
+            }
+        });
+        let old = old.unwrap();
+        assert!(old.contains(r#": broker 1 runs 0.1.0, broker 2 has cluster.version_max = "0.1";"#), "{old}");
+    }
+}

@@ -1,0 +1,156 @@
+//! Starts a change: checks the request, plans, and stores the change before anything moves.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
+use evenkeel_cluster::placement;
+use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_protocol::NodeId;
+use tokio::time::timeout;
+
+use super::model::{ChangeHead, from_plan};
+use super::refusals::{facts, refused_by_partitions, refused_by_topology};
+use super::{ChangeError, Changes, progress, schedule};
+use crate::clock::timestamp;
+use crate::jobs::{Journal, KeyUse};
+use crate::maps::Seeds;
+use crate::system_store::{CHANGE_ATTEMPTS_MAX, Versioned};
+use crate::wording;
+
+/// How long a broker that has just joined may take to appear in the topology.
+const JOINER_WAIT_MAX: Duration = Duration::from_secs(2);
+
+impl Changes {
+    /// Starts a change, or with `dry_run` only plans it. The same `key` gives the same change for a day.
+    ///
+    /// # Errors
+    /// If the request cannot work, or another change is running. Nothing has changed then, unless the error
+    /// says that the outcome is unknown.
+    pub async fn start(
+        &self,
+        request: &ChangeRequest,
+        dry_run: bool,
+        caller: &str,
+        key: Option<&str>,
+    ) -> Result<Change, ChangeError> {
+        if let Some(because) = refused_by_topology(&self.topology()) {
+            return Err(ChangeError::Refused(because));
+        }
+        self.wait_for_joiners(request).await?;
+        let mut attempt = 1;
+        loop {
+            match self.try_start(request, dry_run, caller, key.filter(|_| !dry_run)).await {
+                Err(ChangeError::Store(error)) if error.is_conflict() && attempt < CHANGE_ATTEMPTS_MAX => {
+                    attempt += 1
+                }
+                started => return started,
+            }
+        }
+    }
+
+    /// A script adds a broker as soon as that is ready, which may be before this gateway has heard from it.
+    async fn wait_for_joiners(&self, request: &ChangeRequest) -> Result<(), ChangeError> {
+        let named = request.add.iter().copied().chain(request.moves.iter().filter_map(|moved| moved.to));
+        let map = self.maps.current(Seeds::OfReachable).await?.map;
+        let is_due = |view: &SharedTopology, node: u64| {
+            let has_reported =
+                view.any_broker(NodeId(node)).is_some_and(|b| b.integrity.version_max.is_some());
+            let is_standby = map.brokers.get(&NodeId(node)).is_some_and(|entry| !entry.state.is_member());
+            !has_reported && is_standby || view.joiners.iter().any(|joiner| joiner.node_id == node)
+        };
+        let mut topology = self.cluster.topology().clone();
+        // The plan refuses a broker that is still missing.
+        let _ =
+            timeout(JOINER_WAIT_MAX, topology.wait_for(|view| !named.clone().any(|node| is_due(view, node))))
+                .await;
+        Ok(())
+    }
+
+    async fn try_start(
+        &self,
+        request: &ChangeRequest,
+        dry_run: bool,
+        caller: &str,
+        key: Option<&str>,
+    ) -> Result<Change, ChangeError> {
+        let (ledger, now) = (&self.changes.ledger, SystemTime::now());
+        // The key is read last. If another gateway gets the same request, and the map or the active change
+        // shows its effect, then so does the key.
+        let stored = self.maps.current(Seeds::OfReachable).await?;
+        let active = ledger.active().await?;
+        let key = match key {
+            None => None,
+            Some(key) => match ledger.key_use(key, now).await? {
+                KeyUse::Used(id) => return self.started_before(id, request).await,
+                KeyUse::Unused(unused) => Some(unused),
+            },
+        };
+        let topology = self.topology();
+        let planned = || placement::plan(&stored.map, request, &facts(&topology));
+        let plan = match active {
+            None => planned()?,
+            // Zeebe's clients read the cluster with an empty dry run, also during a change.
+            Some(active) => {
+                let empty = dry_run.then(planned).and_then(Result::ok).filter(placement::Plan::is_empty);
+                empty.ok_or(ChangeError::Active { id: active.value.id })?
+            }
+        };
+        let is_empty = plan.is_empty();
+        let (id, take_id) = ledger.next_id().await?;
+        let (head, plan) = from_plan(plan, &stored.map);
+        let mut head = ChangeHead { id, request: request.clone(), requested_by: caller.to_owned(), ..head };
+        if is_empty {
+            head.id -= 1;
+            return Ok(progress::at_rest(&head, &plan, ChangeStatus::Unchanged));
+        }
+        if let Some(because) = refused_by_partitions(&topology) {
+            return Err(ChangeError::Refused(because));
+        }
+        if let Some((moving, _)) = stored.map.groups().find(|(_, entry)| entry.target.is_some()) {
+            return Err(ChangeError::Refused(format!(
+                "a move of {} is left over from an earlier change, and is being finished; retry, and if that \
+                 lasts, `evenkeel health` names the remedy",
+                wording::group(moving)
+            )));
+        }
+        if dry_run {
+            return Ok(progress::at_rest(&head, &plan, ChangeStatus::Planned));
+        }
+        head.started_at = Some(timestamp(now));
+        let (active, mut batch) = ledger.begin(id, &self.name)?;
+        batch.append(take_id);
+        self.changes.put(&mut batch, &head, &plan)?;
+        if let Some(key) = key {
+            ledger.claim_key(&mut batch, key, id)?;
+        }
+        let mut next = stored.successor();
+        schedule::begin(&head, &mut next);
+        let version = self.maps.write(Some(&stored), next, batch).await?;
+        let started = progress::at_rest(&head, &plan, ChangeStatus::Running);
+        tracing::info!(
+            change = id,
+            copies = head.copies,
+            bytes = head.bytes,
+            "change started: {}",
+            started.summary
+        );
+        self.execute(
+            head,
+            Arc::from(plan),
+            Journal::start(ledger.clone(), Versioned { value: active, version }),
+        );
+        Ok(started)
+    }
+
+    async fn started_before(&self, id: u64, request: &ChangeRequest) -> Result<Change, ChangeError> {
+        let change = self.get(id).await?;
+        if change.request == *request {
+            return Ok(change);
+        }
+        Err(ChangeError::Invalid(format!(
+            "this Idempotency-Key started change {id} ({}), which is another request; use a new key",
+            change.summary
+        )))
+    }
+}

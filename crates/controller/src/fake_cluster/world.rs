@@ -1,0 +1,398 @@
+//! The model's brokers and Raft groups.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_cluster::Quorum;
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::topology::{BrokerView, Integrity, PartitionView, ReplicaView, Topology};
+use evenkeel_protocol::internal::v1::change_members_request::Step;
+use evenkeel_protocol::internal::v1::change_members_response::Result as StepResult;
+use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
+use evenkeel_protocol::internal::v1::{
+    ChangeMembersRequest, ChangeMembersResponse, EncodedMap, GroupMembers, JoinRequest, StepDownRequest,
+    StepDownResponse,
+};
+use evenkeel_protocol::v1::Record;
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId};
+
+/// Every group has this size, of which a learner receives a third in each tick.
+const GROUP_BYTES: u64 = 3_000;
+/// How late the second copy of a step arrives.
+const DUPLICATE_TICKS: u64 = 7;
+
+pub(crate) struct Broker {
+    pub(crate) is_up: bool,
+    pub(crate) disk_full: bool,
+    pub(crate) seed: ClusterMap,
+    pub(crate) map: Option<ClusterMap>,
+    /// Each copy's `since`, and how many bytes it has.
+    pub(crate) copies: BTreeMap<PartitionId, (u64, u64)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Group {
+    pub(crate) epoch: Epoch,
+    pub(crate) members: GroupMembers,
+}
+
+pub(crate) struct World {
+    pub(crate) brokers: BTreeMap<u64, Broker>,
+    pub(crate) groups: Vec<Group>,
+    pub(crate) records: BTreeMap<Bytes, Record>,
+    /// The newest map that a gateway has published.
+    pub(crate) map: Option<Arc<ClusterMap>>,
+    pub(crate) replace_after: Option<Duration>,
+    /// Writes to the system group.
+    pub(crate) writes: u64,
+    /// Membership entries, and versions of the map. Tests interfere after each.
+    pub(crate) events: u64,
+    /// Learners that were added.
+    pub(crate) copies: usize,
+    /// The most learners that one broker had at a time.
+    pub(crate) learners_max: usize,
+    uuid: ClusterUuid,
+    seed: ClusterMap,
+    ticks: u64,
+    duplicates: Vec<(u64, NodeId, ChangeMembersRequest)>,
+}
+
+impl Group {
+    fn quorum(&self) -> Quorum {
+        Quorum::joint(nodes(&self.members.voters), nodes(&self.members.next_voters))
+    }
+
+    fn voters(&self) -> Vec<NodeId> {
+        let joining = self.members.next_voters.iter().filter(|node| !self.members.voters.contains(node));
+        self.members.voters.iter().chain(joining).map(|node| NodeId(*node)).collect()
+    }
+
+    fn elect(&mut self, node: NodeId) {
+        self.epoch = Epoch { term: self.epoch.term + 1, node };
+    }
+
+    fn append(&mut self) {
+        self.members.id.get_or_insert_default().index += 1;
+        self.members.committed = false;
+    }
+}
+
+fn nodes(ids: &[u64]) -> Vec<NodeId> {
+    ids.iter().map(|node| NodeId(*node)).collect()
+}
+
+impl World {
+    pub(super) fn new(seed: ClusterMap) -> Self {
+        let groups = seed.groups.iter().map(|entry| Group {
+            epoch: Epoch { term: 1, node: entry.replicas[0].node },
+            members: GroupMembers {
+                voters: entry.replicas.iter().map(|placed| placed.node.0).collect(),
+                committed: true,
+                ..GroupMembers::default()
+            },
+        });
+        let mut world = Self {
+            brokers: BTreeMap::new(),
+            groups: groups.collect(),
+            records: BTreeMap::new(),
+            map: None,
+            replace_after: None,
+            writes: 0,
+            events: 0,
+            copies: 0,
+            learners_max: 0,
+            uuid: ClusterUuid::random(),
+            seed: seed.clone(),
+            ticks: 0,
+            duplicates: Vec::new(),
+        };
+        seed.brokers.keys().for_each(|node| world.start_broker(node.0));
+        world
+    }
+
+    /// A broker that the seed does not name asks to join.
+    pub(crate) fn start_broker(&mut self, node: u64) {
+        let copies = self.seed.placed_on(NodeId(node)).map(|(id, _)| (id, (0, GROUP_BYTES))).collect();
+        self.brokers.insert(
+            node,
+            Broker { is_up: true, disk_full: false, seed: self.seed.clone(), map: None, copies },
+        );
+    }
+
+    pub(crate) fn broker(&mut self, node: u64) -> &mut Broker {
+        self.brokers.get_mut(&node).unwrap()
+    }
+
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
+        self.map.clone().unwrap()
+    }
+
+    /// Whether every group's log and every running broker's disk is what the map says.
+    pub(crate) fn is_settled(&self) -> bool {
+        let Some(map) = &self.map else { return false };
+        let logs_agree = map.groups.iter().zip(&self.groups).all(|(entry, group)| {
+            let (voters, members) = (group.voters(), &group.members);
+            entry.target.is_none()
+                && members.committed
+                && members.learners.is_empty()
+                && voters.len() == entry.replicas.len()
+                && entry.replicas.iter().all(|placed| voters.contains(&placed.node))
+        });
+        logs_agree
+            && self.brokers.iter().filter(|(_, broker)| broker.is_up).all(|(node, broker)| {
+                let placed =
+                    map.placed_on(NodeId(*node)).map(|(id, placed)| (id, (placed.since, GROUP_BYTES)));
+                broker.map.as_ref() == Some(&**map) && broker.copies == placed.collect()
+            })
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        self.brokers[&node.0].is_up
+    }
+
+    fn holds(&self, id: PartitionId, node: NodeId) -> bool {
+        self.is_up(node) && self.brokers[&node.0].copies.get(&id).is_some_and(|copy| copy.1 == GROUP_BYTES)
+    }
+
+    fn leader(&self, id: PartitionId) -> Option<NodeId> {
+        let group = &self.groups[id.0 as usize];
+        Some(group.epoch.node)
+            .filter(|node| self.is_up(*node) && group.quorum().is_met(|node| self.holds(id, node)))
+    }
+
+    pub(super) fn publish(&mut self, map: Arc<ClusterMap>) {
+        if self.map.as_ref().is_none_or(|known| known.head.version < map.head.version) {
+            let moving = map.groups.iter().filter(|entry| entry.target.is_some()).count();
+            assert!(map.groups[0].target.is_none() || moving == 1, "the system group moves alone");
+            self.map = Some(map);
+            self.events += 1;
+        }
+    }
+
+    pub(super) fn map_of(&self, node: NodeId, or_seed: bool) -> EncodedMap {
+        let broker = &self.brokers[&node.0];
+        broker.map.as_ref().or(or_seed.then_some(&broker.seed)).map(ClusterMap::encode).unwrap_or_default()
+    }
+
+    pub(super) fn put_map(&mut self, node: NodeId, map: ClusterMap) -> u64 {
+        let known = &mut self.broker(node.0).map;
+        let version = map.head.version;
+        assert!(
+            known.as_ref().is_none_or(|known| known.head.version != version || *known == map),
+            "one version, two maps"
+        );
+        known.take_if(|known| known.head.version < version);
+        known.get_or_insert(map).head.version
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.ticks += 1;
+        let due: Vec<_> = self.duplicates.extract_if(.., |(at, ..)| *at <= self.ticks).collect();
+        for (_, node, request) in due {
+            self.change_members(node, request);
+        }
+        for id in (0..self.groups.len() as u32).map(PartitionId) {
+            self.tick_group(id);
+            self.tick_copies(id);
+        }
+    }
+
+    fn tick_group(&mut self, id: PartitionId) {
+        let voters = self.groups[id.0 as usize].voters();
+        let holders: Vec<NodeId> = voters.into_iter().filter(|node| self.holds(id, *node)).collect();
+        let group = &mut self.groups[id.0 as usize];
+        if !group.quorum().is_met(|node| holders.contains(&node)) {
+            return;
+        }
+        let next = nodes(&group.members.next_voters);
+        if !holders.contains(&group.epoch.node) {
+            group.elect(holders[0]);
+        } else if !group.members.committed {
+            group.members.committed = true;
+        } else if next.contains(&group.epoch.node) {
+            group.members.voters = std::mem::take(&mut group.members.next_voters);
+            group.append();
+            self.events += 1;
+        } else if let Some(successor) = next.into_iter().find(|node| holders.contains(node)) {
+            group.elect(successor);
+        }
+    }
+
+    fn tick_copies(&mut self, id: PartitionId) {
+        let has_leader = self.leader(id).is_some();
+        let group = &self.groups[id.0 as usize];
+        for (node, broker) in self.brokers.iter_mut().filter(|(_, broker)| broker.is_up) {
+            let Some(map) = &broker.map else { continue };
+            let (votes, learns) =
+                (group.voters().contains(&NodeId(*node)), group.members.learners.contains(node));
+            match (map.groups[id.0 as usize].on(NodeId(*node)), broker.copies.get_mut(&id)) {
+                (Some(placed), Some((since, bytes))) if *since == placed.since => {
+                    if has_leader && (votes || learns) && !broker.disk_full {
+                        *bytes = GROUP_BYTES.min(*bytes + GROUP_BYTES / 3);
+                    }
+                }
+                (Some(placed), earlier) => {
+                    assert!(
+                        !votes || earlier.is_none(),
+                        "broker {node} deletes the copy of group {id} that votes"
+                    );
+                    broker.copies.insert(id, (placed.since, 0));
+                }
+                (None, _) if has_leader && group.members.committed && !votes && !learns => {
+                    drop(broker.copies.remove(&id))
+                }
+                (None, _) => {}
+            }
+        }
+    }
+
+    pub(super) fn change_members_twice(
+        &mut self,
+        node: NodeId,
+        request: ChangeMembersRequest,
+    ) -> ChangeMembersResponse {
+        self.duplicates.push((self.ticks + DUPLICATE_TICKS, node, request));
+        ChangeMembersResponse {
+            result: self.change_members(node, request).into(),
+            detail: "by the model".into(),
+        }
+    }
+
+    /// Unlike a broker, it does not compare the step with its map, so the controller gets no help.
+    fn change_members(&mut self, node: NodeId, request: ChangeMembersRequest) -> StepResult {
+        let id = PartitionId(request.partition_id);
+        let Group { epoch, members } = &self.groups[id.0 as usize];
+        if self.leader(id) != Some(node) || epoch.term != request.term {
+            return StepResult::NotLeader;
+        }
+        if members.id != request.members_id {
+            return StepResult::Outdated;
+        }
+        assert!(members.committed && members.next_voters.is_empty(), "{request:?} on {members:?}");
+        let mut next = members.clone();
+        match request.step.unwrap() {
+            Step::AddLearner(learner) => {
+                next.learners.push(learner);
+                self.copies += 1;
+                let others = self.groups.iter().filter(|group| group.members.learners.contains(&learner));
+                self.learners_max = self.learners_max.max(others.count() + 1);
+            }
+            Step::RemoveLearner(learner) => next.learners.retain(|node| *node != learner),
+            Step::Swap(swap) => {
+                assert!(
+                    swap.promote.is_none_or(|node| next.learners.contains(&node)),
+                    "only a learner is promoted"
+                );
+                if swap.promote.is_some_and(|node| !self.holds(id, NodeId(node))) {
+                    return StepResult::NotReady;
+                }
+                next.learners.retain(|node| Some(*node) != swap.promote);
+                let staying = next.voters.iter().copied().filter(|node| Some(*node) != swap.remove);
+                next.next_voters = staying.chain(swap.promote).collect();
+            }
+        }
+        let group = &mut self.groups[id.0 as usize];
+        group.members = next;
+        group.append();
+        self.events += 1;
+        StepResult::Committed
+    }
+
+    pub(super) fn step_down(&mut self, node: NodeId, request: &StepDownRequest) -> StepDownResponse {
+        let id = PartitionId(request.partition_id);
+        let to = request.candidates.iter().copied().find(|to| self.holds(id, NodeId(*to)));
+        let group = &mut self.groups[id.0 as usize];
+        let result = match to.map(NodeId) {
+            _ if group.epoch != (Epoch { term: request.term, node }) => StepDown::NotLeader,
+            None => StepDown::Unreachable,
+            Some(to) if to == node => StepDown::AlreadyLeader,
+            Some(to) => {
+                assert!(group.voters().contains(&to), "only a voter is asked to lead");
+                group.elect(to);
+                StepDown::Transferred
+            }
+        };
+        StepDownResponse { result: result.into(), from: Some(node.0), to, ..StepDownResponse::default() }
+    }
+
+    pub(super) fn topology(&self) -> Topology {
+        let map = self.map.as_deref().unwrap_or(&self.seed);
+        let mut groups = map.groups().map(|(id, _)| self.group_view(map, id));
+        let views = map.brokers.keys().map(|node| self.broker_view(map, *node));
+        let (brokers, standby): (Vec<_>, _) =
+            views.partition(|broker| map.brokers[&broker.node].state.is_member());
+        let joiners = self.brokers.keys().filter(|node| !map.brokers.contains_key(&NodeId(**node)));
+        let joiners = joiners.map(|node| JoinRequest {
+            node_id: *node,
+            broker_uuid: format!("u{node}"),
+            address: format!("b{node}:1"),
+            cluster_version_max: ClusterVersion::V0_3.to_wire(),
+            ..JoinRequest::default()
+        });
+        let system_replica = |node: &NodeId| Some((*node, self.replica_view(map, PartitionId(0), *node)?));
+        Topology {
+            cluster_uuid: Some(self.uuid),
+            cluster_version: ClusterVersion::V0_3,
+            cluster_size: brokers.len() as u32,
+            partitions_count: map.partitions_count(),
+            priority_election: true,
+            map: self.map.clone(),
+            brokers,
+            standby,
+            joiners: joiners.collect(),
+            system: groups.next(),
+            partitions: groups.collect(),
+            system_replicas: map.brokers.keys().filter_map(system_replica).collect(),
+            ..Topology::default()
+        }
+    }
+
+    fn group_view(&self, map: &ClusterMap, id: PartitionId) -> PartitionView {
+        let (group, leader) = (&self.groups[id.0 as usize], self.leader(id));
+        PartitionView {
+            leader,
+            epoch: Some(group.epoch),
+            preferred_leader: Some(map.groups[id.0 as usize].replicas[0].node),
+            replicas: group.voters(),
+            joint: (!group.members.next_voters.is_empty()).then(|| group.quorum()),
+            members: leader.map(|_| group.members.clone()),
+            size_bytes: GROUP_BYTES,
+            records: 100,
+            leader_caught_up: leader.is_some(),
+            ..PartitionView::unknown(id.0)
+        }
+    }
+
+    fn broker_view(&self, map: &ClusterMap, node: NodeId) -> BrokerView {
+        let broker = &self.brokers[&node.0];
+        let mut view = BrokerView {
+            uuid: format!("u{node}"),
+            reachable: broker.is_up,
+            map_version: broker.map.as_ref().map_or(0, |map| map.head.version),
+            replace_after: self.replace_after,
+            integrity: Integrity { version_max: Some(ClusterVersion::V0_3), ..Integrity::default() },
+            replicas: map.groups().skip(1).filter_map(|(id, _)| self.replica_view(map, id, node)).collect(),
+            ..BrokerView::reachable(node.0)
+        };
+        view.facts.disk_full = broker.disk_full;
+        view
+    }
+
+    fn replica_view(&self, map: &ClusterMap, id: PartitionId, node: NodeId) -> Option<ReplicaView> {
+        let votes = self.groups[id.0 as usize].voters().contains(&node);
+        let placed = map.groups[id.0 as usize].on(node);
+        let (since, bytes) = self.brokers[&node.0].copies.get(&id).copied().unwrap_or_default();
+        (votes || placed.is_some()).then(|| ReplicaView {
+            priority: placed.map_or(0, |placed| placed.priority.0),
+            lag_entries: Some(0),
+            lag_bytes: Some(0),
+            learner: !votes,
+            recovering: bytes < GROUP_BYTES,
+            received_bytes: bytes,
+            since,
+            ..ReplicaView::following(id.0)
+        })
+    }
+}

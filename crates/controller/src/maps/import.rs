@@ -1,0 +1,163 @@
+//! Makes sure that the system group has the newest map before anybody builds on it.
+//!
+//! A cluster without a map imports the layout that its brokers' configuration seeds. If a cache is newer than
+//! the stored map, the system group has lost writes, and the cache replaces it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::topology::Topology;
+use evenkeel_protocol::internal::v1::GetMapRequest;
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+use futures::future::try_join_all;
+use tokio::time::timeout;
+
+use super::store::{MapStore, StoredMap};
+use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX, SystemStoreError};
+use crate::wording;
+
+const GET_MAP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A restored map skips this many versions. A broker that is down may have cached a few more than anybody
+/// else, and one version must never name two maps.
+const RESTORE_VERSION_GAP: u64 = 1_000;
+
+/// Whose seeds an import compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Seeds {
+    /// It waits while a broker is unreachable.
+    OfAll,
+    OfReachable,
+}
+
+/// Why there is no map to work with.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoMap {
+    #[error("the cluster has no map yet: {0}")]
+    NotYet(String),
+    #[error("the cluster has no map yet: {0}")]
+    SeedsDiffer(String),
+    #[error(transparent)]
+    Store(#[from] SystemStoreError),
+}
+
+impl MapStore {
+    /// The stored map, after importing or restoring it if necessary.
+    pub(crate) async fn current(&self, seeds: Seeds) -> Result<StoredMap, NoMap> {
+        let mut attempt = 1;
+        loop {
+            // Taken before the read. Whatever it shows was committed, so the read must be at least as new.
+            let topology = self.topology();
+            let stored = self.read().await?;
+            let cached = newest_cached(&topology);
+            let next = match &stored {
+                Some(stored) if stored.map.head.version >= cached => {
+                    if own_map(&topology).is_none_or(|own| own.head.version < stored.map.head.version) {
+                        self.cluster.publish_map(Arc::clone(&stored.map)).await;
+                    }
+                    return Ok(stored.clone());
+                }
+                _ if cached > 0 => self.restored(&topology, cached).await?,
+                _ => self.imported(&topology, seeds).await?,
+            };
+            let version = next.head.version;
+            match self.write(stored.as_ref(), next, Batch::default()).await {
+                Ok(_) if cached == 0 => tracing::info!("stored the configured layout as the cluster map"),
+                Ok(_) => tracing::warn!(version, "the system group had lost the cluster map: restored it"),
+                Err(error) if error.is_conflict() => {}
+                Err(error) => return Err(error.into()),
+            }
+            attempt += 1;
+            if attempt > CHANGE_ATTEMPTS_MAX {
+                return Err(NoMap::NotYet("other gateways are storing it; retry".to_owned()));
+            }
+        }
+    }
+
+    async fn restored(&self, topology: &Topology, cached: u64) -> Result<ClusterMap, NoMap> {
+        let mut brokers = topology.brokers.iter().chain(&topology.standby);
+        let holder = brokers.find(|broker| broker.reachable && broker.map_version == cached);
+        let mut map = match (own_map(topology).filter(|own| own.head.version == cached), holder) {
+            (Some(own), _) => own.clone(),
+            (None, Some(holder)) => self.fetch(holder.node, false).await?,
+            (None, None) => return Err(NoMap::NotYet("no broker offers its copy; retry".to_owned())),
+        };
+        map.head.version = map.head.version.max(cached) + RESTORE_VERSION_GAP;
+        Ok(map)
+    }
+
+    async fn imported(&self, topology: &Topology, seeds: Seeds) -> Result<ClusterMap, NoMap> {
+        let not_yet = |why: String| Err(NoMap::NotYet(why));
+        let Some(uuid) = topology.cluster_uuid.filter(|_| topology.cluster_version >= ClusterVersion::V0_3)
+        else {
+            return not_yet(format!("it gets one at cluster version {}", ClusterVersion::V0_3));
+        };
+        let (up, down): (Vec<_>, Vec<_>) = topology.brokers.iter().partition(|broker| broker.reachable);
+        if seeds == Seeds::OfAll && !down.is_empty() {
+            return not_yet(format!(
+                "waiting for {}",
+                wording::brokers(down.iter().map(|broker| broker.node))
+            ));
+        }
+        let fetches = up
+            .iter()
+            .map(|broker| async { Ok::<_, NoMap>((broker.node, self.fetch(broker.node, true).await?)) });
+        common_seed(&try_join_all(fetches).await?.into_iter().collect(), uuid)
+    }
+
+    async fn fetch(&self, node: NodeId, or_seed: bool) -> Result<ClusterMap, NoMap> {
+        let request = GetMapRequest { known_version: 0, or_seed };
+        let problem = match timeout(GET_MAP_TIMEOUT, self.cluster.get_map(node, request)).await {
+            Ok(Ok(encoded)) => match ClusterMap::decode(&encoded) {
+                Ok(Some(map)) => return Ok(map),
+                Ok(None) => "it has none".to_owned(),
+                Err(invalid) => invalid.to_string(),
+            },
+            Ok(Err(status)) => status.message().to_owned(),
+            Err(_) => "no response".to_owned(),
+        };
+        Err(NoMap::NotYet(format!("broker {node} did not send its layout ({problem}); retry")))
+    }
+}
+
+/// This gateway's cache, unless it is of a cluster that has since been replaced at the same addresses.
+fn own_map(topology: &Topology) -> Option<&ClusterMap> {
+    let is_ours =
+        |map: &&ClusterMap| topology.cluster_uuid.is_none_or(|uuid| map.head.cluster_uuid == Some(uuid));
+    topology.map.as_deref().filter(is_ours)
+}
+
+/// The highest version that this gateway or a reachable broker has; 0 if none has a map.
+fn newest_cached(topology: &Topology) -> u64 {
+    let reachable = topology.brokers.iter().chain(&topology.standby).filter(|broker| broker.reachable);
+    reachable
+        .map(|broker| broker.map_version)
+        .chain(own_map(topology).map(|own| own.head.version))
+        .max()
+        .unwrap_or(0)
+}
+
+/// Version 1 of the map, if the seeds agree. Each broker knows its own entry best. Pure.
+fn common_seed(seeds: &BTreeMap<NodeId, ClusterMap>, uuid: ClusterUuid) -> Result<ClusterMap, NoMap> {
+    let Some((first_node, first)) = seeds.first_key_value() else {
+        return Err(NoMap::NotYet("no broker can be reached".to_owned()));
+    };
+    if let Some((node, _)) = seeds.iter().find(|(_, seed)| seed.head.version > 0) {
+        return Err(NoMap::NotYet(format!("broker {node} has just received one; retry")));
+    }
+    let differing = seeds.iter().filter(|(_, seed)| seed.groups != first.groups);
+    let differing: Vec<NodeId> = differing.map(|(node, _)| *node).collect();
+    if !differing.is_empty() {
+        return Err(NoMap::SeedsDiffer(format!(
+            "the priorities configured on {} differ from those on broker {first_node}; give all brokers the same \
+             [partitioning] settings, and restart those that you change",
+            wording::brokers(differing)
+        )));
+    }
+    let mut map = first.clone();
+    (map.head.version, map.head.cluster_uuid) = (1, Some(uuid));
+    map.brokers
+        .extend(seeds.iter().filter_map(|(node, seed)| Some((*node, seed.brokers.get(node)?.clone()))));
+    Ok(map)
+}
