@@ -331,6 +331,18 @@ async fn rebalancing_and_backup_output_matches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn scaling_output_matches() {
+    run_scenario(async |cluster| {
+        cluster.prepare("evenkeel dev add-broker --join-only").await?;
+        for shown in &shown_in("docs/operations/scaling.md") {
+            cluster.check(shown).await?;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn configuration_troubleshooting_and_recovery_output_matches() {
     run_scenario(async |cluster| {
         let pages = [

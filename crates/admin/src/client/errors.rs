@@ -20,10 +20,12 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
             }
             return Err(already_active(cause.rebalance_id));
         }
-        if has_reason(&cause, "CHANGE_ACTIVE") {
+        if cause.reason == Some(Reason::ChangeActive.into()) {
             let remedy =
                 "follow it with `evenkeel cluster status --watch`, or stop it with `evenkeel cluster cancel`";
-            return Err(Failure::new(EXIT_ALREADY_ACTIVE, format!("another change is running; {remedy}")));
+            let change =
+                cause.change_id.map_or_else(|| "another change".to_owned(), |id| format!("change {id}"));
+            return Err(Failure::new(EXIT_ALREADY_ACTIVE, format!("{change} is running; {remedy}")));
         }
         with_command(&cause).unwrap_or(detail)
     } else if let Ok(EscError { error }) = serde_json::from_slice(&response.body) {
@@ -50,10 +52,6 @@ pub fn lacks_route(response: &HttpResponse) -> bool {
     response.status.as_u16() == 404 && !problem.is_ok_and(|problem| problem.cause.reason.is_some())
 }
 
-fn has_reason(cause: &Cause, name: &str) -> bool {
-    cause.reason.as_ref().is_some_and(|reason| reason.to_string() == name)
-}
-
 /// A message that names a command where the gateway's names a route. `None` for other reasons, and if the
 /// gateway does not send the details, as in release 0.1.0.
 fn with_command(cause: &Cause) -> Option<String> {
@@ -66,6 +64,12 @@ fn with_command(cause: &Cause) -> Option<String> {
             "run {} is not known; `evenkeel rebalance history` lists those that are",
             cause.rebalance_id?
         ),
+        Reason::UnknownChange => {
+            format!(
+                "change {} is not known; `evenkeel cluster history` lists those that are",
+                cause.change_id?
+            )
+        }
         Reason::PlanChanged => format!(
             "the plan is {} now: the cluster has changed since the dry run; review the new one with \
              `evenkeel rebalance --dry-run`",
