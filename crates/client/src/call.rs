@@ -216,7 +216,7 @@ impl Core {
         }
     }
 
-    fn request<M>(&self, message: M, timeout: Duration) -> Request<M> {
+    pub(crate) fn request<M>(&self, message: M, timeout: Duration) -> Request<M> {
         let mut request = Request::new(message);
         request.set_timeout(timeout);
         request.extensions_mut().insert(AttemptTimeout(timeout));

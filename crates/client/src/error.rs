@@ -116,14 +116,27 @@ impl ClientError {
     /// Whether a write's condition did not hold. Nothing was written then.
     #[must_use]
     pub fn is_precondition_failed(&self) -> bool {
-        self.code() == Some(Code::FailedPrecondition)
+        // A caller reads the record and tries again, which cures none of the refusals of pools.
+        self.refusal().is_some_and(|refusal| {
+            refusal.code == Code::FailedPrecondition && matches!(&*refusal.reason, "" | "PRECONDITION_FAILED")
+        })
+    }
+
+    /// Whether a write was refused because its shard has passed to another owner. Nothing was written then.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.has_reason("FENCED")
+    }
+
+    pub(crate) fn has_reason(&self, reason: &str) -> bool {
+        self.refusal().is_some_and(|refusal| refusal.reason == reason)
     }
 
     /// Whether a different write had been applied under this one's request id, as happens if a process is
     /// forked with its client. Nothing was written then; create a new client.
     #[must_use]
     pub fn is_request_id_reused(&self) -> bool {
-        self.refusal().is_some_and(|refusal| refusal.reason == "REQUEST_ID_REUSED")
+        self.has_reason("REQUEST_ID_REUSED")
     }
 
     /// Whether nobody responded: the cluster, or the network path to it, is down.

@@ -6,6 +6,9 @@
 //! call has a deadline, each retry backs off (`backoff`). What remains is a typed [`ClientError`] that says
 //! what failed and what to do about it.
 //!
+//! [`Client::join`] shares out work among processes, [`Client::lock`] gives it to one, and [`Client::mirror`]
+//! keeps a local copy of records.
+//!
 //! ```no_run
 //! # async fn example() -> Result<(), evenkeel_client::ClientError> {
 //! use evenkeel_client::{Client, Condition};
@@ -29,8 +32,10 @@ mod error;
 mod expect;
 mod gateways;
 mod lanes;
+mod mirror;
 mod options;
 mod pipeline;
+mod pools;
 mod resumption;
 mod rpc;
 mod shared_writes;
@@ -42,11 +47,15 @@ pub use call::CARRIED_BYTES_PER_S_MIN;
 pub use client::{Client, ListQuery};
 pub use credentials::{NotAToken, Token};
 pub use error::{ClientError, Refusal};
+pub use evenkeel_protocol::v1::{Fence, Grant};
 pub use evenkeel_protocol::{ClusterUuid, NotARevision, Revision, v1};
-pub use evenkeel_protocol::{Cursor, NotACursor};
+pub use evenkeel_protocol::{Cursor, NotACursor, NotAFence};
 pub use evenkeel_transport::{ClientTls, ClientTlsError};
 pub use expect::{Condition, Expect};
+pub use mirror::Mirror;
 pub use options::Options;
 pub use pipeline::{Pipeline, Submitted};
+pub use pools::membership::{self, Unload};
+pub use pools::{FencedClient, JoinOptions, Lock, Member, PoolWatch};
 pub use watch::{Watch, WatchQuery};
 pub use watch_topology::TopologyWatch;

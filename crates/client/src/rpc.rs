@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
+use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{BatchOperation, batch_operation};
 use tonic::Request;
@@ -28,6 +29,10 @@ pub(crate) fn records(channel: Channel) -> RecordsClient<Channel> {
 
 pub(crate) fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub(crate) fn pools(channel: Channel) -> PoolsClient<Channel> {
+    PoolsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// An upper bound on the operation's encoded size.

@@ -1,0 +1,336 @@
+//! Runs a [`Membership`]: sends its heartbeats, calls the application, and joins again when a lease is lost.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_protocol::v1::{
+    Assignment, AwaitAssignmentRequest, Fence, Grant, HeartbeatRequest, JoinRequest,
+};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Fuse};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
+
+use super::fenced::FencedClient;
+use super::membership::{Action, Heartbeat, Membership, Unload};
+use crate::backoff::Backoff;
+use crate::call::Core;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::gateways::Link;
+use crate::rpc::{pools, without_deadline};
+
+/// How long one request waits for a new assignment.
+const AWAIT_FOR: Duration = Duration::from_secs(30);
+
+pub(super) type Load = Box<dyn Fn(FencedClient) -> BoxFuture<'static, ()> + Send + Sync>;
+pub(super) type Unloader = Box<dyn Fn(FencedClient, Unload) -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// When the attempt that succeeded was sent, and its response.
+type Renewal = Result<(Instant, Assignment), ClientError>;
+
+/// What the driver shares with the application's handle.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) state: Mutex<State>,
+    /// Wakes the driver after the handle has changed the state.
+    pub(super) changed: Notify,
+    /// The origin of the membership's times.
+    pub(super) began: Instant,
+}
+
+#[derive(Debug)]
+pub(super) struct State {
+    pub(super) member_id: String,
+    pub(super) membership: Membership,
+    pub(super) rejoins: u64,
+    pub(super) is_leaving: bool,
+}
+
+impl Shared {
+    pub(super) fn leave(&self) {
+        let mut state = self.state.lock();
+        state.is_leaving = true;
+        state.membership.leave();
+        self.changed.notify_one();
+    }
+}
+
+pub(super) struct Callbacks {
+    pub(super) load: Load,
+    pub(super) unload: Unloader,
+}
+
+/// A callback that has returned.
+enum Called {
+    Load(Grant),
+    Unload(Grant, bool),
+}
+
+/// A shard that is held.
+struct Shard {
+    client: FencedClient,
+    /// Dropping the sender stops the load. The receiver ends once the load has been dropped.
+    loading: Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>,
+}
+
+pub(super) struct Driver {
+    client: Client,
+    request: JoinRequest,
+    lease: Duration,
+    callbacks: Arc<Callbacks>,
+    pub(super) shared: Arc<Shared>,
+    /// Whether to join again after losing a lease under which something was loaded.
+    rejoins_as_owner: bool,
+    shards: BTreeMap<u32, Shard>,
+    /// Each result has whether the callback panicked.
+    calls: JoinSet<(Called, bool)>,
+    failure: Option<ClientError>,
+}
+
+impl Driver {
+    /// Joins for the first time.
+    pub(super) async fn join(
+        client: Client,
+        mut request: JoinRequest,
+        lease: Duration,
+        callbacks: Callbacks,
+        rejoins_as_owner: bool,
+    ) -> Result<Self, ClientError> {
+        let began = Instant::now();
+        request.member_id = new_member_id();
+        let (sent, assignment) = send_join(&client.core, request.clone()).await?;
+        let membership = Membership::joined(lease, sent - began, &assignment);
+        let state = State { member_id: request.member_id.clone(), membership, rejoins: 0, is_leaving: false };
+        Ok(Self {
+            client,
+            request,
+            lease,
+            callbacks: Arc::new(callbacks),
+            shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new(), began }),
+            rejoins_as_owner,
+            shards: BTreeMap::new(),
+            calls: JoinSet::new(),
+            failure: None,
+        })
+    }
+
+    /// Returns once the member has left, or cannot go on. Everything is unloaded by then.
+    pub(super) async fn run(mut self) -> Result<(), ClientError> {
+        loop {
+            let ended = self.run_membership().await;
+            if self.shared.state.lock().is_leaving {
+                return self.failure.map_or(ended, Err);
+            }
+            tracing::warn!(pool = self.request.pool, error = ?ended.err(), "the lease has ended; joining again");
+            self.shared.state.lock().rejoins += 1;
+            let shared = Arc::clone(&self.shared);
+            let left = async {
+                while !shared.state.lock().is_leaving {
+                    shared.changed.notified().await;
+                }
+            };
+            tokio::select! {
+                joined = self.rejoin() => joined?,
+                () = left => return Ok(()),
+            }
+        }
+    }
+
+    async fn rejoin(&mut self) -> Result<(), ClientError> {
+        self.request.member_id = new_member_id();
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+        let (sent, assignment) = loop {
+            match send_join(&self.client.core, self.request.clone()).await {
+                // The members of lost leases fill the cluster only until they expire.
+                Err(error) if error.may_pass() || error.has_reason("TOO_MANY_MEMBERS") => {
+                    sleep(backoff.next_delay(rand::random(), None)).await;
+                }
+                joined => break joined?,
+            }
+        };
+        let mut state = self.shared.state.lock();
+        state.member_id.clone_from(&self.request.member_id);
+        state.membership = Membership::joined(self.lease, sent - self.shared.began, &assignment);
+        if state.is_leaving {
+            state.membership.leave();
+        }
+        Ok(())
+    }
+
+    /// Runs one membership to its end. Fails if the cluster has not confirmed that end.
+    async fn run_membership(&mut self) -> Result<(), ClientError> {
+        let shared = Arc::clone(&self.shared);
+        let mut heartbeat: Fuse<BoxFuture<'static, Renewal>> = Fuse::terminated();
+        let mut notice = self.await_assignment();
+        let mut last_error = None;
+        // Since when only the confirmation of leaving is awaited.
+        let mut unloaded_at = None;
+        loop {
+            let actions = shared.state.lock().membership.poll(shared.began.elapsed());
+            for action in actions {
+                match action {
+                    Action::Load(grant) => self.load(grant),
+                    Action::Unload(grant, why) => self.unload(grant, why),
+                    Action::Send(contents) => heartbeat = self.send_heartbeat(contents).fuse(),
+                }
+            }
+            let wake_at = {
+                let state = shared.state.lock();
+                let is_late = state.is_leaving
+                    && self.shards.is_empty()
+                    && unloaded_at.get_or_insert_with(Instant::now).elapsed()
+                        > self.client.core.options.call_timeout;
+                if state.membership.is_over() || is_late {
+                    return last_error.filter(|_| !state.membership.is_removed()).map_or(Ok(()), Err);
+                }
+                state.membership.wake_at().map(|at| shared.began + at)
+            };
+            tokio::select! {
+                renewal = &mut heartbeat => {
+                    let membership = &mut shared.state.lock().membership;
+                    match &renewal {
+                        Ok((sent, assignment)) => membership.renewed(*sent - shared.began, assignment),
+                        Err(error) if error.has_reason("MEMBER_GONE") => membership.gone(),
+                        Err(_) => membership.not_renewed(shared.began.elapsed()),
+                    }
+                    last_error = renewal.err();
+                }
+                assignment = &mut notice => match assignment {
+                    Some(assignment) => {
+                        shared.state.lock().membership.assigned(&assignment);
+                        notice = self.await_assignment();
+                    }
+                    None => shared.state.lock().membership.gone(),
+                },
+                Some(Ok(called)) = self.calls.join_next() => {
+                    self.returned(called);
+                    while let Some(Ok(called)) = self.calls.try_join_next() {
+                        self.returned(called);
+                    }
+                }
+                () = shared.changed.notified() => {}
+                () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
+            }
+        }
+    }
+
+    fn load(&mut self, grant: Grant) {
+        let fence = Fence { pool: self.request.pool.clone(), shard: grant.shard, token: grant.token };
+        let client = self.client.fenced(fence);
+        let ((stop, stopped), (running, dropped)) = (oneshot::channel::<()>(), oneshot::channel::<()>());
+        self.shards.insert(grant.shard, Shard { client: client.clone(), loading: Some((stop, dropped)) });
+        let callbacks = Arc::clone(&self.callbacks);
+        self.calls.spawn(async move {
+            let load = AssertUnwindSafe(async { (callbacks.load)(client).await }).catch_unwind();
+            let has_panicked = tokio::select! {
+                biased;
+                _ = stopped => false,
+                loaded = load => loaded.is_err(),
+            };
+            drop(running);
+            (Called::Load(grant), has_panicked)
+        });
+    }
+
+    fn unload(&mut self, grant: Grant, why: Unload) {
+        if why == Unload::LeaseEnded && !self.rejoins_as_owner {
+            self.shared.leave();
+        }
+        let Some(shard) = self.shards.get_mut(&grant.shard) else { return };
+        let (client, loading) = (shard.client.clone(), shard.loading.take());
+        let callbacks = Arc::clone(&self.callbacks);
+        self.calls.spawn(async move {
+            if let Some((stop, dropped)) = loading {
+                drop(stop);
+                let _ = dropped.await;
+            }
+            let unload = AssertUnwindSafe(async { (callbacks.unload)(client, why).await });
+            let is_accepted = unload.catch_unwind().await.ok();
+            (Called::Unload(grant, is_accepted != Some(false) || why != Unload::Asked), is_accepted.is_none())
+        });
+    }
+
+    fn returned(&mut self, (called, has_panicked): (Called, bool)) {
+        match called {
+            Called::Load(grant) => self.shared.state.lock().membership.loaded(grant),
+            Called::Unload(grant, is_accepted) => {
+                self.shared.state.lock().membership.unloaded(grant, is_accepted);
+                if is_accepted {
+                    self.shards.remove(&grant.shard);
+                }
+            }
+        }
+        if has_panicked {
+            let status =
+                Status::internal("a load or unload callback panicked, so the member has left the pool");
+            self.failure = Some(ClientError::refused("join", &status));
+            self.shared.leave();
+        }
+    }
+
+    fn send_heartbeat(
+        &self,
+        Heartbeat { released, declined, leaving }: Heartbeat,
+    ) -> BoxFuture<'static, Renewal> {
+        let core = Arc::clone(&self.client.core);
+        let (pool, member_id) = (self.request.pool.clone(), self.request.member_id.clone());
+        let request = HeartbeatRequest { pool, member_id, released, declined, leaving };
+        // A silent gateway must leave time to try another before the lease ends.
+        let allowed = self.shared.state.lock().membership.interval().min(core.options.attempt_timeout);
+        Box::pin(async move {
+            let send = |link: Link, request| async move {
+                let sent = Instant::now();
+                Ok(pools(link.channel).heartbeat(request).await?.map(|assignment| (sent, assignment)))
+            };
+            let route = &mut core.gateways.first();
+            core.call_until(route, Instant::now() + allowed, 0, "heartbeat", request, send).await
+        })
+    }
+
+    /// The next assignment, or `None` if the member is gone.
+    fn await_assignment(&self) -> Fuse<BoxFuture<'static, Option<Assignment>>> {
+        let core = Arc::clone(&self.client.core);
+        let request = AwaitAssignmentRequest {
+            pool: self.request.pool.clone(),
+            member_id: self.request.member_id.clone(),
+            after_revision: self.shared.state.lock().membership.revision(),
+            wait_ms: AWAIT_FOR.as_millis() as u32,
+        };
+        let awaited = async move {
+            let mut backoff = Backoff::default();
+            loop {
+                // Sent outside the retry loop of calls, which takes a long silence for a failure.
+                let route = core.gateways.first();
+                let call = without_deadline(core.request(request.clone(), AWAIT_FOR));
+                let mut gateway = pools(core.gateways.link(route).channel);
+                let allowed = AWAIT_FOR + core.options.attempt_timeout;
+                match timeout(allowed, gateway.await_assignment(call)).await {
+                    Ok(Ok(response)) => return Some(response.into_inner()),
+                    Ok(Err(status)) if ClientError::refused("await", &status).has_reason("MEMBER_GONE") => {
+                        return None;
+                    }
+                    _ => sleep(backoff.next_delay(rand::random(), None)).await,
+                }
+            }
+        };
+        awaited.boxed().fuse()
+    }
+}
+
+async fn send_join(core: &Core, request: JoinRequest) -> Renewal {
+    let send = |link: Link, request| async move {
+        let sent = Instant::now();
+        Ok(pools(link.channel).join(request).await?.map(|assignment| (sent, assignment)))
+    };
+    core.call("join", request, send).await
+}
+
+fn new_member_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
