@@ -13,6 +13,7 @@ use evenkeel_protocol::internal::v1::{
     Page, PutMapResponse, StepDownRequest, StepDownResponse, WatchStatusRequest,
 };
 use evenkeel_protocol::v1::{BatchOperation, Record};
+use futures::stream::BoxStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
@@ -76,6 +77,10 @@ pub trait SystemGroup: Send + Sync {
     /// Applies the operations atomically and at most once.
     async fn write(&self, operations: Vec<BatchOperation>, deadline: Instant)
     -> Result<Written, Unavailable>;
+
+    /// Yields when it has begun to watch, and soon after a record with this prefix has changed. It may yield at
+    /// other times, and may end.
+    fn changes(&self, prefix: Bytes) -> BoxStream<'static, ()>;
 }
 
 /// The known outcome of a write.
@@ -194,6 +199,10 @@ pub(crate) mod tests {
         async fn write(&self, _: Vec<BatchOperation>, deadline: Instant) -> Result<Written, Unavailable> {
             sleep_until(deadline).await;
             Err(Unavailable::OutcomeUnknown)
+        }
+
+        fn changes(&self, _: Bytes) -> BoxStream<'static, ()> {
+            Box::pin(futures::stream::pending())
         }
     }
 }

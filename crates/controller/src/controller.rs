@@ -12,6 +12,7 @@ use crate::audit::Audit;
 use crate::changes::Changes;
 use crate::cluster::Cluster;
 use crate::maps::{MapStore, push_to_brokers};
+use crate::pools::Pools;
 use crate::runs::Rebalancer;
 use crate::steps::outcome::PartitionResult;
 use crate::system_store::SystemStore;
@@ -34,6 +35,8 @@ pub struct Controller {
     pub drains: Drains,
     /// Serves Cisco ESC's ownership API.
     pub ownership: EscOwnership,
+    /// Shares out the shards of applications.
+    pub pools: Pools,
     /// Records what operators do.
     pub audit: Audit,
     /// Reads and writes the system group.
@@ -86,9 +89,15 @@ impl Controller {
         for task in [upkeep.boxed(), healing.boxed()] {
             background.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
         }
-        let ownership =
-            EscOwnership::new(cluster, rebalancer.clone(), changes.clone(), audit.clone(), tasks.clone());
-        Self { rebalancer, changes, drains, ownership, audit, store }
+        let ownership = EscOwnership::new(
+            Arc::clone(&cluster),
+            rebalancer.clone(),
+            changes.clone(),
+            audit.clone(),
+            tasks.clone(),
+        );
+        let pools = Pools::start(cluster, audit.clone(), stopping.clone(), background);
+        Self { rebalancer, changes, drains, ownership, pools, audit, store }
     }
 }
 

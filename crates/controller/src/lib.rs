@@ -4,6 +4,7 @@
 //! Every gateway runs a [`Controller`]. Controllers keep no state of their own and coordinate through the
 //! system group. The modules are layers, from the top:
 //!
+//! - [`pools`] share out the work of applications.
 //! - [`triggers`] start runs and changes: automatic rebalancing, drains, self-healing, and Cisco ESC's ownership
 //!   API. `upkeep` keeps the cluster map true.
 //! - [`changes`] stores, executes, cancels and takes over changes of membership. At most one is active.
@@ -32,6 +33,7 @@ mod metric_definitions;
 mod moves;
 mod pause_gauge;
 pub mod planner;
+pub mod pools;
 mod run_settings;
 pub mod runs;
 mod steps;

@@ -25,6 +25,13 @@ const CHANGE_MOVES: &str = "evenkeel_cluster_change_moves";
 const CHANGE_BYTES_REMAINING: &str = "evenkeel_cluster_change_bytes_remaining";
 const CHANGES: &str = "evenkeel_cluster_changes_total";
 const REPLICA_MOVES: &str = "evenkeel_replica_moves_total";
+const POOLS: &str = "evenkeel_pools";
+const POOL_MEMBERS: &str = "evenkeel_pool_members";
+const POOL_SHARDS: &str = "evenkeel_pool_shards";
+const POOL_HEARTBEATS: &str = "evenkeel_pool_heartbeats_total";
+const POOL_EXPIRIES: &str = "evenkeel_pool_expiries_total";
+const POOL_GRANTS: &str = "evenkeel_pool_grants_total";
+const POOL_REBALANCES: &str = "evenkeel_pool_rebalances_total";
 
 /// From a target that has caught up to one that uses up its freeze several times.
 const GAP_SECONDS_BUCKETS: [f64; 12] =
@@ -92,6 +99,7 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
         "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed"
     );
     register_membership();
+    register_pools();
     for outcome in ["stored", "lost"] {
         audit_entries(outcome).increment(0);
     }
@@ -173,6 +181,64 @@ pub(crate) fn changes(status: &'static str) -> Counter {
 
 pub(crate) fn replica_moves() -> Counter {
     counter!(REPLICA_MOVES)
+}
+
+fn register_pools() {
+    describe_gauge!(POOLS, "Pools in the cluster");
+    describe_gauge!(POOL_MEMBERS, "Members of all pools");
+    describe_gauge!(
+        POOL_SHARDS,
+        "Shards of all pools, by state: owned, unloading, unowned, or idle if their pool's last member has left by \
+         itself"
+    );
+    describe_counter!(POOL_HEARTBEATS, "Heartbeats of members that this gateway has written");
+    describe_counter!(POOL_EXPIRIES, "Members that this gateway has expired");
+    describe_counter!(POOL_GRANTS, "Shards that this gateway has given to an owner");
+    describe_counter!(
+        POOL_REBALANCES,
+        "Rebalances of pools that asked for shards, by trigger: request or automatic"
+    );
+    pool_gauges(&PoolGauges::default());
+    let rebalances = ["request", "automatic"].map(pool_rebalances);
+    for counter in [pool_heartbeats(), pool_expiries(), pool_grants()].into_iter().chain(rebalances) {
+        counter.absolute(0);
+    }
+}
+
+/// All pools together. Users choose their names, so those are no labels.
+#[derive(Debug, Default)]
+pub(crate) struct PoolGauges {
+    pub(crate) pools: usize,
+    pub(crate) members: usize,
+    pub(crate) owned: usize,
+    pub(crate) unloading: usize,
+    pub(crate) unowned: usize,
+    pub(crate) idle: usize,
+}
+
+pub(crate) fn pool_gauges(&PoolGauges { pools, members, owned, unloading, unowned, idle }: &PoolGauges) {
+    gauge!(POOLS).set(pools as f64);
+    gauge!(POOL_MEMBERS).set(members as f64);
+    for (state, shards) in [("owned", owned), ("unloading", unloading), ("unowned", unowned), ("idle", idle)]
+    {
+        gauge!(POOL_SHARDS, "state" => state).set(shards as f64);
+    }
+}
+
+pub(crate) fn pool_heartbeats() -> Counter {
+    counter!(POOL_HEARTBEATS)
+}
+
+pub(crate) fn pool_expiries() -> Counter {
+    counter!(POOL_EXPIRIES)
+}
+
+pub(crate) fn pool_grants() -> Counter {
+    counter!(POOL_GRANTS)
+}
+
+pub(crate) fn pool_rebalances(trigger: &'static str) -> Counter {
+    counter!(POOL_REBALANCES, "trigger" => trigger)
 }
 
 pub(crate) fn rebalance_runs(result: &'static str) -> Counter {

@@ -72,6 +72,8 @@ pub enum Expect {
     Anything,
     /// There must be none.
     Absent,
+    /// There must be one. Needs cluster version 0.2.
+    Present,
     /// It must have this version.
     Version(u64),
 }
@@ -147,6 +149,7 @@ fn precondition(expect: Expect) -> Option<Precondition> {
     let condition = match expect {
         Expect::Anything => return None,
         Expect::Absent => precondition::Condition::MustNotExist(true),
+        Expect::Present => precondition::Condition::MustExist(true),
         Expect::Version(version) => precondition::Condition::VersionEquals(version),
     };
     Some(Precondition { condition: Some(condition) })

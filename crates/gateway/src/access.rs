@@ -7,6 +7,8 @@ use evenkeel_transport::{Need, Role};
 pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";
 /// Calls that change records.
 const WRITES: [&str; 4] = ["Put", "Delete", "Batch", "WriteStream"];
+/// Calls about pools that change nothing.
+const POOL_READS: [&str; 2] = ["AwaitAssignment", "WatchPool"];
 
 /// The role that a gRPC call requires, from its path `/package.Service/Method`.
 pub(crate) fn grpc_need(path: &str) -> Need {
@@ -16,7 +18,9 @@ pub(crate) fn grpc_need(path: &str) -> Need {
     match service {
         "grpc.health.v1.Health" => Need::Nothing,
         "evenkeel.v1.Records" if WRITES.contains(&method) => Need::Role(Role::Write),
+        "evenkeel.v1.Pools" if !POOL_READS.contains(&method) => Need::Role(Role::Write),
         "evenkeel.v1.Records"
+        | "evenkeel.v1.Pools"
         | "evenkeel.v1.Cluster"
         | "gateway_protocol.Gateway"
         | "grpc.reflection.v1.ServerReflection"
@@ -47,6 +51,9 @@ pub(crate) fn http_need(method: &Method, path: &str) -> Need {
             Need::Role(Role::Read)
         }
         _ if path.starts_with("/v1/records/") || path.starts_with("/v2/records/") => Need::Role(Role::Write),
+        // Members post; operators put and delete.
+        _ if path.starts_with("/v1/pools/") && method == Method::POST => Need::Role(Role::Write),
+        "/v1/fence" => Need::Role(Role::Write),
         _ => Need::Role(Role::Operate),
     }
 }
@@ -70,6 +77,9 @@ mod tests {
             ("/evenkeel.v1.Records/Delete", WRITE),
             ("/evenkeel.v1.Records/Batch", WRITE),
             ("/evenkeel.v1.Records/WriteStream", WRITE),
+            ("/evenkeel.v1.Pools/WatchPool", READ),
+            ("/evenkeel.v1.Pools/Heartbeat", WRITE),
+            ("/evenkeel.v1.Pools/RaiseFence", WRITE),
             ("/evenkeel.v1.Cluster/WatchTopology", READ),
             ("/gateway_protocol.Gateway/Topology", READ),
             ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", READ),
@@ -127,6 +137,11 @@ mod tests {
             (&delete, "/v2/records/k", WRITE),
             (&get, "/v2/records/k", READ),
             (&post, "/cluster/v2/partitions/1/verify", OPERATE),
+            (&get, "/v1/pools/p/members/m", READ),
+            (&post, "/v1/pools/p/members/m/heartbeat", WRITE),
+            (&put, "/v1/fence", WRITE),
+            (&put, "/v1/pools/p/rebalance", OPERATE),
+            (&delete, "/v1/pools/members", OPERATE),
             (&get, "/openapi.json", READ),
         ];
         for (method, path, need) in table {

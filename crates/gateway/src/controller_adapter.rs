@@ -16,12 +16,14 @@ use evenkeel_protocol::internal::v1::{
 };
 use evenkeel_protocol::v1::{BatchOperation, Record};
 use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
+use futures::stream::BoxStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use crate::links::broker_link::BrokerLink;
 use crate::records::router::Router;
+use crate::records::watch::system_changes;
 use crate::refusals::Refusal;
 use crate::topology::formats::to_v1;
 
@@ -148,5 +150,9 @@ impl SystemGroup for ControllerAdapter {
             }
             Err(refusal) => Err(self.unavailable(refusal)),
         }
+    }
+
+    fn changes(&self, prefix: Bytes) -> BoxStream<'static, ()> {
+        Box::pin(system_changes(&self.router, prefix))
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::middleware::from_fn;
 use evenkeel_protocol::gateway_protocol::gateway_server::GatewayServer;
 use evenkeel_protocol::v1::cluster_server::ClusterServer;
+use evenkeel_protocol::v1::pools_server::PoolsServer;
 use evenkeel_protocol::v1::records_server::RecordsServer;
 use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX};
 use evenkeel_server::http::{Connections, MemoryPermit};
@@ -73,9 +74,13 @@ pub(crate) fn routes(
     let records = RecordsServer::from_arc(Arc::clone(records))
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let pools = PoolsServer::from_arc(Arc::clone(&wired.http.pools))
+        .max_decoding_message_size(message_bytes_max)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
     Ok(add_reflection(health_routes(health, stopping), &bodies)?
         .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper))
+        .add_service(BodyLimiter::new(pools, bodies.clone(), message_bytes_max))
         .add_service(BodyLimiter::new(
             ClusterServer::new(topology()),
             bodies.clone(),

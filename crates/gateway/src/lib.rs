@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
-//! | `records`, `topology` | The gRPC services, routing and replay |
+//! | `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
@@ -28,6 +28,7 @@ mod links;
 mod memory;
 mod metric_definitions;
 mod options;
+mod pools;
 mod records;
 mod refusals;
 mod topology;

@@ -18,6 +18,7 @@ const REQUEST_SECONDS: &str = "evenkeel_gateway_request_seconds";
 const PARKED: &str = "evenkeel_gateway_parked_requests";
 const MEMORY_BUDGET: &str = "evenkeel_gateway_memory_budget_bytes";
 const REPLAYS: &str = "evenkeel_gateway_replays_total";
+const FENCED_WRITES: &str = "evenkeel_fenced_writes_total";
 const PARTITION_BALANCED: &str = "evenkeel_partition_balanced";
 const QUORUM_MARGIN: &str = "evenkeel_partition_quorum_margin";
 const BROKER_REACHABLE: &str = "evenkeel_broker_reachable";
@@ -66,6 +67,10 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
     describe_gauge!(PARKED, "Requests that wait for a partition's leader");
     describe_gauge!(MEMORY_BUDGET, "Size of each of the gateway's memory budgets, in bytes");
     describe_counter!(REPLAYS, "Attempts that failed and were retried, by reason");
+    describe_counter!(
+        FENCED_WRITES,
+        "Writes that were refused because their shard had passed to another owner"
+    );
     describe_gauge!(
         PARTITION_BALANCED,
         "1 when the partition is led by its preferred leader, or by anybody where priorities do not decide or \
@@ -79,6 +84,7 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
     describe_gauge!(BROKER_DRAINED, "1 when an operator has drained the broker, else 0");
     // Created at the start, so that a rate over it begins at 0.
     gauge!(PARKED).set(0.0);
+    fenced_writes().absolute(0);
     Ok(handle)
 }
 
@@ -126,6 +132,10 @@ pub(crate) fn memory_budget(part: &'static str, bytes: u64) {
 
 pub(crate) fn replays(reason: &'static str) -> Counter {
     counter!(REPLAYS, "reason" => reason)
+}
+
+pub(crate) fn fenced_writes() -> Counter {
+    counter!(FENCED_WRITES)
 }
 
 pub(crate) fn partition_balanced(partition: PartitionId) -> Gauge {

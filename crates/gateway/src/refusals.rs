@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::v1::{RequestId, WriteError};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, ERROR_DOMAIN, NodeId, PartitionId, Revision};
 use tonic::{Code, Status};
@@ -134,6 +135,13 @@ pub(crate) enum Refusal {
          list the records again and watch from there", describe_cluster(*.ours)
     )]
     ForeignCursor { theirs: ClusterUuid, ours: Option<ClusterUuid> },
+    #[error(
+        "the shard has passed to another owner, whose token is {current_token}; nothing was written: stop working on \
+         the shard"
+    )]
+    Fenced { current_token: u64 },
+    #[error(transparent)]
+    Pool(#[from] Refused),
     #[error("the gateway is stopping; connect to another one or wait for it to return")]
     Stopping,
     #[error("invalid response from a broker: {detail}")]
@@ -196,6 +204,8 @@ impl Refusal {
             Self::OutOfRange { .. } | Self::BeyondEnd { .. } | Self::ForeignCursor { .. } => {
                 (Code::OutOfRange, "POSITION_NOT_AVAILABLE")
             }
+            Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
+            Self::Pool(refused) => refused.code_and_reason(),
             Self::Stopping => (Code::Unavailable, "STOPPING"),
             Self::BrokerMisbehaved { .. } => (Code::Internal, "BROKER_MISBEHAVED"),
         }
@@ -253,7 +263,9 @@ impl Refusal {
                 ("partition_id", partition.to_string()),
                 ("first_available_position", first_available_position.to_string()),
             ],
+            Self::Fenced { current_token } => vec![("current_token", current_token.to_string())],
             Self::NoTopology
+            | Self::Pool(_)
             | Self::RequestIdReused
             | Self::RequestLate { .. }
             | Self::SlowWatcher { .. }
@@ -284,7 +296,11 @@ impl Refusal {
             | Self::ReadTimedOut { .. }
             | Self::OutcomeUnknown { id_given: true, .. }
             | Self::Stopping => Some(RETRY_WHEN_LEADERLESS),
+            Self::Pool(Refused::Busy) => Some(RETRY_WHEN_FULL),
+            Self::Pool(Refused::Stopping | Refused::Store(_)) => Some(RETRY_WHEN_LEADERLESS),
             Self::RequestLate { .. }
+            | Self::Pool(_)
+            | Self::Fenced { .. }
             | Self::SlowWatcher { .. }
             | Self::OutcomeUnknown { id_given: false, .. }
             | Self::Superseded { .. }

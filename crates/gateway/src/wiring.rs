@@ -6,6 +6,7 @@ use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_controller::Controller;
 use evenkeel_controller::planner::Policy;
 use evenkeel_protocol::Dialer;
+use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_server::supervision::Progress;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -21,6 +22,7 @@ use crate::http::{HttpState, Permits, api_routes, monitoring_routes};
 use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
+use crate::pools::PoolsService;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
 use crate::topology::leaderships::Leaderships;
@@ -65,7 +67,7 @@ impl Wired {
         background.spawn(discovery::run(topology.clone(), router.links.clone(), events.clone()));
         let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
         let automatic = options.rebalance.config()?;
-        let Controller { rebalancer, drains, ownership, audit, store } =
+        let Controller { rebalancer, drains, ownership, pools, audit, store, .. } =
             Controller::start(adapter, automatic, &runs, &stopping, &mut background);
         let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
         let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
@@ -79,6 +81,7 @@ impl Wired {
             ownership,
             store,
             records: Arc::clone(&records),
+            pools: Arc::new(PoolsService::new(pools, Arc::clone(&records), watchers.clone())),
             audit,
             router: Arc::clone(&router),
             leaderships,
@@ -114,6 +117,11 @@ impl InProcess {
     /// The service that clients call.
     pub fn records(&self) -> &impl Records {
         &*self.0.records
+    }
+
+    /// The service that members of pools call.
+    pub fn pools(&self) -> &impl Pools {
+        &*self.0.http.pools
     }
 
     /// The routes of the API port.

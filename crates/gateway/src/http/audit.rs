@@ -13,12 +13,12 @@ use evenkeel_api::problem::Cause;
 use evenkeel_controller::audit::{ACTIONS_MAX, Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::actuator;
 use super::errors::{BAD_REQUEST, ErrorDetail, STORE_ERRORS, in_format_of_path, problem, store_failed};
 use super::operation::{Operation, get, integer_from};
 use super::query::Parameters;
 use super::rebalance::{REBALANCE_STATUS, dry_run};
 use super::state::SharedState;
+use super::{actuator, esc};
 use crate::refusals::Refusal;
 
 const LIMIT_DEFAULT: usize = 100;
@@ -70,7 +70,7 @@ struct Action {
     is_unnamed: bool,
 }
 
-/// `None` for a request that is not audited: a read, a dry run, or a write of a record.
+/// `None` for a request that is not audited: a read, a dry run, a write of a record, or what a member of a pool does.
 fn action(method: &Method, uri: &Uri) -> Option<Action> {
     let named = |name: &str, target: Option<String>| {
         Some(Action { name: name.to_owned(), target, is_unnamed: false })
@@ -80,7 +80,7 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
     let is_dry = dry_run(uri) == Ok(true);
     match (method.as_str(), words.as_slice()) {
         ("GET" | "HEAD" | "OPTIONS", _)
-        | (_, ["v1" | "v2", "records", ..])
+        | (_, ["v1" | "v2", "records", ..] | ["v1", "fence"] | ["v1", "pools", _, "members", ..])
         | ("POST", ["cluster", "v2", "brokers", _, "restart-risk"]) => None,
         ("POST", ["cluster", "v2", "rebalance"]) if is_dry => None,
         ("POST", ["cluster", "v2", "rebalance"] | ["actuator", "rebalance"]) => named("rebalance", None),
@@ -98,7 +98,13 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
         ("POST", ["actuator", "exporting", word @ ("pause" | "resume")]) => {
             named(&format!("exporting-{word}"), None)
         }
-        ("PUT", ["ESCManager", "internal", "ownership", "rebalance"]) => named("ownership-rebalance", None),
+        ("PUT", ["v1", "pools", _, "rebalance"]) if is_dry => None,
+        ("PUT", ["v1", "pools", pool, "rebalance"]) => named("pool-rebalance", Some((*pool).to_owned())),
+        ("DELETE", ["v1", "pools", pool]) => named("pool-delete", Some((*pool).to_owned())),
+        ("PUT", ["ESCManager", "internal", "ownership", "rebalance"]) => match esc::pool_named(uri) {
+            Some(pool) => named("pool-rebalance", Some(pool.to_owned())),
+            None => named("ownership-rebalance", None),
+        },
         ("PUT", ["ESCManager", "internal", "ownership", word @ ("pause" | "resume")]) => named(word, None),
         _ => Some(Action { name: format!("{method} {path}"), target: None, is_unnamed: true }),
     }

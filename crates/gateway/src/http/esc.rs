@@ -2,15 +2,18 @@
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::ownership::{EscError, Ownership, OwnershipRebalance, Paused};
 use evenkeel_controller::triggers::esc::{Rebalanced, Refused};
 
 use super::errors::esc_error;
+use super::grpc_problem::http_status;
 use super::operation::{Operation, get, put, string};
+use super::query::Parameters;
 use super::rebalance::with_location;
 use super::state::SharedState;
+use crate::refusals::Refusal;
 
 /// ESC's message when no broker owns too much. Callers repeat the call until they get it.
 const NOTHING_TO_MOVE: &str = "No configs found for rebalance.";
@@ -36,8 +39,14 @@ pub(super) fn operations() -> Vec<Operation> {
             .json::<Ownership>(200, "The owners"),
         changes(put("/ESCManager/internal/ownership/rebalance", rebalance))
             .named("escRebalance", "Evens out the records that brokers own")
+            .query(
+                "pool",
+                string(),
+                "Evens out this pool's shards instead, and responds with counts by member name",
+            )
             .json::<OwnershipRebalance>(200, "The record counts by broker UUID, or that nothing had to move")
             .response_header("Location", string(), "The rebalance, if there was one")
+            .json::<EscError>(404, "There is no such pool")
             .json::<EscError>(409, "Ownership is paused, or a failover or another rebalance is running")
             .json::<EscError>(501, "The cluster has one broker")
             .json::<EscError>(
@@ -55,11 +64,35 @@ async fn show(State(state): State<SharedState>) -> Json<Ownership> {
     Json(state.ownership.show().await)
 }
 
-async fn rebalance(State(state): State<SharedState>) -> Response {
+/// The response to a rebalance of brokers or of a pool.
+pub(super) fn counts(rebalanced: Rebalanced) -> OwnershipRebalance {
+    match rebalanced {
+        Rebalanced::Nothing => OwnershipRebalance::NothingToMove { message: NOTHING_TO_MOVE.into() },
+        Rebalanced::Done { accounts, .. } => OwnershipRebalance::Moved(accounts),
+    }
+}
+
+/// The pool that the query names, as it is written there. A near miss counts, so that it is refused and does not
+/// move the brokers' leaders.
+pub(super) fn pool_named(uri: &Uri) -> Option<&str> {
+    let mut pairs = uri.query()?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.find(|(name, _)| name.to_ascii_lowercase().starts_with("pool")).map(|(_, pool)| pool)
+}
+
+async fn rebalance_pool(state: &SharedState, uri: &Uri) -> Result<Rebalanced, Refusal> {
+    let pool = Parameters::of(uri, &["pool"])?.bytes("pool");
+    Ok(state.pools.pools.rebalance(&String::from_utf8_lossy(&pool), false).await?)
+}
+
+async fn rebalance(State(state): State<SharedState>, uri: Uri) -> Response {
+    if pool_named(&uri).is_some() {
+        return match rebalance_pool(&state, &uri).await.map_err(tonic::Status::from) {
+            Ok(rebalanced) => Json(counts(rebalanced)).into_response(),
+            Err(status) => esc_error(http_status(&status), status.message().to_owned()),
+        };
+    }
     match state.ownership.rebalance().await {
-        Ok(Rebalanced::Nothing) => {
-            Json(OwnershipRebalance::NothingToMove { message: NOTHING_TO_MOVE.into() }).into_response()
-        }
+        Ok(Rebalanced::Nothing) => Json(counts(Rebalanced::Nothing)).into_response(),
         Ok(Rebalanced::Done { accounts, run }) => {
             with_location(Json(OwnershipRebalance::Moved(accounts)), run)
         }

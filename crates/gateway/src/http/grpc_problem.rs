@@ -39,13 +39,15 @@ fn retry_after(status: &Status) -> Option<std::time::Duration> {
     status.get_details_retry_info()?.retry_delay
 }
 
-fn http_status(status: &Status) -> StatusCode {
+pub(super) fn http_status(status: &Status) -> StatusCode {
     let reason = status.get_details_error_info().map(|info| info.reason).unwrap_or_default();
     match (status.code(), reason.as_str()) {
         (Code::InvalidArgument, "VALUE_TOO_LARGE") => StatusCode::PAYLOAD_TOO_LARGE,
         (Code::InvalidArgument, "SUPERSEDED" | "REQUEST_ID_REUSED") => StatusCode::CONFLICT,
         (Code::InvalidArgument, _) => StatusCode::BAD_REQUEST,
-        (Code::FailedPrecondition, _) => StatusCode::PRECONDITION_FAILED,
+        (Code::FailedPrecondition, "PRECONDITION_FAILED" | "FENCED") => StatusCode::PRECONDITION_FAILED,
+        (Code::FailedPrecondition, _) => StatusCode::CONFLICT,
+        (Code::NotFound, "MEMBER_GONE") => StatusCode::GONE,
         (Code::NotFound, _) => StatusCode::NOT_FOUND,
         (Code::OutOfRange, _) => StatusCode::GONE,
         (Code::ResourceExhausted, "DISK_FULL") => StatusCode::INSUFFICIENT_STORAGE,

@@ -27,7 +27,7 @@ use super::operation::{Operation, delete, get, integer_from, one_of, put, string
 use super::query::{Parameters, decoded};
 use super::records_json::{page_token, record_json, revision_text, token_text};
 use super::state::{HttpState, SharedState};
-use super::{event_streams, grpc_problem, watches};
+use super::{event_streams, grpc_problem, pools, watches};
 use crate::admission::responses::with_permit_in_bytes;
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
@@ -147,7 +147,7 @@ fn write_parameters(operation: Operation, tags: TagKind) -> Operation {
         TagKind::Revision => "Write only if the record has this one strong ETag; *: only if it exists",
     };
     let key = string().min_length(Some(1)).max_length(Some(IDEMPOTENCY_KEY_BYTES_MAX));
-    key_parameter(operation)
+    pools::fence_parameter(key_parameter(operation))
         .header("If-Match", string(), if_match)
         .header("If-None-Match", one_of(&["*"]), "Write only if the record does not exist")
         .header(
@@ -243,8 +243,9 @@ async fn write(
         Parameters::of(&uri, &[])?;
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &value)?;
-        let request = PutRequest { key, value, precondition, request_id };
-        Ok::<_, Status>(ready(&state, tags).await.put(Request::new(request)).await?.into_inner())
+        let request =
+            pools::fenced(&state, &headers, PutRequest { key, value, precondition, request_id }).await?;
+        Ok::<_, Status>(ready(&state, tags).await.put(request).await?.into_inner())
     };
     match written.await {
         Ok(written) => {
@@ -270,8 +271,9 @@ async fn remove(State(state): State<SharedState>, uri: Uri, method: Method, head
         Parameters::of(&uri, &[])?;
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &[])?;
-        let request = DeleteRequest { key, precondition, request_id };
-        Ok::<_, Status>(state.records.delete(Request::new(request)).await?.into_inner())
+        let request =
+            pools::fenced(&state, &headers, DeleteRequest { key, precondition, request_id }).await?;
+        Ok::<_, Status>(state.records.delete(request).await?.into_inner())
     };
     match removed.await {
         Ok(removed) => Json(Deleted {
@@ -344,7 +346,10 @@ fn request_id(
     let mut hash = Xxh3::new();
     let condition = [header::IF_MATCH, header::IF_NONE_MATCH]
         .map(|name| headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default());
-    for part in [given, method.as_str().as_bytes(), key, value, condition[0], condition[1]] {
+    let fence = headers.get(pools::FENCE_HEADER).map(HeaderValue::as_bytes);
+    for part in
+        [given, method.as_str().as_bytes(), key, value, condition[0], condition[1]].into_iter().chain(fence)
+    {
         hash.update(&(part.len() as u64).to_le_bytes());
         hash.update(part);
     }

@@ -17,8 +17,8 @@ use super::openapi::{self, Section};
 use super::operation::{Operation, Port, get};
 use super::state::HttpState;
 use super::{
-    actuator, audit, brokers, console, esc, event_streams, exporting, openapi_page, partitions, rebalance,
-    records, restart_risk, topology, trace_names, verify,
+    actuator, audit, brokers, console, esc, event_streams, exporting, openapi_page, partitions, pools,
+    rebalance, records, restart_risk, topology, trace_names, verify,
 };
 
 const INTENT_POLICY: IntentPolicy = IntentPolicy { input: route_input, refuse: refuse_unsupported };
@@ -38,6 +38,7 @@ fn sections() -> Vec<Section> {
     };
     vec![
         section("Records", "Read, write, list and watch records.", &[records::operations]),
+        section("Pools", "Share out work among processes, and fence their writes.", &[pools::operations]),
         section(
             "Cluster",
             "The topology, partitions and the audit log.",
@@ -114,6 +115,9 @@ fn route_input(method: &Method, path: &str) -> RouteInput {
         _ if path.starts_with("/v1/records/") => RouteInput::Checked,
         // It has a real dry run.
         "/cluster/v2/rebalance" if method == Method::POST => RouteInput::Checked,
+        _ if path.starts_with("/v1/pools/") && path.ends_with("/rebalance") && method == Method::PUT => {
+            RouteInput::Checked
+        }
         _ => RouteInput::Unchecked,
     }
 }

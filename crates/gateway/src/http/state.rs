@@ -13,6 +13,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::pools::PoolsService;
 use crate::records::router::Router as RecordsRouter;
 use crate::records::service::RecordsService;
 use crate::topology::leaderships::Leaderships;
@@ -33,6 +34,7 @@ pub(crate) struct HttpState {
     pub(crate) drains: Drains,
     pub(crate) ownership: EscOwnership,
     pub(crate) records: Arc<RecordsService>,
+    pub(crate) pools: Arc<PoolsService>,
     pub(crate) audit: Audit,
     pub(crate) store: SystemStore,
     pub(crate) router: Arc<RecordsRouter>,

@@ -1,4 +1,4 @@
-//! Interprets a broker's response to one attempt of a write. Pure.
+//! Interprets a broker's response to one attempt of a write.
 
 use evenkeel_cluster::topology::SeenLeader;
 use evenkeel_protocol::internal::v1::refused::Reason;
@@ -9,6 +9,7 @@ use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Position, Revision};
 use super::cluster_identity::revision;
 use super::replay::RetryReason;
 use crate::links::write_stream::Completion;
+use crate::metric_definitions;
 use crate::refusals::Refusal;
 
 /// What a known outcome means for the caller.
@@ -28,8 +29,9 @@ pub(crate) fn applied(
                 None => Refusal::PreconditionFailed { operation, current_version },
             })
         }
-        outcome::Outcome::Fenced(_) => {
-            Err(Refusal::BrokerMisbehaved { detail: "it fenced a write that had no fence".into() })
+        outcome::Outcome::Fenced(outcome::Fenced { current_token }) => {
+            metric_definitions::fenced_writes().increment(1);
+            Err(Refusal::Fenced { current_token })
         }
         outcome::Outcome::Superseded(newer) => {
             Err(Refusal::Superseded { last_sequence: newer.last_sequence })

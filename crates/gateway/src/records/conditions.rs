@@ -4,6 +4,7 @@
 //! `must_exist`. So the gateway checks the cluster's UUID and version before every attempt.
 
 use evenkeel_cluster::topology::Topology;
+use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::v1::BatchOperation;
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Revision};
@@ -16,6 +17,8 @@ use crate::refusals::Refusal;
 pub(crate) struct Requirements {
     /// Some condition needs cluster version 0.2.
     needs_v0_2: bool,
+    /// The write has a fence, which brokers before cluster version 0.3 would ignore.
+    is_fenced: bool,
     /// The first operation that names each cluster. Two are enough to hold one that is foreign.
     clusters: Vec<(u32, ClusterUuid)>,
 }
@@ -39,12 +42,19 @@ impl Requirements {
         requirements
     }
 
+    pub(crate) fn fenced(self, is_fenced: bool) -> Self {
+        Self { is_fenced, ..self }
+    }
+
     /// Whether the write may be sent to this cluster.
     pub(crate) fn check(&self, topology: &Topology) -> Result<(), Refusal> {
+        let version = topology.cluster_version;
+        if self.is_fenced && version < ClusterVersion::V0_3 {
+            return Err(Refused::ClusterVersionTooLow { version }.into());
+        }
         if !self.needs_v0_2 {
             return Ok(());
         }
-        let version = topology.cluster_version;
         let Some(ours) = topology.cluster_uuid.filter(|_| version >= ClusterVersion::V0_2) else {
             return Err(Refusal::ClusterVersionTooLow { version });
         };
@@ -84,6 +94,15 @@ mod tests {
             let refusal = Refusal::ClusterVersionTooLow { version: ClusterVersion::V0_1 };
             assert_eq!(check(&[Condition::VersionEquals(1), condition], &held_back), Err(refusal));
         }
+    }
+
+    #[test]
+    fn a_fence_needs_cluster_version_0_3() {
+        let at = |cluster_version| Topology { cluster_version, ..Topology::default() };
+        let fenced = Requirements::of(&[]).fenced(true);
+        let refusal = Refused::ClusterVersionTooLow { version: ClusterVersion::V0_2 };
+        assert_eq!(fenced.check(&at(ClusterVersion::V0_2)), Err(refusal.into()));
+        assert_eq!(fenced.check(&at(ClusterVersion::V0_3)), Ok(()));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 mod attempt;
 pub(crate) mod cluster_identity;
 mod conditions;
+mod fences;
 mod list;
 mod page_token;
 mod partition_watch;
@@ -14,6 +15,6 @@ pub(crate) mod router;
 pub(crate) mod service;
 mod stream_load;
 mod streamed_writes;
-mod watch;
+pub(crate) mod watch;
 pub(crate) mod watch_delivery;
 pub(crate) mod writes;

@@ -1,4 +1,6 @@
 //! The gRPC service `evenkeel.v1.Records`: checks a request, finds its partition, and routes it.
+//!
+//! A write is fenced if its request has a [`Fence`] among its extensions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,8 +12,8 @@ use evenkeel_protocol::internal::v1::{BrokerGetRequest, outcome};
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, BatchRequest, BatchResponse, BatchResult, Consistency,
-    DeleteRequest, DeleteResponse, GetRequest, GetResponse, ListRequest, ListResponse, PutRequest,
-    PutResponse, StreamedWrites, WatchRequest, WatchResponse, batch_operation,
+    DeleteRequest, DeleteResponse, Fence, GetRequest, GetResponse, ListRequest, ListResponse, PutRequest,
+    PutResponse, RaiseFenceResponse, StreamedWrites, WatchRequest, WatchResponse, batch_operation,
 };
 use evenkeel_protocol::{PartitionId, partition_of};
 use evenkeel_server::http::{LargeMessage, with_permits};
@@ -28,8 +30,8 @@ use super::attempt::batch_response;
 use super::cluster_identity::{self, check_cluster, revision, set_revision};
 use super::router::{Router, less_margin};
 use super::streamed_writes::StreamedWriteResults;
-use super::{list, watch, watch_delivery};
-use crate::admission::budget::Budget;
+use super::{fences, list, watch, watch_delivery};
+use crate::admission::budget::{Budget, Permit};
 use crate::admission::limits::{check_request_id, key_of};
 use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
@@ -123,7 +125,24 @@ impl RecordsService {
         cluster_identity::wait_for_new_cluster(&self.router.topology, deadline, has_uuid).await;
     }
 
-    fn deadline(&self, metadata: &MetadataMap) -> Instant {
+    /// A permit for one more call in flight.
+    pub(crate) fn admit(&self) -> Result<Permit, Refusal> {
+        self.router.admit()
+    }
+
+    /// Raises a fence in these partitions and in those of these keys, or in all if there are none.
+    pub(crate) async fn raise_fence(
+        &self,
+        fence: Fence,
+        partition_ids: Vec<u32>,
+        keys: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<RaiseFenceResponse, Refusal> {
+        keys.iter().try_for_each(|key| self.limits.check_key(key, "keys"))?;
+        fences::raise(&self.router, fence, partition_ids, keys, deadline).await
+    }
+
+    pub(crate) fn deadline(&self, metadata: &MetadataMap) -> Instant {
         Instant::now() + time_allowed(metadata, self.router.park_timeout)
     }
 
@@ -149,13 +168,15 @@ impl RecordsService {
         &self,
         operation: BatchOperation,
         request_id: Option<evenkeel_protocol::v1::RequestId>,
+        fence: Option<Fence>,
         deadline: Instant,
     ) -> Result<(PartitionId, u64, BatchResult), Refusal> {
         self.limits.check_operation(&operation, "")?;
         check_request_id(request_id.as_ref())?;
         let (operation, partitions) = self.router.partitions_count_for(operation, deadline).await?;
         let partition = key_of(&operation).map_or(PartitionId(1), |key| partition_of(key, partitions));
-        let applied = self.router.write(partition, request_id, vec![operation], deadline).await?;
+        let applied =
+            self.router.write_fenced(partition, request_id, vec![operation], fence, deadline).await?;
         let result = sole_result(&applied)?;
         Ok((partition, applied.position, result))
     }
@@ -169,7 +190,8 @@ fn sole_result(applied: &outcome::Applied) -> Result<BatchResult, Refusal> {
         .ok_or_else(|| Refusal::BrokerMisbehaved { detail: "an applied write without a result".into() })
 }
 
-async fn observe<T>(
+/// Records the metrics of a request.
+pub(crate) async fn observe<T>(
     metrics: &MethodMetrics,
     work: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<Response<T>, Status> {
@@ -181,33 +203,38 @@ async fn observe<T>(
 
 #[tonic::async_trait]
 impl Records for RecordsService {
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+    async fn put(&self, mut request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let deadline = self.deadline(request.metadata());
+        let fence = request.extensions_mut().remove::<Fence>();
         let PutRequest { key, value, precondition, request_id } = request.into_inner();
         let operation = batch_operation::Operation::Put(BatchPut { key, value, precondition });
         self.run_unary(&self.put, async {
             let operation = BatchOperation { operation: Some(operation) };
-            let (partition, position, result) = self.write_one(operation, request_id, deadline).await?;
+            let (partition, position, result) =
+                self.write_one(operation, request_id, fence, deadline).await?;
             let revision = revision(self.router.cluster_uuid(), position);
             Ok(PutResponse { partition_id: partition.0, position, version: result.version, revision })
         })
         .await
     }
 
-    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+    async fn delete(&self, mut request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
         let deadline = self.deadline(request.metadata());
+        let fence = request.extensions_mut().remove::<Fence>();
         let DeleteRequest { key, precondition, request_id } = request.into_inner();
         let operation = batch_operation::Operation::Delete(BatchDelete { key, precondition });
         self.run_unary(&self.delete, async {
             let operation = BatchOperation { operation: Some(operation) };
-            let (partition, position, result) = self.write_one(operation, request_id, deadline).await?;
+            let (partition, position, result) =
+                self.write_one(operation, request_id, fence, deadline).await?;
             Ok(DeleteResponse { partition_id: partition.0, position, existed: result.existed })
         })
         .await
     }
 
-    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+    async fn batch(&self, mut request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
         let deadline = self.deadline(request.metadata());
+        let fence = request.extensions_mut().remove::<Fence>();
         let request = request.into_inner();
         self.run_unary(&self.batch, async {
             check_request_id(request.request_id.as_ref())?;
@@ -215,7 +242,8 @@ impl Records for RecordsService {
             let BatchRequest { operations, request_id } = request;
             let partition = self.limits.check_batch(&operations, partitions)?;
             let expected = operations.len();
-            let applied = self.router.write(partition, request_id, operations, deadline).await?;
+            let applied =
+                self.router.write_fenced(partition, request_id, operations, fence, deadline).await?;
             batch_response(partition, expected, applied, self.router.cluster_uuid())
         })
         .await

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse};
-use evenkeel_protocol::{ClusterUuid, PartitionId};
+use evenkeel_protocol::{ClusterUuid, PartitionId, SYSTEM_GROUP};
 use evenkeel_transport::Connection;
 use futures::stream::{self, Stream, StreamExt};
 use tokio::time::timeout;
@@ -47,6 +47,13 @@ pub(crate) fn changes(
     });
     let stopped = stream::once(async { Err(Refusal::Stopping) });
     stream::select_all(watches).take_until(stopping.cancelled_owned()).chain(stopped)
+}
+
+/// Yields for each message of a watch of the system group, until that fails.
+pub(crate) fn system_changes(router: &Arc<Router>, prefix: Bytes) -> impl Stream<Item = ()> + Send + use<> {
+    let connection = Arc::new(Connection::new(None, None));
+    let watch = PartitionWatch::new(router, &connection, SYSTEM_GROUP, prefix, None, None);
+    stream::unfold(watch, |mut watch| async { watch.next().await.ok().map(|_| ((), watch)) })
 }
 
 /// Repeats a partition's last position while its next change waits for memory or for a leader. Clients then

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SeenLeader, Topology};
-use evenkeel_protocol::internal::v1::{Command, outcome};
-use evenkeel_protocol::v1::{BatchOperation, RequestId};
+use evenkeel_protocol::internal::v1::{self as internal, Command, outcome};
+use evenkeel_protocol::v1::{BatchOperation, Fence, RequestId};
 use evenkeel_protocol::{NodeId, PartitionId};
 use metrics::Gauge;
 use prost::Message;
@@ -62,7 +62,7 @@ impl Router {
         command: Command,
         source: Source,
     ) -> Result<EncodedCommand, Refusal> {
-        let requirements = Requirements::of(&command.operations);
+        let requirements = Requirements::of(&command.operations).fenced(command.fence.is_some());
         let encoded = command.encode_to_vec();
         drop(command);
         if !is_bounded(partition) {
@@ -78,11 +78,23 @@ impl Router {
     }
 
     /// Writes `operations`, all in `partition`, at most once, and returns the outcome.
-    pub(crate) async fn write(
+    pub(crate) fn write(
         &self,
         partition: PartitionId,
         request_id: Option<RequestId>,
         operations: Vec<BatchOperation>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<outcome::Applied, Refusal>> {
+        self.write_fenced(partition, request_id, operations, None, deadline)
+    }
+
+    /// The same, unless the partition has seen a higher token than the fence's.
+    pub(crate) async fn write_fenced(
+        &self,
+        partition: PartitionId,
+        request_id: Option<RequestId>,
+        operations: Vec<BatchOperation>,
+        fence: Option<Fence>,
         deadline: Instant,
     ) -> Result<outcome::Applied, Refusal> {
         let (id, lane) = match request_id {
@@ -94,7 +106,8 @@ impl Router {
         };
         let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
         evenkeel_server::traces::note("evenkeel.partition", partition.0);
-        let command = Command { request_id: Some(id), operations, trace, ..Default::default() };
+        let fence = fence.map(|Fence { pool, shard, token }| internal::Fence { pool, shard, token });
+        let command = Command { request_id: Some(id), operations, fence, trace, ..Default::default() };
         let in_doubt = Refusal::OutcomeUnknown { partition, id, id_given: lane.is_none() };
         let result = match self.encoded(partition, command, Source::Call) {
             Ok(command) => {

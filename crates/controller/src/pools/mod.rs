@@ -1,0 +1,28 @@
+//! Pools: applications share out shards, and one member at a time owns each.
+//!
+//! Every gateway keeps a copy of all pools, and changes them by compare-and-set in the system group. The
+//! modules, from the top:
+//!
+//! - `service` and `rebalance` serve requests. `sweeper` acts when time has passed.
+//! - `committer` keeps the copy and commits changes; `heartbeats` writes heartbeats. Each has one write in
+//!   flight, however many members there are.
+//! - `store` is the layout in the system group.
+//! - `changes`, `plan`, `timers`, `requests` and `state` are pure.
+//!
+//! `docs/internals/pools.md` gives the safety argument.
+
+mod changes;
+mod committer;
+mod heartbeats;
+mod plan;
+mod rebalance;
+mod refused;
+mod requests;
+mod service;
+mod state;
+mod store;
+mod sweeper;
+mod timers;
+
+pub use refused::Refused;
+pub use service::{PoolChanges, Pools};

@@ -1,0 +1,224 @@
+//! [`Pools`]: what members and readers ask of a gateway.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_protocol::v1::{self, Assignment, AwaitAssignmentRequest, Fence, HeartbeatRequest, JoinRequest};
+use evenkeel_protocol::{ClusterVersion, NotAFence};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::changes::Change;
+use super::committer::{Committer, QUEUE_MAX};
+use super::heartbeats::Heartbeats;
+use super::refused::Refused;
+use super::requests::{check_heartbeat, check_join, check_member, check_pool};
+use super::state::State;
+use crate::cluster::Unavailable;
+use crate::system_store::{SystemStore, SystemStoreError};
+
+/// The longest wait for a new assignment.
+const AWAIT_MS_MAX: u32 = 60_000;
+/// A watcher gets the whole pool each time, so it gets it no more often than this.
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a new cluster, or a gateway that has just started, may take to learn the cluster version.
+const VERSION_WAIT_MAX: Duration = Duration::from_millis(1_500);
+
+/// The pools of the cluster. Cheap to clone.
+#[derive(Clone)]
+pub struct Pools {
+    pub(super) committer: Committer,
+    pub(super) store: SystemStore,
+    pub(super) topology: watch::Receiver<SharedTopology>,
+    pub(super) stopping: CancellationToken,
+    /// A member that has missed heartbeats, by pool.
+    pub(super) overdue: Arc<Mutex<BTreeMap<String, String>>>,
+    heartbeats: Heartbeats,
+    waiters: Arc<Semaphore>,
+}
+
+impl Pools {
+    /// The future commits changes and heartbeats.
+    pub(super) fn new(
+        store: SystemStore,
+        topology: watch::Receiver<SharedTopology>,
+        stopping: CancellationToken,
+    ) -> (Self, impl Future<Output = ()>) {
+        let (committer, commits) = Committer::new(store.clone());
+        let (heartbeats, writes) = Heartbeats::new(store.clone());
+        let (overdue, waiters) = (Arc::default(), Arc::new(Semaphore::new(QUEUE_MAX)));
+        let work = async move {
+            tokio::join!(Box::pin(commits), Box::pin(writes));
+        };
+        (Self { committer, store, topology, stopping, overdue, heartbeats, waiters }, work)
+    }
+
+    /// Adds a member, and creates its pool if that is new.
+    pub async fn join(&self, request: JoinRequest) -> Result<Assignment, Refused> {
+        let request = check_join(request)?;
+        self.check_version().await?;
+        let (pool, id) = (request.pool.clone(), request.member_id.clone());
+        self.committer.commit(Change::Join(request), None).await?;
+        self.renew(&pool, &id).await
+    }
+
+    /// Takes a member's releases and declines, and renews its membership.
+    pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<Assignment, Refused> {
+        check_heartbeat(&request)?;
+        self.check_version().await?;
+        let (pool, id, is_leaving) = (request.pool.clone(), request.member_id.clone(), request.leaving);
+        let has_news = is_leaving || !request.released.is_empty() || !request.declined.is_empty();
+        let state = if has_news {
+            self.committer.commit(Change::Report(request), None).await?
+        } else {
+            self.committer.current().await?
+        };
+        match state.member(&pool, &id) {
+            Ok(_) => self.renew(&pool, &id).await,
+            Err(_) if is_leaving => Ok(Assignment { revision: state.revision, ..Assignment::default() }),
+            Err(gone) => Err(gone),
+        }
+    }
+
+    async fn renew(&self, pool: &str, id: &str) -> Result<Assignment, Refused> {
+        self.heartbeats.write(pool, id).await?;
+        Ok(self.committer.cached().member(pool, id)?.assignment())
+    }
+
+    /// A member's assignment, once it is newer than the member knows, or once the wait is over.
+    pub async fn await_assignment(&self, request: AwaitAssignmentRequest) -> Result<Assignment, Refused> {
+        let AwaitAssignmentRequest { pool, member_id: id, after_revision, wait_ms } = request;
+        check_member(&pool, &id)?;
+        if wait_ms > AWAIT_MS_MAX {
+            let problem = format!("a wait of {wait_ms} ms is too long; give at most {AWAIT_MS_MAX} ms");
+            return Err(Refused::invalid("BAD_TIMEOUT", "wait_ms", problem));
+        }
+        let _waiter = self.waiters.try_acquire().map_err(|_| Refused::Busy)?;
+        let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
+        self.current().await?;
+        loop {
+            // Created before the look at the copy, so that no change is missed.
+            let changed = self.committer.signal(&id).notified();
+            {
+                let state = self.committer.cached();
+                let member = state.member(&pool, &id)?;
+                if member.revision > after_revision || Instant::now() >= deadline {
+                    return Ok(member.assignment());
+                }
+            }
+            tokio::select! {
+                () = changed => {}
+                () = sleep_until(deadline) => {}
+                () = self.stopping.cancelled() => return Err(Refused::Stopping),
+            }
+        }
+    }
+
+    /// Every pool, in order of name.
+    pub async fn list(&self) -> Result<Vec<v1::Pool>, Refused> {
+        Ok(self.current().await?.pools.iter().map(|(name, pool)| pool.to_v1(name)).collect())
+    }
+
+    /// One pool.
+    pub async fn get(&self, name: &str) -> Result<v1::Pool, Refused> {
+        check_pool(name)?;
+        Ok(self.current().await?.pool(name)?.to_v1(name))
+    }
+
+    /// Follows a pool that exists.
+    pub async fn watch(&self, name: &str) -> Result<PoolChanges, Refused> {
+        check_pool(name)?;
+        self.current().await?.pool(name)?;
+        Ok(PoolChanges {
+            name: name.to_owned(),
+            state: self.committer.state.clone(),
+            stopping: self.stopping.clone(),
+            delivered: None,
+            next_at: Instant::now(),
+        })
+    }
+
+    /// Deletes a pool that has no members.
+    pub async fn delete(&self, name: &str) -> Result<(), Refused> {
+        check_pool(name)?;
+        self.check_version().await?;
+        self.committer.commit(Change::Delete(name.to_owned()), None).await.map(drop)
+    }
+
+    /// Refuses a fence that no grant has had. A partition would keep it forever, and a token that is too high
+    /// would lock out every real owner. Whether the token is outdated is for the partition to say.
+    pub async fn check_fence(&self, fence: &Fence) -> Result<(), Refused> {
+        if !fence.is_well_formed() {
+            return Err(Refused::invalid("BAD_FENCE", "fence", NotAFence.to_string()));
+        }
+        let check = |state: &State| {
+            let Fence { pool, shard, token } = fence;
+            if *shard < state.pool(pool)?.head.shards && *token <= state.last_token {
+                return Ok(());
+            }
+            let problem = format!(
+                "pool {pool} never granted shard {shard} with token {token}; use a grant of your assignment"
+            );
+            Err(Refused::invalid("BAD_FENCE", "fence", problem))
+        };
+        if check(&self.committer.cached()).is_ok() {
+            return Ok(());
+        }
+        check(&*self.current().await?)
+    }
+
+    pub(super) async fn current(&self) -> Result<Arc<State>, Refused> {
+        self.check_version().await?;
+        self.committer.current().await
+    }
+
+    pub(super) async fn check_version(&self) -> Result<(), Refused> {
+        let mut topology = self.topology.clone();
+        let is_known = |view: &SharedTopology| view.cluster_uuid.is_some();
+        let is_supported = |view: &SharedTopology| view.cluster_version >= ClusterVersion::V0_3;
+        let _ = timeout(VERSION_WAIT_MAX, topology.wait_for(is_supported)).await;
+        let view = topology.borrow();
+        match view.cluster_version {
+            version if version >= ClusterVersion::V0_3 => Ok(()),
+            version if is_known(&view) || view.has_system_leader() => {
+                Err(Refused::ClusterVersionTooLow { version })
+            }
+            _ => {
+                let problem =
+                    "this gateway knows of no leader yet; retry, or see `evenkeel health`".to_owned();
+                Err(SystemStoreError::from(Unavailable::NoLeader(problem)).into())
+            }
+        }
+    }
+}
+
+/// The revisions of one pool; see [`Pools::watch`].
+pub struct PoolChanges {
+    name: String,
+    state: watch::Receiver<Arc<State>>,
+    stopping: CancellationToken,
+    delivered: Option<u64>,
+    next_at: Instant,
+}
+
+impl PoolChanges {
+    /// The pool: at once the first time, and then once it has changed. Fails when it is deleted.
+    pub async fn next(&mut self) -> Result<v1::Pool, Refused> {
+        let Self { name, state, stopping, delivered, next_at } = self;
+        let changed = async {
+            sleep_until(*next_at).await;
+            let is_new = |state: &Arc<State>| {
+                state.pool(name).map_or(true, |pool| Some(pool.head.revision) != *delivered)
+            };
+            state.wait_for(is_new).await.ok().map(|state| Arc::clone(&state))
+        };
+        let state = stopping.run_until_cancelled(changed).await.flatten().ok_or(Refused::Stopping)?;
+        let pool = state.pool(name)?.to_v1(name);
+        (*delivered, *next_at) = (Some(pool.revision), Instant::now() + WATCH_INTERVAL);
+        Ok(pool)
+    }
+}

@@ -1,0 +1,294 @@
+//! Pools and fences over plain HTTP: the gRPC service, with its limits and errors, and what operators do.
+
+use std::convert::Infallible;
+use std::str::FromStr;
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use evenkeel_api::ownership::OwnershipRebalance;
+use evenkeel_api::pools::{Assignment, FenceRaised, Heartbeat, JoinPool, Pool, PoolList, RaiseFence};
+use evenkeel_api::problem::Problem;
+use evenkeel_protocol::NotAFence;
+use evenkeel_protocol::v1::pools_server::Pools;
+use evenkeel_protocol::v1::{self, AwaitAssignmentRequest, Fence, RaiseFenceRequest, WatchPoolRequest};
+use futures::StreamExt;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tonic::{Request, Status};
+use utoipa::openapi::Content;
+
+use super::errors::{BAD_REQUEST, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE};
+use super::operation::{Operation, delete, get, integer_from, post, put, string, switch};
+use super::query::{Parameters, decoded};
+use super::rebalance::dry_run;
+use super::state::{HttpState, SharedState};
+use super::{esc, event_streams, grpc_problem, json_body, pools_json};
+use crate::admission::responses::with_permit_in_bytes;
+use crate::refusals::Refusal;
+
+pub(super) const FENCE_HEADER: &str = "Evenkeel-Fence";
+const GONE: &str = "The member has expired or left (MEMBER_GONE): unload everything, and join with a new id";
+
+pub(super) fn operations() -> Vec<Operation> {
+    let of_pool = |operation: Operation| operation.path_parameter("pool", string(), "The pool's name");
+    let of_member = |operation| of_pool(operation).path_parameter("memberId", string(), "As given to join");
+    let operations = [
+        get("/v1/pools", list).named("listPools", "Every pool, and who owns what").json::<PoolList>(200, "The pools"),
+        of_pool(get("/v1/pools/{pool}", show))
+            .named("showPool", "A pool, or its changes")
+            .json::<Pool>(
+                200,
+                "The pool. With Accept: text/event-stream, a pool event now and after each change. An error \
+                 event, a Problem, ends the stream",
+            )
+            .content("text/event-stream", Content::new(Some(string())))
+            .errors(&[NOT_FOUND]),
+        of_pool(delete("/v1/pools/{pool}", remove))
+            .named("deletePool", "Deletes a pool that has no members")
+            .response(204, "It was deleted")
+            .problem(409, "It has members (POOL_NOT_EMPTY)")
+            .errors(&[NOT_FOUND]),
+        of_pool(post("/v1/pools/{pool}/members", join))
+            .named("joinPool", "Adds a member, and creates the pool if it is new")
+            .description("Repeating it is harmless, and counts as a heartbeat.")
+            .json_body::<JoinPool>("The member")
+            .json::<Assignment>(200, "What the member owns")
+            .problem(409, "The pool has another number of shards, the id is in use, or the cluster is at a limit")
+            .problem(410, GONE)
+            .errors(&[TOO_LARGE]),
+        of_member(post("/v1/pools/{pool}/members/{memberId}/heartbeat", heartbeat))
+            .named("poolHeartbeat", "Renews a membership, and releases or declines shards")
+            .description("The member's lease runs from when it sent the last heartbeat that succeeded.")
+            .json_body::<Heartbeat>("What the member has to report, if anything")
+            .json::<Assignment>(200, "What the member owns")
+            .problem(409, "Another member holds a grant that it names (NOT_OWNER)")
+            .problem(410, GONE)
+            .errors(&[TOO_LARGE]),
+        of_member(get("/v1/pools/{pool}/members/{memberId}", await_assignment))
+            .named("awaitAssignment", "A member's assignment, as soon as it changes")
+            .description("It renews nothing.")
+            .query("afterRevision", integer_from(0), "The highest revision that the member has seen")
+            .query("waitMs", integer_from(0).maximum(Some(60_000)), "How long to wait for a higher one")
+            .json::<Assignment>(200, "What the member owns")
+            .problem(410, GONE),
+        of_pool(put("/v1/pools/{pool}/rebalance", rebalance))
+            .named("rebalancePool", "Evens out the shards of a pool's members")
+            .description("Responds once every member has released or declined, which takes at most 30 s.")
+            .query("dryRun", switch(), "Changes nothing, and assumes that every member accepts")
+            .json::<OwnershipRebalance>(200, "The shard counts by member name, or that nothing had to move")
+            .problem(
+                409,
+                "Ownership is paused, a failover or another rebalance is running, or there are fewer than two members",
+            )
+            .errors(&[NOT_FOUND]),
+        fence_parameter(put("/v1/fence", raise))
+            .named("raiseFence", "Makes partitions refuse the writes of a shard's earlier owners")
+            .json_body::<RaiseFence>("Which partitions. No body means all")
+            .json::<FenceRaised>(200, "Where it is raised")
+            .problem(412, "The shard has passed on (FENCED)")
+            .errors(&[NOT_FOUND, TOO_LARGE, DISK_FULL]),
+    ];
+    let too_low = "Pools need cluster version 0.3 (CLUSTER_VERSION_TOO_LOW)";
+    operations
+        .map(|operation| operation.problem(501, too_low).errors(&[BAD_REQUEST, OVERLOADED, UNAVAILABLE]))
+        .into()
+}
+
+pub(super) fn fence_parameter(operation: Operation) -> Operation {
+    let description = "POOL/SHARD/TOKEN of a grant. Refused with 412 and the reason FENCED if the partition has \
+                       seen a higher token for that shard";
+    operation.header(FENCE_HEADER, string(), description)
+}
+
+/// A request for the records service, with the fence that the headers name, if any.
+pub(super) async fn fenced<T>(
+    state: &HttpState,
+    headers: &HeaderMap,
+    write: T,
+) -> Result<Request<T>, Refusal> {
+    match fence(headers)? {
+        Some(fence) => state.pools.with_fence(Request::new(write), fence).await,
+        None => Ok(Request::new(write)),
+    }
+}
+
+fn fence(headers: &HeaderMap) -> Result<Option<Fence>, Refusal> {
+    let mut given = headers.get_all(FENCE_HEADER).iter();
+    let Some(first) = given.next() else { return Ok(None) };
+    let fence = first.to_str().ok().and_then(|text| text.parse().ok()).filter(|_| given.next().is_none());
+    fence.map(Some).ok_or_else(bad_fence)
+}
+
+fn bad_fence() -> Refusal {
+    Refusal::invalid("BAD_FENCE", FENCE_HEADER, format!("{FENCE_HEADER}: {NotAFence}"))
+}
+
+/// The pool and the member that the path names; empty if it names none. The controller checks both.
+fn names(uri: &Uri) -> Result<(String, String), Refusal> {
+    let segment = |index, what| {
+        let bytes = decoded(uri.path().split('/').nth(index).unwrap_or_default(), what)?;
+        Ok::<_, Refusal>(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    Ok((segment(3, "pool")?, segment(5, "memberId")?))
+}
+
+/// As [`names`], for a route without a query.
+fn names_only(uri: &Uri) -> Result<(String, String), Refusal> {
+    Parameters::of(uri, &[])?;
+    names(uri)
+}
+
+fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, Refusal> {
+    json_body::object(body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))
+}
+
+/// Responds with JSON, which is held against the budget of unread responses.
+async fn respond<T: Serialize>(
+    state: &HttpState,
+    uri: &Uri,
+    work: impl Future<Output = Result<T, Status>>,
+) -> Response {
+    let body = work.await.and_then(|value| {
+        let body = serde_json::to_vec(&value).expect("these types have only string keys");
+        Ok(with_permit_in_bytes(state.records.responses.try_acquire(body.len(), None)?, body.into()))
+    });
+    match body {
+        Ok(body) => ([(header::CACHE_CONTROL, "no-store"), (header::CONTENT_TYPE, "application/json")], body)
+            .into_response(),
+        Err(status) => grpc_problem::response(&status, uri),
+    }
+}
+
+fn assignment(response: tonic::Response<v1::Assignment>) -> Assignment {
+    pools_json::assignment(response.into_inner())
+}
+
+async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
+    let listed = async {
+        names_only(&uri)?;
+        let pools = state.pools.pools.list().await.map_err(Refusal::from)?;
+        Ok(PoolList { pools: pools.into_iter().map(pools_json::pool).collect() })
+    };
+    respond(&state, &uri, listed).await
+}
+
+async fn show(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) -> Response {
+    if event_streams::are_accepted(&headers) {
+        return watch(&state, &uri).await.unwrap_or_else(|status| grpc_problem::response(&status, &uri));
+    }
+    let found = async {
+        let (pool, _) = names_only(&uri)?;
+        Ok(pools_json::pool(state.pools.pools.get(&pool).await.map_err(Refusal::from)?))
+    };
+    respond(&state, &uri, found).await
+}
+
+async fn watch(state: &HttpState, uri: &Uri) -> Result<Response, Status> {
+    let (pool, _) = names_only(uri)?;
+    let pools = state.pools.watch_pool(Request::new(WatchPoolRequest { pool })).await?.into_inner();
+    let instance = uri.path().to_owned();
+    let events = pools.map(move |pool| {
+        let event = match pool {
+            Ok(pool) => Event::default().event("pool").json_data(pools_json::pool(pool)),
+            Err(status) => Event::default().event("error").json_data(Problem {
+                status: grpc_problem::http_status(&status).as_u16(),
+                detail: status.message().to_owned(),
+                instance: instance.clone(),
+                cause: grpc_problem::cause(&status),
+                ..Problem::default()
+            }),
+        };
+        Ok::<_, Infallible>(event.expect("these types have only string keys"))
+    });
+    Ok(Sse::new(events).keep_alive(KeepAlive::new()).into_response())
+}
+
+async fn remove(State(state): State<SharedState>, uri: Uri) -> Response {
+    let removed = async {
+        let (pool, _) = names_only(&uri)?;
+        Ok::<_, Refusal>(state.pools.pools.delete(&pool).await?)
+    };
+    match removed.await {
+        Ok(()) => StatusCode::NO_CONTENT.into_response(),
+        Err(refusal) => grpc_problem::response(&refusal.into(), &uri),
+    }
+}
+
+async fn join(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+    let joined = async {
+        let (pool, _) = names_only(&uri)?;
+        let missing = || {
+            Refusal::invalid("BAD_BODY", "body", "body: send a JSON object with memberId, name and shards")
+        };
+        let join = parsed::<JoinPool>(&body)?.ok_or_else(missing)?;
+        state.pools.join(Request::new(pools_json::join(pool, join))).await.map(assignment)
+    };
+    respond(&state, &uri, joined).await
+}
+
+async fn heartbeat(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+    let renewed = async {
+        let (pool, member_id) = names_only(&uri)?;
+        let heartbeat = pools_json::heartbeat(pool, member_id, parsed(&body)?.unwrap_or_default());
+        state.pools.heartbeat(Request::new(heartbeat)).await.map(assignment)
+    };
+    respond(&state, &uri, renewed).await
+}
+
+async fn await_assignment(State(state): State<SharedState>, uri: Uri) -> Response {
+    let awaited = async {
+        let ((pool, member_id), parameters) =
+            (names(&uri)?, Parameters::of(&uri, &["afterRevision", "waitMs"])?);
+        let (after_revision, wait_ms) =
+            (from_zero(&parameters, "afterRevision")?, from_zero(&parameters, "waitMs")?);
+        let request = AwaitAssignmentRequest { pool, member_id, after_revision, wait_ms };
+        state.pools.await_assignment(Request::new(request)).await.map(assignment)
+    };
+    respond(&state, &uri, awaited).await
+}
+
+fn from_zero<T: FromStr + Default>(parameters: &Parameters, name: &str) -> Result<T, Refusal> {
+    let Some(given) = parameters.given(name) else { return Ok(T::default()) };
+    std::str::from_utf8(given).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
+        Refusal::invalid(
+            "BAD_PARAMETER",
+            name,
+            format!("{name} = \"{}\": write a number from 0", given.escape_ascii()),
+        )
+    })
+}
+
+async fn rebalance(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+    let rebalanced = async {
+        let is_dry_run = dry_run(&uri).map_err(|bad| Refusal::invalid("BAD_PARAMETER", "dryRun", bad.0))?;
+        // A dry run that is asked for in the body must not become the real thing.
+        if parsed::<serde_json::Map<_, _>>(&body)?.is_some_and(|fields| !fields.is_empty()) {
+            return Err(Refusal::invalid(
+                "BAD_BODY",
+                "body",
+                "body: send none; ?dryRun=true asks for a dry run",
+            )
+            .into());
+        }
+        let (pool, _) = names(&uri)?;
+        Ok(esc::counts(state.pools.pools.rebalance(&pool, is_dry_run).await.map_err(Refusal::from)?))
+    };
+    respond(&state, &uri, rebalanced).await
+}
+
+async fn raise(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
+    let raised = async {
+        Parameters::of(&uri, &[])?;
+        let fence = Some(fence(&headers)?.ok_or_else(bad_fence)?);
+        let RaiseFence { partition_ids, keys } = parsed(&body)?.unwrap_or_default();
+        let request =
+            RaiseFenceRequest { fence, partition_ids, keys: keys.into_iter().map(Into::into).collect() };
+        let partition_ids = state.pools.raise_fence(Request::new(request)).await?.into_inner().partition_ids;
+        Ok(FenceRaised { partition_ids })
+    };
+    respond(&state, &uri, raised).await
+}

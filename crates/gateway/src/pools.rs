@@ -1,0 +1,143 @@
+//! The gRPC service `evenkeel.v1.Pools`. The controller decides about members, and the records service carries
+//! out fenced writes.
+
+use std::sync::Arc;
+
+use evenkeel_controller::pools::{Pools, Refused};
+use evenkeel_protocol::NotAFence;
+use evenkeel_protocol::v1::records_server::Records;
+use evenkeel_protocol::v1::{
+    Assignment, AwaitAssignmentRequest, BatchRequest, BatchResponse, Fence, FencedWrite, HeartbeatRequest,
+    JoinRequest, Pool, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest, pools_server,
+};
+use evenkeel_transport::Connection;
+use futures::stream::{self, BoxStream, StreamExt};
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use crate::admission::responses::{connection_of, with_permit};
+use crate::admission::watchers::Watchers;
+use crate::metric_definitions::MethodMetrics;
+use crate::records::service::{RecordsService, observe};
+use crate::refusals::Refusal;
+
+pub(crate) struct PoolsService {
+    pub(crate) pools: Pools,
+    records: Arc<RecordsService>,
+    watchers: Watchers,
+    join: MethodMetrics,
+    heartbeat: MethodMetrics,
+    watch: MethodMetrics,
+    raise: MethodMetrics,
+}
+
+impl PoolsService {
+    pub(crate) fn new(pools: Pools, records: Arc<RecordsService>, watchers: Watchers) -> Self {
+        let [join, heartbeat, watch, raise] =
+            ["Join", "Heartbeat", "WatchPool", "RaiseFence"].map(MethodMetrics::new);
+        Self { pools, records, watchers, join, heartbeat, watch, raise }
+    }
+
+    /// Makes the records service send this write with a fence.
+    pub(crate) async fn with_fence<T>(
+        &self,
+        mut write: Request<T>,
+        fence: Fence,
+    ) -> Result<Request<T>, Refusal> {
+        // Until the fence is checked the write waits here, so it counts as in flight.
+        let _permit = self.records.admit()?;
+        Box::pin(self.pools.check_fence(&fence)).await?;
+        write.extensions_mut().insert(fence);
+        Ok(write)
+    }
+
+    /// Holds a large assignment against the budget of unread responses.
+    fn charged(
+        &self,
+        response: Response<Assignment>,
+        connection: Option<Arc<Connection>>,
+    ) -> Result<Response<Assignment>, Status> {
+        let permit = self.records.responses.try_acquire(response.get_ref().encoded_len(), connection)?;
+        Ok(with_permit(response, permit))
+    }
+}
+
+fn required(fence: Option<Fence>) -> Result<Fence, Refusal> {
+    fence.ok_or_else(|| Refusal::invalid("BAD_FENCE", "fence", NotAFence.to_string()))
+}
+
+async fn or_refusal<T>(work: impl Future<Output = Result<T, Refused>>) -> Result<T, Refusal> {
+    Ok(work.await?)
+}
+
+#[tonic::async_trait]
+impl pools_server::Pools for PoolsService {
+    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<Assignment>, Status> {
+        let connection = connection_of(&request);
+        self.charged(
+            observe(&self.join, or_refusal(self.pools.join(request.into_inner()))).await?,
+            connection,
+        )
+    }
+
+    async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<Assignment>, Status> {
+        let connection = connection_of(&request);
+        let renewed = or_refusal(self.pools.heartbeat(request.into_inner()));
+        self.charged(observe(&self.heartbeat, renewed).await?, connection)
+    }
+
+    /// Not among the metrics of requests: it is meant to take long.
+    async fn await_assignment(
+        &self,
+        request: Request<AwaitAssignmentRequest>,
+    ) -> Result<Response<Assignment>, Status> {
+        let connection = connection_of(&request);
+        let assignment = or_refusal(self.pools.await_assignment(request.into_inner())).await?;
+        self.charged(Response::new(assignment), connection)
+    }
+
+    type WatchPoolStream = BoxStream<'static, Result<Pool, Status>>;
+
+    async fn watch_pool(
+        &self,
+        request: Request<WatchPoolRequest>,
+    ) -> Result<Response<Self::WatchPoolStream>, Status> {
+        let (connection, responses) = (connection_of(&request), self.records.responses.clone());
+        observe(&self.watch, async {
+            let watcher = self.watchers.admit()?;
+            let changes = self.pools.watch(&request.get_ref().pool).await?;
+            // A message is charged until the connection asks for the next one.
+            let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
+                drop(sent);
+                let (connection, responses) = (connection.clone(), responses.clone());
+                async move {
+                    let pool = or_refusal(changes.next()).await?;
+                    let unsent = responses.try_acquire(pool.encoded_len(), connection)?;
+                    Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
+                }
+            });
+            Ok(pools.boxed())
+        })
+        .await
+    }
+
+    async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {
+        let (metadata, extensions, FencedWrite { fence, operations, request_id }) = request.into_parts();
+        let batch = Request::from_parts(metadata, extensions, BatchRequest { operations, request_id });
+        self.records.batch(self.with_fence(batch, required(fence)?).await?).await
+    }
+
+    async fn raise_fence(
+        &self,
+        request: Request<RaiseFenceRequest>,
+    ) -> Result<Response<RaiseFenceResponse>, Status> {
+        let deadline = self.records.deadline(request.metadata());
+        let RaiseFenceRequest { fence, partition_ids, keys } = request.into_inner();
+        observe(&self.raise, async {
+            let (fence, _permit) = (required(fence)?, self.records.admit()?);
+            self.pools.check_fence(&fence).await?;
+            Box::pin(self.records.raise_fence(fence, partition_ids, keys, deadline)).await
+        })
+        .await
+    }
+}

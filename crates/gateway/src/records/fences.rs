@@ -1,0 +1,46 @@
+//! Raises a fence in several partitions, by writes without operations.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use evenkeel_protocol::v1::{Fence, RaiseFenceResponse};
+use evenkeel_protocol::{PartitionId, partition_of};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use tokio::time::Instant;
+
+use super::router::Router;
+use crate::refusals::Refusal;
+
+/// Most partitions that one request writes to at once.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// Raises it in the partitions that are named and in those of `keys`, or in all if there are none.
+pub(super) async fn raise(
+    router: &Router,
+    fence: Fence,
+    partition_ids: Vec<u32>,
+    keys: Vec<Bytes>,
+    deadline: Instant,
+) -> Result<RaiseFenceResponse, Refusal> {
+    let partitions_count = router.partitions_count(deadline).await?;
+    if let Some(&partition) = partition_ids.iter().find(|id| !(1..=partitions_count).contains(*id)) {
+        return Err(Refusal::UnknownPartition { partition, partitions_count });
+    }
+    let of_keys = keys.into_iter().map(|key| partition_of(&key, partitions_count).0);
+    let mut partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
+    if partitions.is_empty() {
+        partitions.extend(1..=partitions_count);
+    }
+    let partition_ids: Vec<u32> = partitions.into_iter().collect();
+    let fence = &fence;
+    let raise_in = |id| async move {
+        let write = router.write_fenced(PartitionId(id), None, Vec::new(), Some(fence.clone()), deadline);
+        match Box::pin(write).await {
+            // Unlike other writes, this one may be repeated whatever became of it.
+            Err(Refusal::OutcomeUnknown { partition, .. }) => Err(Refusal::ReadTimedOut { partition }),
+            raised => raised.map(drop),
+        }
+    };
+    stream::iter(partition_ids.clone()).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, raise_in).await?;
+    Ok(RaiseFenceResponse { partition_ids, partitions_count })
+}
