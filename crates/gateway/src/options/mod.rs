@@ -51,7 +51,7 @@ pub struct Options {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterOptions {
-    /// Every broker as `NODE_ID=HOST:PORT`, the port being its gRPC port.
+    /// Some brokers as `NODE_ID=HOST:PORT`, with their gRPC ports. The others are discovered.
     pub brokers: Vec<String>,
 }
 
