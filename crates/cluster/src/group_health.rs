@@ -214,7 +214,7 @@ fn lag_of(leader: Option<&(Epoch, &ReplicaStatus)>, node: NodeId, lag_bytes_max:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use evenkeel_protocol::internal::v1::ReplicaPriority;
+    use evenkeel_protocol::internal::v1::{MembershipId, ReplicaPriority};
 
     const LAG_BYTES_MAX: u64 = 100;
 
@@ -328,6 +328,30 @@ mod tests {
                 assert_eq!(healths, [UP_TO_DATE, UP_TO_DATE, ReplicaHealth::Active(expected)]);
             }
         }
+    }
+
+    #[test]
+    fn only_the_voters_of_the_newest_membership_count() {
+        let with = |mut status: BrokerStatus, index, voters: &[u64], next_voters: &[u64]| {
+            let (id, voters, next_voters) =
+                (Some(MembershipId { index, ..Default::default() }), voters.into(), next_voters.into());
+            status.replicas[0].members =
+                Some(GroupMembers { id, voters, next_voters, learners: vec![4], committed: true });
+            status
+        };
+        let leftover = with(broker(0, Role::Leader, 4, &[]), 1, &[0, 1, 2], &[]);
+        let moved = with(broker(1, Role::Follower, 5, &[]), 9, &[1, 2, 3], &[]);
+        let group = health_of_groups(&[leftover, moved], LAG_BYTES_MAX).remove(0);
+        assert_eq!((group.leader, group.nodes().map(|node| node.0).collect()), (None, vec![1, 2, 3]));
+
+        // Two of four are a majority of each half.
+        let lags = [(2, Some(0), false), (4, Some(u64::MAX), false)];
+        let joint = [broker(1, Role::Leader, 5, &lags), broker(2, Role::Follower, 5, &[])];
+        let groups =
+            health_of_groups(&joint.map(|status| with(status, 7, &[0, 1, 2], &[1, 2, 3])), LAG_BYTES_MAX);
+        assert!(groups[0].has_quorum() && groups[0].replicas.len() == 4);
+        let is_safe = |node| crate::restart_risk(NodeId(node), &groups).safe;
+        assert_eq!([0, 1, 2, 3, 4].map(is_safe), [true, false, false, true, true]);
     }
 
     #[test]

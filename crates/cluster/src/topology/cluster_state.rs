@@ -430,5 +430,8 @@ fn raise(highest_epochs: &mut HashMap<u32, Epoch>, id: u32, claimed: Epoch) {
 }
 
 #[cfg(test)]
+#[path = "membership_tests.rs"]
+mod membership_tests;
+#[cfg(test)]
 #[path = "cluster_state_tests.rs"]
 mod tests;
