@@ -4,6 +4,8 @@
 //! | --- | --- |
 //! | `identity.json` | format, cluster name, UUID and version, node id and broker uuid |
 //! | `layout.json` | brokers and replica sets that the directory was created with; kept by the broker |
+//! | `map.json` | the cached cluster map; kept by the broker |
+//! | `replicas.json` | the replicas that the directory holds or is deleting, once there is a map; kept by the broker |
 //! | `drained` | present while the broker must not lead any partition |
 //! | `exporting-paused` | present while the broker's exporters must export nothing |
 //! | `exporting-soft-paused` | present while they export without reporting their progress |
@@ -170,6 +172,21 @@ impl DataDirectory {
             return Err(DataDirectoryError::OtherPartitions { path, found, expected: partitions });
         }
         Ok(Self { path, identity: Mutex::new(identity), space: None, _lock: lock })
+    }
+
+    /// The cluster name and partition count that a directory was created for; `None` for a new one. Changes nothing.
+    ///
+    /// # Errors
+    /// When its identity cannot be read.
+    pub fn stored_cluster(path: impl AsRef<Path>) -> Result<Option<(String, u32)>, DataDirectoryError> {
+        let path = path.as_ref();
+        match std::fs::read(path.join(IDENTITY_FILE)) {
+            Ok(json) => {
+                Identity::parse(path, &json).map(|identity| Some((identity.cluster_id, identity.partitions)))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(DataDirectoryError::Io { path: path.into(), source }),
+        }
     }
 
     /// Reports this space in place of the disk's: a simulation must not depend on what else the disk holds.
