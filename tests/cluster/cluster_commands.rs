@@ -149,7 +149,11 @@ async fn dev_adds_a_broker_and_starts_it_again_with_the_others() {
     let [grpc, api] = ["grpc", "api"].map(|port| announced["gateway"][port].as_str().unwrap());
     let at = &["--gateway", grpc, "--api", api];
     assert_eq!(as_json("list --count", at).await["count"], 8);
-    assert!(exits(0, "dev add-broker --join-only", at).await.contains("`evenkeel cluster add 2`"));
+    assert!(
+        exits(0, "dev add-broker --join-only", at)
+            .await
+            .contains(&format!("`evenkeel cluster add 2 --api {api}`"))
+    );
     assert_eq!(of_brokers(&as_json("cluster status", at).await, "replicas"), json!([1, 1, 0]));
     dev.signal(Signal::TERM);
     assert_eq!(dev.ended().await.code(), Some(0));

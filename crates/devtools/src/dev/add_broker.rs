@@ -26,6 +26,7 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::dev::announcement::broker_json;
 use crate::local_cluster::{LocalCluster, until_joined};
 
+const API_DEFAULT: &str = "http://127.0.0.1:8080";
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 /// Pause after a failed accept, as when this process has no file descriptor left.
@@ -104,7 +105,8 @@ impl Request {
 pub async fn run(args: AddBrokerArgs, connection: &Connection) -> Result<(), Failure> {
     let gateway = connection.gateway.first().map_or("", String::as_str);
     let Started { node, pid, log, api, mut broker } = ask_for_a_broker(gateway).await?;
-    if connection.api() != api {
+    // Suggested commands must reach this cluster too.
+    if api != std::env::var("EVENKEEL_API").unwrap_or_else(|_| API_DEFAULT.to_owned()) {
         suggestions::repeat_flags(suggestions::flag("api", &api));
     }
     let api = ClusterApi::new(Http::default(), vec![api]);

@@ -240,8 +240,20 @@ impl LocalCluster {
         must_run: impl Fn(&Member) -> bool,
         holds: impl Fn(&TopologyResponse) -> bool,
     ) -> anyhow::Result<(TopologyResponse, Duration)> {
-        let began = Instant::now();
         let timeout = READY_TIMEOUT + READY_TIMEOUT_PER_PARTITION * self.plan.partitions;
+        self.wait_at_most(timeout, client, what, must_run, holds).await
+    }
+
+    /// As [`Self::wait_for`], for what takes longer with more data.
+    pub async fn wait_at_most(
+        &self,
+        timeout: Duration,
+        client: &Client,
+        what: &str,
+        must_run: impl Fn(&Member) -> bool,
+        holds: impl Fn(&TopologyResponse) -> bool,
+    ) -> anyhow::Result<(TopologyResponse, Duration)> {
+        let began = Instant::now();
         let mut last = String::from("no response from the gateway");
         while began.elapsed() < timeout {
             for member in self.members().filter(|member| must_run(member)) {

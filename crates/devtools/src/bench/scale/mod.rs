@@ -35,6 +35,7 @@ use crate::load::{Load, LoadPlan, LoadReport, Phase, millis};
 use crate::local_cluster::{LocalCluster, Plan};
 
 const WARM_UP: Duration = Duration::from_secs(1);
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
 const LOAD_PREFIX: &str = "bench-scale-";
 /// The exporter's directory, below the cluster's.
 const EXPORTS: &str = "exports";
@@ -232,7 +233,8 @@ async fn move_rate(args: &ScaleBenchArgs, cluster: &mut LocalCluster) -> Result<
                 role => role == Role::Leader,
             })
     };
-    let (_, rebuild) = cluster.wait_for(&client, "the rebuild", |_| true, is_rebuilt).await?;
+    let (_, rebuild) =
+        cluster.wait_at_most(REBUILD_TIMEOUT, &client, "the rebuild", |_| true, is_rebuilt).await?;
 
     balance_leaders(cluster, &client).await?;
     let request = ChangeRequest { add, remove: vec![REPLACED as u64], ..ChangeRequest::default() };
