@@ -8,11 +8,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::checker::Checker;
+use crate::checker::{Checker, Group};
 use crate::disk_image::DiskImage;
 use crate::machine::Machine;
 use crate::rng::SeededRng;
-use crate::shape::Disks;
+use crate::shape::{Disks, Shape};
 
 /// How often recoveries are polled. Polling reads real files.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,11 +54,13 @@ struct Broker {
     planned: Option<Accident>,
     /// What a revert goes back to.
     copy: Option<DiskImage>,
+    /// The [memberships](Checker::memberships_id) when it was taken.
+    copied_under: Option<u64>,
 }
 
 pub struct Accidents {
     rng: SeededRng,
-    disks: Disks,
+    shape: Shape,
     brokers: Vec<Broker>,
     /// The other cluster's disks, by node.
     foreign: Vec<DiskImage>,
@@ -69,16 +71,17 @@ pub struct Accidents {
 }
 
 impl Accidents {
-    pub fn new(seed: u64, disks: Disks, machines: &[Arc<Machine>], foreign: Vec<DiskImage>) -> Self {
+    pub fn new(seed: u64, shape: Shape, machines: &[Arc<Machine>], foreign: Vec<DiskImage>) -> Self {
         let broker = |machine: &Arc<Machine>| Broker {
             machine: machine.clone(),
             disk: Disk::Intact,
             planned: None,
             copy: None,
+            copied_under: None,
         };
         Self {
             rng: SeededRng::new(seed, "accidents"),
-            disks,
+            shape,
             brokers: machines.iter().map(broker).collect(),
             foreign,
             outages: Vec::new(),
@@ -91,20 +94,30 @@ impl Accidents {
     /// Does what is due, and returns the outages that begin now. `damaged` has a flipped bit in its WAL.
     pub fn act(&mut self, checker: &mut Checker, damaged: Option<usize>) -> io::Result<Vec<Outage>> {
         let now = checker.now;
-        if self.disks != Disks::Kept && now >= self.poll_at {
+        if self.shape.disks != Disks::Kept && now >= self.poll_at {
             self.poll_at = now + POLL_INTERVAL;
             for node in 0..self.brokers.len() {
                 self.follow_up(node, checker);
             }
             self.take_copies(checker, damaged)?;
-            // A broker is first copied once it has joined, so all have joined if all have a copy.
-            let has_formed = self.brokers.iter().all(|broker| broker.copy.is_some());
-            if now >= self.next_at && has_formed && !checker.is_any_harmed() {
+            if now >= self.next_at && self.has_formed() && !checker.is_any_harmed() {
                 self.next_at = now + self.rng.millis(3_000, 12_000);
                 self.plan(checker);
             }
         }
         Ok(self.outages.extract_if(.., |outage| outage.from <= now).collect())
+    }
+
+    /// Empties the disk of a broker that is down before it starts again, if the cluster must survive that then.
+    pub fn plan_emptying(&mut self, node: usize) {
+        if self.shape.disks != Disks::Kept && self.has_formed() {
+            self.brokers[node].planned = Some(Accident::Empty);
+        }
+    }
+
+    /// A broker is first copied once it has joined, so all founders have joined if all have a copy.
+    fn has_formed(&self) -> bool {
+        self.brokers[..self.shape.brokers].iter().all(|broker| broker.copy.is_some())
     }
 
     /// No more accidents happen. Those that did are still remedied.
@@ -124,7 +137,7 @@ impl Accidents {
     pub fn unrecovered(&self, checker: &Checker) -> Option<usize> {
         let is_excused = |node| {
             checker.replicas().any(|(_, seen)| {
-                seen.disputed && checker.groups[seen.partition.0 as usize].members.contains(&node)
+                seen.disputed && checker.groups[seen.partition.0 as usize].voters().contains(&node)
             })
         };
         (0..self.brokers.len())
@@ -146,11 +159,7 @@ impl Accidents {
         }
         match planned {
             Some(Accident::Empty) if self.may_empty(node, checker) => self.empty(node, checker),
-            Some(Accident::Revert)
-                if self.may_lose(node, checker) && checker.harmed_by_revert(node).is_empty() =>
-            {
-                self.revert(node, checker)
-            }
+            Some(Accident::Revert) if self.may_revert(node, checker) => self.revert(node, checker),
             Some(Accident::HarmfulRevert) if self.are_all_intact() => self.revert(node, checker),
             Some(Accident::Foreign) if self.may_swap(checker) => self.swap_for_foreign(node, checker),
             _ => Ok(()),
@@ -158,7 +167,7 @@ impl Accidents {
     }
 
     fn plan(&mut self, checker: &Checker) {
-        let accident = match (self.disks, self.rng.between(0, 4)) {
+        let accident = match (self.shape.disks, self.rng.between(0, 4)) {
             (Disks::Foreign, 0..2) => Accident::Foreign,
             (Disks::HarmfullyReverted, 0..2) if self.are_all_intact() => return self.plan_harm(checker),
             (_, 0 | 2) => Accident::Revert,
@@ -180,7 +189,7 @@ impl Accidents {
     /// A revert at a random moment is rarely harmful. So a minority of one group first misses some writes. Then
     /// the others go down, and the minority returns together with the reverted replica.
     fn plan_harm(&mut self, checker: &Checker) {
-        let mut members = checker.groups[1 + self.rng.index(checker.groups.len() - 1)].members.clone();
+        let mut members = checker.groups[1 + self.rng.index(checker.groups.len() - 1)].voters();
         let first = self.rng.index(members.len());
         members.rotate_left(first);
         let (lagging, rest) = members[1..].split_at((members.len() - 1) / 2);
@@ -204,7 +213,7 @@ impl Accidents {
             return;
         }
         match self.brokers[node].disk {
-            Disk::Rebuilding if self.brokers[node].machine.counts() => {
+            Disk::Rebuilding if self.brokers[node].machine.counts() && votes_again(node, checker) => {
                 checker.event("disks rebuilt", &format!("broker {node} is rebuilt"));
                 self.brokers[node].disk = Disk::Intact;
             }
@@ -239,8 +248,11 @@ impl Accidents {
 
     /// Copies each disk once its broker has joined, and again now and then.
     fn take_copies(&mut self, checker: &Checker, damaged: Option<usize>) -> io::Result<()> {
+        let memberships = checker.memberships_id();
         for (node, broker) in self.brokers.iter_mut().enumerate() {
-            let is_due = broker.copy.is_none() || (broker.planned.is_none() && self.rng.percent(1));
+            let is_outdated = memberships.is_some() && memberships != broker.copied_under;
+            let is_due =
+                broker.copy.is_none() || (broker.planned.is_none() && (is_outdated || self.rng.percent(1)));
             let has_entries =
                 |seen: &evenkeel_broker::Observed| seen.flushed.is_some_and(|(_, index)| index > 0);
             if is_due
@@ -252,6 +264,7 @@ impl Accidents {
                 && broker.machine.counts()
             {
                 broker.copy = Some(DiskImage::of(&broker.machine)?);
+                broker.copied_under = memberships;
             }
         }
         Ok(())
@@ -273,15 +286,38 @@ impl Accidents {
 
     /// Whether each of the broker's groups survives the loss of its replica, on top of those already lost.
     fn may_lose(&self, node: usize, checker: &Checker) -> bool {
+        if self.shape.changes.is_some() {
+            return self.may_lose_during_changes(node, checker);
+        }
         let is_lost = |member: usize| {
             member == node
                 || matches!(self.brokers[member].disk, Disk::Rebuilding | Disk::CatchingUp)
                 || is_quarantined(member, checker)
         };
-        checker.groups.iter().filter(|group| group.members.contains(&node)).all(|group| {
-            let lost = group.members.iter().filter(|member| is_lost(**member)).count();
-            survives(group.members.len(), lost)
-        })
+        checker
+            .groups
+            .iter()
+            .map(Group::voters)
+            .filter(|voters| voters.contains(&node))
+            .all(|voters| survives(voters.len(), voters.iter().filter(|voter| is_lost(**voter)).count()))
+    }
+
+    /// A leader may still count a lost replica when it takes the next step of a move. So only one disk is lost at
+    /// a time.
+    fn may_lose_during_changes(&self, node: usize, checker: &Checker) -> bool {
+        let is_intact = |other: usize| other == node || matches!(self.brokers[other].disk, Disk::Intact);
+        // The only founder has nobody to ask, and rightly founds a new cluster.
+        (node, self.shape.brokers) != (0, 1)
+            && (0..self.brokers.len()).all(is_intact)
+            && !checker.groups.iter().any(|group| group.safety.is_indispensable(node))
+    }
+
+    /// A copy from before a move would bring back a membership that has lost its other replicas.
+    fn may_revert(&self, node: usize, checker: &Checker) -> bool {
+        let copied_under = self.brokers[node].copied_under;
+        (copied_under.is_some() && copied_under == checker.memberships_id())
+            && self.may_lose(node, checker)
+            && checker.harmed_by_revert(node).is_empty()
     }
 
     /// Of two brokers, an empty one would rightly join a foreign one.
@@ -334,6 +370,16 @@ impl Accidents {
         checker.note(&format!("broker {node} gets its own disk back"));
         own.install(&self.brokers[node].machine)
     }
+}
+
+/// Whether the broker has a voting replica of each group that counts it.
+fn votes_again(node: usize, checker: &Checker) -> bool {
+    (0..).zip(&checker.groups).filter(|(_, group)| group.safety.memberships.is_voter(node)).all(
+        |(id, group)| {
+            group.is_harmed
+                || checker.replicas_of(id).iter().any(|(of, seen)| *of == node && !seen.recovering)
+        },
+    )
 }
 
 fn is_quarantined(node: usize, checker: &Checker) -> bool {

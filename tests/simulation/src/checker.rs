@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use evenkeel_broker::{Observed, Observer};
 use evenkeel_protocol::Epoch;
+use evenkeel_raft_storage::{PartitionReader, StateStore, Wal};
 use evenkeel_test_support::history::{OperationId, Reply};
 use parking_lot::Mutex;
 
 use crate::foreign_disk::ForeignDisk;
 use crate::group_safety::GroupSafety;
 use crate::ledger::Ledger;
+use crate::memberships::{Nodes, Step};
 use crate::shape::{Clocks, Disks, Shape};
 use crate::trace::Trace;
 
@@ -39,17 +41,29 @@ pub struct Checker {
     pub counts: BTreeMap<&'static str, u64>,
     /// By group id.
     pub groups: Vec<Group>,
+    /// The steps of moves that the nemesis has not seen yet.
+    pub steps: Vec<Step>,
+    /// A broker that the nemesis is to kill, so that the operator can replace a dead one.
+    pub to_kill: Option<usize>,
+    /// Each group's brokers in the map, once no change is running after the last fault; or what is missing.
+    pub final_layout: Result<Vec<Nodes>, String>,
     brokers: Vec<BrokerSeen>,
 }
 
 /// A partition, or the system group.
 pub struct Group {
-    pub members: Vec<usize>,
     pub ledger: Ledger,
     /// A revert lost durable state that no majority held. From then on the group guarantees only that its
     /// replicas end up equal, or that the difference is reported.
     pub is_harmed: bool,
-    safety: GroupSafety,
+    pub safety: GroupSafety,
+}
+
+impl Group {
+    /// The voters of the newest committed membership.
+    pub fn voters(&self) -> Vec<usize> {
+        self.safety.memberships.committed.voters().into_iter().collect()
+    }
 }
 
 /// Why a broker exited on its own.
@@ -67,10 +81,11 @@ pub enum Ended {
 #[derive(Default)]
 struct BrokerSeen {
     observer: Option<Observer>,
+    storage: Option<(Wal, StateStore)>,
     incarnation: u64,
     ended: Option<Ended>,
-    /// When the first of its replicas stopped.
-    stopped_at: Option<Duration>,
+    /// When its replica of each group stopped.
+    stopped_at: BTreeMap<u32, Duration>,
     /// For each group, the last index appended in this incarnation.
     appended: BTreeMap<u32, u64>,
     /// Present while it has the disk of another cluster.
@@ -82,8 +97,7 @@ impl Checker {
         let group = |(id, members): (u32, Vec<usize>)| Group {
             ledger: Ledger::new(id),
             is_harmed: false,
-            safety: GroupSafety::new(&members),
-            members,
+            safety: GroupSafety::new(&members, shape.machines()),
         };
         Self {
             trace: Trace::new(loud),
@@ -95,7 +109,13 @@ impl Checker {
             has_foreign_disks: shape.disks == Disks::Foreign,
             counts: BTreeMap::new(),
             groups: (0..).zip(shape.groups()).map(group).collect(),
-            brokers: (0..shape.brokers).map(|_| BrokerSeen::default()).collect(),
+            steps: Vec::new(),
+            to_kill: None,
+            final_layout: match shape.changes {
+                Some(_) => Err("the operator has not seen the map since".into()),
+                None => Ok(shape.groups().into_iter().map(Nodes::from_iter).collect()),
+            },
+            brokers: (0..shape.machines()).map(|_| BrokerSeen::default()).collect(),
         }
     }
 
@@ -168,15 +188,16 @@ impl Checker {
 
     // Brokers.
 
-    pub fn broker_started(&mut self, node: usize, observer: Observer) {
+    pub fn broker_started(&mut self, node: usize, observer: Observer, storage: (Wal, StateStore)) {
         self.note(&format!("broker {node} runs"));
         self.brokers[node].observer = Some(observer);
+        self.brokers[node].storage = Some(storage);
     }
 
     pub fn broker_ended(&mut self, node: usize, why: Ended) {
         self.note(&format!("broker {node} ended: {why:?}"));
         let broker = &mut self.brokers[node];
-        broker.ended = Some(why);
+        (broker.ended, broker.storage) = (Some(why), None);
         // The broker may have made something durable, and acknowledged it, since it was last observed.
         if let Some(observer) = broker.observer.take().filter(|_| broker.foreign_disk.is_none()) {
             for seen in observer.replicas() {
@@ -220,6 +241,24 @@ impl Checker {
         self.replicas().filter(|(_, seen)| seen.partition.0 == group).collect()
     }
 
+    /// Whether a running broker's WAL or state holds anything of a group, whether its replica runs or not.
+    pub fn stores(&self, node: usize, group: u32) -> bool {
+        self.brokers[node].storage.as_ref().is_some_and(|(log, store)| {
+            let is_empty = |(_, reader): (_, PartitionReader)| *reader.applied().borrow() == 0;
+            log.groups().contains(&group) || !store.partition(group).is_ok_and(is_empty)
+        })
+    }
+
+    pub fn brokers(&self) -> usize {
+        self.brokers.len()
+    }
+
+    /// Identifies the memberships of all groups. `None` while one of them is changing.
+    pub fn memberships_id(&self) -> Option<u64> {
+        let memberships = self.groups.iter().map(|group| &group.safety.memberships);
+        memberships.map(|of| (!of.is_moving()).then(|| of.committed.id.map_or(0, |(_, index)| index))).sum()
+    }
+
     // Disks.
 
     pub fn set_foreign_disk(&mut self, node: usize, is_on_foreign_disk: bool) {
@@ -258,15 +297,32 @@ impl Checker {
     pub fn check_now(&mut self) {
         for node in 0..self.brokers.len() {
             let Some(observer) = self.brokers[node].observer.clone() else { continue };
+            // One bit for each group.
+            let mut hosted = 0_u64;
             for seen in observer.replicas() {
+                hosted |= 1 << seen.partition.0;
                 if let Err(what) = self.check_replica(node, &seen) {
                     self.fail(format!("broker {node}, partition {}: {what}", seen.partition));
                 }
             }
+            self.check_removed(node, hosted);
         }
         for group in 0..self.groups.len() {
             if let Err(what) = self.groups[group].safety.check_commit_is_durable() {
                 self.fail_unless_harmed(group as u32, &what);
+            }
+        }
+    }
+
+    /// Checks the replicas that a running broker had, and has no more.
+    fn check_removed(&mut self, node: usize, hosted: u64) {
+        let had = self.brokers[node].appended.keys().copied();
+        for group in had.filter(|group| hosted & (1 << group) == 0).collect::<Vec<_>>() {
+            self.brokers[node].appended.remove(&group);
+            self.brokers[node].stopped_at.remove(&group);
+            self.event("replicas deleted", &format!("partition {group}: broker {node} deletes its replica"));
+            if let Err(what) = self.groups[group as usize].safety.removed(node) {
+                self.fail(format!("broker {node}, partition {group}: {what}"));
             }
         }
     }
@@ -276,12 +332,12 @@ impl Checker {
         let (broker, group) = (&mut self.brokers[node], &mut self.groups[partition as usize]);
         // The disk may have failed, or the broker may have been asked to stop. But then the broker must exit.
         if let Some(reason) = &seen.stopped
-            && self.now > *broker.stopped_at.get_or_insert(self.now) + EXITS_WITHIN
+            && self.now > *broker.stopped_at.entry(partition).or_insert(self.now) + EXITS_WITHIN
         {
             return Err(format!("the replica stopped, but the broker runs on: {reason}"));
         }
         if let Some(foreign_disk) = &mut broker.foreign_disk {
-            return foreign_disk.observe(seen, group.members.len() == 1);
+            return foreign_disk.observe(seen, group.voters().len() == 1);
         }
         if group.is_harmed {
             return Ok(());
@@ -289,12 +345,14 @@ impl Checker {
         if seen.quarantined || seen.disputed {
             return Err("the replica is reported to differ, though no revert can have harmed it".into());
         }
+        let steps = group.safety.observe_members(node, seen)?;
         group.safety.observe(node, seen)?;
         let has_skipped =
             broker.appended.insert(partition, seen.appended).is_some_and(|end| seen.purged > end);
         if let Some(epoch) = seen.leads
             && group.safety.leads(epoch, broker.incarnation)?
         {
+            group.safety.check_elected(node, seen)?;
             self.event(
                 "leaderships",
                 &format!("partition {partition}: broker {node} leads in term {}", epoch.term),
@@ -302,6 +360,11 @@ impl Checker {
         }
         if has_skipped {
             self.count("snapshots received");
+        }
+        for step in steps {
+            let counted = if step.before.halves.len() > 1 { "moves" } else { "steps of moves" };
+            self.event(counted, &format!("partition {partition}: broker {node} appends {}", step.after));
+            self.steps.push(step);
         }
         Ok(())
     }

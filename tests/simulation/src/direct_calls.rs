@@ -35,8 +35,25 @@ fn leaders(shared: &Shared, partition: u32) -> Vec<usize> {
 /// Asks the leader of a partition to hand it to a random broker, which sometimes has no replica of it.
 pub async fn transfer(shared: &Shared, rng: &mut SeededRng, brokers: usize, partitions: u32) {
     let partition = 1 + rng.index(partitions as usize) as u32;
-    let members = shared.lock().groups[partition as usize].members.clone();
+    let members = shared.lock().groups[partition as usize].voters();
     let target = if rng.percent(10) { rng.index(brokers) } else { members[rng.index(members.len())] };
+    transfer_to(shared, rng, partition, target).await;
+}
+
+/// Asks leaders to hand over to their learners, which must not lead.
+pub async fn transfer_to_learners(shared: Shared, mut rng: SeededRng) {
+    while !shared.lock().quiet {
+        tokio::time::sleep(rng.millis(10, 150)).await;
+        let groups = shared.lock().groups.len();
+        let group = rng.index(groups);
+        let learner = shared.lock().groups[group].safety.memberships.committed.learners.first().copied();
+        if let Some(learner) = learner {
+            transfer_to(&shared, &mut rng, group as u32, learner).await;
+        }
+    }
+}
+
+async fn transfer_to(shared: &Shared, rng: &mut SeededRng, partition: u32, target: usize) {
     let leaders = leaders(shared, partition);
     let Some(&leader) = leaders.get(rng.index(leaders.len())).filter(|leader| **leader != target) else {
         return;

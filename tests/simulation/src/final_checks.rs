@@ -5,6 +5,7 @@ use evenkeel_protocol::v1::Record;
 
 use crate::checker::Checker;
 use crate::foreign_disk::{is_foreign, records};
+use crate::memberships::{Members, Nodes};
 
 /// Whether every unharmed group has a leader.
 pub fn is_led(checker: &Checker) -> bool {
@@ -17,8 +18,30 @@ pub fn check_settled(checker: &Checker) -> Result<(), String> {
     if !checker.all_run() {
         return Err("a broker does not run".into());
     }
-    (0..checker.groups.len() as u32)
-        .try_for_each(|id| check_group_settled(checker, id).map_err(|what| format!("partition {id}: {what}")))
+    let layout = checker.final_layout.as_ref().map_err(String::clone)?;
+    (0..).zip(layout).try_for_each(|(id, placed)| {
+        let settled = check_placed(checker, id, placed).and_then(|()| check_group_settled(checker, id));
+        settled.map_err(|what| format!("partition {id}: {what}"))
+    })
+}
+
+/// The map, the group's log and the brokers' disks must agree on who holds a replica.
+fn check_placed(checker: &Checker, id: u32, placed: &Nodes) -> Result<(), String> {
+    let group = &checker.groups[id as usize];
+    let memberships = &group.safety.memberships;
+    if memberships.is_moving() || memberships.committed.voters() != *placed {
+        return Err(format!("the map places it on {placed:?}, and its log has {}", memberships.committed));
+    }
+    let replicas = checker.replicas_of(id);
+    let running: Nodes = replicas.iter().map(|(node, _)| *node).collect();
+    if running != *placed {
+        return Err(format!("the map places it on {placed:?}, and its replicas run on {running:?}"));
+    }
+    if let Some((node, _)) = replicas.iter().find(|(_, seen)| seen.recovering && !group.is_harmed) {
+        return Err(format!("its replica on broker {node} does not vote"));
+    }
+    let stray = (0..checker.brokers()).find(|node| !placed.contains(node) && checker.stores(*node, id));
+    stray.map_or(Ok(()), |node| Err(format!("broker {node} still stores a replica that has moved away")))
 }
 
 fn check_group_settled(checker: &Checker, id: u32) -> Result<(), String> {
@@ -74,10 +97,12 @@ fn check_group_records(checker: &mut Checker, id: u32) -> Result<(), String> {
 /// One line for each replica, for the report of a failure.
 pub fn describe(checker: &Checker) -> String {
     let line = |(node, seen): (usize, Observed)| {
-        let Observed { partition, term, leads, applied, appended, quarantined, disputed, .. } = seen;
+        let Observed { partition, term, leads, applied, appended, quarantined, disputed, recovering, .. } =
+            seen;
+        let members = Members::of(&seen.members).unwrap_or_default();
         format!(
             "broker {node} partition {partition}: term {term}, leads {leads:?}, applied {applied}, appended \
-             {appended}, quarantined {quarantined}, disputed {disputed}"
+             {appended}, quarantined {quarantined}, disputed {disputed}, recovering {recovering}, {members}"
         )
     };
     checker.replicas().map(line).collect::<Vec<_>>().join("\n")

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use evenkeel_broker::Observed;
 use evenkeel_protocol::{Epoch, NodeId};
+use evenkeel_raft_storage::type_config::raft::LogId;
 
-/// The leader that proposed an entry, and the entry's index. Ordered as Raft orders logs: a replica with a
-/// later entry has all committed ones before it.
-type EntryId = Option<(Epoch, u64)>;
+use crate::memberships::{EntryId, Members, Memberships, Nodes, Step};
 
 /// What a replica has made durable, and its peers rely on.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,14 +37,24 @@ struct Member {
     durable: DurableState,
     /// Its durable state when its disk was last emptied or reverted.
     forgotten: DurableState,
-    /// The latest entry that any of its lost disks had flushed. Leaders rightly counted it then.
+    /// The latest entry that any of its lost disks or deleted replicas had flushed. Leaders rightly counted it then.
     flushed_on_lost_disks: EntryId,
     /// Its applied and committed index in this incarnation of the broker.
     reached: (u64, u64),
+    /// Its committed and its newest membership entry in this incarnation.
+    memberships: [Option<LogId>; 2],
+}
+
+impl Member {
+    fn ever_flushed(&self) -> EntryId {
+        self.durable.flushed.max(self.flushed_on_lost_disks)
+    }
 }
 
 pub struct GroupSafety {
-    members: BTreeMap<usize, Member>,
+    pub memberships: Memberships,
+    /// By broker, whether it holds a replica or not.
+    members: Vec<Member>,
     /// For each epoch, the incarnation of its broker in which it was led.
     epochs: BTreeMap<Epoch, u64>,
     /// Who first applied each index, and which leader had proposed the entry.
@@ -55,16 +64,15 @@ pub struct GroupSafety {
 }
 
 impl GroupSafety {
-    pub fn new(members: &[usize]) -> Self {
-        let members = members.iter().map(|node| (*node, Member::default())).collect();
-        Self { members, epochs: BTreeMap::new(), applied: BTreeMap::new(), committed: None }
+    pub fn new(founders: &[usize], brokers: usize) -> Self {
+        let (memberships, members) =
+            (Memberships::new(founders), (0..brokers).map(|_| Member::default()).collect());
+        Self { memberships, members, epochs: BTreeMap::new(), applied: BTreeMap::new(), committed: None }
     }
 
     /// Records what a replica has on its disk.
     pub fn record_durable(&mut self, node: usize, seen: &Observed) {
-        if let Some(member) = self.members.get_mut(&node) {
-            member.durable = DurableState::of(seen);
-        }
+        self.members[node].durable = DurableState::of(seen);
     }
 
     /// Records an observation of a replica, and checks it against all earlier ones.
@@ -76,7 +84,10 @@ impl GroupSafety {
                  {appended} does not hold"
             ));
         }
-        let member = self.members.get_mut(&node).ok_or("the broker should have no such replica")?;
+        if !seen.recovering && appended == 0 && !self.memberships.is_founder(node) {
+            return Err("it votes, though its log is empty and it is no founder".into());
+        }
+        let member = &mut self.members[node];
         member.durable = DurableState::of(seen);
         let (applied_before, committed_before) = std::mem::replace(&mut member.reached, (applied, committed));
         if applied_before > applied || committed_before > committed {
@@ -86,11 +97,64 @@ impl GroupSafety {
             ));
         }
         self.committed = self.committed.max(seen.committed_of.map(|epoch| (epoch, committed)));
+        self.memberships.committed_through(self.committed);
         let Some(epoch) = seen.applied_of.filter(|_| applied > applied_before) else { return Ok(()) };
         let (first, known) = *self.applied.entry(applied).or_insert((node, epoch));
         if known != epoch {
             return Err(format!(
                 "at {applied} it applied an entry of {epoch:?}, and broker {first} one of {known:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Records the memberships in a replica's log, and returns the new ones. Call it before [`Self::observe`].
+    pub fn observe_members(&mut self, node: usize, seen: &Observed) -> Result<Vec<Step>, String> {
+        let ids = [*seen.committed_members.log_id(), *seen.members.log_id()];
+        if std::mem::replace(&mut self.members[node].memberships, ids) == ids {
+            return Ok(Vec::new());
+        }
+        let mut steps = Vec::new();
+        for (stored, is_committed) in [(&seen.committed_members, true), (&seen.members, false)] {
+            let Some(members) = Members::of(stored) else { continue };
+            steps.extend(self.memberships.observe(members, is_committed)?);
+        }
+        for Step { before, after } in &steps {
+            let lags = |node: &usize| self.members[*node].ever_flushed() < self.memberships.admitted(*node);
+            if let Some(node) = after.voters().into_iter().filter(|node| !before.is_voter(*node)).find(lags) {
+                return Err(format!(
+                    "broker {node} is promoted, and never held the entry that added it: {after}"
+                ));
+            }
+        }
+        Ok(steps)
+    }
+
+    /// The broker has stopped its replica in order to delete it.
+    pub fn removed(&mut self, node: usize) -> Result<(), String> {
+        let flushed = self.members[node].durable.flushed;
+        self.lose_disk(node);
+        self.reset(node);
+        let committed = &self.memberships.committed;
+        // An earlier copy, as on a volume that has returned, may go.
+        let is_current =
+            flushed.is_some_and(|(_, index)| index > 0) && flushed >= self.memberships.admitted(node);
+        if is_current && committed.is_voter(node) {
+            return Err(format!("it deletes its replica, though the group has {committed}"));
+        }
+        Ok(())
+    }
+
+    /// Checks a replica that has just been elected.
+    pub fn check_elected(&self, node: usize, seen: &Observed) -> Result<(), String> {
+        let (own, committed) = (Members::of(&seen.members).unwrap_or_default(), &self.memberships.committed);
+        if !own.is_voter(node) && !Members::of(&seen.committed_members).is_some_and(|own| own.is_voter(node))
+        {
+            return Err(format!("it is elected, though it is no voter: {own}"));
+        }
+        if own.voters().is_disjoint(&committed.voters()) {
+            return Err(format!(
+                "it is elected by {own}, and the group has {committed}: there are two leaders"
             ));
         }
         Ok(())
@@ -113,41 +177,59 @@ impl GroupSafety {
 
     /// Checks that whatever was ever committed is durable on a majority, or was before a disk was lost.
     pub fn check_commit_is_durable(&self) -> Result<(), String> {
-        let flushed = || self.members.values().map(|m| m.durable.flushed.max(m.flushed_on_lost_disks));
-        if 2 * flushed().filter(|flushed| *flushed >= self.committed).count() > self.members.len() {
+        let holds = |node: usize| self.members[node].ever_flushed() >= self.committed;
+        if self.memberships.in_force().any(|members| members.has_quorum(holds)) {
             return Ok(());
         }
-        let (committed, flushed) = (self.committed, flushed().collect::<Vec<_>>());
-        Err(format!("committed {committed:?} ≤ flushed by a majority does not hold: {flushed:?}"))
+        let (committed, members) = (self.committed, &self.memberships.committed);
+        let flushed: Vec<_> = self.members.iter().map(Member::ever_flushed).collect();
+        Err(format!(
+            "committed {committed:?} ≤ flushed by a majority of {members} does not hold: {flushed:?}"
+        ))
     }
 
     /// The broker has died. Its next incarnation may have applied less.
     pub fn reset(&mut self, node: usize) {
-        if let Some(member) = self.members.get_mut(&node) {
-            member.reached = (0, 0);
-        }
+        let member = &mut self.members[node];
+        (member.reached, member.memberships) = Default::default();
     }
 
     /// Whether the replica may safely lose its durable state, because a majority holds that state without it.
     /// Of two replicas the other one is enough, since nothing is decided without it.
     pub fn is_safe_to_revert(&self, node: usize) -> bool {
-        let Some(reverted) = self.members.get(&node) else { return true };
-        let others = self.members.iter().filter(|(other, _)| **other != node);
-        let keeping = others.filter(|(_, other)| reverted.durable.are_kept_by(other.durable.flushed)).count();
-        2 * keeping > self.members.len() || (self.members.len(), keeping) == (2, 1)
+        let reverted = &self.members[node].durable;
+        let keeps =
+            |other: &&usize| **other != node && reverted.are_kept_by(self.members[**other].durable.flushed);
+        let halves = self.memberships.in_force().flat_map(|members| &members.halves);
+        halves.filter(|half| half.contains(&node)).all(|half| {
+            let keeping = half.iter().filter(keeps).count();
+            2 * keeping > half.len() || (half.len(), keeping) == (2, 1)
+        })
+    }
+
+    /// Whether nobody else could vouch for the replica, because it is the only voter of a membership or of one
+    /// half. A newcomer in a joint membership is dispensable until it leads: the old half has everything.
+    pub fn is_indispensable(&self, node: usize) -> bool {
+        let is_alone = |half: &Nodes| half.iter().eq([&node]);
+        self.memberships.in_force().any(|members| match (&members.halves[..], members.id) {
+            ([old, new], Some((appended_in, _))) if is_alone(new) => {
+                old.contains(&node) || self.has_led_after(appended_in.term, node as u64)
+            }
+            (halves, _) => halves.iter().any(is_alone),
+        })
     }
 
     /// The broker's disk was emptied or reverted.
     pub fn lose_disk(&mut self, node: usize) {
-        if let Some(member) = self.members.get_mut(&node) {
-            member.forgotten = std::mem::take(&mut member.durable);
-            member.flushed_on_lost_disks = member.flushed_on_lost_disks.max(member.forgotten.flushed);
-        }
+        let member = &mut self.members[node];
+        member.forgotten = std::mem::take(&mut member.durable);
+        member.flushed_on_lost_disks = member.flushed_on_lost_disks.max(member.forgotten.flushed);
     }
 
     /// Whether the replica has regained the durable state that it lost with its disk.
     pub fn has_caught_up(&self, node: usize) -> bool {
-        self.members.get(&node).is_none_or(|member| member.forgotten.are_kept_by(member.durable.flushed))
+        let member = &self.members[node];
+        !self.memberships.is_voter(node) || member.forgotten.are_kept_by(member.durable.flushed)
     }
 }
 
@@ -171,8 +253,8 @@ mod tests {
             (2, &[(2, 10), (2, 10), (2, 9), (1, 20)], false),
         ];
         for (vote, others, is_safe) in table {
-            let mut group = GroupSafety::new(&(0..=others.len()).collect::<Vec<_>>());
-            for (member, &(term, index)) in group.members.values_mut().zip([(2, 10)].iter().chain(others)) {
+            let mut group = GroupSafety::new(&(0..=others.len()).collect::<Vec<_>>(), others.len() + 1);
+            for (member, &(term, index)) in group.members.iter_mut().zip([(2, 10)].iter().chain(others)) {
                 member.durable =
                     DurableState { flushed: Some((epoch(term), index)), vote: Some(epoch(vote)) };
             }

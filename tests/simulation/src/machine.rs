@@ -28,6 +28,8 @@ const SPACE: DiskSpace = DiskSpace { free_bytes: 1 << 40, size_bytes: 1 << 41 };
 const CLOCK_STEP: Duration = Duration::from_millis(50);
 /// By then a WAL that ran out of space has retried: releasing its preallocation may be enough.
 const WAL_RETRY_DELAY: Duration = Duration::from_millis(75);
+/// How long it takes to drop the state of a replica: long enough for the replica to come back meanwhile.
+const CLEANUP_DELAY: Duration = Duration::from_secs(8);
 
 /// What outlives a broker's process.
 pub struct Machine {
@@ -86,7 +88,15 @@ impl Machine {
         let mut options = Options::default();
         options.cluster.id = CLUSTER.into();
         options.cluster.node_id = self.node as u64;
-        options.cluster.brokers = contacts(self.shape.brokers);
+        if self.node < self.shape.brokers {
+            // Also after its disk was emptied, when its replicas may long have moved.
+            options.cluster.brokers = contacts(self.shape.brokers);
+        } else {
+            let others = (0..self.shape.machines()).filter(|other| *other != self.node);
+            options.cluster.join = others.map(|other| format!("{}:{PORT}", name(other))).collect();
+        }
+        options.cluster.zone =
+            self.shape.zone(self.node).map_or_else(String::new, |zone| format!("zone-{zone}"));
         options.cluster.partitions = self.shape.partitions;
         options.cluster.replication_factor = self.shape.replication_factor;
         options.network.host = name(self.node);
@@ -141,7 +151,9 @@ impl Machine {
         log_options.preallocate_bytes = 512;
         let log = Wal::open(Arc::new(self.disk.clone()), log_options)?;
         tokio::spawn(count_waits_for_space(log.full(), shared.clone()));
+        self.state.lock().delay_cleanup(CLEANUP_DELAY);
         let store = StateStore::open_simulated(&self.state.lock(), StoreOptions::default())?;
+        let storage = (log.clone(), store.clone());
         let surroundings = Surroundings {
             log,
             store,
@@ -150,7 +162,7 @@ impl Machine {
             dialer: network::dialer(),
             incoming: Box::pin(incoming),
         };
-        let started = |observer| shared.lock().broker_started(self.node, observer);
+        let started = |observer| shared.lock().broker_started(self.node, observer, storage);
         Ok(run_on(options, surroundings, started, self.stop.notified()).await?)
     }
 

@@ -3,6 +3,8 @@
 //! docs/testing.md.
 
 mod accidents;
+mod change_operator;
+mod change_requests;
 mod checker;
 mod clients;
 mod direct_calls;
@@ -11,8 +13,10 @@ mod final_checks;
 mod flipped_bit;
 mod foreign_disk;
 mod group_safety;
+mod http_call;
 mod ledger;
 mod machine;
+mod memberships;
 mod nemesis;
 mod network;
 mod operator;
@@ -30,11 +34,13 @@ use anyhow::{Context, bail};
 
 use crate::run::Plan;
 use crate::seed_runner::SeedRunner;
+use crate::shape::Focus;
 
 const USAGE: &str = "\
-usage: evenkeel-simulation seed N [--seconds S] [--bug NAME] [--trace]
-       evenkeel-simulation seeds FROM..TO [--seconds S] [--bug NAME] [--jobs J]
-       evenkeel-simulation fish [--seconds S] [--jobs J]      each known bug, until it is found; needs --features known-bugs";
+usage: evenkeel-simulation seed N [--seconds S] [--focus F] [--bug NAME] [--trace]
+       evenkeel-simulation seeds FROM..TO [--seconds S] [--focus F] [--bug NAME] [--jobs J]
+       evenkeel-simulation fish [--seconds S] [--jobs J]      each known bug, until it is found; needs --features known-bugs
+F is fixed, changes, moves or sole-moves";
 
 fn main() -> ExitCode {
     match command() {
@@ -60,6 +66,11 @@ fn command() -> anyhow::Result<bool> {
             "--seconds" => seed_runner.seconds = value()?.parse().context("--seconds")?,
             "--jobs" => seed_runner.jobs = value()?.parse().context("--jobs")?,
             "--bug" => seed_runner.bug = Some(value()?),
+            "--focus" => {
+                let name = value()?;
+                let known = Focus::ALL.iter().find(|(_, known)| *known == name);
+                seed_runner.focus = Some(known.with_context(|| format!("no focus is called {name}"))?.0);
+            }
             "--trace" => loud = true,
             _ if operand.is_none() && !word.starts_with('-') => operand = Some(word),
             _ => bail!("{word} is not understood"),
@@ -73,7 +84,12 @@ fn command() -> anyhow::Result<bool> {
             if let Ok(filter) = std::env::var("EVENKEEL_LOG") {
                 tracing_subscriber::fmt().with_env_filter(filter).without_time().init();
             }
-            let plan = Plan { seed, simulated: Duration::from_secs(seed_runner.seconds), loud };
+            let plan = Plan {
+                seed,
+                focus: seed_runner.focus,
+                simulated: Duration::from_secs(seed_runner.seconds),
+                loud,
+            };
             // On a new thread, whose hash maps are seeded by the simulation: the log's filter has already
             // seeded those of this thread at random.
             let simulated = std::thread::spawn(move || run::run(plan));

@@ -1,13 +1,15 @@
 //! An operator who moves leaderships while the faults go on.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use evenkeel_gateway::InProcess;
-use tower::ServiceExt;
+use http::StatusCode;
 
 use crate::checker::Shared;
-use crate::direct_calls;
 use crate::rng::SeededRng;
+use crate::{direct_calls, http_call};
 
 /// Now and then rebalances, drains, and asks for transfers.
 pub struct Operator {
@@ -20,45 +22,52 @@ pub struct Operator {
 
 impl Operator {
     pub async fn run(mut self) {
-        let mut drained = None;
+        // A request that failed may have taken effect.
+        let mut drained = BTreeSet::new();
         loop {
             tokio::time::sleep(self.rng.millis(300, 2_500)).await;
             if self.shared.lock().quiet {
-                // A drained broker would not lead, which is for other runs to show.
-                if let Some(node) = drained.take() {
-                    self.http("DELETE", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
-                }
-                return;
+                break;
             }
             match self.rng.between(0, 10) {
-                0..2 => self.http("POST", "/actuator/rebalance", true).await,
+                0..2 => {
+                    self.http("POST", "/actuator/rebalance", true).await;
+                }
                 2 => {
                     let node = self.rng.index(self.brokers);
-                    if let Some(before) = drained.replace(node) {
-                        self.http("DELETE", &format!("/cluster/v2/brokers/{before}/drain"), false).await;
-                    }
+                    self.end_drains(&mut drained).await;
+                    drained.insert(node);
                     self.http("PUT", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
                 }
-                3 => {
-                    if let Some(node) = drained.take() {
-                        self.http("DELETE", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
-                    }
-                }
+                3 => self.end_drains(&mut drained).await,
                 _ => direct_calls::transfer(&self.shared, &mut self.rng, self.brokers, self.partitions).await,
+            }
+        }
+        // A drained broker would not lead, which is for other runs to show.
+        while !drained.is_empty() {
+            self.end_drains(&mut drained).await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    async fn end_drains(&self, drained: &mut BTreeSet<usize>) {
+        for node in drained.clone() {
+            let status = self.http("DELETE", &format!("/cluster/v2/brokers/{node}/drain"), false).await;
+            if !status.is_server_error() {
+                drained.remove(&node);
             }
         }
     }
 
-    async fn http(&self, method: &str, path: &str, monitoring: bool) {
+    async fn http(&self, method: &str, path: &str, monitoring: bool) -> StatusCode {
         let routes = if monitoring { self.gateway.monitoring() } else { self.gateway.api() };
-        let request = http::Request::builder().method(method).uri(path).body(axum::body::Body::empty());
-        let Ok(request) = request else { return };
-        let Ok(response) = routes.oneshot(request).await;
+        let status = http_call::call(routes, method, path, Vec::new()).await.status;
         self.shared.lock().count(match (method, monitoring) {
             (_, true) => "rebalances",
             ("PUT", _) => "drains",
             _ => "drains ended",
         });
-        self.shared.lock().note(&format!("operator: {method} {path}: {}", response.status()));
+        self.shared.lock().note(&format!("operator: {method} {path}: {status}"));
+        status
     }
 }

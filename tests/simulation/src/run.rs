@@ -19,16 +19,16 @@ use crate::direct_calls::read_from_deposed_leaders;
 use crate::disk_image::DiskImage;
 use crate::foreign_disk::FOREIGN_VALUE;
 use crate::machine::{Machine, contacts, name};
-use crate::nemesis::{GATEWAY, LATENCY_MAX, Nemesis};
+use crate::nemesis::{CHANGES_GATEWAY, GATEWAY, LATENCY_MAX, Nemesis};
 use crate::operator::Operator;
 use crate::rng::SeededRng;
-use crate::shape::{Disks, Shape};
-use crate::{final_checks, network, process};
+use crate::shape::{Disks, Focus, Shape};
+use crate::{change_operator, final_checks, network, process};
 
 /// After the last fault, every partition must have a leader within this time.
 const LED_WITHIN: Duration = Duration::from_secs(12);
 /// And within this time every key must be written and read back, watchers must know of it, and all replicas
-/// must hold the same.
+/// must hold the same. The last change of membership must have ended, too.
 const SETTLED_WITHIN: Duration = Duration::from_secs(40);
 /// How long the cluster that foreign disks come from takes writes. The first fault would come then.
 const OTHER_CLUSTER_RUNS: Duration = Duration::from_secs(2);
@@ -43,6 +43,7 @@ const SEGMENTS_MAX: usize = 1 << 16;
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
     pub seed: u64,
+    pub focus: Option<Focus>,
     /// How long the time with faults lasts.
     pub simulated: Duration,
     /// Prints the trace while the run is in progress.
@@ -77,13 +78,13 @@ struct Cluster {
 /// # Errors
 /// If the run could not be set up.
 pub fn run(plan: Plan) -> anyhow::Result<Report> {
-    let shape = Shape::of(plan.seed);
+    let shape = Shape::of(plan.seed, plan.focus);
     let needs_other = shape.disks == Disks::Foreign;
-    let mut folders = prepare(shape.brokers * if needs_other { 2 } else { 1 })?;
+    let mut folders = prepare(shape.machines() * if needs_other { 2 } else { 1 })?;
     process::simulate(plan.seed);
     let (mut foreign, mut began_at) = (Vec::new(), Duration::ZERO);
     if needs_other {
-        let plan = Plan { seed: !plan.seed, simulated: OTHER_CLUSTER_RUNS, loud: false };
+        let plan = Plan { seed: !plan.seed, simulated: OTHER_CLUSTER_RUNS, loud: false, ..plan };
         let shape = Shape { disks: Disks::Kept, ..shape };
         let mut other =
             Cluster::new(plan, shape, folders.split_off(shape.brokers), Vec::new(), FOREIGN_VALUE);
@@ -141,8 +142,14 @@ impl Cluster {
         }
         let of_users = shared.clone();
         sim.host(GATEWAY, move || use_cluster(plan.seed, of_users.clone(), shape, value_prefix));
-        let accidents = Accidents::new(plan.seed, shape.disks, &machines, foreign);
-        let nemesis = Nemesis::new(plan.seed, machines.clone(), shape.clocks, accidents);
+        if shape.changes.is_some() {
+            let shared = shared.clone();
+            sim.host(CHANGES_GATEWAY, move || {
+                Box::pin(change_operator::run(plan.seed, shared.clone(), shape))
+            });
+        }
+        let accidents = Accidents::new(plan.seed, shape, &machines, foreign);
+        let nemesis = Nemesis::new(plan.seed, machines.clone(), shape, accidents);
         Self { sim, shared, machines, nemesis, began_at: Duration::ZERO, led_after: Duration::ZERO }
     }
 
@@ -244,7 +251,7 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'st
         gateway: gateway.clone(),
         shared: shared.clone(),
         rng: SeededRng::new(seed, "operator"),
-        brokers: shape.brokers,
+        brokers: shape.machines(),
         partitions: shape.partitions,
     };
     tokio::spawn(Box::pin(operator.run()));

@@ -1,6 +1,6 @@
 //! Runs many seeds, each in its own process, a few at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,17 +11,21 @@ use parking_lot::Mutex;
 
 use crate::process;
 use crate::run::{Plan, Report};
-use crate::shape::Shape;
+use crate::shape::{Focus, Shape};
 
 /// A known bug must be found within this many seeds.
 const FISH_SEEDS_MAX: u64 = 200;
+/// A run that only moves replicas has done so many times after this long.
+const FISH_MOVES_SECONDS: u64 = 20;
 /// Faults that may end without an effect, each with the counter that shows an effect.
-const EFFECT_COUNTERS: [(&str, &str); 5] = [
+const EFFECT_COUNTERS: [(&str, &str); 7] = [
     ("full disks", "logs that waited for room"),
     ("flipped bits", "damaged logs refused"),
     ("emptied disks", "disks rebuilt"),
     ("foreign disks", "strangers that ended"),
     ("harmful reverts", "partitions that lost writes"),
+    ("changes", "moves"),
+    ("changes refused", "changes"),
 ];
 /// Out of this many faults, at least one must have had an effect.
 const EFFECT_WITHIN: u64 = 20;
@@ -45,6 +49,7 @@ impl SeedResult {
 
 pub struct SeedRunner {
     pub seconds: u64,
+    pub focus: Option<Focus>,
     pub jobs: usize,
     pub bug: Option<String>,
 }
@@ -52,7 +57,7 @@ pub struct SeedRunner {
 impl Default for SeedRunner {
     fn default() -> Self {
         let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { seconds: 60, jobs, bug: None }
+        Self { seconds: 60, focus: None, jobs, bug: None }
     }
 }
 
@@ -62,9 +67,9 @@ fn listed(counts: &BTreeMap<&str, u64>) -> String {
 
 /// Prints the outcome of one seed and the CPU time that it took. Returns whether it passed.
 pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<&str>) -> bool {
-    let Plan { seed, simulated, .. } = plan;
+    let Plan { seed, focus, simulated, .. } = plan;
     let verdict = if report.failure.is_some() { "FAILED" } else { "ok" };
-    let Shape { brokers, replication_factor, partitions, .. } = Shape::of(seed);
+    let Shape { brokers, replication_factor, partitions, .. } = Shape::of(seed, focus);
     println!(
         "seed {seed}: {verdict}, {brokers} brokers, {partitions} partitions of {replication_factor} replicas, {} s in {:.1} s, \
          led again after {} ms, trace {:016x} of {} events; {}",
@@ -81,9 +86,10 @@ pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<&str>) -> b
         println!("    {line}");
     }
     let bug = bug.map_or(String::new(), |bug| format!(" --bug {bug}"));
+    let focus = focus.map_or(String::new(), |focus| format!(" --focus {}", focus.name()));
     let features = if cfg!(feature = "known-bugs") { " --features known-bugs" } else { "" };
     println!(
-        "replay: cargo run -p evenkeel-simulation{features} -- seed {seed} --seconds {}{bug} --trace",
+        "replay: cargo run -p evenkeel-simulation{features} -- seed {seed} --seconds {}{focus}{bug} --trace",
         simulated.as_secs()
     );
     false
@@ -135,18 +141,22 @@ impl SeedRunner {
             !names.is_empty(),
             "known bugs are not compiled in: build with --features known-bugs"
         );
-        let mut finders = BTreeSet::new();
+        let mut finders = Vec::new();
         let mut all_found = true;
-        for name in names {
+        for (name, focus) in names {
             let began = Instant::now();
-            let hunt = Self { bug: Some(name.to_owned()), ..*self };
+            let seconds =
+                if focus == Focus::Fixed { self.seconds } else { self.seconds.min(FISH_MOVES_SECONDS) };
+            let hunt = Self { bug: Some(name.to_owned()), focus: Some(focus), seconds, ..*self };
             let ran = hunt.each(0..FISH_SEEDS_MAX, true)?;
             match ran.iter().find(|(_, ran)| !ran.is_ok) {
                 Some((seed, SeedResult { output, .. })) => {
                     let marker = format!("seed {seed} failed: ");
                     let why = output.split(&marker).nth(1).and_then(|rest| rest.lines().next()).unwrap_or("");
                     println!("{name}: found by seed {seed}, {:.0} s: {why}", began.elapsed().as_secs_f64());
-                    finders.insert(*seed);
+                    if !finders.contains(&(*seed, focus, seconds)) {
+                        finders.push((*seed, focus, seconds));
+                    }
                 }
                 None => {
                     println!("{name}: NOT found within {FISH_SEEDS_MAX} seeds");
@@ -154,8 +164,9 @@ impl SeedRunner {
                 }
             }
         }
-        for seed in finders {
-            let without = Self { bug: None, ..*self }.each(seed..seed + 1, true)?;
+        for (seed, focus, seconds) in finders {
+            let without =
+                Self { bug: None, focus: Some(focus), seconds, ..*self }.each(seed..seed + 1, true)?;
             if let Some(failed) = without.values().find(|ran| !ran.is_ok) {
                 println!("a run fails though it has no known bug:\n{}", failed.output);
                 return Ok(false);
@@ -178,6 +189,9 @@ impl SeedRunner {
                 }
                 let mut command = Command::new(&program);
                 command.args(["seed", &seed.to_string(), "--seconds", &self.seconds.to_string()]);
+                if let Some(focus) = self.focus {
+                    command.args(["--focus", focus.name()]);
+                }
                 if let Some(bug) = &self.bug {
                     command.args(["--bug", bug]);
                 }
@@ -205,12 +219,22 @@ impl SeedRunner {
     }
 }
 
+/// Each bug's name, and the runs in which it can show.
 #[cfg(feature = "known-bugs")]
-fn bugs() -> Vec<&'static str> {
-    evenkeel_raft_storage::known_bugs::KnownBug::ALL.iter().map(|(_, name)| *name).collect()
+fn bugs() -> Vec<(&'static str, Focus)> {
+    use evenkeel_raft_storage::known_bugs::KnownBug;
+    let focus = |bug| match bug {
+        KnownBug::LeadEmptyReplica => Focus::SoleMoves,
+        KnownBug::RewriteFirstEntry
+        | KnownBug::VoteWhileEmpty
+        | KnownBug::TransferToLearner
+        | KnownBug::ReuseGeneration => Focus::Moves,
+        _ => Focus::Fixed,
+    };
+    KnownBug::ALL.iter().map(|(bug, name)| (*name, focus(*bug))).collect()
 }
 
 #[cfg(not(feature = "known-bugs"))]
-fn bugs() -> Vec<&'static str> {
+fn bugs() -> Vec<(&'static str, Focus)> {
     Vec::new()
 }

@@ -38,8 +38,46 @@ pub enum Disks {
     HarmfullyReverted,
 }
 
+/// How membership changes in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Changes {
+    /// Brokers that join, beside the founders.
+    pub spares: usize,
+    /// Brokers are in up to this many zones; 0 for none.
+    pub zones: usize,
+    /// The operator only moves single replicas, there and back.
+    pub only_moves: bool,
+}
+
+/// Narrows what seeds draw to the runs in which a kind of bug shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Focus {
+    /// Membership never changes.
+    Fixed,
+    /// Membership always changes.
+    Changes,
+    /// Three replicas that move there and back, on disks that are emptied.
+    Moves,
+    /// The same with a single replica.
+    SoleMoves,
+}
+
+impl Focus {
+    pub const ALL: [(Self, &str); 4] = [
+        (Self::Fixed, "fixed"),
+        (Self::Changes, "changes"),
+        (Self::Moves, "moves"),
+        (Self::SoleMoves, "sole-moves"),
+    ];
+
+    pub fn name(self) -> &'static str {
+        Self::ALL[self as usize].1
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
+    /// The founders.
     pub brokers: usize,
     pub replication_factor: u32,
     pub partitions: u32,
@@ -48,10 +86,28 @@ pub struct Shape {
     pub lease: Duration,
     pub clocks: Clocks,
     pub disks: Disks,
+    pub changes: Option<Changes>,
 }
 
 impl Shape {
-    pub fn of(seed: u64) -> Self {
+    pub fn of(seed: u64, focus: Option<Focus>) -> Self {
+        let (fixed, mut rng) = (Self::fixed(seed), SeededRng::new(seed, "changes"));
+        let drawn = if rng.percent(50) { Focus::Changes } else { Focus::Fixed };
+        let (brokers, replication_factor, partitions) = match focus.unwrap_or(drawn) {
+            Focus::Fixed => return fixed,
+            Focus::Changes => (fixed.brokers.min(5), fixed.replication_factor, fixed.partitions.min(3)),
+            Focus::Moves => (3, 3, 1),
+            Focus::SoleMoves => (3, 1, 2),
+        };
+        let only_moves = matches!(focus, Some(Focus::Moves | Focus::SoleMoves));
+        let spares = if only_moves || brokers > 3 { 1 } else { 2 };
+        let changes = Some(Changes { spares, zones: if rng.percent(50) { 3 } else { 0 }, only_moves });
+        // Foreign disks and harmful reverts are judged by a fixed number of replicas.
+        let disks = if only_moves || rng.percent(75) { Disks::Replaced } else { Disks::Kept };
+        Self { brokers, replication_factor, partitions, disks, changes, ..fixed }
+    }
+
+    fn fixed(seed: u64) -> Self {
         let mut rng = SeededRng::new(seed, "shape");
         let brokers = BROKERS[rng.index(BROKERS.len())];
         let factors = REPLICATION_FACTORS.partition_point(|factor| *factor as usize <= brokers);
@@ -77,10 +133,21 @@ impl Shape {
                 11..17 => Disks::Foreign,
                 _ => Disks::HarmfullyReverted,
             },
+            changes: None,
         }
     }
 
-    /// The brokers of each Raft group, by group id. Group 0 is the system group.
+    /// Founders and spares.
+    pub fn machines(&self) -> usize {
+        self.brokers + self.changes.map_or(0, |changes| changes.spares)
+    }
+
+    /// A broker's zone, if brokers have zones.
+    pub fn zone(&self, node: usize) -> Option<usize> {
+        node.checked_rem(self.changes?.zones)
+    }
+
+    /// The founders of each Raft group, by group id. Group 0 is the system group.
     pub fn groups(&self) -> Vec<Vec<usize>> {
         let nodes: Vec<NodeId> = (0..self.brokers as u64).map(NodeId).collect();
         let distribution = Distribution::round_robin(&nodes, self.partitions, self.replication_factor)
@@ -98,9 +165,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thousand_seeds_cover_every_size_and_replication_factor() {
-        let drawn: BTreeSet<_> =
-            (0..1_000).map(Shape::of).map(|shape| (shape.brokers, shape.groups()[1].len())).collect();
+    fn seeds_cover_every_size_and_replication_factor() {
+        let drawn: BTreeSet<_> = (0..2_000)
+            .map(|seed| Shape::of(seed, None))
+            .map(|shape| (shape.brokers, shape.groups()[1].len()))
+            .collect();
         let all = (1..=7).flat_map(|brokers| (1..=brokers.min(5)).map(move |factor| (brokers, factor)));
         assert_eq!(drawn, all.collect());
     }

@@ -1,6 +1,9 @@
 //! The fault schedule of a run. The seed chooses it, and faults are injected between two steps of the
 //! simulation.
 
+mod cuts;
+mod moves;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -8,14 +11,17 @@ use std::time::Duration;
 use evenkeel_raft_storage::testing::faulty_disk::Crash;
 use turmoil::Sim;
 
-use crate::accidents::{Accidents, Outage};
+use self::moves::Ambush;
+use crate::accidents::Accidents;
 use crate::checker::{Ended, Shared};
 use crate::flipped_bit::FlippedBit;
 use crate::machine::{Machine, name};
 use crate::rng::SeededRng;
-use crate::shape::Clocks;
+use crate::shape::{Clocks, Shape};
 
 pub const GATEWAY: &str = "gateway";
+/// A second gateway, which runs the changes of membership, and crashes.
+pub const CHANGES_GATEWAY: &str = "gateway-of-changes";
 /// How long a normal disk takes to sync.
 const SYNC_FAST: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(4));
 
@@ -23,6 +29,7 @@ const SYNC_FAST: (Duration, Duration) = (Duration::from_micros(200), Duration::f
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Undo {
     Restart(usize),
+    RestartGateway,
     Repair(String, String),
     Release(String, String),
     Calm(String, String),
@@ -34,7 +41,10 @@ pub struct Nemesis {
     pub accidents: Accidents,
     rng: SeededRng,
     machines: Vec<Arc<Machine>>,
+    shape: Shape,
     clocks: Clocks,
+    /// The fault that follows a step of a move, and when.
+    ambush: Option<(Duration, Ambush)>,
     next_at: Duration,
     remedies: Vec<(Duration, Undo)>,
     /// Which brokers may exit on their own, because their disk fails or has corrupted their WAL.
@@ -47,7 +57,7 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    pub fn new(seed: u64, machines: Vec<Arc<Machine>>, clocks: Clocks, accidents: Accidents) -> Self {
+    pub fn new(seed: u64, machines: Vec<Arc<Machine>>, shape: Shape, accidents: Accidents) -> Self {
         let count = machines.len();
         for machine in &machines {
             machine.disk.slow_syncs(SYNC_FAST.0, SYNC_FAST.1, seed + machine.node as u64);
@@ -56,7 +66,9 @@ impl Nemesis {
             accidents,
             rng: SeededRng::new(seed, "nemesis"),
             machines,
-            clocks,
+            shape,
+            clocks: shape.clocks,
+            ambush: None,
             next_at: Duration::from_secs(2),
             remedies: Vec::new(),
             disk_trouble: vec![false; count],
@@ -94,25 +106,24 @@ impl Nemesis {
         }
         if now >= self.next_at {
             // Larger clusters get more faults, so that enough of them overlap to threaten a majority.
-            self.next_at = now + self.rng.millis(200, 12_000 / self.machines.len().max(4) as u64);
+            let pause = self.rng.millis(200, 12_000 / self.machines.len().max(4) as u64);
+            // Moves attract faults of their own, and must still get somewhere.
+            self.next_at = now + pause * if self.shape.changes.is_some() { 4 } else { 1 };
             self.strike(now, sim, shared);
         }
+        self.disturb_moves(now, sim, shared);
         let outages = self.accidents.act(&mut shared.lock(), self.flipped.as_ref().map(|bit| bit.node));
         match outages {
-            Ok(outages) => outages.into_iter().for_each(|outage| self.take_down(outage, now, sim, shared)),
+            Ok(outages) => {
+                outages.into_iter().for_each(|outage| self.take_down(outage.node, outage.until, sim, shared))
+            }
             Err(error) => shared.lock().fail(format!("copying a disk: {error}")),
         }
     }
 
-    fn take_down(
-        &mut self,
-        Outage { node, until, .. }: Outage,
-        now: Duration,
-        sim: &mut Sim<'_>,
-        shared: &Shared,
-    ) {
+    fn take_down(&mut self, node: usize, until: Duration, sim: &mut Sim<'_>, shared: &Shared) {
         if !self.down[node] {
-            self.crash(node, now, sim, shared);
+            self.crash(node, sim.elapsed(), sim, shared);
         }
         self.remedies.retain(|(_, remedy)| *remedy != Undo::Restart(node));
         self.remedies.push((until, Undo::Restart(node)));
@@ -144,13 +155,7 @@ impl Nemesis {
         let kind = self.rng.between(0, 110);
         match kind {
             0..26 if !self.down[node] => self.crash(node, now, sim, shared),
-            26..30 => {
-                for node in 0..self.machines.len() {
-                    if !self.down[node] {
-                        self.crash(node, now, sim, shared);
-                    }
-                }
-            }
+            26..30 => self.crash_all(now, sim, shared),
             30..36 if !self.down[node] => {
                 note(shared, "orderly stops", &format!("broker {node} is asked to stop"));
                 self.machines[node].stop.notify_one();
@@ -256,54 +261,6 @@ impl Nemesis {
         }
     }
 
-    fn link(&mut self) -> (String, String) {
-        let a = self.rng.index(self.machines.len());
-        let b = (a + 1 + self.rng.index(self.machines.len())) % (self.machines.len() + 1);
-        let host = |n: usize| if n == self.machines.len() { GATEWAY.to_owned() } else { name(n) };
-        (host(a), host(b))
-    }
-
-    fn cut(&mut self, now: Duration, sim: &Sim<'_>, shared: &Shared) {
-        let (a, b) = self.link();
-        // With up to three brokers, every split is an isolation.
-        match self.rng.between(0, if self.machines.len() > 3 { 5 } else { 3 }) {
-            0 => {
-                note(shared, "one-way cuts", &format!("{b} hears nothing of {a}"));
-                sim.partition_oneway(a.as_str(), b.as_str());
-                self.later(now, 200, 5_000, Undo::Repair(a, b));
-            }
-            1 => {
-                note(shared, "cuts", &format!("{a} and {b} do not hear each other"));
-                sim.partition(a.as_str(), b.as_str());
-                self.later(now, 200, 5_000, Undo::Repair(a, b));
-            }
-            3.. => self.split(now, sim, shared),
-            _ => {
-                note(shared, "isolations", &format!("{a} hears no broker, and none hears it"));
-                let others: Vec<String> =
-                    (0..self.machines.len()).map(name).filter(|other| *other != a).collect();
-                let until = self.rng.millis(200, 5_000);
-                for other in others {
-                    sim.partition(a.as_str(), other.as_str());
-                    self.remedies.push((now + until, Undo::Repair(a.clone(), other)));
-                }
-            }
-        }
-    }
-
-    /// Cuts the brokers into two sides of at least two each. The gateway hears both.
-    fn split(&mut self, now: Duration, sim: &Sim<'_>, shared: &Shared) {
-        let mut rest: Vec<usize> = (0..self.machines.len()).collect();
-        let size = 2 + self.rng.index(rest.len() / 2 - 1);
-        let side: Vec<usize> = (0..size).map(|_| rest.remove(self.rng.index(rest.len()))).collect();
-        note(shared, "splits", &format!("brokers {side:?} and {rest:?} do not hear each other"));
-        let until = now + self.rng.millis(200, 6_000);
-        for (a, b) in side.iter().flat_map(|a| rest.iter().map(|b| (name(*a), name(*b)))) {
-            sim.partition(a.as_str(), b.as_str());
-            self.remedies.push((until, Undo::Repair(a, b)));
-        }
-    }
-
     fn crash(&mut self, node: usize, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
         let seed = self.rng.number();
         let crash = match self.rng.between(0, 100) {
@@ -318,6 +275,14 @@ impl Nemesis {
         match self.rng.between(0, 4) {
             0 => self.later(now, 5_000, 12_000, Undo::Restart(node)),
             _ => self.later(now, 30, 3_000, Undo::Restart(node)),
+        }
+    }
+
+    fn crash_all(&mut self, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
+        for node in 0..self.machines.len() {
+            if !self.down[node] {
+                self.crash(node, now, sim, shared);
+            }
         }
     }
 
@@ -406,6 +371,7 @@ impl Nemesis {
                 }
                 sim.bounce(name(*node));
             }
+            Undo::RestartGateway => sim.bounce(CHANGES_GATEWAY),
             Undo::Repair(a, b) => sim.repair(a.as_str(), b.as_str()),
             Undo::Release(a, b) => sim.release(a.as_str(), b.as_str()),
             Undo::Calm(a, b) => {
