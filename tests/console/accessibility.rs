@@ -64,7 +64,7 @@ const PARTED: &str = "[...document.querySelectorAll('.legend .cell')].filter((sa
     return meaning.getClientRects()[0].top > sample.getBoundingClientRect().bottom;
 }).map((sample) => sample.textContent)";
 
-async fn assert_accessible(page: &Page, place: &str) {
+pub async fn assert_accessible(page: &Page, place: &str) {
     let tree = page.accessible().await;
     let text = |node: &Value, key: &str| node[key]["value"].as_str().unwrap_or_default().trim().to_owned();
     let named = tree.iter().filter(|node| NAMED_ROLES.contains(&text(node, "role").as_str()));

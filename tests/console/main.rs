@@ -11,6 +11,8 @@ mod event_source;
 #[path = "../cluster/harness/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "tests/cluster uses all of it")]
 mod harness;
+mod membership;
+mod pools;
 mod rebalancing;
 mod scale;
 mod stalls;

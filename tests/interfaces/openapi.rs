@@ -10,7 +10,7 @@ use tokio::process::Command;
 use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http};
 use crate::python::python;
 
-const METHODS: [&str; 4] = ["get", "put", "post", "delete"];
+const METHODS: [&str; 5] = ["get", "put", "post", "patch", "delete"];
 
 async fn document(cluster: &Cluster) -> Value {
     let response = http(Method::GET, &cluster.api("/openapi.json")).await.unwrap();
@@ -41,7 +41,7 @@ async fn routes_accept_exactly_the_documented_methods() {
         for server in item["servers"].as_array().unwrap() {
             // No route has this method: the router names the methods that there are, and nothing happens.
             let url = format!("{}{path}", base(&cluster, server));
-            let response = http(Method::PATCH, &url).await.unwrap();
+            let response = http(Method::TRACE, &url).await.unwrap();
             assert_eq!(response.status, 405, "{url} is not served: {}", response.text());
             let served: BTreeSet<String> = response
                 .header("allow")
@@ -64,7 +64,7 @@ async fn routes_accept_exactly_the_documented_methods() {
         for (name, link) in listed["_links"].as_object().unwrap() {
             let path = link["href"].as_str().unwrap();
             assert!(document["paths"][path].is_object(), "{name}: {path}");
-            assert_eq!(http(Method::PATCH, &format!("{port}{path}")).await.unwrap().status, 405, "{path}");
+            assert_eq!(http(Method::TRACE, &format!("{port}{path}")).await.unwrap().status, 405, "{path}");
         }
     }
 }
@@ -108,6 +108,9 @@ async fn responses_have_exactly_the_documented_members() {
     // A run to look at.
     let run = http(Method::POST, &cluster.api("/cluster/v2/rebalance")).await.unwrap();
     assert_eq!(run.status, 202, "{}", run.text());
+    // And a change.
+    let priority = serde_json::json!({"priorities": [{"partitionId": 1, "nodeId": 0, "priority": 7}]});
+    assert_eq!(cluster.changes_api(0).apply(&priority).await.id, 1);
     let mut compared = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         let schema = &item["get"]["responses"]["200"]["content"]["application/json"]["schema"];

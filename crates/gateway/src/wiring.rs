@@ -67,7 +67,7 @@ impl Wired {
         background.spawn(discovery::run(topology.clone(), router.links.clone(), events.clone()));
         let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
         let automatic = options.rebalance.config()?;
-        let Controller { rebalancer, drains, ownership, pools, audit, store, .. } =
+        let Controller { rebalancer, changes, drains, ownership, pools, audit, store } =
             Controller::start(adapter, automatic, &runs, &stopping, &mut background);
         let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
         let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
@@ -77,6 +77,8 @@ impl Wired {
         let http = HttpState {
             topology,
             rebalancer,
+            changes,
+            last_change: Arc::default(),
             drains,
             ownership,
             store,

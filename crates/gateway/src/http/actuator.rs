@@ -20,7 +20,8 @@ use crate::metric_definitions;
 
 pub(super) const REBALANCE_PATH: &str = "/actuator/rebalance";
 /// The endpoints below `/actuator`.
-const ENDPOINTS: [&str; 5] = ["health", "prometheus", "rebalance", "exporting/pause", "exporting/resume"];
+const ENDPOINTS: [&str; 6] =
+    ["health", "prometheus", "rebalance", "cluster", "exporting/pause", "exporting/resume"];
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(super) fn operations() -> Vec<Operation> {

@@ -11,12 +11,13 @@ use axum::response::{IntoResponse, Response};
 use evenkeel_api::audit::AuditLog;
 use evenkeel_api::problem::Cause;
 use evenkeel_controller::audit::{ACTIONS_MAX, Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
+use evenkeel_input::parse_bool;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::errors::{BAD_REQUEST, ErrorDetail, STORE_ERRORS, in_format_of_path, problem, store_failed};
 use super::operation::{Operation, get, integer_from};
 use super::query::Parameters;
-use super::rebalance::{REBALANCE_STATUS, dry_run};
+use super::rebalance::{REBALANCE_PATH, REBALANCE_STATUS, dry_run};
 use super::state::SharedState;
 use super::{actuator, esc};
 use crate::refusals::Refusal;
@@ -61,6 +62,13 @@ fn limit(uri: &Uri) -> Result<usize, Refusal> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StartedOnly;
 
+/// What an action concerned, if only its response can tell.
+#[derive(Clone, Debug)]
+pub(super) struct Subject {
+    pub(super) target: Option<String>,
+    pub(super) detail: String,
+}
+
 /// What a request does, as the audit log names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Action {
@@ -86,6 +94,13 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
         ("POST", ["cluster", "v2", "rebalance"] | ["actuator", "rebalance"]) => named("rebalance", None),
         ("DELETE", ["cluster", "v2", "rebalance"]) => named("cancel", None),
         ("DELETE", ["cluster", "v2", "rebalance", id]) => named("cancel", Some(format!("rebalance {id}"))),
+        ("POST", ["cluster", "v2", "changes"]) if is_dry => None,
+        ("DELETE", ["cluster", "v2", "changes", id] | ["actuator", "cluster", "changes", id]) => {
+            named("cancel-change", Some(format!("change {id}")))
+        }
+        (_, ["actuator", "cluster", ..]) if is_zeebe_dry_run(uri) => None,
+        ("POST", ["cluster", "v2", "changes"])
+        | ("POST" | "PATCH" | "DELETE", ["actuator", "cluster", ..]) => named("change", None),
         ("PUT", ["cluster", "v2", "brokers", node, "drain"]) => {
             named("drain", Some(format!("broker {node}")))
         }
@@ -108,6 +123,12 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
         ("PUT", ["ESCManager", "internal", "ownership", word @ ("pause" | "resume")]) => named(word, None),
         _ => Some(Action { name: format!("{method} {path}"), target: None, is_unnamed: true }),
     }
+}
+
+fn is_zeebe_dry_run(uri: &Uri) -> bool {
+    let parameters = Parameters::of(uri, &["dryRun", "force", "replicationFactor"]);
+    parameters
+        .is_ok_and(|given| matches!(parse_bool(&String::from_utf8_lossy(&given.bytes("dryRun"))), Ok(true)))
 }
 
 /// Records each operator action. Wraps all routes, inside authentication.
@@ -146,14 +167,16 @@ async fn run_and_record(
     }
     let (outcome, rebalance_id) = outcome(&response);
     let detail = response.extensions().get::<ErrorDetail>().map(|ErrorDetail(detail)| detail.clone());
+    let subject = response.extensions().get::<Subject>().cloned();
+    let (target, summary) = subject.map_or((action.target, None), |about| (about.target, Some(about.detail)));
     let entry = Entry {
         who,
         source: source.map(|source| source.to_string()),
         action: action.name,
-        target: action.target,
+        target,
         outcome,
         rebalance_id,
-        detail,
+        detail: detail.or(summary),
         ..Entry::default()
     };
     let timeout = if response.status().is_success() { STORED_WAIT } else { REFUSED_WAIT };
@@ -163,7 +186,8 @@ async fn run_and_record(
 
 fn outcome(response: &Response) -> (String, Option<u64>) {
     let text = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-    let run = text(header::LOCATION.as_str()).and_then(|location| location.rsplit('/').next()?.parse().ok());
+    let run = text(header::LOCATION.as_str())
+        .and_then(|location| location.strip_prefix(REBALANCE_PATH)?.strip_prefix('/')?.parse().ok());
     let outcome = match (text(REBALANCE_STATUS), response.status()) {
         (Some(status), _) => status.to_owned(),
         (None, _) if response.extensions().get::<StartedOnly>().is_some() => "started".to_owned(),

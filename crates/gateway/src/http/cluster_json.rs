@@ -16,7 +16,7 @@ use crate::topology::feed::quorum_margins;
 const GATEWAY_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Zeebe lists only reachable brokers, and shows a candidate as a follower.
-pub(super) fn zeebe_topology(topology: &Topology) -> topology::Topology {
+pub(super) fn zeebe_topology(topology: &Topology, last_change: Option<u64>) -> topology::Topology {
     let replica = |node, view: &ReplicaView| TopologyReplica {
         partition_id: view.partition.0,
         role: if view.role == v1::Role::Candidate { Role::Follower } else { role(view) }.into(),
@@ -38,7 +38,7 @@ pub(super) fn zeebe_topology(topology: &Topology) -> topology::Topology {
         partitions_count: topology.partitions_count,
         replication_factor: topology.replication_factor,
         gateway_version: GATEWAY_VERSION.into(),
-        last_completed_change_id: topology::no_change_id(),
+        last_completed_change_id: last_change.map_or_else(topology::no_change_id, |id| id.to_string()),
     }
 }
 

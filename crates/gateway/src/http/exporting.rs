@@ -1,4 +1,5 @@
 //! Pauses and resumes exporters, as Zeebe's gateway does. The request goes to every broker, which persists it.
+//! The cluster map keeps it too, for brokers that join or return later.
 
 use std::time::Duration;
 
@@ -7,11 +8,13 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::actuator::ReplicaStates;
 use evenkeel_api::problem::{Cause, Reason};
+use evenkeel_cluster::map::Exporting;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::SetExportingRequest;
 use futures::StreamExt;
 use tokio::time::timeout;
 
+use super::changes;
 use super::errors::{BAD_REQUEST, UNAVAILABLE, problem_with};
 use super::operation::{MONITORING, Operation, get_on_brokers, post, switch};
 use super::state::{HttpState, SharedState};
@@ -30,6 +33,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .response(204, "Done on all of them")
             .problem(500, "The broker cannot write its data directory")
             .problem(502, "A broker failed or was unreachable. The request is idempotent: retry")
+            .problem(504, "The system group did not respond in time. Retry")
             .errors(&[BAD_REQUEST, UNAVAILABLE])
     };
     vec![
@@ -55,6 +59,14 @@ async fn resume(State(state): State<SharedState>, uri: Uri) -> Response {
 }
 
 async fn broadcast(state: &HttpState, request: SetExportingRequest, uri: &Uri) -> Response {
+    let exporting = match request {
+        SetExportingRequest { paused: false, .. } => Exporting::Running,
+        SetExportingRequest { soft: false, .. } => Exporting::Paused,
+        SetExportingRequest { .. } => Exporting::SoftPaused,
+    };
+    if let Err(error) = state.changes.set_exporting(exporting).await {
+        return changes::failed(uri, &error);
+    }
     let calls = futures::stream::iter(state.router.links.members()).map(|link| async move {
         let mut client = link.client();
         let failed = match timeout(CALL_TIMEOUT, client.set_exporting(request)).await {

@@ -14,6 +14,7 @@
 mod actuator;
 mod audit;
 mod brokers;
+mod changes;
 mod cluster_json;
 mod console;
 mod entity_tags;
@@ -23,6 +24,7 @@ mod event_streams;
 mod exporting;
 mod grpc_problem;
 mod json_body;
+mod map_json;
 mod openapi;
 mod openapi_page;
 mod operation;
@@ -40,6 +42,7 @@ mod topology;
 pub(crate) mod trace_names;
 mod verify;
 mod watches;
+mod zeebe_cluster;
 
 pub(crate) use routes::{api_routes, monitoring_routes};
 pub(crate) use state::{HttpState, Permits};

@@ -17,8 +17,8 @@ use crate::access::http_need;
 
 const SUMMARY: &str = "A replicated key-value store that keeps its leaders balanced";
 const DESCRIPTION: &str = "Every HTTP endpoint of gateways and brokers. Each path names the ports that serve it. \
-    Errors are problem+json with a detail that says what to do, except on Cisco ESC's routes. Roles are \
-    required only if authentication is on.";
+    Errors are problem+json with a detail that says what to do, except on Cisco ESC's routes and \
+    /actuator/cluster. Roles are required only if authentication is on.";
 
 /// Operations that the document lists under one tag.
 pub(super) struct Section {
@@ -35,6 +35,7 @@ pub(super) fn document(sections: Vec<Section>) -> OpenApi {
             let method = match operation.method {
                 Method::PUT => HttpMethod::Put,
                 Method::POST => HttpMethod::Post,
+                Method::PATCH => HttpMethod::Patch,
                 Method::DELETE => HttpMethod::Delete,
                 _ => HttpMethod::Get,
             };

@@ -12,7 +12,7 @@ details{border:1px solid var(--line);border-radius:6px;margin:.5rem 0;padding:.4
 summary{cursor:pointer}summary b{display:inline-block;min-width:4.5rem}\
 table{border-collapse:collapse;width:100%}th,td{text-align:left;vertical-align:top;border-top:1px solid var(--line);padding:.2rem .6rem .2rem 0}";
 
-const METHODS: [&str; 4] = ["get", "put", "post", "delete"];
+const METHODS: [&str; 5] = ["get", "put", "post", "patch", "delete"];
 
 /// The whole page.
 pub(super) fn render(document: &Value) -> String {

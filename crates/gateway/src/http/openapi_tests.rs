@@ -11,7 +11,7 @@ const RELEASED: &str = include_str!("../../../../tests/fixtures/0.1.0/openapi.js
 
 fn operations(document: &Value) -> impl Iterator<Item = (&String, &'static str, &Value)> {
     let all = document["paths"].as_object().unwrap().iter().flat_map(|(path, item)| {
-        ["get", "put", "post", "delete"].map(|method| (path, method, &item[method]))
+        ["get", "put", "post", "patch", "delete"].map(|method| (path, method, &item[method]))
     });
     all.filter(|(_, _, operation)| operation.is_object())
 }

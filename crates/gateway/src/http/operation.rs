@@ -59,7 +59,7 @@ macro_rules! constructors {
     )*};
 }
 
-constructors!(get: GET, put: PUT, post: POST, delete: DELETE);
+constructors!(get: GET, put: PUT, post: POST, patch: PATCH, delete: DELETE);
 
 /// A `GET` that only brokers serve. The gateway's document describes their monitoring port too.
 pub(super) fn get_on_brokers(path: &'static str) -> Operation {

@@ -15,6 +15,7 @@ use evenkeel_controller::runs::{
 };
 use evenkeel_input::parse_bool;
 use futures::StreamExt;
+use utoipa::openapi::ObjectBuilder;
 
 use super::errors::{
     BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE, problem, problem_with, store_failed,
@@ -23,7 +24,7 @@ use super::operation::{Operation, delete, get, integer_from, one_of, post, strin
 use super::query::Parameters;
 use super::state::{HttpState, SharedState};
 
-const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
+pub(super) const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
 pub(super) const REBALANCE_STATUS: &str = "rebalance-status";
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
@@ -34,7 +35,6 @@ pub(super) fn operations() -> Vec<Operation> {
     let of_run = |operation: Operation| {
         operation.path_parameter("id", integer_from(0), "The rebalance's id").errors(&[NOT_FOUND])
     };
-    let key = string().min_length(Some(1)).max_length(Some(IDEMPOTENCY_KEY_BYTES_MAX));
     let operations = [
         get(REBALANCE_PATH, balance)
             .named("balance", "Whether the cluster is balanced, with the running rebalance and the last one")
@@ -42,7 +42,7 @@ pub(super) fn operations() -> Vec<Operation> {
         post(REBALANCE_PATH, start)
             .named("rebalance", "Starts a rebalance, or shows its plan")
             .query("dryRun", switch(), "Show the plan and start nothing")
-            .header("Idempotency-Key", key, "The same key gives the same rebalance")
+            .header("Idempotency-Key", idempotency_key_schema(), "The same key gives the same rebalance")
             .json_body::<api::RebalanceRequest>("The settings. No body means the defaults")
             .json::<Balance>(202, "runningRebalance is the rebalance, or the plan of a dry run")
             .response_header(
@@ -115,17 +115,21 @@ async fn start(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, b
 }
 
 fn parse_request(headers: &HeaderMap, body: &[u8]) -> Result<RebalanceRequest, BadRequest> {
-    let mut request = RebalanceRequest { always_a_run: true, ..RebalanceRequest::parse(body)? };
-    if let Some(key) = headers.get(IDEMPOTENCY_KEY) {
-        let key = key.to_str().ok().filter(|key| (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()));
-        let key = key.ok_or_else(|| {
-            BadRequest(format!(
-                "Idempotency-Key: give 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
-            ))
-        })?;
-        request.idempotency_key = Some(key.to_owned());
-    }
-    Ok(request)
+    let request = RebalanceRequest::parse(body)?;
+    let idempotency_key = idempotency_key(headers)?.map(str::to_owned);
+    Ok(RebalanceRequest { always_a_run: true, idempotency_key, ..request })
+}
+
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, BadRequest> {
+    let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
+    let key = key.to_str().ok().filter(|key| (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()));
+    key.map(Some).ok_or_else(|| {
+        BadRequest(format!("Idempotency-Key: give 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"))
+    })
+}
+
+pub(super) fn idempotency_key_schema() -> ObjectBuilder {
+    string().min_length(Some(1)).max_length(Some(IDEMPOTENCY_KEY_BYTES_MAX))
 }
 
 /// `?dryRun=true`, in every spelling that Zeebe's gateway accepts: Python clients send `True`. Any other

@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::http::{Method, StatusCode, Uri, header};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::Open;
 use evenkeel_api::problem::Cause;
@@ -17,8 +17,8 @@ use super::openapi::{self, Section};
 use super::operation::{Operation, Port, get};
 use super::state::HttpState;
 use super::{
-    actuator, audit, brokers, console, esc, event_streams, exporting, openapi_page, partitions, pools,
-    rebalance, records, restart_risk, topology, trace_names, verify,
+    actuator, audit, brokers, changes, console, esc, event_streams, exporting, openapi_page, partitions,
+    pools, rebalance, records, restart_risk, topology, trace_names, verify, zeebe_cluster,
 };
 
 const INTENT_POLICY: IntentPolicy = IntentPolicy { input: route_input, refuse: refuse_unsupported };
@@ -49,6 +49,12 @@ fn sections() -> Vec<Section> {
             "Brokers",
             "List, drain and restart brokers.",
             &[brokers::operations, restart_risk::operations],
+        ),
+        section("Changes", "Add and remove brokers, and move replicas.", &[changes::operations]),
+        section(
+            "Zeebe cluster",
+            "Monitoring port: the same changes, in Zeebe's format.",
+            &[zeebe_cluster::operations],
         ),
         section("Cisco ESC", "Ownership, with ESC's paths, names and errors.", &[esc::operations]),
         section(
@@ -90,7 +96,7 @@ pub(crate) fn api_routes(state: HttpState) -> Router {
 
 /// The router of the monitoring port.
 pub(crate) fn monitoring_routes(state: HttpState) -> Router {
-    router(Port::GatewayMonitoring, state, problem)
+    router(Port::GatewayMonitoring, state, problem).layer(from_fn(zeebe_cluster::in_zeebe_format))
 }
 
 /// `error` formats the errors that no handler produces, such as an unknown path.
@@ -98,6 +104,10 @@ fn router(port: Port, state: HttpState, error: fn(StatusCode, &Uri, String) -> R
     let mut routes = Router::new();
     for operation in sections().into_iter().flat_map(|section| section.operations) {
         if let Some(handler) = operation.handler.filter(|_| operation.ports.contains(&port)) {
+            // Zeebe's manual ends these paths with a slash.
+            if zeebe_cluster::serves(operation.path) {
+                routes = routes.route(&format!("{}/", operation.path), handler.clone());
+            }
             routes = routes.route(operation.path, handler);
         }
     }
@@ -113,8 +123,9 @@ fn route_input(method: &Method, path: &str) -> RouteInput {
         _ if path.starts_with("/v2/records/") => RouteInput::Stored,
         // Programs written against release 0.1.0 may rely on a compressed body being stored as it is.
         _ if path.starts_with("/v1/records/") => RouteInput::Checked,
-        // It has a real dry run.
-        "/cluster/v2/rebalance" if method == Method::POST => RouteInput::Checked,
+        // These have a real dry run.
+        "/cluster/v2/rebalance" | changes::CHANGES_PATH if method == Method::POST => RouteInput::Checked,
+        _ if zeebe_cluster::serves(path) => RouteInput::Checked,
         _ if path.starts_with("/v1/pools/") && path.ends_with("/rebalance") && method == Method::PUT => {
             RouteInput::Checked
         }

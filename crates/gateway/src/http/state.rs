@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_controller::audit::Audit;
+use evenkeel_controller::changes::Changes;
 use evenkeel_controller::runs::Rebalancer;
 use evenkeel_controller::system_store::SystemStore;
 use evenkeel_controller::triggers::drain::Drains;
 use evenkeel_controller::triggers::esc::EscOwnership;
 use evenkeel_server::supervision::Progress;
 use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +33,8 @@ pub(super) type SharedState = Arc<HttpState>;
 pub(crate) struct HttpState {
     pub(crate) topology: watch::Receiver<SharedTopology>,
     pub(crate) rebalancer: Rebalancer,
+    pub(crate) changes: Changes,
+    pub(crate) last_change: Arc<Mutex<LastChange>>,
     pub(crate) drains: Drains,
     pub(crate) ownership: EscOwnership,
     pub(crate) records: Arc<RecordsService>,
@@ -47,6 +51,14 @@ pub(crate) struct HttpState {
     pub(crate) stopping: CancellationToken,
     /// Whether it has started and still makes progress.
     pub(crate) progress: Progress,
+}
+
+/// The last completed change, as this gateway last read it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LastChange {
+    pub(super) id: Option<u64>,
+    /// The version of the map at that time, unless a change was running.
+    pub(super) settled_at: Option<u64>,
 }
 
 /// Concurrency limits of long-running requests.

@@ -51,7 +51,7 @@ pub(super) fn operations() -> Vec<Operation> {
 
 async fn show(State(state): State<SharedState>) -> Json<Topology> {
     let topology = state.topology.borrow().clone();
-    Json(zeebe_topology(&topology))
+    Json(zeebe_topology(&topology, state.last_completed_change(&topology).await))
 }
 
 async fn events(State(state): State<SharedState>, uri: Uri) -> Response {

@@ -14,8 +14,16 @@ pub(crate) fn grpc(_: &Method, uri: &Uri, _: &Extensions) -> Option<String> {
 /// An HTTP request: its method and its route, never a key.
 pub(crate) fn http(method: &Method, _: &Uri, extensions: &Extensions) -> Option<String> {
     let route = extensions.get::<MatchedPath>()?.as_str();
-    let is_ours = ["/v1/", "/v2/", "/cluster/", "/ESCManager/", "/actuator/rebalance", "/actuator/exporting"]
-        .iter()
-        .any(|begin| route.starts_with(begin));
+    let is_ours = [
+        "/v1/",
+        "/v2/",
+        "/cluster/",
+        "/ESCManager/",
+        "/actuator/rebalance",
+        "/actuator/cluster",
+        "/actuator/exporting",
+    ]
+    .iter()
+    .any(|begin| route.starts_with(begin));
     is_ours.then(|| format!("{method} {route}"))
 }

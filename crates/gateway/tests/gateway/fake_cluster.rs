@@ -1,5 +1,8 @@
 //! Brokers in this process that keep real records and request ids in memory, and misbehave on demand.
 
+#[path = "fake_map.rs"]
+mod fake_map;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::pin::Pin;
@@ -9,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::broker_server::{Broker, BrokerServer};
 use evenkeel_protocol::internal::v1::integrity_server::{Integrity, IntegrityServer};
+use evenkeel_protocol::internal::v1::membership_server::MembershipServer;
 use evenkeel_protocol::internal::v1::{self as pb, outcome, refused, step_down_response, write_result};
 use evenkeel_protocol::v1::{self, batch_operation, precondition, watch_event};
 use futures::{Stream, StreamExt};
@@ -19,6 +23,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
+
+pub use self::fake_map::{NOT_READY, Release};
 
 pub const BROKERS: u64 = 3;
 /// Changes larger than this are announced.
@@ -77,6 +83,7 @@ struct State {
     nodes: Vec<Node>,
     priority_election: bool,
     cluster_size: u32,
+    release: Release,
     /// Every write received: broker, request id.
     received: Vec<(u64, v1::RequestId)>,
     /// How many gets each broker has answered.
@@ -145,6 +152,7 @@ impl FakeCluster {
             nodes: nodes.collect(),
             priority_election: true,
             cluster_size: BROKERS as u32,
+            release: Release::default(),
             received: Vec::new(),
             gets: [0; BROKERS as usize],
             looked_up: HashMap::new(),
@@ -164,9 +172,13 @@ impl FakeCluster {
         let mut cluster =
             Self { state: Arc::new(Mutex::new(state)), applied: watch::Sender::new(0), contacts: Vec::new() };
         cluster.publish();
+        let mut listeners = Vec::new();
         for node in 0..BROKERS {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             cluster.contacts.push(format!("{node}={}", listener.local_addr().unwrap()));
+            listeners.push(listener);
+        }
+        for (node, listener) in (0..).zip(listeners) {
             let broker = BrokerServer::new(FakeBroker { node, cluster: cluster.clone() })
                 .max_decoding_message_size(64 << 20)
                 .max_encoding_message_size(64 << 20);
@@ -174,6 +186,7 @@ impl FakeCluster {
                 tonic::transport::Server::builder()
                     .add_service(broker)
                     .add_service(IntegrityServer::new(FakeBroker { node, cluster: cluster.clone() }))
+                    .add_service(MembershipServer::new(FakeBroker { node, cluster: cluster.clone() }))
                     .serve_with_incoming(TcpIncoming::from(listener)),
             );
         }
@@ -451,7 +464,7 @@ impl FakeCluster {
                 catching_up: partition.catching_up && partition.leader == Some(node),
                 ..pb::ReplicaStatus::default()
             });
-            entry.status.send_replace(pb::BrokerStatus {
+            entry.status.send_replace(state.with_map(pb::BrokerStatus {
                 node_id: node,
                 cluster_id: "fake".into(),
                 host: "127.0.0.1".into(),
@@ -466,7 +479,7 @@ impl FakeCluster {
                 drained: entry.drained,
                 draining: entry.stopping,
                 ..pb::BrokerStatus::default()
-            });
+            }));
         }
     }
 

@@ -37,7 +37,11 @@ impl Harness {
 
     /// A running gateway that has a status from every broker.
     pub async fn with_options(partitions: u32, change: impl FnOnce(&mut Options)) -> Self {
-        let cluster = FakeCluster::start(partitions).await;
+        Self::in_front_of(FakeCluster::start(partitions).await, change).await
+    }
+
+    /// The same for a cluster that has been prepared.
+    pub async fn in_front_of(cluster: FakeCluster, change: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::default();
         options.cluster.brokers.clone_from(&cluster.contacts);
         (options.network.port, options.network.api_port, options.network.monitoring_port) = (0, 0, 0);
@@ -170,7 +174,7 @@ pub async fn http_then(
     send(method, at, path, ("accept", "text/event-stream"), "", then).await
 }
 
-async fn send(
+pub async fn send(
     method: &str,
     at: std::net::SocketAddr,
     path: &str,

@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop")]
 
 mod changing_leaders;
+mod changing_the_cluster;
 mod cluster_over_http;
+mod discovery;
 mod draining;
 mod esc;
 mod event_source;

@@ -124,8 +124,8 @@ fn unsupported(head: &Parts, body: &Bytes, input: RouteInput) -> Option<Unsuppor
     let in_input = input == RouteInput::Unchecked
         && (form_asks_dry_run(head.uri.query().unwrap_or_default().as_bytes()) || body_asks_dry_run(body));
     (in_header || in_input).then(|| {
-        let detail = "a dry run is not supported here, and nothing was done; leave it out to do the real thing. Only \
-                      POST /cluster/v2/rebalance?dryRun=true has one";
+        let detail = "a dry run is not supported here, and nothing was done; leave it out to do the real thing. \
+                      Rebalances and changes of the cluster have one, as ?dryRun=true";
         bad_request("DRY_RUN_UNSUPPORTED", detail.into())
     })
 }

@@ -1,0 +1,238 @@
+//! Shows the cluster map, and starts, shows and cancels changes of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::http::{Extensions, HeaderMap, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use evenkeel_api::changes::{Change, ChangeList, ChangeRequest, ChangeStatus, Map};
+use evenkeel_api::problem::{Cause, Reason};
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::topology::Topology;
+use evenkeel_controller::changes::ChangeError;
+use evenkeel_protocol::ClusterVersion;
+use tokio::time::timeout;
+
+use super::audit::Subject;
+use super::errors::{
+    BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE, UNAVAILABLE, problem, problem_with,
+    store_failed,
+};
+use super::operation::{Operation, delete, get, integer_from, post, string, switch};
+use super::rebalance::{dry_run, idempotency_key, idempotency_key_schema};
+use super::state::{HttpState, LastChange, SharedState};
+use super::{json_body, map_json};
+
+pub(super) const CHANGES_PATH: &str = "/cluster/v2/changes";
+/// How long a request waits for the map of a cluster that has just started.
+const MAP_WAIT: Duration = Duration::from_secs(5);
+/// How long the topology waits for the history of changes.
+const HISTORY_WAIT: Duration = Duration::from_millis(500);
+
+pub(super) fn operations() -> Vec<Operation> {
+    const CHANGE_PATH: &str = "/cluster/v2/changes/{id}";
+    let of_change = |operation: Operation| {
+        operation
+            .path_parameter("id", integer_from(0), "The change's id")
+            .errors(&[NOT_FOUND])
+            .errors(STORE_ERRORS)
+    };
+    vec![
+        get("/cluster/v2/map", show_map)
+            .named("clusterMap", "Which brokers there are, and which replicas they should hold")
+            .json::<Map>(200, "The map")
+            .errors(&[CONFLICT, UNAVAILABLE]),
+        get(CHANGES_PATH, list)
+            .named("changes", "The running change and the most recent ones")
+            .json::<ChangeList>(200, "The changes, newest first")
+            .errors(STORE_ERRORS),
+        post(CHANGES_PATH, start)
+            .named("startChange", "Adds or removes brokers, or moves replicas; or shows the plan for that")
+            .query("dryRun", switch(), "Show the plan and start nothing")
+            .header("Idempotency-Key", idempotency_key_schema(), "The same key gives the same change")
+            .json_body::<ChangeRequest>("What to change")
+            .json::<Change>(200, "The plan of a dry run, or nothing needs to change")
+            .json::<Change>(202, "The change has started")
+            .response_header("Location", string(), "The change")
+            .errors(&[BAD_REQUEST, CONFLICT, TOO_LARGE])
+            .errors(STORE_ERRORS),
+        of_change(get(CHANGE_PATH, show))
+            .named("change", "One change, with its moves")
+            .json::<Change>(200, "The change"),
+        of_change(delete(CHANGE_PATH, cancel))
+            .named("cancelChange", "Cancels a change. Finished moves stay")
+            .json::<Change>(200, "The change. One that has ended is left as it is")
+            .errors(&[BAD_REQUEST]),
+    ]
+}
+
+async fn show_map(State(state): State<SharedState>, uri: Uri) -> Response {
+    match state.stored_map().await {
+        Ok(map) => {
+            let topology = state.topology.borrow().clone();
+            Json(map_json::map(topology.map.as_ref().unwrap_or(&map), &topology)).into_response()
+        }
+        Err(NoMap { status, reason, detail }) => problem_with(status, &uri, detail, reason),
+    }
+}
+
+async fn start(
+    State(state): State<SharedState>,
+    uri: Uri,
+    headers: HeaderMap,
+    extensions: Extensions,
+    body: Bytes,
+) -> Response {
+    let parse = || {
+        let is_dry = dry_run(&uri).map_err(|error| error.to_string())?;
+        let key = idempotency_key(&headers).map_err(|error| error.to_string())?;
+        let request = json_body::object::<ChangeRequest>(&body)?;
+        let request = request.ok_or(r#"body: send what to change, such as {"add":[3]}"#)?;
+        Ok::<_, String>((request, is_dry, key))
+    };
+    let (request, is_dry, key) = match parse() {
+        Ok(parsed) => parsed,
+        Err(detail) => return problem(StatusCode::BAD_REQUEST, &uri, detail),
+    };
+    let (caller, _) = evenkeel_server::http::sender(&extensions);
+    match state.changes.start(&request, is_dry, &caller, key).await {
+        Ok(change) if is_stored(&change) => {
+            let location = [(header::LOCATION, format!("{CHANGES_PATH}/{}", change.id))];
+            (StatusCode::ACCEPTED, location, subject(&change), Json(change)).into_response()
+        }
+        Ok(change) => (subject(&change), Json(change)).into_response(),
+        Err(error) => failed(&uri, &error),
+    }
+}
+
+async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
+    match state.changes.list().await {
+        Ok(changes) => Json(changes).into_response(),
+        Err(error) => failed(&uri, &error),
+    }
+}
+
+async fn show(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
+    let Ok(number) = id.parse() else { return no_number(&uri, &id) };
+    match state.changes.get(number).await {
+        Ok(change) => Json(change).into_response(),
+        Err(error) => failed(&uri, &error),
+    }
+}
+
+async fn cancel(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
+    let Ok(number) = id.parse() else { return no_number(&uri, &id) };
+    match state.changes.cancel(number).await {
+        Ok(change) => (subject(&change), Json(change)).into_response(),
+        Err(error) => failed(&uri, &error),
+    }
+}
+
+fn no_number(uri: &Uri, id: &str) -> Response {
+    let detail = format!("change {id:?}: write an id, a number that GET {CHANGES_PATH} lists");
+    problem_with(StatusCode::NOT_FOUND, uri, detail, Reason::UnknownChange)
+}
+
+pub(super) fn failed(uri: &Uri, error: &ChangeError) -> Response {
+    let about = |id: u64, reason: Reason| Cause { change_id: Some(id), ..reason.into() };
+    let (status, cause) = match error {
+        ChangeError::Store(error) => return store_failed(uri, error),
+        ChangeError::Invalid(_) => (StatusCode::BAD_REQUEST, Cause::default()),
+        ChangeError::Refused(_) => (StatusCode::CONFLICT, Reason::ChangeRefused.into()),
+        ChangeError::Active { id } => (StatusCode::CONFLICT, about(*id, Reason::ChangeActive)),
+        ChangeError::Unknown { id } => (StatusCode::NOT_FOUND, about(*id, Reason::UnknownChange)),
+    };
+    problem_with(status, uri, error.to_string(), cause)
+}
+
+fn is_stored(change: &Change) -> bool {
+    !matches!(change.status.known(), Some(ChangeStatus::Planned | ChangeStatus::Unchanged))
+}
+
+/// Names the change in the audit log.
+pub(super) fn subject(change: &Change) -> Extension<Subject> {
+    Extension(if is_stored(change) {
+        Subject { target: Some(format!("change {}", change.id)), detail: change.summary.clone() }
+    } else {
+        Subject { target: None, detail: format!("{}: nothing needs to change", change.summary) }
+    })
+}
+
+/// Whether a change is stored and has not ended.
+pub(super) fn is_pending(change: &Change) -> bool {
+    matches!(change.status.known(), Some(ChangeStatus::Running | ChangeStatus::Cancelling))
+}
+
+/// Why there is no map.
+pub(super) struct NoMap {
+    pub(super) status: StatusCode,
+    reason: Reason,
+    pub(super) detail: String,
+}
+
+impl NoMap {
+    fn of(topology: &Topology) -> Self {
+        let unavailable = StatusCode::SERVICE_UNAVAILABLE;
+        let (status, reason, detail) = if !topology.is_reachable() {
+            (
+                unavailable,
+                Reason::NoBroker,
+                "no broker is reachable; start one, or correct cluster.brokers".into(),
+            )
+        } else if let Some(node) = outdated_broker(topology) {
+            let detail = format!(
+                "the cluster has no map before cluster version {}, which broker {node} does not support; upgrade \
+                 every broker, and let the cluster version rise",
+                ClusterVersion::V0_3
+            );
+            (StatusCode::CONFLICT, Reason::NoMap, detail)
+        } else {
+            let detail = "the cluster has not stored its map yet. That takes every broker, with the same \
+                          priorities, and the system group; `evenkeel health` and the gateway's log name what is missing";
+            (unavailable, Reason::NoMap, detail.into())
+        };
+        Self { status, reason, detail }
+    }
+}
+
+/// A broker that keeps the cluster from having a map.
+fn outdated_broker(topology: &Topology) -> Option<u64> {
+    let is_outdated = |version: Option<ClusterVersion>| version.is_some_and(|max| max < ClusterVersion::V0_3);
+    topology
+        .brokers
+        .iter()
+        .find(|broker| is_outdated(broker.integrity.version_max))
+        .map(|broker| broker.node.0)
+}
+
+impl HttpState {
+    /// The newest map that this gateway has seen. It needs no quorum.
+    pub(super) async fn stored_map(&self) -> Result<Arc<ClusterMap>, NoMap> {
+        let mut topology = self.topology.clone();
+        let is_decided = |view: &Arc<Topology>| view.map.is_some() || outdated_broker(view).is_some();
+        drop(timeout(MAP_WAIT, topology.wait_for(is_decided)).await);
+        let view = topology.borrow();
+        view.map.clone().ok_or_else(|| NoMap::of(&view))
+    }
+
+    /// The id of the last completed change. Every change writes the map, so the history is read only after that,
+    /// and while a change runs. Without the system group, it is the id that was last read.
+    pub(super) async fn last_completed_change(&self, topology: &Topology) -> Option<u64> {
+        let known = *self.last_change.lock();
+        let version = topology.map.as_ref()?.head.version;
+        if known.settled_at == Some(version) || !topology.has_system_leader() {
+            return known.id;
+        }
+        let Ok(Ok(ChangeList { changes })) = timeout(HISTORY_WAIT, self.changes.list()).await else {
+            return known.id;
+        };
+        let id =
+            changes.iter().find(|change| change.status == ChangeStatus::Completed).map(|change| change.id);
+        let settled_at = (!changes.iter().any(is_pending)).then_some(version);
+        *self.last_change.lock() = LastChange { id, settled_at };
+        id
+    }
+}

@@ -1,0 +1,92 @@
+//! Adding, replacing and decommissioning brokers.
+
+use http::Method;
+
+use crate::accessibility::assert_accessible;
+use crate::chromium::Page;
+use crate::harness::{Cluster, Spec, http, wait_until};
+use crate::rebalancing::relaxed;
+use crate::{assert_clean, is_retried};
+
+/// Opens a dialog, and waits for a plan that copies something. A broker that is silent for a moment counts as
+/// down, so a refused plan is made again.
+async fn plan(page: &Page, button: &str) {
+    page.click(button).await;
+    let is_planned = "(() => {
+        if (document.querySelector('dialog [role=alert]')) document.querySelector('#start').previousSibling.click();
+        return document.querySelector('#plan-sentence')?.innerText.includes('would be copied, about');
+    })()";
+    page.until_true(is_planned).await;
+}
+
+async fn set_ownership(cluster: &Cluster, verb: &str) {
+    wait_until(verb, async || {
+        let response =
+            http(Method::PUT, &cluster.api(&format!("/ESCManager/internal/ownership/{verb}"))).await?;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+}
+
+/// The text of a broker's row.
+async fn until_row(page: &Page, node: usize, part: &str) {
+    page.until_contains(&format!("#brokers tbody tr:nth-child({})", node + 1), part).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn brokers_are_added_and_replaced_after_a_dry_run() {
+    let mut cluster = Cluster::start_balanced(relaxed(Spec::new(3, 6).zones("abcab"))).await;
+    for key in 0..60 {
+        cluster.client().put(format!("key-{key}"), vec![b'v'; 8 << 10], None).await.unwrap();
+    }
+    cluster.join(2).await;
+    let page = Page::open().await;
+    let origin = cluster.api("/");
+    page.go(&origin).await;
+    page.click("#pages a[href='#/cluster']").await;
+    until_row(&page, 4, "waiting\tb").await;
+    page.until_contains("#changes", "No changes yet").await;
+
+    page.click("#decommission-2").await;
+    page.until_contains("dialog [role=alert]", "broker").await;
+    assert_eq!(page.value("document.querySelector('#start').disabled").await, true, "too few would be left");
+    page.press("Escape").await;
+
+    // During a pause no move begins, so the change stays to be looked at.
+    set_ownership(&cluster, "pause").await;
+    plan(&page, "#add-3").await;
+    page.until_contains("dialog .command", "evenkeel cluster add 3").await;
+    assert_eq!(cluster.changes_api(0).history().await, Ok(Vec::new()), "a dry run starts nothing");
+    assert_accessible(&page, "plan of a change").await;
+    page.click("#start").await;
+    page.until_contains("#change", "Change 1 is stalled").await;
+    page.until_contains("#stalled", "paused").await;
+    assert_accessible(&page, "change").await;
+    page.click(".crumb a").await;
+    page.until_contains("#stalled", "paused").await;
+    page.until_true("document.querySelector('#add-4')?.disabled").await;
+    assert_accessible(&page, "cluster").await;
+    page.picture("console-cluster").await;
+    page.click("#cancel-change").await;
+    page.until_contains("#changes", "cancelled").await;
+    set_ownership(&cluster, "resume").await;
+
+    plan(&page, "#replace-1").await;
+    let last = "const choice = document.querySelector('#choice');
+        choice.selectedIndex = choice.length - 1;
+        choice.dispatchEvent(new Event('change'))";
+    page.value(last).await;
+    page.until_contains("dialog .command", "evenkeel cluster replace 1 --with 4").await;
+    page.click("#start").await;
+    page.until_contains("#change", "Change 2 is completed").await;
+    page.until_contains("main table", "done").await;
+    page.click(".crumb a").await;
+    until_row(&page, 1, "left").await;
+    until_row(&page, 4, "active").await;
+    page.until_contains("#changes tbody tr", "completed").await;
+    // The other pages follow the members.
+    page.click("#pages a[href='#/partitions']").await;
+    page.until("#matrix thead", "the new members", |text| text.contains('4') && !text.contains('1')).await;
+    assert_clean(&page, &origin, |url| is_retried(url) || url.contains("/cluster/v2/changes"));
+}
