@@ -104,7 +104,7 @@ async fn at_every_step(
         interfere(&cluster, &gateway, id).await;
         gateway.stopping.cancel();
         if step == steps {
-            break assert!(steps > 5);
+            return assert!(steps > 5);
         }
     }
 }

@@ -23,6 +23,7 @@ use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::{BatchOperation, Record};
 use evenkeel_protocol::{NodeId, Priority};
+use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -196,6 +197,10 @@ impl Brokers for Link {
 
 #[tonic::async_trait]
 impl SystemGroup for Link {
+    fn changes(&self, _: Bytes) -> BoxStream<'static, ()> {
+        Box::pin(futures::stream::pending())
+    }
+
     async fn get(&self, key: Bytes, _: Instant) -> Result<Option<Record>, Unavailable> {
         Ok(self.call(|world| world.records.get(&key).cloned()).await)
     }
