@@ -27,7 +27,7 @@ fn gateway_config() -> Table {
 }
 
 /// Runs the process, which must refuse to start, and returns its one line of error.
-async fn refusal(command: &str, config: &Table, flags: &[&str]) -> String {
+pub async fn refusal(command: &str, config: &Table, flags: &[&str]) -> String {
     ends(command, config, flags, 2).await
 }
 
@@ -51,7 +51,7 @@ async fn ends(command: &str, config: &Table, flags: &[&str], code: i32) -> Strin
 }
 
 /// The line must contain all of these: key, value and remedy.
-fn assert_mentions(line: &str, parts: &[&str]) {
+pub fn assert_mentions(line: &str, parts: &[&str]) {
     for part in parts {
         assert!(line.contains(part), "{part:?} is missing in: {line}");
     }
@@ -273,10 +273,10 @@ fn config_file(cluster: &Cluster, node: usize) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_changed_layout_is_refused_but_priorities_may_change() {
+async fn without_a_map_a_changed_layout_is_refused_but_priorities_may_change() {
     let layout: [&[&str]; 2] = [&["0=2", "1=1"], &["1=2", "2=1"]];
     let spec = Spec::new(3, 2).fixed(&layout).broker("raft.stagger", RELAXED_STAGGER);
-    let mut cluster = Cluster::start(spec).await;
+    let mut cluster = Cluster::start(spec.broker("cluster.version_max", "0.2")).await;
     cluster.client().put("k", "v", None).await.unwrap();
     let folder = cluster.data_directory(0).display().to_string();
     cluster.kill(0);

@@ -32,6 +32,7 @@ mod high_latency;
 mod http_errors;
 mod identity;
 mod import;
+mod joining;
 mod leadership;
 mod leases;
 mod membership;
