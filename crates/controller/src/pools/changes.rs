@@ -26,7 +26,7 @@ pub(super) struct MemberRef {
     pub(super) since: u64,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) enum Change {
     Join(JoinRequest),
     /// What a heartbeat says beyond being alive.
