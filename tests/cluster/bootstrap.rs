@@ -74,7 +74,11 @@ async fn brokers_with_a_longer_member_list_are_refused() {
     });
     for broker in &mut added {
         assert_eq!(broker.ended().await.code(), Some(2), "{}", broker.log());
-        assert!(broker.log().contains("refuses this one"), "{}", broker.log());
+        assert!(
+            ["refuses this one", "cluster.join"].iter().all(|part| broker.log().contains(part)),
+            "{}",
+            broker.log()
+        );
     }
     for i in 0..40 {
         let record = client.get(format!("key-{i}"), Consistency::Linearizable).await.unwrap();
@@ -83,16 +87,30 @@ async fn brokers_with_a_longer_member_list_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_duplicate_node_id_is_reported() {
+async fn a_duplicate_node_id_exits_once_there_is_a_map() {
     let cluster = Cluster::start(Spec::new(3, 1)).await;
+    cluster.wait_for_map("the cluster map", |_| true).await;
     let folder = tempfile::tempdir().unwrap();
-    let [config, data, log] = ["toml", "data", "log"].map(|name| folder.path().join(name));
+    let mut second = another_broker_1(&cluster, folder.path());
+    assert_eq!(second.ended().await.code(), Some(2));
+    assert!(second.log().contains("cluster.node_id = 1 is in use"), "{}", second.log());
+}
+
+fn another_broker_1(cluster: &Cluster, folder: &std::path::Path) -> Process {
+    let [config, data, log] = ["toml", "data", "log"].map(|name| folder.join(name));
     let mut settings = cluster.spec.broker_config(1, &cluster.ports, &data);
     let [port, monitoring] = reserve_ports();
     set(&mut settings, "network.port", i64::from(port));
     set(&mut settings, "network.monitoring_port", i64::from(monitoring));
     std::fs::write(&config, settings.to_string()).unwrap();
-    let _second = Process::start("another broker 1", ["broker".into(), "--config".into(), config], &log);
+    Process::start("another broker 1", ["broker".into(), "--config".into(), config], &log)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_duplicate_node_id_is_reported_without_a_map() {
+    let cluster = Cluster::start(Spec::new(3, 1).broker("cluster.version_max", "0.2")).await;
+    let folder = tempfile::tempdir().unwrap();
+    let _second = another_broker_1(&cluster, folder.path());
     for other in [0, 2] {
         wait_until(&format!("broker {other} to notice"), async || {
             let log = &cluster.brokers[other];

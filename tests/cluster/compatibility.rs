@@ -27,9 +27,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, http, send, unpack,
+    Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, holders, http, send, unpack,
     wait_until,
 };
+use crate::identity::command;
 
 /// The directories in `tests/fixtures`.
 const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
@@ -220,8 +221,8 @@ async fn assert_whole(cluster: &Cluster, fixture: &Fixture) {
 async fn data_of_0_1_0_opens_and_upgrades() {
     let fixture = Fixture::of("0.1.0");
     let mut cluster = Cluster::start(fixture.spec()).await;
-    let uuid = cluster.wait_for_version("0.2").await;
-    cluster.wait_for_data_format(2).await;
+    let uuid = cluster.wait_for_version("0.3").await;
+    cluster.wait_for_data_format(3).await;
     assert_answers(&cluster, &fixture).await;
 
     // The converted directories must open, too.
@@ -232,8 +233,25 @@ async fn data_of_0_1_0_opens_and_upgrades() {
     for process in cluster.brokers.iter_mut().chain(&mut cluster.gateways) {
         process.restart();
     }
-    assert_eq!(cluster.wait_for_version("0.2").await, uuid);
+    assert_eq!(cluster.wait_for_version("0.3").await, uuid);
     assert_whole(&cluster, &fixture).await;
+    assert_replicas_move(&mut cluster, &fixture).await;
+}
+
+/// The layout is imported, and a broker that joins gets a partition with all its records.
+async fn assert_replicas_move(cluster: &mut Cluster, fixture: &Fixture) {
+    let map = cluster.wait_for_map("the imported layout", |_| true).await;
+    assert_eq!([1, 2, 3].map(|partition| holders(&map, partition)), [[0, 1, 2], [1, 2, 0], [2, 0, 1]]);
+    cluster.join(1).await;
+    // A pause stops moves.
+    assert_eq!(command(cluster, "resume").await.0, 0);
+    cluster.changes_api(0).apply(&json!({"add": [3], "remove": [0]})).await;
+    for partition in 1..=fixture.partitions {
+        cluster.give(partition, 3).await;
+    }
+    assert_request_ids(cluster, fixture).await;
+    let listed = cluster.client().list(ListQuery { page_size: 1000, ..Default::default() }).await.unwrap();
+    assert_eq!(listed.records.len(), fixture.records().len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,9 +268,10 @@ async fn data_of_0_1_0_keeps_its_format_while_held_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
     let fixture = Fixture::of("0.2.0");
-    let cluster = Cluster::start(fixture.spec()).await;
-    assert_eq!(cluster.wait_for_version("0.2").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
+    let mut cluster = Cluster::start(fixture.spec()).await;
+    assert_eq!(cluster.wait_for_version("0.3").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
     assert_whole(&cluster, &fixture).await;
+    assert_replicas_move(&mut cluster, &fixture).await;
 }
 
 /// Guards the fixtures themselves: without a tail, no WAL would be replayed.

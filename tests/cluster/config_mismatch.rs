@@ -1,12 +1,13 @@
 //! Brokers whose shared settings differ are reported.
 
-use crate::harness::{Cluster, RELAXED_LEASE, Spec, fixed_partitions, leaders, wait_until};
+use crate::harness::{Cluster, RELAXED_LEASE, Spec, all_led, fixed_partitions, leaders, wait_until};
 use crate::identity::{command, configure, until_printed};
 
 #[tokio::test]
 async fn rebalances_converge_while_priorities_differ() {
     let spec = Spec::new(3, 1).fixed(&[&["0=3", "1=2", "2=1"]]).broker("raft.lease", RELAXED_LEASE);
-    let mut cluster = Cluster::start(spec).await;
+    // From cluster version 0.3 on, the map has the priorities.
+    let mut cluster = Cluster::start(spec.broker("cluster.version_max", "0.2")).await;
     for (node, primary) in [(0, 0), (1, 2)] {
         configure(&cluster, node, "partitioning.fixed", fixed_partitions(&[&["2=3", "1=2", "0=1"]]));
         cluster.stop_and_return(node).await;
@@ -19,6 +20,31 @@ async fn rebalances_converge_while_priorities_differ() {
     }
     let (_, text) = command(&cluster, "status").await;
     assert!(text.contains("on broker 0, 1; checksum") && text.contains("on broker 2)"), "{text}");
+}
+
+#[tokio::test]
+async fn the_map_overrules_a_changed_layout_with_a_warning() {
+    let mut cluster = Cluster::start(Spec::new(3, 1).fixed(&[&["0=2", "1=1"]])).await;
+    cluster.wait_for_map("the cluster map", |_| true).await;
+    let cases: [(&[&str], &str); 2] =
+        [(&["0=1", "1=2"], "cluster set-priority`"), (&["2=2", "1=1"], "cluster move`")];
+    for (nodes, remedy) in cases {
+        wait_until("a cached map", async || {
+            if cluster.status_of(2).await?.map_version > 0 { Ok(()) } else { Err("none".to_owned()) }
+        })
+        .await;
+        configure(&cluster, 2, "partitioning.fixed", fixed_partitions(&[nodes]));
+        cluster.stop(2).await;
+        cluster.restart(2);
+        wait_until("a warning in the log", async || match cluster.brokers[2].log() {
+            log if log.contains(remedy) => Ok(()),
+            log => Err(log),
+        })
+        .await;
+        let topology = cluster.wait_for("all brokers", all_led).await;
+        assert_eq!((topology.partitions[0].primary, topology.disagreements), (Some(0), vec![]));
+        assert!(cluster.status_of(2).await.unwrap().replicas.iter().all(|replica| replica.partition_id == 0));
+    }
 }
 
 #[tokio::test]

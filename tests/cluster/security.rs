@@ -246,6 +246,10 @@ async fn brokers_accept_only_peers_of_their_ca() {
     broker_service(&gateway, broker).get(broker_get()).await.unwrap();
     let denied = replicate(&gateway, broker).await.unwrap_err();
     assert_eq!(reason(&denied), (Code::PermissionDenied, "NOT_A_BROKER".into()), "{denied}");
+    let mut joining =
+        evenkeel_protocol::internal::v1::joining_client::JoiningClient::new(channel(&gateway.grpc(), broker));
+    let denied = joining.join(evenkeel_protocol::internal::v1::JoinRequest::default()).await.unwrap_err();
+    assert_eq!(reason(&denied), (Code::PermissionDenied, "NOT_A_BROKER".into()), "{denied}");
     let peer = replicate(&secured.tls(Some("broker-0")), broker).await;
     assert!(peer.as_ref().err().is_none_or(|status| status.code() != Code::PermissionDenied), "{peer:?}");
     let reported = cluster.brokers[0].log();

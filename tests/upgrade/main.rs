@@ -198,12 +198,11 @@ impl Upgrade {
     /// The old release refuses the broker's directory, and the cluster refuses it on an empty one.
     async fn assert_no_way_back(&mut self, node: usize) {
         self.stop_broker(node).await;
-        self.assert_old_broker_exits(node, "format 2 is newer than 1").await;
+        self.assert_old_broker_exits(node, "format 3 is newer than 1").await;
         let folder = self.cluster.data_directory(node);
         let aside = folder.with_extension("aside");
         std::fs::rename(&folder, &aside).unwrap();
-        self.assert_old_broker_exits(node, "the cluster version is 0.2, and the caller runs release 0.1.0")
-            .await;
+        self.assert_old_broker_exits(node, "the caller runs release 0.1.0").await;
         std::fs::remove_dir_all(&folder).unwrap();
         std::fs::rename(&aside, &folder).unwrap();
         self.start_broker(node, Release::New).await;
@@ -258,7 +257,8 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     upgrade.roll_brokers(&BROKERS[..2], Release::New).await;
     assert_eq!(upgrade.wait_for_version("0.1", 1).await, uuid, "one broker still holds the version back");
     upgrade.roll_brokers(&BROKERS[2..], Release::New).await;
-    assert_eq!(upgrade.wait_for_version("0.2", 2).await, uuid);
+    assert_eq!(upgrade.wait_for_version("0.3", 3).await, uuid);
+    upgrade.cluster.wait_for_map("the imported layout", |map| map.brokers.len() == BROKERS.len()).await;
 
     upgrade.assert_no_way_back(2).await;
     for command in ["rebalance", "verify", "health"] {

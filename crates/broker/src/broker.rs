@@ -1,11 +1,17 @@
 //! Runs a broker process: binds its ports and opens its disk, then leaves the rest to [`wiring`].
 
+mod drivers;
 #[cfg(test)]
 mod fault_tests;
+mod parts;
+mod reconciler;
+mod tasks;
 mod wiring;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::Dialer;
 use evenkeel_raft_storage::{DataDirectory, Offload, StateStore, Wal};
 use evenkeel_server::http::{Connections, bind, listen};
@@ -15,11 +21,13 @@ use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 
-use self::wiring::{Broker, Storage};
-use crate::config::Options;
-use crate::disk::layout::ConfiguredLayout;
+use self::parts::{Foundation, Storage};
+use self::wiring::Broker;
+use crate::config::{Options, Validated};
+use crate::disk::map_cache::known_map;
 use crate::disk::open::open_storage;
 use crate::error::BrokerError;
+use crate::membership::join::Seeds;
 use crate::metric_definitions;
 use crate::observer::Observer;
 use crate::service::grpc;
@@ -27,6 +35,8 @@ use crate::service::monitoring::MonitoringPort;
 
 /// Connections of other brokers, gateways and operators: a few each.
 const CONNECTIONS_MAX: usize = 4_096;
+/// A process that cannot join within this time exits, and its supervisor may start it again.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a broker runs on: a disk and a network, either this machine's or simulated ones.
 pub struct Surroundings<I> {
@@ -48,10 +58,15 @@ pub async fn run(
 ) -> Result<(), BrokerError> {
     let validated = options.validate()?;
     let security = options.read_files(&validated)?;
-    let advertised = &validated.brokers[&validated.node];
+    let advertised = &validated.address;
     if advertised.port != options.network.port {
+        let key = if options.network.advertised_address.is_empty() {
+            "cluster.brokers"
+        } else {
+            "network.advertised_address"
+        };
         tracing::warn!(
-            "others connect to {advertised} (cluster.brokers), and network.port is {}: right only if ports are mapped",
+            "others connect to {advertised} ({key}), and network.port is {}: right only if ports are mapped",
             options.network.port
         );
     }
@@ -65,14 +80,16 @@ pub async fn run(
     let grpc = bind(host, port).await.map_err(refused("network.port", port))?;
     let listener =
         listen(host, monitoring_port).await.map_err(refused("network.monitoring_port", monitoring_port))?;
-    let data = Arc::new(DataDirectory::open(
-        &options.data.directory,
-        &options.cluster.id,
-        options.cluster.node_id,
-        options.cluster.partitions,
-    )?);
+    let secured = security.dialer();
+    let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint));
+    let seeds = Seeds::new(&options, &validated, &dialer, Some(JOIN_TIMEOUT))?;
+    let mut shutdown = std::pin::pin!(shutdown);
     // Before anything is opened, so that a data directory that does not match stays untouched.
-    ConfiguredLayout::new(&options, &validated).check(&data)?;
+    let (data, map) = tokio::select! {
+        biased;
+        opened = Box::pin(open_directory(&options, &validated, &seeds)) => opened?,
+        () = &mut shutdown => return Ok(()),
+    };
     // Bootstrapping brokers wait for any broker that accepts connections. So this one does not
     // listen until it is clear that it can start.
     let grpc = grpc.listen().map_err(refused("network.port", port))?;
@@ -93,15 +110,39 @@ pub async fn run(
     };
     // A broker contributes to the traces that gateways begin, and begins none itself.
     evenkeel_server::traces::start(&options.traces, 0.0, service)?;
-    let (log, store) = open_storage(&options, &validated, &data).await?;
+    let (log, store) = open_storage(&options, &map, &data).await?;
     let incoming = Connections::new(grpc, CONNECTIONS_MAX).http2(security.peers());
-    let secured = security.dialer();
-    let (offload, dialer) = (Offload::Threads, Dialer::new(move |endpoint| secured.channel(&endpoint)));
-    let surroundings = Surroundings { log, store, data, offload, dialer, incoming };
-    let served = serve(options, surroundings, Some(monitoring), security, progress, |_| {}, shutdown).await;
+    let surroundings = Surroundings { log, store, data, offload: Offload::Threads, dialer, incoming };
+    let foundation = Foundation { options, validated, security, seeds, map };
+    let served = serve(foundation, surroundings, Some(monitoring), progress, |_| {}, shutdown).await;
     // This waits for another thread of this process, and fails only if that one panics.
     let _ = tokio::task::spawn_blocking(evenkeel_server::traces::finish).await;
     served
+}
+
+/// Opens the data directory, and returns the map to start with. A joiner's directory is created only once the
+/// cluster would accept it.
+async fn open_directory(
+    options: &Options,
+    validated: &Validated,
+    seeds: &Seeds,
+) -> Result<(Arc<DataDirectory>, ClusterMap), BrokerError> {
+    let (cluster, directory, joins) = (&options.cluster, &options.data.directory, !validated.join.is_empty());
+    let (name, partitions) = if !joins {
+        (cluster.id.clone(), cluster.partitions)
+    } else if let Some(stored) = DataDirectory::stored_cluster(directory)? {
+        stored
+    } else {
+        let map = seeds.inquire(None).await?;
+        (map.head.cluster_id.clone(), map.partitions_count())
+    };
+    let data = Arc::new(DataDirectory::open(directory, &name, cluster.node_id, partitions)?);
+    let map = match known_map(options, validated, &data)? {
+        Some(cached) if joins => seeds.recheck(&data, &cached).await.map(|()| cached)?,
+        Some(known) => known,
+        None => seeds.enter(&data).await?,
+    };
+    Ok((data, map))
 }
 
 /// Runs a broker without a monitoring port in the given surroundings, and gives `started` a view of its
@@ -117,14 +158,25 @@ where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
 {
-    serve(options, surroundings, None, Security::off(), Progress::new(), started, shutdown).await
+    let validated = options.validate()?;
+    let seeds = Seeds::new(&options, &validated, &surroundings.dialer, None)?;
+    let mut shutdown = std::pin::pin!(shutdown);
+    let map = match known_map(&options, &validated, &surroundings.data)? {
+        Some(known) => known,
+        None => tokio::select! {
+            biased;
+            entered = Box::pin(seeds.enter(&surroundings.data)) => entered?,
+            () = &mut shutdown => return Ok(()),
+        },
+    };
+    let foundation = Foundation { options, validated, security: Security::off(), seeds, map };
+    serve(foundation, surroundings, None, Progress::new(), started, shutdown).await
 }
 
 async fn serve<I, C, E>(
-    options: Options,
+    foundation: Foundation,
     surroundings: Surroundings<I>,
     monitoring: Option<MonitoringPort>,
-    security: Security,
     progress: Progress,
     started: impl FnOnce(Observer),
     shutdown: impl Future<Output = ()>,
@@ -136,14 +188,15 @@ where
 {
     let Surroundings { log, store, data, offload, dialer, incoming } = surroundings;
     let storage = Storage { log, store, data, offload };
-    let mut broker = Box::pin(Broker::start(options, storage, &dialer, security.clone(), started)).await?;
+    let guard = foundation.security.peer_guard();
+    let mut broker = Box::pin(Broker::start(foundation, storage, dialer, started)).await?;
     broker.spawn_drivers(progress.clone());
     if let Some(monitoring) = &monitoring {
         broker.report_to(monitoring);
     }
     let grpc = tokio::spawn(grpc::serve(
         incoming,
-        security.peer_guard(),
+        guard,
         broker.fingerprint(),
         broker.services(),
         broker.stop_signal(),

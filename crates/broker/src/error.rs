@@ -62,6 +62,19 @@ pub enum BrokerError {
     #[error("data.directory: identity.json cannot be written ({0}); check the disk and its free space")]
     WriteIdentity(std::io::Error),
     #[error(
+        "data.directory: the cluster map or its list of replicas cannot be written ({0}); check the disk and its free space"
+    )]
+    WriteMap(std::io::Error),
+    #[error("cannot join the cluster through {seed}: {reason}")]
+    JoinRefused { seed: String, reason: String },
+    #[error("{0}")]
+    JoinMismatch(String),
+    #[error(
+        "cluster.join: no broker accepted this one within {waited:?} ({reason}); check the addresses and the [tls] settings, \
+         and that the cluster and a gateway run"
+    )]
+    JoinTimedOut { waited: std::time::Duration, reason: String },
+    #[error(
         "data.directory = {directory}: `{missing}` was deleted, moved or unmounted while the broker ran, so nothing more can \
          be acknowledged; put the directory back and start the broker again. From an empty directory it fetches what other \
          replicas hold"
@@ -127,7 +140,7 @@ impl BrokerError {
             E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::RefusedByPeer { .. } => {
                 true
             }
-            E::OtherCluster { .. } => true,
+            E::OtherCluster { .. } | E::JoinRefused { .. } | E::JoinMismatch(_) => true,
             // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,
             E::Log(error) => matches!(error, OpenWalError::NewerFormat { .. }),

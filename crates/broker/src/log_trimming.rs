@@ -21,7 +21,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use evenkeel_protocol::PartitionId;
@@ -93,25 +93,31 @@ pub async fn run(free_space: FreeSpace, log_entries_kept: u64, store: StateStore
     }
 }
 
-/// `requested` holds the index up to which each replica was last asked to purge.
+/// The index up to which each replica was last asked to purge. A partition's next replica starts afresh.
+type Requested = BTreeMap<PartitionId, (Weak<Replica>, u64)>;
+
 async fn trim_long_logs(
     replicas: &[Arc<Replica>],
     store: &StateStore,
     free_space: &FreeSpace,
-    requested: &mut BTreeMap<PartitionId, u64>,
+    requested: &mut Requested,
 ) {
     let (held, kept) = measure(replicas, free_space).await;
     // Freeing space early is not worth wasting a snapshot that is being sent.
     let alone = Extent { bytes: free_space.log_bytes_max(u64::MAX).await, entries: ENTRIES_MAX }
         .map(|most| most / ALONE_SHARE);
-    for replica in replicas {
-        requested.entry(replica.partition()).or_default();
-    }
+    let carry_over = |replica: &Arc<Replica>| {
+        let this = Arc::downgrade(replica);
+        let before = requested.get(&replica.partition()).filter(|(asked, _)| asked.ptr_eq(&this));
+        (replica.partition(), (this, before.map_or(0, |(_, index)| *index)))
+    };
+    *requested = replicas.iter().map(carry_over).collect();
     // A quarantined replica is stopped, and cannot trim its log.
     let is_long = |replica: &Replica, held: Extent| {
         held.exceeds(kept.map(|kept| kept.saturating_mul(2))) && !replica.is_quarantined()
     };
-    let all = replicas.iter().zip(requested.values_mut()).zip(held);
+    let all =
+        replicas.iter().zip(requested.values_mut()).map(|(replica, (_, index))| (replica, index)).zip(held);
     let long: Vec<_> = all.filter(|((replica, _), held)| is_long(replica, *held)).collect();
     store.hurry(!long.is_empty());
     futures::stream::iter(long)

@@ -1,9 +1,11 @@
 //! A view of a running broker's replicas, for programs that embed one. The simulation checks its invariants
 //! with it.
 
+use std::sync::Arc;
+
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 use evenkeel_raft_storage::PartitionReader;
-use evenkeel_raft_storage::type_config::raft::LogId;
+use evenkeel_raft_storage::type_config::raft::{LogId, StoredMembership};
 use openraft::async_runtime::WatchReceiver;
 
 use crate::registry::Registry;
@@ -28,6 +30,11 @@ pub struct Observed {
     pub quarantined: bool,
     /// It differs from another replica, and no majority decides.
     pub disputed: bool,
+    /// It is new or has lost its data, and is no voter yet.
+    pub recovering: bool,
+    /// The newest membership in its log, and the newest that it knows to be committed.
+    pub members: Arc<StoredMembership>,
+    pub committed_members: Arc<StoredMembership>,
     pub purged: u64,
     pub snapshot: u64,
     pub applied: u64,
@@ -72,6 +79,9 @@ fn observe(replica: &Replica) -> Observed {
         stopped: metrics.running_state.as_ref().err().filter(|_| !quarantined).map(ToString::to_string),
         quarantined,
         disputed,
+        recovering: !replica.is_voter(),
+        members: metrics.membership_config.clone(),
+        committed_members: metrics.committed_membership_config.clone(),
         purged: metrics.purged.as_ref().map_or(0, |id| id.index),
         snapshot: metrics.snapshot.as_ref().map_or(0, |id| id.index),
         applied: metrics.last_applied.as_ref().map_or(0, |id| id.index),

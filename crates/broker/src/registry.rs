@@ -1,19 +1,20 @@
-//! The replicas that this broker hosts. Starts, finds and stops them one at a time.
+//! The replicas that this broker hosts. Starts, finds, stops and removes them one at a time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
+use evenkeel_raft_storage::{GroupLog, Wal};
 use parking_lot::{Mutex, RwLock};
 
 use crate::clock;
 use crate::error::BrokerError;
-use crate::replica::Replica;
 use crate::replica::participation::Stage;
 use crate::replica::start::{Host, Stored};
+use crate::replica::{CUT_OFF_LEASES, Replica};
 
-/// All replicas at one moment, in order of partition. It is the same allocation until another replica starts.
+/// All replicas at one moment, in order of partition. It is the same allocation until a replica starts or is removed.
 pub type ReplicaList = Arc<[Arc<Replica>]>;
 
 /// Cheap handle.
@@ -22,6 +23,9 @@ pub struct Registry(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
+    lease: Duration,
+    /// Any group's handle shows how the shared WAL fares, whether or not the broker has replicas.
+    wal: Option<GroupLog>,
     replicas: RwLock<Replicas>,
     last_quarantine: Mutex<Option<Instant>>,
 }
@@ -34,6 +38,11 @@ struct Replicas {
 }
 
 impl Registry {
+    /// `lease` is `raft.lease`.
+    pub fn new(lease: Duration, wal: &Wal) -> Self {
+        Self(Arc::new(Inner { lease, wal: Some(wal.group(SYSTEM_GROUP.0)), ..Inner::default() }))
+    }
+
     /// Starts a replica and lists it.
     pub async fn start(
         &self,
@@ -59,6 +68,16 @@ impl Registry {
         }
     }
 
+    /// Stops a replica, and no longer lists it.
+    pub async fn remove(&self, partition: PartitionId) -> Option<Arc<Replica>> {
+        if self.get(partition.0)?.raft_metrics().running_state.is_ok() {
+            self.stop(partition).await;
+        }
+        let mut replicas = self.0.replicas.write();
+        replicas.list.take();
+        replicas.by_partition.remove(&partition)
+    }
+
     /// Stops all replicas that run. One that is dropped while it runs logs spurious errors.
     pub async fn stop_all(&self) {
         let running = self.iter().filter(|replica| !replica.is_quarantined());
@@ -80,19 +99,25 @@ impl Registry {
         (0..list.len()).map(move |at| list[at].clone())
     }
 
-    /// Any replica, for what all of them share, such as the WAL.
-    pub fn any(&self) -> Option<Arc<Replica>> {
-        self.0.replicas.read().by_partition.values().next().cloned()
+    /// Whether no replica holds a record or has promised anything.
+    pub fn is_blank(&self) -> bool {
+        self.iter().all(|replica| replica.reader().records_count() == 0 && replica.log().vote().is_none())
     }
 
-    /// `raft.lease`; zero without replicas.
+    /// `raft.lease`.
     pub fn lease(&self) -> Duration {
-        self.any().map_or(Duration::ZERO, |replica| replica.lease())
+        self.0.lease
+    }
+
+    /// Since when the WAL's queue has been full.
+    pub fn queue_full_since(&self) -> Option<tokio::time::Instant> {
+        self.0.wal.as_ref()?.queue_full_since()
     }
 
     /// Whether the WAL's disk hangs.
     pub fn disk_hangs(&self) -> bool {
-        self.any().is_some_and(|replica| replica.disk_hangs())
+        let busy_since = self.0.wal.as_ref().and_then(GroupLog::disk_busy_since);
+        busy_since.is_some_and(|since| since.elapsed() > self.0.lease * CUT_OFF_LEASES)
     }
 
     /// Records that a replica was just quarantined. If it was a quiesced leader, its followers still rely on
@@ -108,11 +133,12 @@ impl Registry {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_cluster::{Member, ReplicaSet};
+    use evenkeel_cluster::Member;
+    use evenkeel_cluster::map::GroupEntry;
     use evenkeel_protocol::{NodeId, Priority};
     use evenkeel_raft_storage::testing::SimulatedState;
     use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
-    use evenkeel_raft_storage::{StateStore, StoreOptions, Wal, WalOptions};
+    use evenkeel_raft_storage::{StateStore, StoreOptions, WalOptions};
     use openraft::ServerState;
 
     use super::*;
@@ -126,8 +152,9 @@ mod tests {
         let host = Host::new(&Options::default(), log, store, Peers::default());
         let registry = Registry::default();
         let start = async |partition| {
-            let alone = ReplicaSet::new([Member { node: NodeId(0), priority: Priority(1) }]);
-            let stored = host.open(PartitionId(partition), alone).unwrap();
+            let alone = GroupEntry::seeded([Member { node: NodeId(0), priority: Priority(1) }]);
+            let mut stored = host.open(PartitionId(partition), alone).unwrap();
+            stored.found([NodeId(0)]).await.unwrap();
             let replica = registry.start(&host, stored, Stage::Voter).await.unwrap();
             replica.campaign().await;
             replica.raft().wait(None).state(ServerState::Leader, "it leads").await.unwrap();
@@ -140,7 +167,8 @@ mod tests {
         assert_eq!(registry.iter().map(|replica| replica.partition().0).collect::<Vec<_>>(), [3, 7]);
         assert_eq!(before.len(), 1);
 
-        registry.stop(PartitionId(7)).await;
+        assert!(registry.remove(PartitionId(7)).await.is_some());
+        assert!(registry.get(7).is_none() && registry.list().len() == 1);
         assert!(seventh.raft_metrics().running_state.is_err());
         assert!(seventh.confirm_leadership().await.is_err());
         assert!(third.has_caught_up().await && third.confirm_leadership().await.is_ok());

@@ -41,4 +41,7 @@ pub trait Settings: Serialize + DeserializeOwned + Default {
 
     /// Keys whose values are lists of tables. In flags and variables these are written as TOML.
     const TABLE_LISTS: &'static [&'static str] = &[];
+
+    /// Called after loading for each key that a file, variable or flag has set, even if to its default.
+    fn note_given(&mut self, _key: &'static str) {}
 }

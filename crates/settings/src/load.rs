@@ -75,7 +75,9 @@ pub fn load_with_warnings<T: Settings>(
             })?;
         set(&mut merged, given.key.path, value);
     }
-    let settings = deserialize(merged).map_err(|error| SettingsError::Together(one_line(error.message())))?;
+    let mut settings: T =
+        deserialize(merged).map_err(|error| SettingsError::Together(one_line(error.message())))?;
+    settled.into_iter().for_each(|key| settings.note_given(key));
     Ok(Loaded { settings, warnings })
 }
 

@@ -79,6 +79,11 @@ impl ChangeFeeds {
         feed.subscribe(prefix)
     }
 
+    /// The partition's replica is deleted. A later one must not share its feed.
+    pub fn forget(&self, partition: u32) {
+        self.feeds.lock().remove(&partition);
+    }
+
     /// Whether changes of a partition are kept in memory.
     #[cfg(test)]
     pub fn has_feed(&self, partition: u32) -> bool {

@@ -3,11 +3,14 @@
 //! Sizes are in bytes, and may be written with a unit. Every key is also a flag and an
 //! environment variable (see `evenkeel-settings`). The help texts are in [`Settings::DOCS`].
 
+mod addresses;
+pub(crate) mod drift;
 pub mod exporter_headers;
 pub mod exporters;
 pub(crate) mod shared;
 mod validate;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use evenkeel_server::traces::TracesOptions;
@@ -15,8 +18,10 @@ use evenkeel_settings::Settings;
 use evenkeel_transport::{AuthOptions, TlsOptions};
 use serde::{Deserialize, Serialize};
 
+pub use self::addresses::BrokerAddress;
 use self::exporters::ExporterOptions;
-pub use self::validate::{BrokerAddress, DURATION_MAX, Hosted, OptionsError, PARTITIONS_MAX, Validated};
+pub(crate) use self::validate::is_name;
+pub use self::validate::{DURATION_MAX, OptionsError, PARTITIONS_MAX, Validated};
 
 /// All settings of a broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -54,14 +59,24 @@ pub struct ClusterOptions {
     pub id: String,
     /// This broker.
     pub node_id: u64,
-    /// Every broker as `NODE_ID=HOST:PORT`.
+    /// The brokers of a new cluster as `NODE_ID=HOST:PORT`. Later it only overrides the map's addresses.
     pub brokers: Vec<String>,
+    /// `HOST:PORT` of some brokers of the cluster to join. With it, this broker never founds a cluster.
+    pub join: Vec<String>,
+    /// This broker's failure domain; empty for none.
+    pub zone: String,
+    /// How long this broker may be down before its replicas are rebuilt elsewhere; zero for ever.
+    #[serde(with = "evenkeel_input::serde_duration")]
+    pub replace_after: Duration,
     /// How many partitions there are.
     pub partitions: u32,
     /// Replicas of each partition.
     pub replication_factor: u32,
     /// The highest cluster version to agree to, such as `0.1`; empty for the newest.
     pub version_max: String,
+    /// The keys that were set beside `join`. A joiner checks those against the cluster, and not their defaults.
+    #[serde(skip)]
+    pub given: BTreeSet<&'static str>,
 }
 
 impl Default for ClusterOptions {
@@ -70,9 +85,13 @@ impl Default for ClusterOptions {
             id: "evenkeel".into(),
             node_id: 0,
             brokers: vec!["0=127.0.0.1:26501".into()],
+            join: Vec::new(),
+            zone: String::new(),
+            replace_after: Duration::ZERO,
             partitions: 12,
             replication_factor: 3,
             version_max: String::new(),
+            given: BTreeSet::new(),
         }
     }
 }
@@ -83,6 +102,8 @@ impl Default for ClusterOptions {
 pub struct NetworkOptions {
     /// Address or name of the interface that both listeners bind to.
     pub host: String,
+    /// `HOST` or `HOST:PORT` at which others reach the gRPC port; empty to derive it.
+    pub advertised_address: String,
     /// Additional host names of the monitoring port, such as a proxy's.
     pub host_names: Vec<String>,
     /// gRPC.
@@ -97,6 +118,7 @@ impl Default for NetworkOptions {
     fn default() -> Self {
         Self {
             host: "127.0.0.1".into(),
+            advertised_address: String::new(),
             host_names: Vec::new(),
             port: 26501,
             monitoring_port: 9600,
@@ -243,8 +265,21 @@ pub enum Scheme {
     /// Computed from the brokers' ids.
     #[default]
     RoundRobin,
+    /// Computed so that a failed broker's leaderships go evenly to all others.
+    Spread,
     /// As listed in `[[partitioning.fixed]]`.
     Fixed,
+}
+
+impl Scheme {
+    /// As it is written in the settings.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::RoundRobin => "round-robin",
+            Self::Spread => "spread",
+            Self::Fixed => "fixed",
+        }
+    }
 }
 
 /// One partition's replicas.
@@ -260,18 +295,37 @@ pub struct FixedPartitionOptions {
 impl Settings for Options {
     const DOCS: &'static [(&'static str, &'static str)] = &[
         ("cluster.id", "Name of the cluster; data of another cluster is refused"),
-        ("cluster.node_id", "Id of this broker, one of those in cluster.brokers"),
+        (
+            "cluster.node_id",
+            "Id of this broker: one of those in cluster.brokers, or an unused one with cluster.join",
+        ),
         (
             "cluster.brokers",
-            "Every broker as NODE_ID=HOST:PORT, the address that peers and gateways connect to",
+            "The brokers of a new cluster as NODE_ID=HOST:PORT; later, addresses that override the cluster map's",
+        ),
+        (
+            "cluster.join",
+            "HOST:PORT of some brokers of a running cluster, which then supplies its name, partitions and layout",
+        ),
+        ("cluster.zone", "This broker's rack or availability zone; replicas are spread over zones"),
+        (
+            "cluster.replace_after",
+            "How long a broker may be down before its replicas are rebuilt on the others; 0s: never",
         ),
         ("cluster.partitions", "Number of partitions; fixed once there is data"),
-        ("cluster.replication_factor", "Replicas of each partition; at most the number of brokers"),
+        (
+            "cluster.replication_factor",
+            "Replicas of each partition in a new cluster; at most the number of brokers",
+        ),
         (
             "cluster.version_max",
             "Hold the cluster version at this, such as \"0.1\", so that brokers can be rolled back; empty: the newest",
         ),
         ("network.host", "Address that this broker listens on"),
+        (
+            "network.advertised_address",
+            "HOST or HOST:PORT at which others reach this broker; empty: its entry in cluster.brokers, or else its listener",
+        ),
         (
             "network.host_names",
             "Other names under which the monitoring port is reached, such as a proxy's: NAME or NAME:PORT, as browsers show them",
@@ -350,7 +404,7 @@ impl Settings for Options {
         ),
         (
             "partitioning.scheme",
-            "round-robin computes where replicas are; fixed takes them from partitioning.fixed",
+            "A new cluster's layout: round-robin, spread (failover loads all survivors evenly), or fixed as in partitioning.fixed",
         ),
         (
             "partitioning.fixed",
@@ -370,6 +424,12 @@ impl Settings for Options {
     ];
 
     const TABLE_LISTS: &'static [&'static str] = &["partitioning.fixed", "exporters"];
+
+    fn note_given(&mut self, key: &'static str) {
+        if !self.cluster.join.is_empty() {
+            self.cluster.given.insert(key);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -4,8 +4,25 @@ use evenkeel_protocol::internal::v1::SharedSetting;
 
 use crate::config::{Options, Validated};
 
-pub fn of(options: &Options, validated: &Validated) -> Vec<SharedSetting> {
-    let distribution = &validated.distribution;
+/// What all brokers must agree on for as long as they run.
+pub fn of(options: &Options) -> Vec<SharedSetting> {
+    // Names only: URLs may hold passwords, and directories may differ between machines.
+    let mut exporters: Vec<&str> = options.exporters.iter().map(|exporter| exporter.name.as_str()).collect();
+    exporters.sort_unstable();
+    let duration = |duration| humantime::format_duration(duration).to_string();
+    to_wire([
+        ("raft.priority_election", options.raft.priority_election.to_string()),
+        ("raft.heartbeat_interval", duration(options.raft.heartbeat_interval)),
+        ("raft.lease", duration(options.raft.lease)),
+        ("raft.lease_reads", options.raft.lease_reads.to_string()),
+        ("raft.stagger", duration(options.raft.stagger)),
+        ("exporters", format!("[{}]", exporters.join(", "))),
+    ])
+}
+
+/// What they must agree on only until the cluster has a map. A joiner has none of these.
+pub fn of_seed(options: &Options, validated: &Validated) -> Vec<SharedSetting> {
+    let Some(distribution) = &validated.distribution else { return Vec::new() };
     let (mut replicas, mut priorities) = (Vec::new(), Vec::new());
     for partition in distribution.partitions() {
         let mut set = distribution.replicas(partition).to_vec();
@@ -13,24 +30,17 @@ pub fn of(options: &Options, validated: &Validated) -> Vec<SharedSetting> {
         replicas.extend(set.iter().map(|replica| replica.node.0));
         priorities.extend(set.iter().map(|replica| u64::from(replica.priority.0)));
     }
-    // Names only: URLs may hold passwords, and directories may differ between machines.
-    let mut exporters: Vec<&str> = options.exporters.iter().map(|exporter| exporter.name.as_str()).collect();
-    exporters.sort_unstable();
-    let duration = |duration| humantime::format_duration(duration).to_string();
-    let settings = [
+    to_wire([
         ("cluster.id", options.cluster.id.clone()),
         ("cluster.brokers", format!("{} brokers", validated.brokers.len())),
         ("cluster.partitions", options.cluster.partitions.to_string()),
         ("cluster.replication_factor", options.cluster.replication_factor.to_string()),
         ("partitioning (replicas)", checksum(&replicas)),
         ("partitioning (priorities)", checksum(&priorities)),
-        ("raft.priority_election", options.raft.priority_election.to_string()),
-        ("raft.heartbeat_interval", duration(options.raft.heartbeat_interval)),
-        ("raft.lease", duration(options.raft.lease)),
-        ("raft.lease_reads", options.raft.lease_reads.to_string()),
-        ("raft.stagger", duration(options.raft.stagger)),
-        ("exporters", format!("[{}]", exporters.join(", "))),
-    ];
+    ])
+}
+
+fn to_wire<const N: usize>(settings: [(&str, String); N]) -> Vec<SharedSetting> {
     settings.into_iter().map(|(key, value)| SharedSetting { key: key.into(), value }).collect()
 }
 
@@ -55,7 +65,7 @@ mod tests {
     fn settings(extra: &str) -> Vec<SharedSetting> {
         let cluster = "[cluster]\nbrokers = ['0=a:1', '1=b:1']\npartitions = 1\nreplication_factor = 2\n";
         let options: Options = toml::from_str(&format!("{cluster}{extra}")).unwrap();
-        of(&options, &options.validate().unwrap())
+        [of_seed(&options, &options.validate().unwrap()), of(&options)].concat()
     }
 
     #[test]

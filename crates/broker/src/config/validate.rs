@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use evenkeel_cluster::ReplicaSet;
 use evenkeel_cluster::placement::{Distribution, DistributionError, FixedPartition};
-use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, Priority, SYSTEM_GROUP, parse_broker};
+use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, Priority};
 use evenkeel_server::http::HostNames;
 use evenkeel_settings::THREADS_MAX;
 use evenkeel_transport::{Checked, ClusterRole, Security};
 
 use super::{
-    ClusterOptions, FixedPartitionOptions, NetworkOptions, Options, PartitioningOptions, Scheme, exporters,
+    BrokerAddress, ClusterOptions, FixedPartitionOptions, NetworkOptions, Options, PartitioningOptions,
+    Scheme, exporters,
 };
 
-/// Longest cluster id.
-const CLUSTER_ID_BYTES_MAX: usize = 64;
+/// Longest cluster id or zone.
+const NAME_BYTES_MAX: usize = 64;
 /// Smallest WAL segment. Below it, headers and rotation would dominate.
 const SEGMENT_BYTES_MIN: u64 = 4096;
 /// Largest WAL segment. Each one is read whole at startup.
@@ -27,6 +27,8 @@ const LOG_ENTRIES_MAX: u64 = 4_000_000;
 pub const PARTITIONS_MAX: u32 = 100_000;
 /// Longest interval or time-out that makes sense in a cluster that fails over in milliseconds.
 pub const DURATION_MAX: Duration = Duration::from_secs(600);
+const REPLACE_AFTER_MIN: Duration = Duration::from_secs(1);
+const REPLACE_AFTER_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,57 +41,25 @@ pub enum OptionsError {
     Distribution(#[from] DistributionError),
 }
 
-/// Where a broker is reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BrokerAddress {
-    /// Host name or address; IPv6 addresses in brackets.
-    pub host: String,
-    /// gRPC port.
-    pub port: u16,
-}
-
-impl std::fmt::Display for BrokerAddress {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}", self.host, self.port)
-    }
-}
-
 /// What valid options amount to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Validated {
     /// This broker.
     pub node: NodeId,
-    /// Every broker, this one included.
+    /// Where others reach this broker.
+    pub address: BrokerAddress,
+    /// `cluster.brokers`. Unless this broker joins, it is among them.
     pub brokers: BTreeMap<NodeId, BrokerAddress>,
-    /// Who holds which replica.
-    pub distribution: Distribution,
+    /// `cluster.join`.
+    pub join: Vec<BrokerAddress>,
+    /// Who holds which replica in a new cluster; `None` if this broker joins one.
+    pub distribution: Option<Distribution>,
     /// The highest cluster version that this broker agrees to.
     pub version_max: ClusterVersion,
     /// TLS and authentication.
     pub security: Checked,
     /// The host names that the monitoring port accepts.
     pub names: HostNames,
-}
-
-/// The replica sets that include one broker, in order of partition.
-pub type Hosted = Vec<(PartitionId, ReplicaSet)>;
-
-impl Validated {
-    /// The partitions of which this broker holds a replica, the system group included.
-    #[must_use]
-    pub fn hosted(&self) -> Hosted {
-        let nodes: Vec<NodeId> = self.brokers.keys().copied().collect();
-        let system = (SYSTEM_GROUP, ReplicaSet::new(Distribution::system_group(&nodes)));
-        let set =
-            |partition| (partition, ReplicaSet::new(self.distribution.replicas(partition).iter().copied()));
-        let all = std::iter::once(system).chain(self.distribution.partitions().map(set));
-        all.filter(|(_, set)| set.contains(self.node)).collect()
-    }
-
-    /// The other brokers.
-    pub fn peers(&self) -> impl Iterator<Item = (NodeId, &BrokerAddress)> + '_ {
-        self.brokers.iter().filter(|(node, _)| **node != self.node).map(|(node, address)| (*node, address))
-    }
 }
 
 impl Options {
@@ -101,15 +71,19 @@ impl Options {
         self.check_cluster_id()?;
         let brokers = self.broker_addresses()?;
         let node = NodeId(self.cluster.node_id);
-        if !brokers.contains_key(&node) {
+        let join = self.join_addresses()?;
+        if join.is_empty() && !brokers.contains_key(&node) {
             let problem = format!("is not among the {} broker(s) of cluster.brokers", brokers.len());
-            let remedy = "use an id from that list, or add \"NODE_ID=HOST:PORT\" to it";
+            let remedy =
+                "use an id from that list, or set cluster.join to add this broker to a running cluster";
             return Err(refuse("cluster.node_id", node, problem, remedy));
         }
         self.check_network()?;
+        self.check_zone()?;
+        let address = self.advertised_address(brokers.get(&node), &join)?;
         let mut security = evenkeel_transport::check(&self.tls, &self.auth)?;
-        if brokers.len() > 1 {
-            security = security.with_advertised_host(&brokers[&node].host);
+        if brokers.len() > 1 || !join.is_empty() {
+            security = security.with_advertised_host(&address.host);
         }
         security.check_exposure(&self.network.host, self.network.insecure)?;
         let names = HostNames::new(&self.network.host, &self.network.host_names)?;
@@ -120,9 +94,9 @@ impl Options {
         evenkeel_server::traces::check_endpoint(&self.traces)?;
         self.check_numbers()?;
         self.check_durations()?;
-        let distribution = self.distribution(&brokers)?;
+        let distribution = join.is_empty().then(|| self.distribution(&brokers)).transpose()?;
         let version_max = self.version_max()?;
-        Ok(Validated { node, brokers, distribution, version_max, security, names })
+        Ok(Validated { node, address, brokers, join, distribution, version_max, security, names })
     }
 
     fn version_max(&self) -> Result<ClusterVersion, OptionsError> {
@@ -134,6 +108,10 @@ impl Options {
             let remedy = format!("set \"{}\" to hold new formats back, or remove it", ClusterVersion::V0_1);
             refuse("cluster.version_max", quoted(text), "is not a cluster version", remedy)
         })?;
+        if version < ClusterVersion::V0_3 && !self.cluster.join.is_empty() {
+            let problem = format!("is below {}, which cluster.join needs", ClusterVersion::V0_3);
+            return Err(refuse("cluster.version_max", quoted(text), problem, "remove it"));
+        }
         Ok(version.min(ClusterVersion::NEWEST))
     }
 
@@ -149,42 +127,20 @@ impl Options {
 
     fn check_cluster_id(&self) -> Result<(), OptionsError> {
         let id = &self.cluster.id;
-        let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        if id.is_empty() || id.len() > CLUSTER_ID_BYTES_MAX || !id.chars().all(allowed) {
-            let remedy = format!("use 1 to {CLUSTER_ID_BYTES_MAX} letters, digits, '-', '_' or '.'");
+        if !is_name(id) {
+            let remedy = format!("use 1 to {NAME_BYTES_MAX} letters, digits, '-', '_' or '.'");
             return Err(refuse("cluster.id", quoted(id), "is not a cluster name", remedy));
         }
         Ok(())
     }
 
-    fn broker_addresses(&self) -> Result<BTreeMap<NodeId, BrokerAddress>, OptionsError> {
-        const KEY: &str = "cluster.brokers";
-        const SHAPE: &str = "write each broker as NODE_ID=HOST:PORT, such as 0=127.0.0.1:26501";
-        let size = self.cluster.brokers.len();
-        if size == 0 {
-            return Err(refuse(KEY, "[]", "names no broker", SHAPE));
+    fn check_zone(&self) -> Result<(), OptionsError> {
+        let zone = &self.cluster.zone;
+        if !zone.is_empty() && !is_name(zone) {
+            let remedy = format!("use up to {NAME_BYTES_MAX} letters, digits, '-', '_' or '.'");
+            return Err(refuse("cluster.zone", quoted(zone), "is not a zone's name", remedy));
         }
-        let mut brokers: BTreeMap<NodeId, BrokerAddress> = BTreeMap::new();
-        for text in &self.cluster.brokers {
-            let Some((node, host, port)) = parse_broker(text) else {
-                return Err(refuse(KEY, quoted(text), "is not a broker's id and address", SHAPE));
-            };
-            let address = BrokerAddress { host, port };
-            if node.0 >= size as u64 {
-                let problem = format!("has an id outside 0..={} in a cluster of {size}", size - 1);
-                return Err(refuse(KEY, quoted(text), problem, "number the brokers from 0 without gaps"));
-            }
-            if let Some(other) = brokers.get(&node) {
-                let problem = format!("repeats node id {node} of \"{node}={other}\"");
-                return Err(refuse(KEY, quoted(text), problem, "give every broker its own id"));
-            }
-            if let Some((other, _)) = brokers.iter().find(|(_, known)| **known == address) {
-                let problem = format!("repeats the address of broker {other}");
-                return Err(refuse(KEY, quoted(text), problem, "give every broker its own address"));
-            }
-            brokers.insert(node, address);
-        }
-        Ok(brokers)
+        Ok(())
     }
 
     fn check_network(&self) -> Result<(), OptionsError> {
@@ -249,6 +205,12 @@ impl Options {
                 return Err(refuse(key, text(duration), "is out of range", remedy));
             }
         }
+        let replace_after = self.cluster.replace_after;
+        if !replace_after.is_zero() && !(REPLACE_AFTER_MIN..=REPLACE_AFTER_MAX).contains(&replace_after) {
+            let remedy =
+                format!("set {} to {}, or 0s for never", text(REPLACE_AFTER_MIN), text(REPLACE_AFTER_MAX));
+            return Err(refuse("cluster.replace_after", text(replace_after), "is out of range", remedy));
+        }
         if raft.heartbeat_interval >= raft.lease / 2 {
             let problem = format!("is not less than half of raft.lease = {}", text(raft.lease));
             let remedy = "lower it, or raise raft.lease, so that one lost heartbeat starts no election";
@@ -261,18 +223,28 @@ impl Options {
         let nodes: Vec<NodeId> = brokers.keys().copied().collect();
         let ClusterOptions { partitions, replication_factor, .. } = self.cluster;
         let PartitioningOptions { scheme, fixed } = &self.partitioning;
-        if *scheme == Scheme::RoundRobin {
-            if !fixed.is_empty() {
-                let problem = format!("leaves the {} entries of [[partitioning.fixed]] unused", fixed.len());
-                let remedy = "set it to \"fixed\", or remove them";
-                return Err(refuse("partitioning.scheme", "\"round-robin\"", problem, remedy));
+        if *scheme != Scheme::Fixed && !fixed.is_empty() {
+            let problem = format!("leaves the {} entries of [[partitioning.fixed]] unused", fixed.len());
+            let remedy = "set it to \"fixed\", or remove them";
+            return Err(refuse("partitioning.scheme", quoted(scheme.name()), problem, remedy));
+        }
+        match scheme {
+            Scheme::RoundRobin => {
+                return Ok(Distribution::round_robin(&nodes, partitions, replication_factor)?);
             }
-            return Ok(Distribution::round_robin(&nodes, partitions, replication_factor)?);
+            Scheme::Spread => return Ok(Distribution::spread(&nodes, partitions, replication_factor)?),
+            Scheme::Fixed => {}
         }
         let entries = fixed.iter().map(parse_fixed).collect::<Result<Vec<_>, _>>()?;
         let priorities_differ = self.raft.priority_election;
         Ok(Distribution::fixed(&nodes, partitions, replication_factor, &entries, priorities_differ)?)
     }
+}
+
+/// Whether the text can name a cluster or a zone.
+pub(crate) fn is_name(text: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
 
 fn parse_fixed(entry: &FixedPartitionOptions) -> Result<FixedPartition, OptionsError> {
@@ -306,7 +278,7 @@ pub(crate) fn refuse(
 }
 
 /// Quotes and escapes, so that the message stays one line.
-fn quoted(value: &str) -> String {
+pub(super) fn quoted(value: &str) -> String {
     format!("{value:?}")
 }
 
@@ -333,10 +305,8 @@ mod tests {
         );
         let validated = three_brokers().validate().unwrap();
         assert_eq!(validated.node, NodeId(0));
-        assert_eq!(validated.distribution.partitions_count(), 12);
-        let peers: Vec<String> =
-            validated.peers().map(|(node, address)| format!("{node}={address}")).collect();
-        assert_eq!(peers, ["1=127.0.0.1:26511", "2=127.0.0.1:26512"]);
+        assert_eq!(validated.address.to_string(), "127.0.0.1:26510");
+        assert_eq!(validated.distribution.unwrap().partitions_count(), 12);
     }
 
     #[test]
@@ -367,6 +337,8 @@ mod tests {
             ("cluster.brokers = \"2=127.0.0.1:26510\": repeats the address of broker 0; give", |o| {
                 o.cluster.brokers[2] = "2=127.0.0.1:26510".into();
             }),
+            ("cluster.zone = \"a b\": is not a zone's name; use", |o| o.cluster.zone = "a b".into()),
+            ("cluster.replace_after = 5ms: is out of range; set 1s to", |o| o.cluster.replace_after = ms(5)),
             ("cluster.partitions = 0: is out of range; set 1 to", |o| o.cluster.partitions = 0),
             ("cluster.replication_factor = 0: each partition", |o| o.cluster.replication_factor = 0),
             ("cluster.replication_factor = 4: the cluster has only 3", |o| o.cluster.replication_factor = 4),
@@ -449,7 +421,7 @@ mod tests {
         let validated = toml::from_str::<Options>(text).unwrap().validate().unwrap();
         assert_eq!(validated.brokers[&NodeId(1)].to_string(), "[::1]:2");
         let replicas = |partition| {
-            let replicas = validated.distribution.replicas(PartitionId(partition)).iter();
+            let replicas = validated.distribution.as_ref().unwrap().replicas(PartitionId(partition)).iter();
             replicas.map(|replica| (replica.node.0, replica.priority.0)).collect::<Vec<_>>()
         };
         assert_eq!(replicas(1), [(0, 3), (1, 2), (2, 1)]);

@@ -1,27 +1,30 @@
 //! The layout that a data directory was bootstrapped with: the brokers, and the placement of replicas.
 //!
-//! Replicas never move once there is data. A broker restarted with another layout would bootstrap partitions
-//! whose records are elsewhere, or count votes of brokers that hold nothing. So the layout is stored in
-//! `layout.json`, and a different configuration is refused before anything is opened. Priorities are not part
-//! of it: they only order campaigns, and may change.
+//! Until the cluster has a map, only the configuration says where replicas are. A broker restarted with another
+//! layout would bootstrap partitions whose records are elsewhere, or count votes of brokers that hold nothing. So
+//! the layout is stored in `layout.json`, and a different configuration is refused before anything is opened.
+//! Priorities are not part of it: they only order campaigns. Once a map is cached, it alone counts.
 //!
 //! Each partition's log also names its voters. They are compared too, and a directory without the file gets
 //! it only once all of them match.
 //!
 //! A new directory has nothing to compare with. So brokers also send their configured layout with each call,
-//! and refuse callers with another one ([`LayoutFingerprint`]).
+//! and refuse callers with another one ([`LayoutFingerprint`]). The map keeps that fingerprint for good.
 
 use std::fmt::{self, Write as _};
 use std::io;
 use std::sync::Arc;
 
+use evenkeel_cluster::map::{BrokerEntry, ClusterMap, GroupEntry, Head, MemberState};
+use evenkeel_cluster::placement::Distribution;
 use evenkeel_protocol::wire_version::{self, LAYOUT};
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::DataDirectory;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Status};
 
-use crate::config::{Options, Scheme, Validated};
+use crate::config::{BrokerAddress, Options, Scheme, Validated};
 use crate::error::LayoutError;
 
 const LAYOUT_FILE: &str = "layout.json";
@@ -37,6 +40,77 @@ pub struct Layout {
     replica_sets: Vec<String>,
 }
 
+impl Layout {
+    fn of(seed: &ClusterMap) -> Self {
+        let set = |group: &GroupEntry| nodes(group.replicas.iter().map(|placed| placed.node));
+        Self {
+            brokers: seed.brokers.keys().copied().collect(),
+            replication_factor: seed.head.replication_factor,
+            replica_sets: seed.groups.iter().skip(1).map(set).collect(),
+        }
+    }
+
+    fn read(data: &DataDirectory) -> Result<Option<Self>, LayoutError> {
+        read_file(data, LAYOUT_FILE, "restore it from a copy")
+    }
+
+    /// The numbers of brokers, partitions and replicas, and a checksum of everything that must match.
+    fn fingerprint(self, cluster_id: &str) -> String {
+        let Self { brokers, replication_factor, replica_sets } = self;
+        let (size, partitions) = (brokers.len(), replica_sets.len());
+        let all = format!("{cluster_id}\n{}\n{}", nodes(brokers.into_iter()), replica_sets.join("\n"));
+        format!("{size}-{partitions}-{replication_factor}-{:08x}", crc32c::crc32c(all.as_bytes()))
+    }
+}
+
+/// The map that the configuration describes, with version 0; `None` for a broker that joins.
+pub fn seed(options: &Options, validated: &Validated) -> Option<ClusterMap> {
+    let distribution = validated.distribution.as_ref()?;
+    let broker = |(node, address): (&NodeId, &BrokerAddress)| {
+        let (address, zone) = if *node == validated.node {
+            (&validated.address, options.cluster.zone.clone())
+        } else {
+            (address, String::new())
+        };
+        (
+            *node,
+            BrokerEntry {
+                uuid: String::new(),
+                address: address.to_string(),
+                zone,
+                state: MemberState::Active,
+            },
+        )
+    };
+    let system = Distribution::system_group(&validated.brokers.keys().copied().collect::<Vec<_>>());
+    let partitions =
+        distribution.partitions().map(|id| GroupEntry::seeded(distribution.replicas(id).iter().copied()));
+    let mut seed = ClusterMap {
+        head: Head {
+            version: 0,
+            cluster_uuid: None,
+            cluster_id: options.cluster.id.clone(),
+            layout: String::new(),
+            replication_factor: options.cluster.replication_factor,
+            leader_zones: Vec::new(),
+            exporting: None,
+        },
+        brokers: validated.brokers.iter().map(broker).collect(),
+        groups: std::iter::once(GroupEntry::seeded(system)).chain(partitions).collect(),
+    };
+    seed.head.layout = Layout::of(&seed).fingerprint(&options.cluster.id);
+    Some(seed)
+}
+
+/// The groups of which the directory was bootstrapped with a replica; none for a broker that joined.
+pub fn bootstrapped_groups(data: &DataDirectory) -> Result<Vec<PartitionId>, LayoutError> {
+    let Some(layout) = Layout::read(data)? else { return Ok(Vec::new()) };
+    let system = nodes(Distribution::system_group(&layout.brokers).iter().map(|member| member.node));
+    let me = data.node_id().to_string();
+    let sets = (SYSTEM_GROUP.0..).map(PartitionId).zip(std::iter::once(system).chain(layout.replica_sets));
+    Ok(sets.filter(|(_, set)| set.split(", ").any(|node| node == me)).map(|(id, _)| id).collect())
+}
+
 /// The configured layout, with the settings that an error must name.
 #[derive(Clone, Debug)]
 pub struct ConfiguredLayout {
@@ -45,15 +119,8 @@ pub struct ConfiguredLayout {
 }
 
 impl ConfiguredLayout {
-    pub fn new(options: &Options, validated: &Validated) -> Self {
-        let distribution = &validated.distribution;
-        let set = |partition| nodes(distribution.replicas(partition).iter().map(|replica| replica.node));
-        let layout = Layout {
-            brokers: validated.brokers.keys().copied().collect(),
-            replication_factor: options.cluster.replication_factor,
-            replica_sets: distribution.partitions().map(set).collect(),
-        };
-        Self { layout, scheme: options.partitioning.scheme }
+    pub fn new(options: &Options, seed: &ClusterMap) -> Self {
+        Self { layout: Layout::of(seed), scheme: options.partitioning.scheme }
     }
 
     /// Refuses a layout that differs from the stored one. Returns whether one is stored.
@@ -61,16 +128,7 @@ impl ConfiguredLayout {
     /// # Errors
     /// When they differ, or the stored layout cannot be read.
     pub fn check(&self, data: &DataDirectory) -> Result<bool, LayoutError> {
-        let json = match std::fs::read(data.path().join(LAYOUT_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            json => json.map_err(|error| not_accessible(data, &error))?,
-        };
-        let stored: Layout = serde_json::from_slice(&json).map_err(|error| {
-            let path = data.path().display();
-            LayoutError(format!(
-                "data.directory = {path}: {LAYOUT_FILE} cannot be read ({error}); restore it from a copy"
-            ))
-        })?;
+        let Some(stored) = Layout::read(data)? else { return Ok(false) };
         self.compare(&stored, data)?;
         Ok(true)
     }
@@ -80,7 +138,7 @@ impl ConfiguredLayout {
     /// # Errors
     /// When the directory cannot be written.
     pub fn store(&self, data: &DataDirectory) -> Result<(), LayoutError> {
-        data.write_file(LAYOUT_FILE, &self.layout).map_err(|error| not_accessible(data, &error))
+        data.write_file(LAYOUT_FILE, &self.layout).map_err(|error| not_accessible(data, LAYOUT_FILE, &error))
     }
 
     /// Refuses a replica set other than the one that the partition's own log names.
@@ -106,15 +164,15 @@ impl ConfiguredLayout {
         if given.brokers != stored.brokers {
             let [given, stored] = [given, stored].map(|layout| nodes(layout.brokers.iter().copied()));
             return Err(LayoutError(format!(
-                "cluster.brokers = {given}: data directory {path} was bootstrapped with brokers {stored}; name exactly these, since \
-                 replicas do not move once there is data (addresses may change)"
+                "cluster.brokers = {given}: data directory {path} was bootstrapped with brokers {stored}; name exactly these \
+                 (addresses may change), and add or remove brokers with `evenkeel cluster`"
             )));
         }
         if given.replication_factor != stored.replication_factor {
             let [given, stored] = [given, stored].map(|layout| layout.replication_factor);
             return Err(LayoutError(format!(
                 "cluster.replication_factor = {given}: data directory {path} was bootstrapped with {stored}; set \
-                 cluster.replication_factor = {stored}, since replicas do not move once there is data"
+                 cluster.replication_factor = {stored}, and change it with `evenkeel cluster set-replication-factor`"
             )));
         }
         let sets = given.replica_sets.iter().zip(&stored.replica_sets);
@@ -133,45 +191,57 @@ impl ConfiguredLayout {
         stored: &str,
     ) -> LayoutError {
         let (key, remedy) = match self.scheme {
-            Scheme::Fixed => ("partitioning.fixed", "list those in [[partitioning.fixed]]"),
-            Scheme::RoundRobin => (
-                "partitioning.scheme = \"round-robin\"",
+            Scheme::Fixed => ("partitioning.fixed".to_owned(), "list those in [[partitioning.fixed]]"),
+            computed => (
+                format!("partitioning.scheme = {:?}", computed.name()),
                 "set it to \"fixed\" and list those in [[partitioning.fixed]]",
             ),
         };
         let partition = match partition {
-            evenkeel_protocol::SYSTEM_GROUP => "the system group".to_owned(),
+            SYSTEM_GROUP => "the system group".to_owned(),
             partition => format!("partition {partition}"),
         };
         let path = data.path().display();
         LayoutError(format!(
             "{key}: puts {partition} on brokers {given}, but data directory {path} was bootstrapped with brokers {stored} for it; \
-             {remedy}, since replicas do not move once there is data (priorities may change)"
+             {remedy}, and move replicas with `evenkeel cluster move`"
         ))
     }
 }
 
-fn not_accessible(data: &DataDirectory, error: &io::Error) -> LayoutError {
+/// Reads one of the broker's JSON files; `None` if it does not exist. `remedy` is for one that is damaged.
+pub(super) fn read_file<T: DeserializeOwned>(
+    data: &DataDirectory,
+    name: &str,
+    remedy: &str,
+) -> Result<Option<T>, LayoutError> {
+    let json = match std::fs::read(data.path().join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        json => json.map_err(|error| not_accessible(data, name, &error))?,
+    };
+    serde_json::from_slice(&json).map(Some).map_err(|error| {
+        LayoutError(format!(
+            "data.directory = {}: {name} cannot be read ({error}); {remedy}",
+            data.path().display()
+        ))
+    })
+}
+
+fn not_accessible(data: &DataDirectory, name: &str, error: &io::Error) -> LayoutError {
     let path = data.path().display();
     LayoutError(format!(
-        "data.directory = {path}: {LAYOUT_FILE}: {error}; check that this user can read and write it"
+        "data.directory = {path}: {name}: {error}; check that this user can read and write it"
     ))
 }
 
-/// Identifies a layout by the numbers of brokers, partitions and replicas, and a checksum of everything that
-/// must match. It is part of a broker's user agent, so it is checked once per call and costs streams nothing.
+/// Identifies the layout that a cluster began with. It is part of a broker's user agent, so it is checked once per
+/// call and costs streams nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutFingerprint(Arc<str>);
 
 impl LayoutFingerprint {
-    pub fn new(options: &Options, validated: &Validated) -> Self {
-        let Layout { brokers, replication_factor, replica_sets } =
-            ConfiguredLayout::new(options, validated).layout;
-        let (size, partitions) = (brokers.len(), replica_sets.len());
-        let all =
-            format!("{}\n{}\n{}", options.cluster.id, nodes(brokers.into_iter()), replica_sets.join("\n"));
-        let checksum = crc32c::crc32c(all.as_bytes());
-        Self(format!("{size}-{partitions}-{replication_factor}-{checksum:08x}").into())
+    pub fn of(map: &ClusterMap) -> Self {
+        Self(map.head.layout.as_str().into())
     }
 
     /// Refuses a broker with another layout. A caller that sends none is not a broker.
@@ -179,7 +249,8 @@ impl LayoutFingerprint {
         match wire_version::product(&request, LAYOUT) {
             Some(theirs) if *theirs != *self.0 => Err(Status::failed_precondition(format!(
                 "the caller was given the layout {theirs}, this broker {} (brokers, partitions, replicas, checksum): give all brokers the \
-                 same [cluster] and [partitioning], those that the cluster was bootstrapped with",
+                 same [cluster] and [partitioning], those that the cluster was bootstrapped with, or set cluster.join to \
+                 enter a running cluster",
                 self.0
             ))),
             _ => Ok(request),
@@ -205,131 +276,4 @@ pub fn nodes(nodes: impl Iterator<Item = NodeId>) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::{FixedPartitionOptions, PartitioningOptions};
-
-    fn options(brokers: u64, replication_factor: u32) -> Options {
-        let mut options = Options::default();
-        options.cluster.brokers = (0..brokers).map(|node| format!("{node}=b{node}:1")).collect();
-        options.cluster.partitions = 2;
-        options.cluster.replication_factor = replication_factor;
-        options
-    }
-
-    fn fixed(sets: [&[&str]; 2]) -> Options {
-        let mut options = options(3, 2);
-        let entry = |(nodes, partition_id): (&&[&str], u32)| FixedPartitionOptions {
-            partition_id,
-            nodes: nodes.iter().map(ToString::to_string).collect(),
-        };
-        options.partitioning =
-            PartitioningOptions { scheme: Scheme::Fixed, fixed: sets.iter().zip(1..).map(entry).collect() };
-        options
-    }
-
-    fn layout(options: &Options) -> ConfiguredLayout {
-        ConfiguredLayout::new(options, &options.validate().unwrap())
-    }
-
-    #[test]
-    fn a_changed_layout_is_refused_but_priorities_may_change() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
-        let stored = layout(&options(3, 2));
-        assert!(!stored.check(&data).unwrap(), "nothing is known yet");
-        stored.store(&data).unwrap();
-        assert!(stored.check(&data).unwrap());
-        // Round-robin gives 0, 1 and 1, 2.
-        assert!(layout(&fixed([&["0=1", "1=2"], &["2=9", "1=3"]])).check(&data).unwrap(), "only priorities");
-        let mut elsewhere = options(3, 2);
-        elsewhere.cluster.brokers[2] = "2=moved:7".into();
-        assert!(layout(&elsewhere).check(&data).unwrap(), "only an address");
-
-        let path = folder.path().display().to_string();
-        let table = [
-            (
-                options(4, 2),
-                "cluster.brokers = 0, 1, 2, 3: data directory ",
-                "bootstrapped with brokers 0, 1, 2; name",
-            ),
-            (
-                options(3, 3),
-                "cluster.replication_factor = 3: data directory ",
-                "bootstrapped with 2; set cluster.replication_factor = 2",
-            ),
-            (
-                fixed([&["0=2", "1=1"], &["0=2", "2=1"]]),
-                "partitioning.fixed: puts partition 2 on brokers 0, 2, but data directory ",
-                "bootstrapped with brokers 1, 2 for it; list those",
-            ),
-        ];
-        for (options, begins, says) in table {
-            let text = layout(&options).check(&data).unwrap_err().to_string();
-            assert!(text.starts_with(begins) && text.contains(says) && text.contains(&path), "{text}");
-            assert!(!text.contains('\n'), "{text}");
-        }
-        stored.check(&data).unwrap();
-    }
-
-    #[test]
-    fn a_changed_round_robin_placement_names_the_scheme() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
-        layout(&fixed([&["0=2", "1=1"], &["0=2", "2=1"]])).store(&data).unwrap();
-        let text = layout(&options(3, 2)).check(&data).unwrap_err().to_string();
-        assert!(
-            text.starts_with("partitioning.scheme = \"round-robin\": puts partition 2 on brokers 1, 2"),
-            "{text}"
-        );
-        assert!(text.contains("set it to \"fixed\""), "{text}");
-    }
-
-    #[test]
-    fn a_log_that_names_other_voters_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
-        let layout = layout(&options(3, 2));
-        let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>().into_iter();
-        let check = |given: &[u64], stored: &[u64]| {
-            layout.check_voters(&data, PartitionId(2), ids(given), ids(stored))
-        };
-        assert!(check(&[2, 1], &[1, 2]).is_ok(), "their order is that of priorities");
-        let text = check(&[1, 2], &[0, 2]).unwrap_err().to_string();
-        assert!(text.contains("partition 2 on brokers 1, 2, but data directory"), "{text}");
-    }
-
-    #[test]
-    fn callers_with_another_layout_are_refused() {
-        let fingerprint = |options: &Options| LayoutFingerprint::new(options, &options.validate().unwrap());
-        let ours = fingerprint(&options(3, 2));
-        let check = |agent: String| {
-            let mut request = Request::new(());
-            request.metadata_mut().insert("user-agent", agent.parse().unwrap());
-            ours.check(request)
-        };
-        let mut elsewhere = options(3, 2);
-        elsewhere.cluster.brokers[2] = "2=moved:7".into();
-        for same in [&options(3, 2), &elsewhere, &fixed([&["0=1", "1=2"], &["2=9", "1=3"]])] {
-            assert!(check(format!("evenkeel-wire/1-1 {} tonic/0.14", fingerprint(same))).is_ok());
-        }
-        assert!(check("evenkeel-wire/1-1 tonic/0.14".into()).is_ok());
-        let mut other_cluster = options(3, 2);
-        other_cluster.cluster.id = "other".into();
-        let moved = fixed([&["0=2", "1=1"], &["0=2", "2=1"]]);
-        for other in [&options(5, 2), &options(3, 3), &other_cluster, &moved] {
-            let refused = check(fingerprint(other).to_string()).unwrap_err();
-            assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-            assert!(refused.message().contains(" this broker 3-2-2-"), "{refused}");
-        }
-    }
-
-    #[test]
-    fn a_damaged_layout_is_refused_and_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
-        std::fs::write(folder.path().join(LAYOUT_FILE), "{").unwrap();
-        let text = layout(&options(3, 2)).check(&data).unwrap_err().to_string();
-        assert!(text.contains("layout.json cannot be read"), "{text}");
-    }
-}
+mod tests;

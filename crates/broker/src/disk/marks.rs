@@ -11,30 +11,30 @@ use crate::error::BrokerError;
 pub struct Marks {
     data: Arc<DataDirectory>,
     offload: Offload,
-    recovering: tokio::sync::Mutex<RecoveringReplicas>,
+    recovering: Arc<tokio::sync::Mutex<RecoveringReplicas>>,
 }
 
 impl Marks {
     /// Reads the list from the data directory.
     pub fn read(data: Arc<DataDirectory>, offload: Offload) -> Result<Self, BrokerError> {
         let recovering = data.rebuilding().map_err(|source| failed(&data, source))?;
-        Ok(Self { data, offload, recovering: tokio::sync::Mutex::new(recovering) })
+        Ok(Self { data, offload, recovering: Arc::new(recovering.into()) })
     }
 
     pub async fn recovering(&self) -> RecoveringReplicas {
         self.recovering.lock().await.clone()
     }
 
-    /// Makes a change durably.
+    /// Makes a change durably. Once it is being written, it completes even if the caller is cancelled.
     pub async fn change(&self, change: impl FnOnce(&mut RecoveringReplicas)) -> Result<(), BrokerError> {
-        let mut known = self.recovering.lock().await;
+        let mut known = self.recovering.clone().lock_owned().await;
         let mut changed = known.clone();
         change(&mut changed);
         if changed != *known {
-            let (data, written) = (self.data.clone(), changed.clone());
-            let written = self.offload.run(move || data.set_rebuilding(&written)).await;
+            let data = self.data.clone();
+            let written =
+                self.offload.run(move || data.set_rebuilding(&changed).map(|()| *known = changed)).await;
             written.and_then(|written| written).map_err(|source| failed(&self.data, source))?;
-            *known = changed;
         }
         Ok(())
     }

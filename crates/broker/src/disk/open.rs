@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use evenkeel_protocol::PartitionId;
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::{Member, ReplicaSet};
+use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::disk::RealDisk;
 use evenkeel_raft_storage::wal::affected_groups;
 use evenkeel_raft_storage::{
@@ -12,7 +14,7 @@ use evenkeel_raft_storage::{
     StoreOptions, Wal, WalOptions,
 };
 
-use crate::config::{Hosted, Options, Validated};
+use crate::config::Options;
 use crate::error::BrokerError;
 use crate::replication::network::APPEND_BYTES_MAX;
 
@@ -20,14 +22,29 @@ use crate::replication::network::APPEND_BYTES_MAX;
 /// included, because rebuilding replicas would not fix them.
 const UNREADABLE: [i32; 3] = [5, 74, 117];
 
+/// The replica sets that include one broker, in order of partition.
+pub type Hosted = Vec<(PartitionId, ReplicaSet)>;
+
+/// The groups in which the map gives `node` a replica. For one that a move adds, the set is the move's target.
+pub fn hosted(map: &ClusterMap, node: NodeId) -> Hosted {
+    let sets = map.groups().filter_map(|(id, group)| {
+        let mut sets = std::iter::once(&group.replicas).chain(&group.target);
+        let set = sets.find(|set| set.iter().any(|placed| placed.node == node))?;
+        // A replica that is being added to a group of one is not its only replica yet.
+        let also = group.outgoing().filter(|outgoing| set.len() == 1 && outgoing.node != node);
+        Some((id, ReplicaSet::new(set.iter().copied().chain(also).map(Member::from))))
+    });
+    sets.collect()
+}
+
 pub async fn open_storage(
     options: &Options,
-    validated: &Validated,
+    map: &ClusterMap,
     data: &Arc<DataDirectory>,
 ) -> Result<(Wal, StateStore), BrokerError> {
     let (log_options, store_options) = storage_options(options, data);
     let (log_directory, state_directory) = (data.log_directory(), data.state_directory());
-    let hosted = validated.hosted();
+    let hosted = hosted(map, data.node_id());
     let data = data.clone();
     let open = move || -> Result<_, BrokerError> {
         // Replaying the WAL may need that space. The broker reserves it again once it runs.
@@ -149,8 +166,7 @@ pub fn check_states_reach_log<'a>(
 mod tests {
     use std::sync::Arc;
 
-    use evenkeel_cluster::{Member, ReplicaSet};
-    use evenkeel_protocol::{NodeId, Priority};
+    use evenkeel_protocol::Priority;
     use evenkeel_raft_storage::testing::SimulatedState;
     use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
     use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, LogId};

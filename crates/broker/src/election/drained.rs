@@ -128,8 +128,10 @@ mod tests {
         let cluster = crate::identity::LocalIdentity::new(data.clone(), Offload::Threads, Default::default());
         let mut options = Options::default();
         options.cluster.replication_factor = 1;
-        let identity = Identity::new(&options, &options.validate().unwrap(), &data, Security::off(), cluster);
-        let status = StatusHub::new(identity, registry, Peers::default());
+        let validated = options.validate().unwrap();
+        let seed = Arc::new(crate::disk::layout::seed(&options, &validated).unwrap());
+        let identity = Identity::new(&options, &validated, &data, Security::off(), cluster);
+        let status = StatusHub::new(identity, seed, registry, Peers::default());
         let drained = Drained::load(data.clone(), Offload::Threads, elector.clone(), status).unwrap();
 
         let one_thread_for_disks = tokio::runtime::Builder::new_current_thread()

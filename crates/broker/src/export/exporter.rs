@@ -124,6 +124,13 @@ impl Exporting {
         tokio::spawn(changing).await.map_err(io::Error::other)?
     }
 
+    /// Closes the files of a partition whose replica is deleted, and forgets its positions.
+    pub fn forget(&self, partition: PartitionId) {
+        self.0.reached.lock().retain(|(of, _), _| *of != partition);
+        // A write that still runs holds the files, and the next leadership must wait for it.
+        self.0.files.lock().retain(|(of, _), files| *of != partition || Arc::strong_count(files) > 1);
+    }
+
     /// What `/actuator/partitions` shows of a replica.
     pub fn report(&self, replica: &Replica) -> ExportReport {
         let leads = replica.leader_scope().is_some();

@@ -1,41 +1,36 @@
-//! Decides whether an empty replica is new or has lost its data.
+//! Asks the other brokers whether this one's empty replicas are new or have lost their data.
 //!
 //! A new replica may vote at once. One that lost its data must first recover ([`super::recovery`]). The disk
-//! cannot tell them apart, so the broker asks all others in which partitions they have *hard state*: a vote, or
-//! the knowledge that they lost one. Until the answer is known, the replica is no voter.
+//! cannot tell them apart, so the broker asks all others in which groups they have hard state, and
+//! [`super::origin`] decides. Until then, the replica is no voter.
 //!
-//! - If one other replica has hard state, this one recovers. It has lost its own, or joins late.
-//! - If all brokers have responded and no replica has hard state, this one is new.
-//! - After [`BOOTSTRAP_TIMEOUT`] it does without brokers that are down, if the new replicas are a quorum. Were
-//!   they not new, a majority of disks would be lost, and their data with them.
-//! - Only a broker that accepts no connections is down. A broker opens its port before it replays its WAL, and is
-//!   waited for. Once any broker has reported hard state in any partition, all brokers are waited for.
-//!
-//! Only a broker's *first* report counts, and a request carries the sender's own report. So two new brokers know
-//! of each other before either can vote for the other, and no later vote is mistaken for old hard state.
+//! For each version of the map only a broker's *first* report counts, and a request carries the sender's own
+//! report. So two new brokers know of each other before either can vote for the other, and no later vote is
+//! mistaken for old hard state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use evenkeel_cluster::{Quorum, ReplicaSet};
+use evenkeel_cluster::Quorum;
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::{NodeId, is_not_listening};
-use evenkeel_raft_storage::RecoveringReplicas;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
-use tonic::{Code, Status};
+use tonic::Code;
 
-use super::recovery::Promoter;
+use super::origin::{Evidence, Origin, Report};
 use crate::disk::layout::nodes;
+use crate::disk::map_cache::MapCache;
 use crate::error::BrokerError;
+use crate::identity::LocalIdentity;
 use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replica::participation::Fence;
-use crate::replication::peer::Peer;
+use crate::replication::peer::{Peer, Peers};
 
 /// How long to wait for brokers that are down.
 pub const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,89 +38,25 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Whether anything accepts the connection is known well before this.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is known about another broker.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Report {
-    Unknown,
-    /// Nothing accepts connections at its address.
-    Down,
-    /// It is configured for another cluster.
-    Refuses,
-    /// It accepted a connection and has not responded. It stays so even if it goes down: it may have hard state.
-    Starting,
-    /// The partitions in which it has hard state.
-    HardState(BTreeSet<u32>),
-}
-
-impl Report {
-    fn hard_state(&self) -> Option<&BTreeSet<u32>> {
-        match self {
-            Self::HardState(groups) => Some(groups),
-            Self::Unknown | Self::Down | Self::Refuses | Self::Starting => None,
-        }
-    }
-
-    /// Records a failed request. Returns whether that changes the report.
-    fn failed(&mut self, failure: &Status) -> bool {
-        let now = match self {
-            Self::HardState(_) => return false,
-            _ if failure.code() == Code::FailedPrecondition => Self::Refuses,
-            Self::Unknown | Self::Down if is_not_listening(failure) => Self::Down,
-            _ => Self::Starting,
-        };
-        let before = std::mem::replace(self, now);
-        *self != before
-    }
-}
-
-/// By broker, for all brokers but this one.
-type Reports = BTreeMap<NodeId, Report>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
-    New,
-    LostData,
-}
-
-/// Why the replica of `group` on broker `me` is empty; `None` until that is known. Pure.
-fn origin(group: u32, set: &ReplicaSet, me: NodeId, reports: &Reports, has_waited: bool) -> Option<Origin> {
-    let hard_state = |node: NodeId| reports.get(&node)?.hard_state();
-    if set.nodes().filter_map(hard_state).any(|groups| groups.contains(&group)) {
-        return Some(Origin::LostData);
-    }
-    let have_all_reported = reports.values().all(|report| report.hard_state().is_some());
-    let may_all_be_new = reports.values().all(|report| match report {
-        Report::HardState(groups) => groups.is_empty(),
-        Report::Down | Report::Refuses => true,
-        Report::Unknown | Report::Starting => false,
-    });
-    let is_quorum_new = set.quorum().is_met(|node| node == me || hard_state(node).is_some());
-    (have_all_reported || has_waited && may_all_be_new && is_quorum_new).then_some(Origin::New)
-}
-
-/// If some brokers refuse this one, its own configuration may be the wrong one. Then it bootstraps without them
-/// only if a majority of all brokers agrees with it. Pure.
-fn is_configuration_trusted(me: NodeId, reports: &Reports) -> bool {
-    let agrees = |node: NodeId| reports.get(&node).is_none_or(|report| report.hard_state().is_some());
-    !reports.values().any(|report| *report == Report::Refuses)
-        || Quorum::of(reports.keys().copied().chain([me])).is_met(agrees)
-}
-
-/// Collects the other brokers' first reports. Cheap handle.
+/// Collects the other brokers' reports. Cheap handle.
 #[derive(Clone)]
 pub struct Bootstrap(Arc<Inner>);
 
 struct Inner {
     me: NodeId,
+    identity: LocalIdentity,
+    maps: MapCache,
     registry: Registry,
-    reports: Mutex<Reports>,
+    reports: Mutex<BTreeMap<NodeId, Report>>,
+    has_waited: AtomicBool,
     changed: Notify,
+    ask_again: Notify,
 }
 
 impl Bootstrap {
-    pub fn new(me: NodeId, registry: Registry, others: impl Iterator<Item = NodeId>) -> Self {
-        let reports = Mutex::new(others.map(|node| (node, Report::Unknown)).collect());
-        Self(Arc::new(Inner { me, registry, reports, changed: Notify::new() }))
+    pub fn new(identity: LocalIdentity, maps: MapCache, registry: Registry) -> Self {
+        let (me, (reports, has_waited, changed, ask_again)) = (identity.get().node, Default::default());
+        Self(Arc::new(Inner { me, identity, maps, registry, reports, has_waited, changed, ask_again }))
     }
 
     /// Records another broker's report, and returns this broker's.
@@ -136,110 +67,126 @@ impl Bootstrap {
 
     /// The brokers whose reports an undetermined replica waits for.
     pub fn awaited(&self) -> Vec<NodeId> {
-        let is_needed = self.0.registry.iter().any(|replica| replica.participation().is_undetermined());
-        let reports = self.0.reports.lock();
-        reports
-            .iter()
-            .filter(|(_, report)| is_needed && report.hard_state().is_none())
-            .map(|(node, _)| *node)
-            .collect()
+        let (map, is_needed) = (self.0.maps.current(), self.is_needed());
+        let others = map.members().map(|(node, _)| node).filter(|node| is_needed && *node != self.0.me);
+        others.filter(|node| !self.has_reported(*node)).collect()
     }
 
-    /// Returns once every replica that is not quarantined is a voter.
-    ///
-    /// # Errors
-    /// When most other brokers refuse this one, or the data directory cannot be written.
-    pub async fn run(&self, promoter: Promoter) -> Result<(), BrokerError> {
-        let pending =
-            self.0.registry.iter().filter(|replica| !replica.is_voter() && !replica.is_quarantined());
-        let (mut undetermined, lost): (Vec<_>, Vec<_>) =
-            pending.partition(|replica| replica.participation().is_undetermined());
-        let mut recoveries: JoinSet<()> =
-            lost.into_iter().map(|replica| promoter.clone().recover(replica)).collect();
-        let asked = promoter.peers.iter().filter(|_| !undetermined.is_empty());
-        let mut requests: FuturesUnordered<_> = asked.map(|peer| self.request(peer)).collect();
-        let mut timeout = std::pin::pin!(tokio::time::sleep(BOOTSTRAP_TIMEOUT));
-        let (mut has_waited, mut refusals) = (false, 0);
-        loop {
-            self.settle(&mut undetermined, has_waited, &promoter, &mut recoveries).await?;
-            if undetermined.is_empty() {
-                break;
+    /// Returns when [`Self::origins`] may have changed. For one caller.
+    pub async fn changed(&self) {
+        self.0.changed.notified().await;
+    }
+
+    /// The map, the peers or the undetermined replicas have changed.
+    pub fn ask_again(&self) {
+        self.0.ask_again.notify_one();
+    }
+
+    /// The undetermined replicas that turn out to be new, and those that have lost their data.
+    pub fn origins(&self, map: &ClusterMap) -> (Vec<Arc<Replica>>, Vec<Arc<Replica>>) {
+        let (mut new, mut lost) = (Vec::new(), Vec::new());
+        let known = self.0.maps.get();
+        if known.offered.is_some() || known.current.head.version != map.head.version || !self.is_needed() {
+            return (new, lost);
+        }
+        // A directory that adopted a UUID without having met anybody is new to a cluster that exists.
+        let cluster = self.0.identity.get().cluster;
+        let is_latecomer = cluster.uuid.is_some() && cluster.known_folders.is_empty();
+        let others = map.members().map(|(node, _)| node).filter(|node| *node != self.0.me);
+        let reports = self.0.reports.lock().clone();
+        let evidence = Evidence {
+            me: self.0.me,
+            map_version: map.head.version,
+            reports: others.map(|node| (node, reports.get(&node).cloned().unwrap_or_default())).collect(),
+            has_waited: self.0.has_waited.load(Ordering::Relaxed) && !is_latecomer,
+        };
+        for replica in self.0.registry.iter().filter(|replica| replica.participation().is_undetermined()) {
+            let partition = replica.partition();
+            match map.group(partition).and_then(|entry| evidence.origin(partition.0, entry)) {
+                Some(Origin::New) => new.push(replica),
+                Some(Origin::LostData) => lost.push(replica),
+                None => {}
             }
-            if has_waited {
+        }
+        (new, lost)
+    }
+
+    /// Logs that this many replicas, which are still undetermined, are about to become voters of new groups.
+    pub fn log_founded(&self, replicas: usize) {
+        if replicas == 0 {
+            return;
+        }
+        let down = nodes(self.awaited().into_iter());
+        if down.is_empty() {
+            tracing::info!(replicas, "all brokers are new: bootstrapped");
+        } else {
+            tracing::warn!(
+                replicas,
+                down,
+                "bootstrapped without brokers that are down: if they have records, stop this one now"
+            );
+        }
+    }
+
+    /// Asks the peers whenever a replica is undetermined. Returns only when most of them refuse this broker.
+    pub async fn run(&self, peers: &Peers) -> BrokerError {
+        let timer = async {
+            tokio::time::sleep(BOOTSTRAP_TIMEOUT).await;
+            self.0.has_waited.store(true, Ordering::Relaxed);
+            self.0.changed.notify_one();
+            // The replicas that can do without the others are voters by then.
+            tokio::time::sleep(BOOTSTRAP_TIMEOUT / 10).await;
+            if self.is_needed() {
                 tracing::warn!(
-                    replicas = undetermined.len(),
                     awaited = nodes(self.awaited().into_iter()),
                     "nothing is on the disk: these replicas take no part until the awaited brokers say whether the cluster is new, too"
                 );
             }
-            tokio::select! {
-                () = self.0.changed.notified() => {}
-                Some(result) = requests.next() => if let Err(refused) = result {
-                    refusals += 1;
-                    if refusals >= Quorum::majority_of(promoter.peers.iter().count()) {
-                        return Err(refused);
-                    }
-                    tracing::error!(%refused, "another broker is configured for a different cluster: correct one of the two");
-                },
-                () = &mut timeout, if !has_waited => has_waited = true,
+            std::future::pending().await
+        };
+        let asking = async {
+            loop {
+                tokio::select! {
+                    refused = self.ask(peers) => return refused,
+                    () = self.0.ask_again.notified() => {}
+                }
             }
+        };
+        tokio::select! {
+            refused = asking => refused,
+            never = timer => never,
         }
-        while recoveries.join_next().await.is_some() {}
-        Ok(())
     }
 
-    /// Promotes the replicas that turn out to be new, and starts the recovery of those that lost their data.
-    async fn settle(
-        &self,
-        undetermined: &mut Vec<Arc<Replica>>,
-        has_waited: bool,
-        promoter: &Promoter,
-        recoveries: &mut JoinSet<()>,
-    ) -> Result<(), BrokerError> {
-        let (me, reports) = (self.0.me, self.0.reports.lock().clone());
-        let has_waited = has_waited && is_configuration_trusted(me, &reports);
-        let mut take = |wanted| -> Vec<Arc<Replica>> {
-            let origin = |replica: &Replica| {
-                origin(replica.partition().0, replica.replica_set(), me, &reports, has_waited)
-            };
-            undetermined.extract_if(.., |replica| origin(replica) == Some(wanted)).collect()
-        };
-        let (new, lost) = (take(Origin::New), take(Origin::LostData));
-        // This must be durable before any of them votes.
-        let unmark = |marks: &mut RecoveringReplicas| {
-            for replica in &new {
-                marks.groups.remove(&replica.partition().0);
+    async fn ask(&self, peers: &Peers) -> BrokerError {
+        let mut requests: FuturesUnordered<_> = peers.iter().map(|peer| self.request(peer)).collect();
+        let mut refusals_left = Quorum::majority_of(requests.len());
+        while let Some(result) = requests.next().await {
+            let Err(refused) = result else { continue };
+            refusals_left -= 1;
+            if refusals_left == 0 {
+                return refused;
             }
-            for replica in new.iter().chain(&lost) {
-                marks.may_be_new.remove(&replica.partition().0);
-            }
-        };
-        promoter.marks.change(unmark).await?;
-        let awaited = nodes(self.awaited().into_iter());
-        if !new.is_empty() && awaited.is_empty() {
-            tracing::info!(replicas = new.len(), "all brokers are new: bootstrapped");
-        } else if !new.is_empty() {
-            tracing::warn!(
-                replicas = new.len(),
-                down = awaited,
-                "bootstrapped without brokers that are down: if they have records, stop this one now"
-            );
+            tracing::error!(%refused, "another broker is configured for a different cluster: correct one of the two");
         }
-        new.iter().for_each(|replica| promoter.promote(replica));
-        for replica in lost {
-            replica.participation().begin_recovery(Fence::new(
-                replica.replica_set().clone(),
-                me,
-                BTreeSet::new(),
-            ));
-            recoveries.spawn(promoter.clone().recover(replica));
-        }
-        Ok(())
+        std::future::pending().await
+    }
+
+    fn is_needed(&self) -> bool {
+        self.0.registry.iter().any(|replica| replica.participation().is_undetermined())
+    }
+
+    /// Whether the broker has reported since it has had this broker's map.
+    fn has_reported(&self, node: NodeId) -> bool {
+        let version = self.0.maps.version();
+        self.0.reports.lock().get(&node).is_some_and(|report| report.map_version() >= Some(version))
     }
 
     fn own_report(&self) -> pb::Introduction {
+        let map = self.0.maps.current();
         let has_hard_state = |replica: &Arc<Replica>| {
-            if replica.is_voter() {
+            let incoming = map.group(replica.partition()).and_then(|entry| entry.incoming());
+            if replica.is_voter() || incoming.is_some_and(|placed| placed.node == self.0.me) {
                 replica.log().vote().is_some()
             } else {
                 !replica.participation().is_undetermined()
@@ -247,25 +194,31 @@ impl Bootstrap {
         };
         let groups =
             self.0.registry.iter().filter(has_hard_state).map(|replica| replica.partition().0).collect();
-        pb::Introduction { node_id: self.0.me.0, groups }
+        // Read after the groups: a newer map may have removed one of them.
+        pb::Introduction { node_id: self.0.me.0, groups, map_version: self.0.maps.version() }
     }
 
     fn record(&self, theirs: pb::Introduction) {
-        if let Some(report) = self.0.reports.lock().get_mut(&NodeId(theirs.node_id))
-            && report.hard_state().is_none()
-        {
-            *report = Report::HardState(theirs.groups.into_iter().collect());
+        let pb::Introduction { node_id, groups, map_version } = theirs;
+        if !self.0.maps.get().newest().brokers.contains_key(&NodeId(node_id)) {
+            return;
+        }
+        let mut reports = self.0.reports.lock();
+        let report = reports.entry(NodeId(node_id)).or_default();
+        if report.map_version() < Some(map_version) {
+            *report = Report::HardState { groups: groups.into_iter().collect(), map_version };
             self.0.changed.notify_one();
         }
     }
 
     /// Asks another broker until it has reported.
-    async fn request(&self, peer: &Peer) -> Result<(), BrokerError> {
-        let has_reported =
-            || self.0.reports.lock().get(&peer.node).is_none_or(|report| report.hard_state().is_some());
-        while !has_reported() {
-            self.request_once(peer).await?;
-            if !has_reported() {
+    async fn request(&self, peer: Arc<Peer>) -> Result<(), BrokerError> {
+        while self.is_needed() && !self.has_reported(peer.node) {
+            // With a map this broker's configuration is not in doubt.
+            self.request_once(&peer)
+                .await
+                .or_else(|refused| if self.0.maps.version() > 0 { Ok(()) } else { Err(refused) })?;
+            if !self.has_reported(peer.node) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -276,8 +229,7 @@ impl Bootstrap {
         let response =
             tokio::time::timeout(REQUEST_TIMEOUT, peer.client().introduce(self.own_report())).await;
         if let Ok(Err(failure)) = &response
-            && let Some(report) = self.0.reports.lock().get_mut(&peer.node)
-            && report.failed(failure)
+            && self.0.reports.lock().entry(peer.node).or_default().failed(failure)
         {
             self.0.changed.notify_one();
         }
@@ -298,57 +250,23 @@ impl Bootstrap {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_cluster::Member;
-    use evenkeel_protocol::{Dialer, Priority};
+    use evenkeel_protocol::{ClusterVersion, Dialer};
+    use evenkeel_raft_storage::{DataDirectory, Offload};
     use tokio::net::TcpListener;
 
     use super::*;
-
-    /// The origin of broker 0's replica of partition 7. `reports` are those of brokers 1, 2 and so on.
-    fn origin_with(others: &[u64], reports: &[&Report], has_waited: bool) -> Option<Origin> {
-        let members =
-            others.iter().chain(&[0]).map(|node| Member { node: NodeId(*node), priority: Priority(1) });
-        let reports = (1..).map(NodeId).zip(reports.iter().map(|report| (*report).clone())).collect();
-        origin(7, &ReplicaSet::new(members), NodeId(0), &reports, has_waited)
-    }
-
-    fn hard_state(groups: &[u32]) -> Report {
-        Report::HardState(groups.iter().copied().collect())
-    }
-
-    #[test]
-    fn a_replica_is_new_if_no_other_can_have_hard_state() {
-        let (new, old, down) = (hard_state(&[]), hard_state(&[1, 7]), Report::Down);
-        let table = [
-            ("all are new", [&new, &new], false, Some(Origin::New)),
-            ("one has not reported", [&new, &down], false, None),
-            ("it stays down", [&new, &down], true, Some(Origin::New)),
-            ("it belongs to another cluster", [&new, &Report::Refuses], true, Some(Origin::New)),
-            ("it replays its WAL", [&new, &Report::Starting], true, None),
-            ("it may be up", [&new, &Report::Unknown], true, None),
-            ("one of three is no quorum", [&down, &down], true, None),
-            ("one has hard state", [&new, &old], false, Some(Origin::LostData)),
-            ("whatever the other reports", [&Report::Starting, &old], false, Some(Origin::LostData)),
-        ];
-        for (case, reports, has_waited, expected) in table {
-            assert_eq!(origin_with(&[1, 2], &reports, has_waited), expected, "{case}");
-        }
-    }
-
-    #[test]
-    fn hard_state_elsewhere_only_makes_it_wait_for_all_brokers() {
-        let (new, down) = (&hard_state(&[]), &Report::Down);
-        assert_eq!(origin_with(&[1], &[new, &hard_state(&[7]), new], false), Some(Origin::New));
-        assert_eq!(origin_with(&[1], &[new, new, down], false), None, "broker 3 may refuse this one");
-        assert_eq!(origin_with(&[1], &[new, new, down], true), Some(Origin::New));
-        assert_eq!(origin_with(&[3], &[new, new, down], true), None, "one of two is no quorum");
-        // Two of three disks may be lost, and the third is on broker 3.
-        assert_eq!(origin_with(&[1, 3], &[new, &hard_state(&[8]), down], true), None);
-    }
+    use crate::config::Options;
+    use crate::disk::layout::seed;
 
     #[tokio::test(start_paused = true)]
     async fn a_broker_that_accepted_a_connection_never_counts_as_down() {
-        let bootstrap = Bootstrap::new(NodeId(0), Registry::default(), [NodeId(1)].into_iter());
+        let (folder, mut options) = (tempfile::tempdir().unwrap(), Options::default());
+        options.cluster.replication_factor = 1;
+        let data = Arc::new(DataDirectory::open(folder.path(), "c", 0, 12).unwrap());
+        let identity = LocalIdentity::new(data.clone(), Offload::InPlace, ClusterVersion::NEWEST);
+        let maps =
+            MapCache::new(data, Offload::InPlace, seed(&options, &options.validate().unwrap()).unwrap());
+        let bootstrap = Bootstrap::new(identity, maps, Registry::default());
         let peer = |address| {
             Peer::new(NodeId(1), address, "layout", &Default::default(), &Dialer::network()).unwrap()
         };

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
 use super::bootstrap::BOOTSTRAP_TIMEOUT;
+use super::gossip::Gossip;
 use crate::config::shared;
 use crate::error::BrokerError;
 use crate::identity::LocalIdentity;
@@ -54,13 +55,13 @@ pub struct Handshake {
     pub identity: LocalIdentity,
     /// The layout's fingerprint.
     pub layout: String,
-    pub settings: Vec<pb::SharedSetting>,
     /// The brokers that an operator named with `--rely-on`.
     pub relies_on: BTreeSet<NodeId>,
     pub registry: Registry,
     pub peers: Peers,
     pub store: StateStore,
     pub status: StatusHub,
+    pub gossip: Arc<Gossip>,
     pub state: HandshakeState,
 }
 
@@ -68,6 +69,9 @@ pub struct Handshake {
 pub struct HandshakeState {
     /// What each broker last reported, in a request or a response.
     last_seen: Mutex<BTreeMap<NodeId, pb::BrokerIdentity>>,
+    /// The brokers that did not agree to cluster version 0.3 when they last responded.
+    holding_back: Mutex<BTreeSet<NodeId>>,
+    has_reported_lost_cluster: AtomicBool,
     news: Notify,
     /// Shared with the readiness probe: a round has ended, and no UUID is about to be generated.
     pub settled: Arc<AtomicBool>,
@@ -85,7 +89,7 @@ impl Handshake {
             let has_waited = started.elapsed() >= BOOTSTRAP_TIMEOUT;
             let me = self.identity.get();
             let facts = Facts {
-                is_blank: me.cluster.uuid.is_none() && self.is_blank(),
+                is_blank: me.cluster.uuid.is_none() && self.registry.is_blank(),
                 has_waited,
                 relies_on: &self.relies_on,
             };
@@ -127,7 +131,7 @@ impl Handshake {
     }
 
     async fn round(&self) -> Replies {
-        let ask = async |peer: &Arc<Peer>| (peer.node, self.ask(peer).await);
+        let ask = |peer: Arc<Peer>| async move { (peer.node, self.ask(&peer).await) };
         let mut asked: FuturesUnordered<_> = self.peers.iter().map(ask).collect();
         let (size, mut agreeing) = (asked.len() + 1, 1);
         let mut replies = Replies::new();
@@ -141,6 +145,16 @@ impl Handshake {
             // Gateways need not wait for a broker that hangs.
             if agreeing >= Quorum::majority_of(size) {
                 self.identity.set_checked();
+            }
+            let agrees_to_maps = match &reply {
+                Reply::Member(other) => Some(other.version_max >= ClusterVersion::V0_3),
+                Reply::Legacy => Some(false),
+                Reply::OtherLayout | Reply::Silent => None,
+            };
+            match agrees_to_maps {
+                Some(true) => self.state.holding_back.lock().retain(|other| *other != node),
+                Some(false) => self.state.holding_back.lock().extend([node]),
+                None => {}
             }
             replies.insert(node, reply);
         }
@@ -167,7 +181,13 @@ impl Handshake {
         Ok(())
     }
 
-    fn own(&self) -> pb::BrokerIdentity {
+    /// The peers that run a release before 0.3.0, or have `cluster.version_max` below it.
+    pub fn holding_version_back(&self) -> Vec<NodeId> {
+        self.state.holding_back.lock().iter().copied().collect()
+    }
+
+    /// What this broker says about itself.
+    pub fn own(&self) -> pb::BrokerIdentity {
         let Member { node, folder, cluster, version_max } = self.identity.get();
         let known_folders = cluster.known_folders.iter().map(|(node, folder)| (node.0, folder.to_string()));
         pb::BrokerIdentity {
@@ -179,22 +199,35 @@ impl Handshake {
             bootstrapping: cluster.bootstrapping,
             known_folders: known_folders.collect(),
             layout: self.layout.clone(),
-            settings: self.settings.clone(),
+            settings: self.status.settings(),
+            map_version: self.gossip.maps.version(),
         }
     }
 
     /// Records what another broker reports about itself.
     fn read(&self, theirs: pb::BrokerIdentity) -> Reply {
         let Some(other) = member_from_wire(&theirs) else { return Reply::Silent };
-        let Some(peer) = self.peers.get(other.node) else { return Reply::OtherLayout };
         let me = self.identity.get();
         let same_layout = theirs.layout == self.layout;
+        let are_two_clusters =
+            me.cluster.uuid.zip(other.cluster.uuid).is_some_and(|(ours, theirs)| ours != theirs);
+        let Some(peer) = self.peers.get(other.node) else {
+            if same_layout && are_two_clusters && theirs.map_version > 0 {
+                self.report_lost_cluster(&other);
+            }
+            return Reply::OtherLayout;
+        };
+        if same_layout && !are_two_clusters {
+            self.gossip.note(other.node, theirs.map_version);
+        }
+        // Maps change often, and are no reason for another round.
+        let theirs = pb::BrokerIdentity { map_version: 0, ..theirs };
         let is_foreign = same_layout && me.is_foreign_to(&other);
         if is_foreign {
             // The peer stream may be older than either UUID.
             peer.disconnect();
         }
-        let differences = shared::differences(&self.settings, &theirs.settings);
+        let differences = shared::differences(&self.status.settings(), &theirs.settings);
         if self.state.last_seen.lock().insert(other.node, theirs.clone()).as_ref() != Some(&theirs) {
             self.state.news.notify_one();
             peer.retry_now();
@@ -211,12 +244,23 @@ impl Handshake {
         if same_layout { Reply::Member(other) } else { Reply::OtherLayout }
     }
 
+    /// An empty broker whose configuration names no running member cannot know that its cluster has grown.
+    fn report_lost_cluster(&self, caller: &Member) {
+        if !self.state.has_reported_lost_cluster.swap(true, Ordering::Relaxed) {
+            tracing::error!(
+                "broker {} of another cluster has this broker in its map; if this one lost its disk and began a new cluster, \
+                 stop it, empty data.directory, and start it with cluster.join",
+                caller.node
+            );
+        }
+    }
+
     fn report_foreign(&self, me: &Member, other: &Member) {
         match (me.cluster.uuid, other.cluster.uuid) {
             (Some(ours), Some(theirs)) => {
                 tracing::error!("{}", rules::other_cluster(other.node, theirs, ours))
             }
-            (None, Some(theirs)) if !self.is_blank() => tracing::error!(
+            (None, Some(theirs)) if !self.registry.is_blank() => tracing::error!(
                 "broker {} belongs to cluster {theirs} and has never met this data directory, which has data but no cluster \
                  UUID; unless another broker knows the directory, give this broker its own volume or an empty data.directory",
                 other.node
@@ -224,13 +268,6 @@ impl Handshake {
             // A new directory, which is about to join.
             _ => {}
         }
-    }
-
-    fn is_blank(&self) -> bool {
-        self.registry.iter().all(|replica| {
-            replica.reader().records_count() == 0
-                && (replica.replica_set().size() == 1 || replica.log().vote().is_none())
-        })
     }
 
     /// Returns whether the identity changed.
@@ -291,6 +328,7 @@ impl Handshake {
         self.store.set_cluster_version(cluster.version);
         metric::cluster_version(cluster.version);
         self.status.head_changed();
+        self.gossip.wake();
         self.peers.iter().for_each(|peer| peer.retry_now());
         if let Some(uuid) = cluster.uuid {
             tracing::info!(%uuid, version = %cluster.version, "member of the cluster");

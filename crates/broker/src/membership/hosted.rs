@@ -1,64 +1,116 @@
-//! Starts the replicas that the configuration places on this broker.
+//! Opens and starts this broker's replicas, each in the stage that its storage allows.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use evenkeel_protocol::{AgentPrefix, Dialer, NodeId};
+use evenkeel_cluster::map::{ClusterMap, GroupEntry};
+use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::RecoveringReplicas;
+#[cfg(feature = "known-bugs")]
+use evenkeel_raft_storage::known_bugs::KnownBug;
 
-use crate::config::{BrokerAddress, Hosted, Validated};
-use crate::disk::layout::LayoutFingerprint;
 use crate::disk::marks::Marks;
-use crate::disk::open::check_states_reach_log;
+use crate::disk::open::{check_states_reach_log, hosted};
 use crate::error::BrokerError;
 use crate::registry::Registry;
+use crate::replica::Replica;
 use crate::replica::participation::{Fence, Stage};
 use crate::replica::start::{Host, Stored};
-use crate::replication::peer::{Peer, Peers};
 
-/// Prepares the connections to the other brokers.
-pub fn connect_peers(
-    validated: &Validated,
-    layout: &LayoutFingerprint,
-    prefix: &AgentPrefix,
-    dialer: &Dialer,
-) -> Result<Peers, BrokerError> {
-    let peer = |(node, address): (NodeId, &BrokerAddress)| {
-        let address = address.to_string();
-        Peer::new(node, address.clone(), &layout.to_string(), prefix, dialer)
-            .map_err(|source| BrokerError::Address { address, source })
-    };
-    Ok(Peers::new(validated.peers().map(peer).collect::<Result<Vec<_>, _>>()?))
+/// Starts replicas and lists them.
+pub struct Starter {
+    pub host: Host,
+    pub registry: Registry,
+    pub marks: Arc<Marks>,
 }
 
-/// Checks the storage of all replicas, and then starts them.
-pub async fn start_replicas(host: &Host, hosted: &Hosted, marks: &Marks) -> Result<Registry, BrokerError> {
-    let stored = hosted.iter().map(|(partition, replica_set)| host.open(*partition, replica_set.clone()));
-    let stored = stored.collect::<Result<Vec<Stored>, _>>()?;
-    check_states_reach_log(stored.iter().map(|stored| (&stored.log, &stored.reader)), hosted)?;
-    mark_empty(marks, &stored).await?;
-    let marks = marks.recovering().await;
-    let registry = Registry::default();
-    for stored in stored {
-        let stage = initial_stage(&stored, host.node(), &marks);
-        registry.start(host, stored, stage).await?;
+impl Starter {
+    /// Checks the storage of the replicas that the data directory holds, and then starts them.
+    pub async fn start_held(
+        &self,
+        map: &ClusterMap,
+        held: impl Iterator<Item = PartitionId>,
+    ) -> Result<(), BrokerError> {
+        let stored = held.map(|partition| self.open(map, partition)).collect::<Result<Vec<Stored>, _>>()?;
+        let storage = stored.iter().map(|stored| (&stored.log, &stored.reader));
+        check_states_reach_log(storage, &hosted(map, self.host.node()))?;
+        let empty: Vec<_> = stored.iter().filter(|stored| stored.is_empty()).map(Stored::partition).collect();
+        self.mark_empty(map, &empty).await?;
+        let marks = self.marks.recovering().await;
+        for stored in stored {
+            self.start_stored(map, stored, &marks).await?;
+        }
+        Ok(())
     }
-    Ok(registry)
+
+    /// Records that these replicas are empty before they are given anything, because they may have lost their
+    /// hard state. One that a move adds belongs to a group that exists; any other may be new.
+    pub async fn mark_empty(&self, map: &ClusterMap, empty: &[PartitionId]) -> Result<(), BrokerError> {
+        let me = self.host.node();
+        let mark = |marks: &mut RecoveringReplicas| {
+            for partition in empty {
+                let entry = placement(map, *partition);
+                let is_incoming = entry.incoming().is_some_and(|placed| placed.node == me);
+                if !founds_unasked(map, &entry) && marks.groups.insert(partition.0) && !is_incoming {
+                    marks.may_be_new.insert(partition.0);
+                }
+            }
+        };
+        self.marks.change(mark).await
+    }
+
+    /// Starts one replica. Unless `marks` names it, it is a voter, and founds its group if it is empty.
+    pub async fn start(
+        &self,
+        map: &ClusterMap,
+        partition: PartitionId,
+        marks: &RecoveringReplicas,
+    ) -> Result<Arc<Replica>, BrokerError> {
+        self.start_stored(map, self.open(map, partition)?, marks).await
+    }
+
+    fn open(&self, map: &ClusterMap, partition: PartitionId) -> Result<Stored, BrokerError> {
+        self.host.open(partition, placement(map, partition))
+    }
+
+    async fn start_stored(
+        &self,
+        map: &ClusterMap,
+        mut stored: Stored,
+        marks: &RecoveringReplicas,
+    ) -> Result<Arc<Replica>, BrokerError> {
+        let stage = initial_stage(stored.partition(), self.host.node(), marks);
+        // Only the seed names the members that a group began with. Raft would never repair other members under
+        // the same log id.
+        let founds = map.head.version == 0 || matches!(stage, Stage::Voter);
+        #[cfg(feature = "known-bugs")]
+        let founds =
+            founds || KnownBug::RewriteFirstEntry.is_awake() && matches!(stage, Stage::Recovering(_));
+        if founds {
+            let founders: Vec<NodeId> = stored.placement.placed().map(|placed| placed.node).collect();
+            stored.found(founders).await?;
+        }
+        self.registry.start(&self.host, stored, stage).await
+    }
 }
 
-/// Records which replicas are empty before they are given anything, because they may have lost their hard state.
-/// A partition's only replica has promised nothing.
-async fn mark_empty(marks: &Marks, replicas: &[Stored]) -> Result<(), BrokerError> {
-    let empty = replicas.iter().filter(|stored| stored.replica_set.size() > 1 && stored.is_empty());
-    let empty: BTreeSet<u32> = empty.map(|stored| stored.partition().0).collect();
-    let mark = |marks: &mut RecoveringReplicas| {
-        marks.may_be_new.extend(empty.difference(&marks.groups));
-        marks.groups.extend(empty);
-    };
-    marks.change(mark).await
+fn placement(map: &ClusterMap, partition: PartitionId) -> GroupEntry {
+    map.group(partition).cloned().unwrap_or_default()
 }
 
-fn initial_stage(stored: &Stored, node: NodeId, marks: &RecoveringReplicas) -> Stage {
-    let group = stored.partition().0;
+/// A broker that knows of no other has nobody to ask. In any larger cluster even a group's only replica asks
+/// first: the group may have moved since the configuration was written.
+#[cfg_attr(not(feature = "known-bugs"), expect(unused_variables))]
+fn founds_unasked(map: &ClusterMap, entry: &GroupEntry) -> bool {
+    #[cfg(feature = "known-bugs")]
+    if KnownBug::LeadEmptyReplica.is_awake() && entry.placed().count() == 1 {
+        return true;
+    }
+    map.head.version == 0 && map.brokers.len() == 1
+}
+
+fn initial_stage(partition: PartitionId, node: NodeId, marks: &RecoveringReplicas) -> Stage {
+    let group = partition.0;
     if marks.quarantined.contains(&group) {
         Stage::Quarantined
     } else if !marks.groups.contains(&group) {
@@ -67,6 +119,6 @@ fn initial_stage(stored: &Stored, node: NodeId, marks: &RecoveringReplicas) -> S
         Stage::Undetermined
     } else {
         let relies_on = marks.relies_on.iter().filter(|(of, _)| *of == group).map(|(_, node)| NodeId(*node));
-        Stage::Recovering(Fence::new(stored.replica_set.clone(), node, relies_on.collect()))
+        Stage::Recovering(Fence::new(node, relies_on.collect::<BTreeSet<_>>()))
     }
 }

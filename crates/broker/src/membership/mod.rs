@@ -1,18 +1,27 @@
 //! How a broker and its replicas come to take part in the cluster.
 //!
-//! [`handshake`] agrees on the cluster's UUID and version. [`hosted`] starts the broker's replicas. [`bootstrap`]
-//! decides whether an empty one is new or has lost its data, and [`recovery`] makes the latter a voter again.
+//! [`handshake`] agrees on the cluster's UUID and version. A new broker can [`join`] through a [`sponsor`], and
+//! [`gossip`] spreads the cluster map. [`peering`] and [`reconcile`] say which peers and replicas follow from it.
+//!
+//! [`hosted`] starts replicas. [`bootstrap`] asks for the [`origin`] of an empty one, which is new or has lost its
+//! data, and [`recovery`] makes the latter a voter again.
 //! [`rebuild`] is the offline command that empties damaged replicas.
 //!
 //! A move changes a group's members by [`steps`], and [`joint`] finishes it. [`removal`] says when the replica that
 //! left may be deleted. Recovery, steps and removal all ask other replicas for their [`hard_state`].
 
 pub mod bootstrap;
+pub mod gossip;
 pub mod handshake;
 pub mod hard_state;
 pub mod hosted;
+pub mod join;
 pub mod joint;
+pub mod origin;
+pub mod peering;
 pub mod rebuild;
+pub mod reconcile;
 pub mod recovery;
 pub mod removal;
+pub mod sponsor;
 pub mod steps;

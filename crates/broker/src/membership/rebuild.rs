@@ -4,19 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use evenkeel_cluster::advice::{Brokers, Goal, Rebuild as Rebuilding, advise};
+use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::{GroupHealth, LagVerdict, Quorum, ReplicaHealth, ReplicaSet};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Dialer, NodeId, PartitionId};
 use evenkeel_raft_storage::{Affected, DataDirectory, Rebuild, Wiped};
 use evenkeel_transport::{ClusterRole, Security};
 
-use super::hosted::connect_peers;
+use super::peering::Peering;
 use crate::config::{Options, OptionsError, Validated};
-use crate::disk::layout::{ConfiguredLayout, LayoutFingerprint, nodes};
-use crate::disk::open::{only_replica, storage_options};
+use crate::disk::inventory::Inventory;
+use crate::disk::layout::nodes;
+use crate::disk::map_cache::known_map;
+use crate::disk::open::{hosted, only_replica, storage_options};
 use crate::error::BrokerError;
 use crate::identity::agent_prefix;
 use crate::replica::participation::can_recover;
+use crate::replication::peer::Peers;
 use crate::restart_risk;
 
 /// How long the other brokers may take to report their replicas.
@@ -41,20 +45,27 @@ pub enum Others {
 /// fails.
 pub async fn rebuild(options: Options, named: Affected, others: Others) -> Result<Wiped, BrokerError> {
     let validated = options.validate()?;
-    let cluster = &options.cluster;
-    let data = DataDirectory::open_for_rebuild(
-        &options.data.directory,
-        &cluster.id,
-        cluster.node_id,
-        cluster.partitions,
-    )?;
-    ConfiguredLayout::new(&options, &validated).check(&data)?;
-    let hosted = validated.hosted();
+    let (cluster, directory) = (&options.cluster, &options.data.directory);
+    let not_joined = || {
+        BrokerError::JoinMismatch(format!(
+            "data.directory = {directory}: has no cluster map, so there is nothing to rebuild; start the broker, which fetches it"
+        ))
+    };
+    let (name, partitions) = if validated.join.is_empty() {
+        (cluster.id.clone(), cluster.partitions)
+    } else {
+        DataDirectory::stored_cluster(directory)?.ok_or_else(not_joined)?
+    };
+    let data = DataDirectory::open_for_rebuild(directory, &name, cluster.node_id, partitions)?;
+    let map = known_map(&options, &validated, &data)?.ok_or_else(not_joined)?;
+    let hosted = hosted(&map, validated.node);
     if let Some(partition) = only_replica(&named, &hosted) {
         return Err(BrokerError::OnlyReplica { partition: partition.0 });
     }
     let (log, store) = storage_options(&options, &data);
-    let groups = hosted.iter().map(|(partition, _)| partition.0);
+    // The directory may also hold replicas that the map omits. No other broker depends on those.
+    let Inventory { held, deleting, .. } = Inventory::read(&data, &map)?;
+    let groups = held.into_keys().chain(deleting).map(|partition| partition.0);
     let rebuild = Rebuild { data: &data, hosted: groups.collect(), log, store };
     let plan = rebuild.plan(&named)?;
     if let Some(partition) = only_replica(&plan, &hosted) {
@@ -62,12 +73,7 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
     }
     let forgetting: Vec<_> = hosted.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
     if others != Others::Whole && !forgetting.is_empty() {
-        check_others(
-            &forgetting,
-            validated.node,
-            &others,
-            &intact_replicas(&options, &validated, &data).await?,
-        )?;
+        check_others(&forgetting, validated.node, &others, &intact_replicas(&map, &validated, &data).await?)?;
     }
     let relies_on: Vec<u64> = match others {
         Others::LostBut(left) => left.into_iter().map(|node| node.0).collect(),
@@ -80,7 +86,7 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
 type IntactReplicas = BTreeMap<NodeId, BTreeSet<u32>>;
 
 async fn intact_replicas(
-    options: &Options,
+    map: &ClusterMap,
     validated: &Validated,
     data: &DataDirectory,
 ) -> Result<IntactReplicas, BrokerError> {
@@ -88,11 +94,11 @@ async fn intact_replicas(
         Security::load(validated.security.clone(), ClusterRole::Broker).map_err(OptionsError::from)?;
     let secured = security.dialer();
     let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint));
-    let peers =
-        connect_peers(validated, &LayoutFingerprint::new(options, validated), &agent_prefix(data), &dialer)?;
+    let peers = Peering::new(validated, map, agent_prefix(data), dialer).sync(&Peers::default(), map, &[]);
+    let peers = peers.into_iter().collect::<Result<Vec<_>, _>>()?;
     let asked = peers.iter().map(|peer| async {
         let status = restart_risk::ask(peer, STATUS_TIMEOUT).await.ok()??;
-        let is_meant = status.cluster_id == options.cluster.id && status.node_id == peer.node.0;
+        let is_meant = status.cluster_id == map.head.cluster_id && status.node_id == peer.node.0;
         let counting = status.replicas.iter().filter(|replica| is_meant && replica.role() != Role::Inactive);
         let groups: BTreeSet<u32> = counting.map(|replica| replica.partition_id).collect();
         Some((peer.node, groups))

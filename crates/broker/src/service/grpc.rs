@@ -6,6 +6,8 @@ use std::time::Duration;
 use evenkeel_protocol::internal::v1::broker_server::BrokerServer;
 use evenkeel_protocol::internal::v1::handshake_server::HandshakeServer;
 use evenkeel_protocol::internal::v1::integrity_server::IntegrityServer;
+use evenkeel_protocol::internal::v1::joining_server::JoiningServer;
+use evenkeel_protocol::internal::v1::membership_server::MembershipServer;
 use evenkeel_protocol::internal::v1::raft_server::RaftServer;
 use evenkeel_protocol::{MESSAGE_BYTES_MAX, wire_version};
 use evenkeel_server::http::in_chunks;
@@ -20,8 +22,10 @@ use tower::util::MapResponseLayer;
 
 use super::broker::BrokerService;
 use super::integrity::IntegrityService;
+use super::membership::MembershipService;
 use crate::disk::layout::LayoutFingerprint;
 use crate::membership::handshake::Handshake;
+use crate::membership::sponsor::Sponsor;
 use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
 use crate::service::raft::RaftService;
 use crate::stop::Stop;
@@ -44,9 +48,10 @@ const FRAME_BYTES_MAX: u32 = 60 << 10;
 /// A peer that vanished is noticed within two of these.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// Replication and handshakes are for brokers only, the rest of this port for gateways too.
+/// Replication, handshakes and joining are for brokers only, the rest of this port for gateways too.
 fn need(path: &str) -> Need {
-    let services = ["/evenkeel.internal.v1.Raft/", "/evenkeel.internal.v1.Handshake/"];
+    let services =
+        ["/evenkeel.internal.v1.Raft/", "/evenkeel.internal.v1.Handshake/", "/evenkeel.internal.v1.Joining/"];
     if services.iter().any(|service| path.starts_with(service)) { Need::Broker } else { Need::Nothing }
 }
 
@@ -73,13 +78,15 @@ pub struct Services {
     pub broker: BrokerService,
     pub handshake: Arc<Handshake>,
     pub integrity: IntegrityService,
+    pub membership: MembershipService,
+    pub sponsor: Sponsor,
 }
 
 pub async fn serve<I, C, E>(
     incoming: I,
     guard: Option<Arc<Guard>>,
     layout: LayoutFingerprint,
-    Services { raft, broker, handshake, integrity }: Services,
+    Services { raft, broker, handshake, integrity, membership, sponsor }: Services,
     mut stop: Stop,
 ) -> Result<(), tonic::transport::Error>
 where
@@ -97,6 +104,8 @@ where
     let broker = BrokerServer::new(broker)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let membership = MembershipServer::new(membership).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let of_any_cluster = move |request| wire_version::check(request, me);
     let stopped = async move {
         stop.requested().await;
         // Long-lived streams would hold up a graceful stop for ever; their other ends reconnect elsewhere.
@@ -109,8 +118,10 @@ where
             of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)
         }))
         .add_service(InterceptedService::new(broker, of_cluster.clone()))
+        .add_service(InterceptedService::new(membership, of_cluster.clone()))
         .add_service(InterceptedService::new(IntegrityServer::new(integrity), of_cluster))
-        .add_service(InterceptedService::new(handshake, move |request| wire_version::check(request, me)))
+        .add_service(InterceptedService::new(handshake, of_any_cluster))
+        .add_service(InterceptedService::new(JoiningServer::new(sponsor), of_any_cluster))
         .serve_with_incoming(incoming);
     tokio::select! {
         served = serving => served,

@@ -1,6 +1,7 @@
 //! What a broker serves.
 //!
 //! [`grpc`] is the port for gateways ([`broker`]) and for other brokers ([`raft`], [`integrity`]).
+//! Both use [`membership`].
 //! [`monitoring`] is the HTTP port for metrics, health and exporters.
 
 pub mod admission;
@@ -12,6 +13,7 @@ mod get_responses;
 mod gets;
 pub mod grpc;
 pub mod integrity;
+pub mod membership;
 pub mod monitoring;
 mod newest_streams;
 pub mod raft;

@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
 use evenkeel_raft_storage::DataDirectory;
 use evenkeel_server::http::{
@@ -177,8 +178,11 @@ impl Monitoring {
         // If the disk's space cannot be read, it is reported as unknown.
         metric_definitions::set_disk_gauges(self.data.disk_space().ok());
         self.prometheus.run_upkeep();
-        self.prometheus.render()
-            + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
+        let mut text = self.prometheus.render();
+        if let Some(running) = self.running.get() {
+            text = running.status.without_removed(text);
+        }
+        text + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
     }
 }
 
@@ -213,8 +217,11 @@ async fn readiness(State(state): State<Monitoring>) -> Health {
     let recovered = state.has_recovered().await;
     let health = state.with_partitions(state.with_lifecycle(state.with_log(Health::group())));
     let awaited = state.running.get().map(|running| running.bootstrap.awaited()).unwrap_or_default();
-    let settled =
-        state.running.get().is_some_and(|running| running.handshake_settled.load(Ordering::Relaxed));
+    // A broker that joins is ready once an operator can add it.
+    let settled = state.running.get().is_some_and(|running| {
+        running.handshake_settled.load(Ordering::Relaxed)
+            && running.status.map().brokers.contains_key(&state.data.node_id())
+    });
     let health = health.with("handshake", settled, json!({ "settled": settled }));
     health.with("recovery", recovered, json!({ "caughtUp": recovered, "awaitedBrokers": awaited }))
 }
@@ -256,8 +263,19 @@ impl Monitoring {
     fn replicas(&self) -> (usize, usize, usize) {
         let Some(running) = self.running.get() else { return (0, 0, 0) };
         let status = running.status.subscribe().borrow().clone();
+        // A replica that is being added or removed serves nobody.
+        let (map, me) = (running.status.map(), self.data.node_id());
+        let stays = |partition| {
+            map.group(PartitionId(partition)).is_some_and(|group| {
+                [Some(&group.replicas), group.target.as_ref()]
+                    .into_iter()
+                    .flatten()
+                    .all(|set| set.iter().any(|placed| placed.node == me))
+            })
+        };
         // A leader that takes no writes still serves reads.
-        let others = || status.replicas().filter(|r| r.role() != ReplicaRole::Leader);
+        let others =
+            || status.replicas().filter(|r| r.role() != ReplicaRole::Leader && stays(r.partition_id));
         let count = |wanted| others().filter(|r| r.health() == wanted).count();
         (status.replicas().count(), count(ReplicaHealth::Dead), count(ReplicaHealth::Unhealthy))
     }

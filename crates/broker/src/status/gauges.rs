@@ -1,10 +1,17 @@
 //! Exports the state of each replica as gauges.
 
+use std::collections::HashMap;
+use std::str::FromStr;
+use std::sync::Arc;
+
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Health, Role};
 
 use super::StatusHub;
 use crate::metric_definitions::{self as metric, ReplicaGauges};
+use crate::replica::Replica;
+
+const LAG_GAUGES: [&str; 2] = ["atomix_non_replicated_entries", "evenkeel_non_replicated_bytes"];
 
 impl StatusHub {
     /// Updates the gauges. Called for each scrape.
@@ -45,5 +52,45 @@ impl StatusHub {
             metric::diverged(replica.partition().0, replica.is_disputed(), replica.is_quarantined());
             metric::set_replica_gauges(replica.partition().0, &gauges, replica.others().map(|node| node.0));
         }
+    }
+
+    /// Removes the series of replicas that this broker no longer has, and the lag of followers that have left
+    /// their groups. The recorder itself keeps every series for good.
+    pub fn without_removed(&self, metrics: String) -> String {
+        // Nothing moves before the second version.
+        if self.map().head.version < 2 {
+            return metrics;
+        }
+        let followers = |replica: Arc<Replica>| (replica.partition().0, replica.others().collect());
+        retain_series(&metrics, &self.0.registry.iter().map(followers).collect())
+    }
+}
+
+/// `followers` has the other brokers of each replica that exists.
+fn retain_series(metrics: &str, followers: &HashMap<u32, Vec<NodeId>>) -> String {
+    let is_lag = |line: &str| LAG_GAUGES.iter().any(|name| line.starts_with(name));
+    let exists = |line: &&str| {
+        let Some(partition) = label(line, "partition=\"") else { return true };
+        followers.get(&partition).is_some_and(|followers| {
+            !is_lag(line) || label(line, "follower=\"").is_some_and(|node| followers.contains(&NodeId(node)))
+        })
+    };
+    metrics.split_inclusive('\n').filter(exists).collect()
+}
+
+fn label<T: FromStr>(line: &str, opening: &str) -> Option<T> {
+    line.split_once(opening)?.1.split_once('"')?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn series_of_removed_replicas_and_followers_are_dropped() {
+        let kept = "# TYPE atomix_role gauge\nevenkeel_cluster_version 3\natomix_role{partition=\"1\"} 3\n\
+                    atomix_non_replicated_entries{partition=\"1\",follower=\"4\"} 0\n";
+        let gone = "atomix_role{partition=\"12\"} 3\natomix_non_replicated_entries{partition=\"1\",follower=\"2\"} 9\n";
+        assert_eq!(retain_series(&format!("{kept}{gone}"), &[(1, vec![NodeId(4)])].into()), kept);
     }
 }

@@ -7,6 +7,7 @@
 //! in chunks of [`CHUNK_REPLICAS`]. Once a second all replicas are refreshed, and those that differ are sent.
 
 mod gauges;
+mod joiners;
 mod published;
 mod replicas;
 
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::{DataDirectory, DiskSpace};
@@ -23,6 +25,7 @@ use evenkeel_transport::Security;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+pub use self::joiners::{Joiners, is_listed};
 use self::published::Chunk;
 pub use self::published::Published;
 use crate::config::{self, Options, Validated};
@@ -51,6 +54,8 @@ const CHUNKS_PER_YIELD: usize = 8;
 pub struct Identity {
     /// The parts of the status that never change.
     base: pb::BrokerStatus,
+    /// Shared settings that count only until there is a map.
+    seed_settings: Vec<pb::SharedSetting>,
     security: Security,
     cluster: LocalIdentity,
 }
@@ -63,22 +68,20 @@ impl Identity {
         security: Security,
         cluster: LocalIdentity,
     ) -> Self {
-        let address = &validated.brokers[&validated.node];
+        let address = &validated.address;
         let base = pb::BrokerStatus {
-            settings: config::shared::of(options, validated),
+            settings: config::shared::of(options),
             broker_uuid: data.broker_uuid().to_string(),
             node_id: options.cluster.node_id,
-            cluster_id: options.cluster.id.clone(),
             host: address.host.clone(),
             port: u32::from(address.port),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            partitions_count: options.cluster.partitions,
-            replication_factor: options.cluster.replication_factor,
-            cluster_size: u32::try_from(validated.brokers.len()).unwrap_or(u32::MAX),
+            zone: options.cluster.zone.clone(),
+            replace_after_ms: u64::try_from(options.cluster.replace_after.as_millis()).unwrap_or(u64::MAX),
             priority_election: options.raft.priority_election,
             ..Default::default()
         };
-        Self { base, security, cluster }
+        Self { base, seed_settings: config::shared::of_seed(options, validated), security, cluster }
     }
 }
 
@@ -96,7 +99,10 @@ pub struct StatusHub(Arc<Inner>);
 struct Inner {
     registry: Registry,
     peers: Peers,
-    base: pb::BrokerStatus,
+    identity: Identity,
+    /// The map that the replicas and peers follow.
+    map: Mutex<Arc<ClusterMap>>,
+    joiners: Joiners,
     changed: Notify,
     /// For changes that can wait for others.
     follower_changed: Notify,
@@ -105,23 +111,19 @@ struct Inner {
     drained: AtomicBool,
     disk: Mutex<(Option<DiskSpace>, Headroom)>,
     state_damaged: AtomicBool,
-    security: Security,
-    cluster: LocalIdentity,
     published: watch::Sender<Arc<Published>>,
 }
 
 impl StatusHub {
-    pub fn new(identity: Identity, registry: Registry, peers: Peers) -> Self {
-        let Identity { mut base, security, cluster } = identity;
-        cluster.describe(&mut base);
-        let (published, _) =
-            watch::channel(Arc::new(Published { head: base.clone(), ..Published::default() }));
+    pub fn new(identity: Identity, map: Arc<ClusterMap>, registry: Registry, peers: Peers) -> Self {
         let (changed, follower_changed) = Default::default();
         let (stopping, drained, disk, state_damaged, stale) = Default::default();
-        Self(Arc::new(Inner {
+        let hub = Self(Arc::new(Inner {
             registry,
             peers,
-            base,
+            identity,
+            map: Mutex::new(map),
+            joiners: Joiners::default(),
             changed,
             follower_changed,
             stale,
@@ -129,10 +131,39 @@ impl StatusHub {
             drained,
             disk,
             state_damaged,
-            security,
-            cluster,
-            published,
-        }))
+            published: watch::Sender::default(),
+        }));
+        hub.0.published.send_replace(Arc::new(Published { head: hub.head(), ..Published::default() }));
+        hub
+    }
+
+    /// The map that the replicas and peers follow.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.0.map.lock().clone()
+    }
+
+    /// Publishes that the replicas and peers follow this map.
+    pub fn set_map(&self, map: Arc<ClusterMap>) {
+        *self.0.map.lock() = map;
+        self.0.changed.notify_one();
+    }
+
+    pub fn joiners(&self) -> &Joiners {
+        &self.0.joiners
+    }
+
+    /// Reports a broker to the gateways until the map shows it.
+    pub fn note_joiner(&self, request: pb::JoinRequest) {
+        if !is_listed(&self.map(), &request) && self.0.joiners.record(request) {
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// The settings that must be the same on all brokers.
+    pub fn settings(&self) -> Vec<pb::SharedSetting> {
+        let Identity { base, seed_settings, .. } = &self.0.identity;
+        let is_seed = self.map().head.version == 0;
+        seed_settings.iter().filter(|_| is_seed).chain(&base.settings).cloned().collect()
     }
 
     /// Yields the last published status and, right after it, a fresh one with the current lag.
@@ -178,13 +209,15 @@ impl StatusHub {
         self.0.stale.lock().all = true;
         let mut next_full_refresh = tokio::time::Instant::now();
         loop {
-            let stale = std::mem::take(&mut *self.0.stale.lock());
+            let (before, head) = (self.0.published.borrow().clone(), self.head());
+            let mut stale = std::mem::take(&mut *self.0.stale.lock());
+            // No replica may be described as it was before the map that the status names.
+            stale.all |= head.map_version != before.head.map_version;
             if stale.all {
                 next_full_refresh = tokio::time::Instant::now() + LAG_INTERVAL;
             }
             // Publish even without changes: gateways use the status as a heartbeat.
-            let before = self.0.published.borrow().clone();
-            let now = self.refresh(&before, &stale).await;
+            let now = self.refresh(&before, head, &stale).await;
             self.0.published.send_replace(Arc::new(now));
             progress.beat();
             tokio::select! {
@@ -226,8 +259,11 @@ impl StatusHub {
 
     /// The current status, which is not published.
     pub fn now(&self) -> pb::BrokerStatus {
-        let replicas = self.0.registry.iter().map(|r| self.replica_status(&r)).collect();
-        pb::BrokerStatus { replicas, ..self.head() }
+        let head = self.head();
+        pb::BrokerStatus {
+            replicas: self.0.registry.iter().map(|r| self.replica_status(&r)).collect(),
+            ..head
+        }
     }
 
     /// The other brokers.
@@ -242,7 +278,7 @@ impl StatusHub {
     }
 
     /// The previous status with its stale parts refreshed.
-    async fn refresh(&self, before: &Published, stale: &Stale) -> Published {
+    async fn refresh(&self, before: &Published, head: pb::BrokerStatus, stale: &Stale) -> Published {
         let described = self.0.registry.list();
         // Portions are matched by position, which holds only for the same replicas.
         let before = if Arc::ptr_eq(&described, &before.described) { &before.chunks[..] } else { &[] };
@@ -253,7 +289,7 @@ impl StatusHub {
             }
             chunks.push(self.refresh_chunk(replicas, before.get(at), stale));
         }
-        Published { head: self.head(), chunks, described }
+        Published { head, chunks, described }
     }
 
     fn refresh_chunk(&self, replicas: &[Arc<Replica>], before: Option<&Chunk>, stale: &Stale) -> Chunk {
@@ -278,11 +314,19 @@ impl StatusHub {
 
     fn head(&self) -> pb::BrokerStatus {
         let (disk, headroom) = *self.0.disk.lock();
-        let expires = self.0.security.certificate_expires_at();
+        let (Identity { base, security, cluster, .. }, map) = (&self.0.identity, self.map());
+        let expires = security.certificate_expires_at();
         let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs());
-        let mut base = self.0.base.clone();
-        self.0.cluster.describe(&mut base);
+        let mut base = base.clone();
+        cluster.describe(&mut base);
         pb::BrokerStatus {
+            settings: self.settings(),
+            cluster_id: map.head.cluster_id.clone(),
+            partitions_count: map.partitions_count(),
+            replication_factor: map.head.replication_factor,
+            cluster_size: u32::try_from(map.members().count()).unwrap_or(u32::MAX),
+            map_version: map.head.version,
+            joiners: self.0.joiners.pending(&map),
             disk_free_bytes: disk.map(|space| space.free_bytes),
             disk_size_bytes: disk.map(|space| space.size_bytes),
             disk_full: headroom != Headroom::Enough,

@@ -31,8 +31,11 @@ impl Published {
         pb::BrokerStatus { replicas, ..self.head.clone() }
     }
 
-    /// What differs from `before`.
+    /// What differs from `before`. A partial status cannot remove a replica, so after a change of the list it is whole.
     pub fn since(&self, before: &Self) -> pb::BrokerStatus {
+        if !Arc::ptr_eq(&self.described, &before.described) {
+            return self.whole();
+        }
         let mut replicas = Vec::new();
         for (at, now) in self.chunks.iter().enumerate() {
             let then = before.chunks.get(at);

@@ -310,8 +310,10 @@ mod tests {
     use super::*;
     use crate::change_feed::ChangeFeeds;
     use crate::config::Options;
+    use crate::disk::layout::seed;
     use crate::disk::marks::Marks;
-    use crate::membership::hosted::start_replicas;
+    use crate::membership::hosted::Starter;
+    use crate::registry::Registry;
     use crate::replica::start::Host;
     use crate::replication::peer::Peers;
 
@@ -345,8 +347,15 @@ mod tests {
             let store = StateStore::open_simulated(&state, kept).unwrap();
             let marks = Marks::read(data.clone(), offload).unwrap();
             let host = Host::new(&options, log, store, Peers::default());
-            let registry = start_replicas(&host, &validated.hosted(), &marks).await;
-            let replica = registry.unwrap().iter().find(|replica| is_exported(replica)).unwrap();
+            let starter = Starter { host, registry: Registry::default(), marks: Arc::new(marks) };
+            starter
+                .start_held(
+                    &seed(&options, &validated).unwrap(),
+                    [evenkeel_protocol::PartitionId(1)].into_iter(),
+                )
+                .await
+                .unwrap();
+            let replica = starter.registry.iter().find(|replica| is_exported(replica)).unwrap();
             replica.campaign().await;
             replica.raft().wait(None).state(ServerState::Leader, "it leads").await.unwrap();
             assert!(replica.has_caught_up().await);

@@ -1,0 +1,213 @@
+//! Builds what a broker's drivers and services share, and starts the replicas that its data directory holds.
+
+use std::sync::Arc;
+
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_protocol::{Dialer, NodeId};
+use evenkeel_raft_storage::data_dir::Presence;
+use evenkeel_raft_storage::{DataDirectory, DataDirectoryError, Offload, StateStore, Wal};
+use evenkeel_transport::Security;
+
+use crate::change_feed::ChangeFeeds;
+use crate::config::{Options, Validated};
+use crate::disk::free_space::FreeSpace;
+use crate::disk::inventory::Inventory;
+use crate::disk::layout::{ConfiguredLayout, LayoutFingerprint};
+use crate::disk::map_cache::MapCache;
+use crate::disk::marks::Marks;
+use crate::election::drained::Drained;
+use crate::election::elector::Elector;
+use crate::error::BrokerError;
+use crate::export::exporter::Exporting;
+use crate::identity::LocalIdentity;
+use crate::integrity::quarantine::Quarantine;
+use crate::membership::bootstrap::Bootstrap;
+use crate::membership::gossip::{Gossip, GossipState};
+use crate::membership::handshake::{Handshake, HandshakeState};
+use crate::membership::hosted::Starter;
+use crate::membership::join::Seeds;
+use crate::membership::peering::Peering;
+use crate::membership::recovery::Promoter;
+use crate::registry::Registry;
+use crate::replica::start::Host;
+use crate::replication::peer::Peers;
+use crate::status::{Identity, StatusHub};
+use crate::transfer::step_down::Transfers;
+
+/// What a broker stores, already open.
+pub struct Storage {
+    pub log: Wal,
+    pub store: StateStore,
+    pub data: Arc<DataDirectory>,
+    pub offload: Offload,
+}
+
+/// What a broker knows before any replica runs.
+pub struct Foundation {
+    pub options: Options,
+    pub validated: Validated,
+    pub security: Security,
+    pub seeds: Seeds,
+    /// The cached map, or the seed.
+    pub map: ClusterMap,
+}
+
+/// What drivers and services share. Most are cheap handles.
+pub struct Parts {
+    pub options: Options,
+    pub validated: Validated,
+    pub storage: Storage,
+    /// `None` on a simulated disk.
+    pub presence: Option<Presence>,
+    pub security: Security,
+    pub identity: LocalIdentity,
+    pub maps: MapCache,
+    pub marks: Arc<Marks>,
+    pub seeds: Seeds,
+    pub peering: Peering,
+    pub peers: Peers,
+    pub starter: Starter,
+    pub registry: Registry,
+    pub status: StatusHub,
+    pub elector: Elector,
+    pub transfers: Transfers,
+    pub drained: Drained,
+    pub free_space: FreeSpace,
+    pub feeds: Arc<ChangeFeeds>,
+    pub exporting: Exporting,
+    pub bootstrap: Bootstrap,
+    pub gossip: Arc<Gossip>,
+    pub handshake: Arc<Handshake>,
+    pub quarantine: Quarantine,
+}
+
+impl Parts {
+    /// Starts the replicas of `inventory`. Nothing drives them yet, and no peer is connected.
+    pub async fn start(
+        Foundation { options, validated, security, seeds, map }: Foundation,
+        storage: Storage,
+        inventory: &Inventory,
+        dialer: Dialer,
+    ) -> Result<Self, BrokerError> {
+        let (data, offload, node) = (&storage.data, storage.offload, validated.node);
+        let marks = Arc::new(Marks::read(data.clone(), offload)?);
+        let identity = LocalIdentity::new(data.clone(), offload, validated.version_max);
+        let presence = (offload == Offload::Threads).then(|| Presence::of(data)).transpose();
+        let presence =
+            presence.map_err(|source| DataDirectoryError::Io { path: data.path().into(), source })?;
+        let peering = Peering::new(&validated, &map, identity.prefix().clone(), dialer);
+        let peers = Peers::default().with_catch_up_limit(
+            options.raft.catch_up_bytes_per_s_max,
+            options.raft.catch_up_bytes_per_s_min,
+        );
+        peering.sync(&peers, &map, &[]).into_iter().try_for_each(|peer| peer.map(drop))?;
+        let registry = Registry::new(options.raft.lease, &storage.log);
+        let host = Host::new(&options, storage.log.clone(), storage.store.clone(), peers.clone());
+        let starter = Starter { host, registry: registry.clone(), marks: marks.clone() };
+        starter.start_held(&map, inventory.held.keys().copied()).await?;
+        if map.head.version == 0
+            && let Err(refused) =
+                record_layout(&ConfiguredLayout::new(&options, &map), &map, data, &registry).await
+        {
+            registry.stop_all().await;
+            return Err(refused);
+        }
+
+        // A broker that holds little now may be given its share later.
+        let share = map.groups.len() * map.head.replication_factor as usize / (map.members().count() + 1);
+        let feeds = Arc::new(ChangeFeeds::new(registry.list().len().max(share)));
+        let maps = MapCache::new(data.clone(), offload, map);
+        let described = Identity::new(&options, &validated, data, security.clone(), identity.clone());
+        let status = StatusHub::new(described, maps.current(), registry.clone(), peers.clone());
+        let quarantine =
+            Quarantine { registry: registry.clone(), marks: marks.clone(), status: status.clone() };
+        quarantine.resume().await;
+        let gossip = Arc::new(Gossip {
+            identity: identity.clone(),
+            maps: maps.clone(),
+            registry: registry.clone(),
+            peers: peers.clone(),
+            store: storage.store.clone(),
+            state: GossipState::default(),
+        });
+        let handshake = Arc::new(Handshake {
+            identity: identity.clone(),
+            layout: LayoutFingerprint::of(&maps.current()).to_string(),
+            relies_on: marks.recovering().await.relies_on.iter().map(|(_, node)| NodeId(*node)).collect(),
+            registry: registry.clone(),
+            peers: peers.clone(),
+            store: storage.store.clone(),
+            status: status.clone(),
+            gossip: gossip.clone(),
+            state: HandshakeState::default(),
+        });
+        let directory = || options.data.directory.clone();
+        let elector = Elector::configured(&options);
+        let drained = Drained::load(data.clone(), offload, elector.clone(), status.clone())
+            .map_err(|source| BrokerError::ReadDrained { directory: directory(), source })?;
+        let exporting =
+            Exporting::load(options.exporters.clone(), node, data.clone(), offload, feeds.clone())
+                .map_err(|source| BrokerError::ReadExporting { directory: directory(), source })?;
+        Ok(Self {
+            transfers: Transfers::new(&options, peers.clone()),
+            free_space: FreeSpace::new(
+                data.clone(),
+                storage.store.clone(),
+                offload,
+                options.data.free_bytes_min,
+                node.0,
+            ),
+            bootstrap: Bootstrap::new(identity.clone(), maps.clone(), registry.clone()),
+            options,
+            validated,
+            storage,
+            presence,
+            security,
+            identity,
+            maps,
+            marks,
+            seeds,
+            peering,
+            peers,
+            starter,
+            registry,
+            status,
+            elector,
+            drained,
+            feeds,
+            exporting,
+            gossip,
+            handshake,
+            quarantine,
+        })
+    }
+
+    pub fn promoter(&self) -> Promoter {
+        Promoter {
+            peers: self.peers.clone(),
+            marks: self.marks.clone(),
+            elector: self.elector.clone(),
+            status: self.status.clone(),
+        }
+    }
+}
+
+/// Stores the configured layout in a directory that has none, if each replica's log agrees with it.
+async fn record_layout(
+    layout: &ConfiguredLayout,
+    seed: &ClusterMap,
+    data: &DataDirectory,
+    registry: &Registry,
+) -> Result<(), BrokerError> {
+    // Once it is stored the logs may name other voters, if a move was under way before the map got here.
+    if layout.check(data)? {
+        return Ok(());
+    }
+    // A recovering replica has lost its membership entry.
+    for replica in registry.iter().filter(|replica| replica.is_voter()) {
+        let stored = replica.stored_voters().await?.into_iter();
+        let given = seed.group(replica.partition()).into_iter().flat_map(|group| &group.replicas);
+        layout.check_voters(data, replica.partition(), given.map(|placed| placed.node), stored)?;
+    }
+    Ok(layout.store(data)?)
+}

@@ -1,0 +1,344 @@
+//! Makes this broker's peers and replicas follow the cluster map, by the decisions of [`reconcile`] and
+//! [`Bootstrap`](crate::membership::bootstrap::Bootstrap).
+//!
+//! Every pass looks at everything, so a pass that fails or is cut short by a crash is simply repeated:
+//!
+//! | To | in this order, each durably |
+//! | --- | --- |
+//! | open a replica | mark it as no voter, list it in the inventory, start it |
+//! | delete one | list it as deleting, stop it, forget its log and state, remove its marks, unlist it |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_cluster::map::{ClusterMap, Exporting, GroupEntry};
+use evenkeel_protocol::PartitionId;
+use evenkeel_raft_storage::{ExportingPhase, RecoveringReplicas, forget_replica};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::drivers::Drivers;
+use super::parts::Parts;
+use crate::config::drift;
+use crate::disk::inventory::Inventory;
+use crate::error::BrokerError;
+use crate::membership::reconcile::{self, Local, Step};
+use crate::membership::removal;
+use crate::replica::participation::Fence;
+
+/// After a pass that could not write the data directory.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The first and the longest pause between two questions about a replica that the map omits.
+const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const CONFIRM_INTERVAL_MAX: Duration = Duration::from_secs(3);
+
+/// The end of work that a pass does not wait for.
+enum Done {
+    Released(PartitionId),
+    Forgot(PartitionId, io::Result<()>),
+}
+
+pub struct Reconciler {
+    parts: Arc<Parts>,
+    pub drivers: Drivers,
+    inventory: Inventory,
+    work: JoinSet<Done>,
+    /// Replicas that the map omits: those whose leaders are being asked, and those that they have released.
+    confirming: BTreeMap<PartitionId, AbortHandle>,
+    released: BTreeSet<PartitionId>,
+    /// Of the replicas that are being deleted: those whose storage is being forgotten, and those where it is.
+    forgetting: BTreeSet<PartitionId>,
+    forgotten: BTreeSet<PartitionId>,
+    /// Groups of which no broker has anything, with the replicas that found them again.
+    founding: BTreeMap<PartitionId, GroupEntry>,
+    has_compared_settings: bool,
+}
+
+impl Reconciler {
+    pub fn new(parts: Arc<Parts>, drivers: Drivers, inventory: Inventory) -> Self {
+        Self {
+            parts,
+            drivers,
+            inventory,
+            work: JoinSet::new(),
+            confirming: BTreeMap::new(),
+            released: BTreeSet::new(),
+            forgetting: BTreeSet::new(),
+            forgotten: BTreeSet::new(),
+            founding: BTreeMap::new(),
+            has_compared_settings: false,
+        }
+    }
+
+    /// Returns only if the broker must stop.
+    pub async fn run(&mut self) -> BrokerError {
+        let parts = self.parts.clone();
+        let mut changes = parts.maps.subscribe();
+        loop {
+            let maps = changes.borrow_and_update().clone();
+            self.connect(maps.newest());
+            let passed = self.pass(&maps.current).await;
+            if !Arc::ptr_eq(&parts.status.map(), &maps.current) {
+                parts.status.set_map(maps.current);
+                parts.bootstrap.ask_again();
+            }
+            let must_retry = match passed {
+                Ok(()) => false,
+                // A full disk must not stop the broker.
+                Err(error @ (BrokerError::WriteMap(_) | BrokerError::Rebuilding { .. })) => {
+                    tracing::error!("{error}");
+                    true
+                }
+                Err(error) => return error,
+            };
+            let mut done = tokio::select! {
+                // The sender lives as long as `parts`.
+                _ = changes.changed() => None,
+                () = parts.status.joiners().changed() => None,
+                () = parts.bootstrap.changed() => None,
+                () = sleep(RETRY_INTERVAL), if must_retry => None,
+                Some(done) = self.work.join_next() => Some(done),
+            };
+            while let Some(result) = done.take().or_else(|| self.work.try_join_next()) {
+                match result {
+                    Ok(done) => self.record(done),
+                    Err(error) if error.is_panic() => return BrokerError::Panicked(error.to_string()),
+                    Err(_aborted) => {}
+                }
+            }
+        }
+    }
+
+    /// Ends all that it has started.
+    pub async fn shutdown(&mut self) {
+        self.work.shutdown().await;
+        self.drivers.shutdown().await;
+    }
+
+    fn connect(&mut self, map: &ClusterMap) {
+        let Parts { peering, peers, status, bootstrap, .. } = &*self.parts;
+        for peer in peering.sync(peers, map, &status.joiners().pending(map)) {
+            match peer {
+                Ok(peer) => self.drivers.connect(peer),
+                Err(error) => {
+                    tracing::error!(%error, "the cluster map has an address that cannot be dialled")
+                }
+            }
+            bootstrap.ask_again();
+        }
+    }
+
+    fn record(&mut self, done: Done) {
+        match done {
+            Done::Released(partition) => {
+                if self.confirming.remove(&partition).is_some() {
+                    self.released.insert(partition);
+                }
+            }
+            Done::Forgot(partition, result) => {
+                self.forgetting.remove(&partition);
+                match result {
+                    Ok(()) => self.forgotten.extend([partition]),
+                    Err(error) => tracing::warn!(%partition, %error, "the replica is not deleted yet"),
+                }
+            }
+        }
+    }
+
+    async fn pass(&mut self, map: &Arc<ClusterMap>) -> Result<(), BrokerError> {
+        if map.head.version == 0 {
+            return self.settle(map).await;
+        }
+        let parts = self.parts.clone();
+        if !std::mem::replace(&mut self.has_compared_settings, true) {
+            drift::warnings(&parts.options, &parts.validated, map)
+                .iter()
+                .for_each(|warning| tracing::warn!("{warning}"));
+        }
+        if !Arc::ptr_eq(&parts.status.map(), map) {
+            for replica in parts.registry.iter() {
+                if let Some(entry) = map.group(replica.partition()) {
+                    replica.set_placement(entry);
+                }
+            }
+        }
+        self.follow_exporting(map).await?;
+        self.finish_deletions().await?;
+        let (mut to_open, mut to_delete) = (BTreeMap::new(), Vec::new());
+        for (partition, entry) in map.groups() {
+            let step = reconcile::next_step(entry.on(parts.validated.node), self.local(partition));
+            if step != Step::Confirm {
+                self.released.remove(&partition);
+                if let Some(asking) = self.confirming.remove(&partition) {
+                    asking.abort();
+                }
+            }
+            match step {
+                Step::None => {}
+                Step::Open { since } => to_open.extend([(partition, since)]),
+                Step::Confirm => self.confirm(partition),
+                Step::Delete => to_delete.push(partition),
+            }
+        }
+        self.delete(&to_delete).await?;
+        self.open(map, to_open).await?;
+        self.settle(map).await
+    }
+
+    fn local(&self, partition: PartitionId) -> Local {
+        let Some(since) = self.inventory.held.get(&partition).copied() else {
+            return if self.inventory.deleting.contains(&partition) {
+                Local::Deleting
+            } else {
+                Local::Absent
+            };
+        };
+        let is_seeded = self.parts.registry.get(partition.0).is_some_and(|replica| {
+            replica.participation().is_undetermined() && replica.log().state().last_log_id.is_some()
+        });
+        if is_seeded {
+            Local::Seeded
+        } else {
+            Local::Running { since, is_released: self.released.contains(&partition) }
+        }
+    }
+
+    async fn change_inventory(&mut self, change: impl FnOnce(&mut Inventory)) -> Result<(), BrokerError> {
+        let storage = &self.parts.storage;
+        self.inventory.change(&storage.data, storage.offload, change).await.map_err(BrokerError::WriteMap)
+    }
+
+    /// Before any replica is opened, so that a new broker exports nothing during a pause.
+    async fn follow_exporting(&mut self, map: &ClusterMap) -> Result<(), BrokerError> {
+        let Some(wanted) = map.head.exporting.filter(|wanted| Some(*wanted) != self.inventory.exporting)
+        else {
+            return Ok(());
+        };
+        let phase = match wanted {
+            Exporting::Running => ExportingPhase::Exporting,
+            Exporting::Paused => ExportingPhase::Paused,
+            Exporting::SoftPaused => ExportingPhase::SoftPaused,
+        };
+        self.parts.exporting.set(phase).await.map_err(BrokerError::WriteMap)?;
+        self.change_inventory(|inventory| inventory.exporting = Some(wanted)).await
+    }
+
+    /// Asks in the background until the group's leader releases the replica.
+    fn confirm(&mut self, partition: PartitionId) {
+        let replica =
+            self.parts.registry.get(partition.0).filter(|_| !self.confirming.contains_key(&partition));
+        let (Some(replica), peers) = (replica, self.parts.peers.clone()) else { return };
+        let asking = self.work.spawn(async move {
+            let mut pause = CONFIRM_INTERVAL_MIN;
+            while !removal::is_confirmed(&replica, &peers).await {
+                sleep(pause).await;
+                pause = (pause * 2).min(CONFIRM_INTERVAL_MAX);
+            }
+            Done::Released(partition)
+        });
+        self.confirming.insert(partition, asking);
+    }
+
+    /// Stops the replicas, and forgets their storage in the background: a full disk may delay that.
+    async fn delete(&mut self, partitions: &[PartitionId]) -> Result<(), BrokerError> {
+        let begin = |inventory: &mut Inventory| {
+            for partition in partitions {
+                inventory.held.remove(partition);
+                inventory.deleting.insert(*partition);
+            }
+        };
+        self.change_inventory(begin).await?;
+        for partition in partitions.iter().copied() {
+            if !self.forgetting.insert(partition) {
+                continue;
+            }
+            self.drivers.remove(partition).await;
+            let (log, store) = (self.parts.storage.log.clone(), self.parts.storage.store.clone());
+            self.work.spawn(async move {
+                let result = forget_replica(&log, &store, partition.0).await;
+                if result.is_err() {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Done::Forgot(partition, result)
+            });
+        }
+        Ok(())
+    }
+
+    async fn finish_deletions(&mut self) -> Result<(), BrokerError> {
+        let forgotten = self.forgotten.clone();
+        if forgotten.is_empty() {
+            return Ok(());
+        }
+        self.parts
+            .marks
+            .change(|marks| forgotten.iter().for_each(|partition| marks.remove(partition.0)))
+            .await?;
+        self.change_inventory(|inventory| {
+            inventory.deleting.retain(|partition| !forgotten.contains(partition))
+        })
+        .await?;
+        for partition in std::mem::take(&mut self.forgotten) {
+            tracing::info!(%partition, "deleted the replica");
+        }
+        Ok(())
+    }
+
+    /// `placed` has the map version that placed each replica.
+    async fn open(
+        &mut self,
+        map: &ClusterMap,
+        placed: BTreeMap<PartitionId, u64>,
+    ) -> Result<(), BrokerError> {
+        if placed.is_empty() {
+            return Ok(());
+        }
+        let parts = self.parts.clone();
+        let founds = |partition: &PartitionId| self.founding.get(partition) == map.group(*partition);
+        let empty: Vec<PartitionId> = placed.keys().copied().filter(|partition| !founds(partition)).collect();
+        parts.starter.mark_empty(map, &empty).await?;
+        self.change_inventory(|inventory| inventory.held.extend(&placed)).await?;
+        let marks = parts.marks.recovering().await;
+        for (partition, since) in placed {
+            self.founding.remove(&partition);
+            let replica = parts.starter.start(map, partition, &marks).await?;
+            tracing::info!(%partition, since, "opened a replica");
+            self.drivers.drive(&replica);
+        }
+        parts.bootstrap.ask_again();
+        Ok(())
+    }
+
+    /// Promotes the empty replicas that turn out to be new, and starts the recovery of those that lost their data.
+    async fn settle(&mut self, map: &ClusterMap) -> Result<(), BrokerError> {
+        let parts = self.parts.clone();
+        let (mut new, lost) = parts.bootstrap.origins(map);
+        if map.head.version > 0 && !new.is_empty() {
+            // Their logs lack the founding entry, which a running replica cannot be given.
+            let partitions: Vec<PartitionId> = new.drain(..).map(|replica| replica.partition()).collect();
+            for partition in &partitions {
+                tracing::warn!(%partition, "no broker has anything of this group: it begins again, empty");
+                self.founding.extend(map.group(*partition).map(|entry| (*partition, entry.clone())));
+            }
+            self.delete(&partitions).await?;
+        }
+        // This must be durable before any of them votes.
+        let unmark = |marks: &mut RecoveringReplicas| {
+            new.iter().for_each(|replica| marks.remove(replica.partition().0));
+            for replica in &lost {
+                marks.may_be_new.remove(&replica.partition().0);
+            }
+        };
+        parts.marks.change(unmark).await?;
+        parts.bootstrap.log_founded(new.len());
+        let promoter = parts.promoter();
+        new.iter().for_each(|replica| promoter.promote(replica));
+        for replica in lost {
+            replica.participation().begin_recovery(Fence::new(parts.validated.node, BTreeSet::new()));
+            self.drivers.recover(replica);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,67 @@
+//! Where the configuration differs from the cluster map. It only seeded the map, so these are warnings. Pure.
+
+use std::collections::BTreeSet;
+
+use evenkeel_cluster::Member;
+use evenkeel_cluster::map::{ClusterMap, GroupEntry};
+use evenkeel_protocol::PartitionId;
+
+use super::{ClusterOptions, Options, Scheme, Validated};
+
+/// One sentence for each setting that the map overrules, or that overrules the map.
+pub fn warnings(options: &Options, validated: &Validated, map: &ClusterMap) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (node, address) in validated.brokers.iter().filter(|(node, _)| **node != validated.node) {
+        match map.brokers.get(node).filter(|entry| entry.state.is_member()) {
+            None => warnings.push(format!(
+                "cluster.brokers names broker {node}, which is not a member of the cluster; start a new broker with \
+                 cluster.join, and add it with `evenkeel cluster add`"
+            )),
+            Some(entry) if entry.address != address.to_string() => warnings.push(format!(
+                "cluster.brokers has broker {node} at {address}, the cluster map at {}; this broker connects to the first",
+                entry.address
+            )),
+            Some(_) => {}
+        }
+    }
+    let (given, stored) = (options.cluster.replication_factor, map.head.replication_factor);
+    let is_set = validated.join.is_empty()
+        || given != ClusterOptions::default().replication_factor
+        || options.cluster.given.contains("cluster.replication_factor");
+    if is_set && given != stored {
+        warnings.push(format!(
+            "cluster.replication_factor = {given} has no effect: the cluster map has {stored}; change that with \
+             `evenkeel cluster set-replication-factor`"
+        ));
+    }
+    let Some(distribution) = &validated.distribution else { return warnings };
+    let groups = map.groups().skip(1).map(|(id, group)| (id, group, distribution.replicas(id)));
+    let moved = |(_, group, given): &(PartitionId, &GroupEntry, &[Member])| {
+        group.replicas.iter().map(|placed| placed.node).collect::<BTreeSet<_>>()
+            != given.iter().map(|member| member.node).collect()
+    };
+    // A computed layout says nothing once replicas have moved.
+    let is_fixed = options.partitioning.scheme == Scheme::Fixed;
+    let (mut first_moved, mut first_reranked) = (None, None);
+    for each in groups {
+        let (id, group, given) = each;
+        if moved(&each) {
+            first_moved.get_or_insert(id);
+        } else if group.replicas.iter().any(|placed| !given.contains(&Member::from(*placed))) {
+            first_reranked.get_or_insert(id);
+        }
+    }
+    if let Some(id) = first_moved.filter(|_| is_fixed) {
+        warnings.push(format!(
+            "[partitioning] has no effect: the cluster map puts partition {id} on other brokers; move replicas with \
+             `evenkeel cluster move`"
+        ));
+    }
+    if let Some(id) = first_reranked.filter(|_| is_fixed || first_moved.is_none()) {
+        warnings.push(format!(
+            "[partitioning] has no effect: the cluster map gives partition {id} other priorities; change them with \
+             `evenkeel cluster set-priority`"
+        ));
+    }
+    warnings
+}

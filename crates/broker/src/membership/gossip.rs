@@ -1,0 +1,164 @@
+//! How maps reach this broker. Gateways push each new one. Brokers also exchange theirs when handshakes show that
+//! one of them is behind, so a broker that no gateway reaches still learns that it has left, or lost its disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
+use evenkeel_protocol::{ClusterVersion, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel};
+use evenkeel_raft_storage::StateStore;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use crate::disk::map_cache::MapCache;
+use crate::identity::{LocalIdentity, rules};
+use crate::metric_definitions as metric;
+use crate::registry::Registry;
+use crate::replication::peer::Peers;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause between rounds. A gateway's push usually arrives meanwhile.
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Accepts, fetches and passes on maps.
+pub struct Gossip {
+    pub identity: LocalIdentity,
+    pub maps: MapCache,
+    pub registry: Registry,
+    pub peers: Peers,
+    pub store: StateStore,
+    pub state: GossipState,
+}
+
+#[derive(Default)]
+pub struct GossipState {
+    /// The map versions that peers have reported since the last round.
+    versions: Mutex<BTreeMap<NodeId, u64>>,
+    wake: Notify,
+}
+
+impl Gossip {
+    /// Records the map version of a peer that is of this cluster, or may be.
+    pub fn note(&self, node: NodeId, version: u64) {
+        self.state.versions.lock().insert(node, version);
+        self.wake();
+    }
+
+    /// Starts a round, for example because the directory now belongs to a cluster.
+    pub fn wake(&self) {
+        self.state.wake.notify_one();
+    }
+
+    /// Caches a map of this cluster if it is newer.
+    ///
+    /// # Errors
+    /// If it is malformed or another cluster's, or cannot be written.
+    pub async fn receive(&self, encoded: &pb::EncodedMap) -> Result<(), Status> {
+        match ClusterMap::decode(encoded).map_err(|invalid| Status::invalid_argument(invalid.to_string()))? {
+            Some(map) => self.accept(Arc::new(map)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn accept(&self, map: Arc<ClusterMap>) -> Result<(), Status> {
+        let (known, me) = (self.maps.get(), self.identity.get());
+        let (ours, theirs) = (&known.current.head, &map.head);
+        let Some(uuid) = theirs.cluster_uuid.filter(|_| theirs.version > 0) else {
+            return Err(Status::invalid_argument(
+                "only a map that the system group has stored can be cached",
+            ));
+        };
+        if (&ours.cluster_id, &ours.layout, known.current.groups.len())
+            != (&theirs.cluster_id, &theirs.layout, map.groups.len())
+        {
+            return Err(Status::failed_precondition(format!(
+                "broker {} was configured for another cluster name or layout; start it with cluster.join",
+                me.node
+            )));
+        }
+        match me.cluster.uuid {
+            Some(own) if own != uuid => {
+                Err(Status::failed_precondition(rules::other_cluster(me.node, own, uuid)))
+            }
+            Some(_) if theirs.version <= ours.version => Ok(()),
+            Some(_) => self.cache(map).await.map_err(|error| {
+                tracing::warn!(%error, "the cluster map cannot be cached; check the disk and its free space");
+                Status::unavailable(format!("the data directory cannot be written: {error}"))
+            }),
+            // Which cluster an empty directory belongs to is for a majority to say, not for one sender.
+            None => {
+                if self.registry.is_blank() && theirs.version > known.newest().head.version {
+                    self.maps.set_offered(Some(map));
+                    self.wake();
+                }
+                Ok(())
+            }
+        }
+    }
+
+    async fn cache(&self, map: Arc<ClusterMap>) -> std::io::Result<()> {
+        // A map proves this cluster version. It comes first, so that older releases refuse the directory.
+        if self.identity.update(|cluster| cluster.version = cluster.version.max(ClusterVersion::V0_3)).await?
+        {
+            self.store.set_cluster_version(self.identity.version());
+            metric::cluster_version(self.identity.version());
+        }
+        self.maps.store(map).await
+    }
+
+    /// Never returns.
+    pub async fn run(self: Arc<Self>) {
+        let mut settled = 0;
+        loop {
+            self.state.wake.notified().await;
+            if let Some(offered) = self.maps.get().offered.filter(|_| self.identity.uuid().is_some()) {
+                let is_ours = offered.head.cluster_uuid == self.identity.uuid();
+                // If it is ours and cannot be written yet, it goes on forbidding a bootstrap.
+                if self.accept(offered).await.is_ok() || !is_ours {
+                    self.maps.set_offered(None);
+                }
+            }
+            let versions = std::mem::take(&mut *self.state.versions.lock());
+            let known = self.maps.get().newest().head.version;
+            let ahead =
+                versions.iter().filter(|(_, version)| **version > known).max_by_key(|(_, version)| **version);
+            if let Some((node, _)) = ahead {
+                self.pull(*node, known).await;
+            }
+            // A peer that is behind usually pulls. It cannot if it knows none of the present members.
+            let behind = versions.iter().filter(|(_, version)| **version < settled);
+            futures::future::join_all(behind.map(|(node, _)| self.push(*node))).await;
+            settled = self.maps.version();
+            sleep(ROUND_INTERVAL_MIN).await;
+        }
+    }
+
+    async fn pull(&self, node: NodeId, known_version: u64) {
+        let Some(mut client) = self.client(node) else { return };
+        let request = pb::GetMapRequest { known_version, or_seed: false };
+        if let Ok(Ok(map)) = timeout(CALL_TIMEOUT, client.get_map(request)).await
+            && let Err(refused) = self.receive(map.get_ref()).await
+        {
+            tracing::debug!(peer = %node, reason = refused.message(), "its map was not accepted");
+        }
+    }
+
+    async fn push(&self, node: NodeId) {
+        let Some(mut client) = self.client(node) else { return };
+        if let Ok(Err(refused)) = timeout(CALL_TIMEOUT, client.put_map(self.maps.current().encode())).await {
+            tracing::debug!(peer = %node, reason = refused.message(), "it did not accept the map");
+        }
+    }
+
+    fn client(&self, node: NodeId) -> Option<MembershipClient<PrefixedChannel>> {
+        Some(
+            MembershipClient::new(self.peers.get(node)?.channel())
+                .max_decoding_message_size(MESSAGE_BYTES_MAX),
+        )
+    }
+}
