@@ -44,6 +44,7 @@ mod operator_cli;
 mod overload;
 mod ownership;
 mod pool_commands;
+mod pools;
 mod quiescence;
 mod rare_outcomes;
 mod readme;

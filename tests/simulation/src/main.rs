@@ -20,6 +20,7 @@ mod memberships;
 mod nemesis;
 mod network;
 mod operator;
+mod pools;
 mod process;
 mod rng;
 mod run;
@@ -40,7 +41,7 @@ const USAGE: &str = "\
 usage: evenkeel-simulation seed N [--seconds S] [--focus F] [--bug NAME] [--trace]
        evenkeel-simulation seeds FROM..TO [--seconds S] [--focus F] [--bug NAME] [--jobs J]
        evenkeel-simulation fish [--seconds S] [--jobs J]      each known bug, until it is found; needs --features known-bugs
-F is fixed, changes, moves or sole-moves";
+F is fixed, changes, moves, sole-moves or pools";
 
 fn main() -> ExitCode {
     match command() {
@@ -107,8 +108,13 @@ fn command() -> anyhow::Result<bool> {
 
 #[cfg(feature = "known-bugs")]
 fn wake(bug: Option<&str>) -> anyhow::Result<()> {
+    use evenkeel_protocol::known_bugs::PoolBug;
     use evenkeel_raft_storage::known_bugs::KnownBug;
     let Some(bug) = bug else { return Ok(()) };
+    if let Some((of_pools, _)) = PoolBug::ALL.iter().find(|(_, name)| *name == bug) {
+        of_pools.wake();
+        return Ok(());
+    }
     let known = KnownBug::ALL.iter().find(|(_, name)| *name == bug);
     known.with_context(|| format!("no known bug is called {bug}"))?.0.wake();
     Ok(())

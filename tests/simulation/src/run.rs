@@ -23,7 +23,7 @@ use crate::nemesis::{CHANGES_GATEWAY, GATEWAY, LATENCY_MAX, Nemesis};
 use crate::operator::Operator;
 use crate::rng::SeededRng;
 use crate::shape::{Disks, Focus, Shape};
-use crate::{change_operator, final_checks, network, process};
+use crate::{change_operator, final_checks, network, pools, process};
 
 /// After the last fault, every partition must have a leader within this time.
 const LED_WITHIN: Duration = Duration::from_secs(12);
@@ -261,6 +261,10 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'st
         shape.partitions,
     ));
     let clients = (0..CLIENTS).map(|number| tokio::spawn(client(number).run())).collect::<Vec<_>>();
+    if shape.has_pool {
+        let second = Arc::new(InProcess::start(&options, &network::dialer())?);
+        pools::share_out(seed, shared.clone(), [gateway.clone(), second]).await;
+    }
     for client in clients {
         client.await?;
     }

@@ -18,12 +18,13 @@ const FISH_SEEDS_MAX: u64 = 200;
 /// A run that only moves replicas has done so many times after this long.
 const FISH_MOVES_SECONDS: u64 = 20;
 /// Faults that may end without an effect, each with the counter that shows an effect.
-const EFFECT_COUNTERS: [(&str, &str); 7] = [
+const EFFECT_COUNTERS: [(&str, &str); 8] = [
     ("full disks", "logs that waited for room"),
     ("flipped bits", "damaged logs refused"),
     ("emptied disks", "disks rebuilt"),
     ("foreign disks", "strangers that ended"),
     ("harmful reverts", "partitions that lost writes"),
+    ("members paused", "writes fenced"),
     ("changes", "moves"),
     ("changes refused", "changes"),
 ];
@@ -231,7 +232,8 @@ fn bugs() -> Vec<(&'static str, Focus)> {
         | KnownBug::ReuseGeneration => Focus::Moves,
         _ => Focus::Fixed,
     };
-    KnownBug::ALL.iter().map(|(bug, name)| (*name, focus(*bug))).collect()
+    let of_pools = evenkeel_protocol::known_bugs::PoolBug::ALL.map(|(_, name)| (name, Focus::Pools));
+    KnownBug::ALL.iter().map(|(bug, name)| (*name, focus(*bug))).chain(of_pools).collect()
 }
 
 #[cfg(not(feature = "known-bugs"))]

@@ -60,14 +60,17 @@ pub enum Focus {
     Moves,
     /// The same with a single replica.
     SoleMoves,
+    /// Processes share a pool, on three brokers that keep their disks.
+    Pools,
 }
 
 impl Focus {
-    pub const ALL: [(Self, &str); 4] = [
+    pub const ALL: [(Self, &str); 5] = [
         (Self::Fixed, "fixed"),
         (Self::Changes, "changes"),
         (Self::Moves, "moves"),
         (Self::SoleMoves, "sole-moves"),
+        (Self::Pools, "pools"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -87,6 +90,8 @@ pub struct Shape {
     pub clocks: Clocks,
     pub disks: Disks,
     pub changes: Option<Changes>,
+    /// Whether processes share a pool, through two gateways.
+    pub has_pool: bool,
 }
 
 impl Shape {
@@ -95,6 +100,12 @@ impl Shape {
         let drawn = if rng.percent(50) { Focus::Changes } else { Focus::Fixed };
         let (brokers, replication_factor, partitions) = match focus.unwrap_or(drawn) {
             Focus::Fixed => return fixed,
+            Focus::Pools => {
+                // A gateway may serve a stale copy of the pools if leases do not hold.
+                let clocks = if fixed.clocks == Clocks::Wild { Clocks::Drifting } else { fixed.clocks };
+                let three = Self { brokers: 3, replication_factor: 3, partitions: 2, ..fixed };
+                return Self { clocks, disks: Disks::Kept, has_pool: true, ..three };
+            }
             Focus::Changes => (fixed.brokers.min(5), fixed.replication_factor, fixed.partitions.min(3)),
             Focus::Moves => (3, 3, 1),
             Focus::SoleMoves => (3, 1, 2),
@@ -134,6 +145,7 @@ impl Shape {
                 _ => Disks::HarmfullyReverted,
             },
             changes: None,
+            has_pool: false,
         }
     }
 

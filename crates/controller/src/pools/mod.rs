@@ -14,6 +14,8 @@
 mod changes;
 mod committer;
 mod heartbeats;
+#[cfg(test)]
+mod model_tests;
 mod plan;
 mod rebalance;
 mod refused;
@@ -22,6 +24,8 @@ mod service;
 mod state;
 mod store;
 mod sweeper;
+#[cfg(test)]
+mod tests;
 mod timers;
 
 pub use refused::Refused;
