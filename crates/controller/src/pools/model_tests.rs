@@ -103,11 +103,11 @@ impl Model {
         let process = self.processes.iter_mut().find(|process| process.id == id);
         match (event, process) {
             (Event::Request(change, sent), _) => self.serve(id, &change, sent),
-            (Event::Expire(due), _) => {
-                if due.iter().all(|(member, version)| self.beats[POOL].get(&member.id) == Some(version)) {
-                    self.expiries += due.len();
-                    self.commit(&Change::Expire(due.into_iter().map(|(member, _)| member).collect()));
-                }
+            (Event::Expire(due), _)
+                if due.iter().all(|(member, version)| self.beats[POOL].get(&member.id) == Some(version)) =>
+            {
+                self.expiries += due.len();
+                self.commit(&Change::Expire(due.into_iter().map(|(member, _)| member).collect()));
             }
             (Event::Response(sent, assignment), Some(process)) if process.waits_since == Some(sent) => {
                 process.waits_since = None;

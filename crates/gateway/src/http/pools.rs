@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::str::FromStr;
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
