@@ -1,4 +1,4 @@
-//! Three brokers and two gateways, each on its own host. Each broker has a small disk of its own.
+//! Five brokers and two gateways, each on its own host. Each broker has a small disk of its own.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,10 +12,12 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{Process, Scrape, http, set, wait_until};
+use crate::harness::{ChangesApi, Process, Scrape, http, set, wait_until};
 use crate::network::{End, Network, dead_owner, run};
 
-pub const BROKERS: usize = 3;
+pub const BROKERS: usize = 5;
+/// The brokers that the cluster begins with; the others join. It is also the replication factor.
+pub const FOUNDERS: usize = 3;
 pub const GATEWAYS: usize = 2;
 pub const PARTITIONS: u32 = 6;
 
@@ -199,6 +201,15 @@ impl Cluster {
         format!("http://{}:{API_PORT}", self.network.address(End::Host(gateway_host(gateway))))
     }
 
+    pub fn changes_api(&self, gateway: usize) -> ChangesApi {
+        ChangesApi { base: self.api(gateway) }
+    }
+
+    fn actuator(&self, broker: usize, path: &str) -> String {
+        let address = self.network.address(End::Host(broker_host(broker)));
+        format!("http://{address}:{MONITORING_PORT}/actuator/{path}")
+    }
+
     /// A broker's own service.
     fn broker_service(&self, broker: usize) -> BrokerClient<Channel> {
         let url = format!("http://{}:{BROKER_PORT}", self.network.address(End::Host(broker_host(broker))));
@@ -213,7 +224,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every gateway sees all brokers, and a leader for every partition. All processes must keep
+    /// Waits until every gateway sees all members, and a leader for every partition. All processes must keep
     /// running.
     pub async fn wait_until_healthy(&mut self) {
         for gateway in 0..GATEWAYS {
@@ -223,7 +234,7 @@ impl Cluster {
                 let topology = client.topology().await.map_err(|error| error.to_string())?;
                 let led = topology.partitions.iter().filter(|p| p.leader.is_some()).count();
                 let reachable = topology.brokers.iter().filter(|b| b.reachable).count();
-                match (led, reachable) == (PARTITIONS as usize, BROKERS) {
+                match (led, reachable) == (PARTITIONS as usize, topology.brokers.len().max(FOUNDERS)) {
                     true => Ok(()),
                     false => Err(format!("{led} partitions led, {reachable} brokers reachable")),
                 }
@@ -237,8 +248,7 @@ impl Cluster {
     pub async fn wait_until_caught_up(&self) {
         const LAG_ENTRIES_MAX: u64 = 100;
         for broker in 0..BROKERS {
-            let address = self.network.address(End::Host(broker_host(broker)));
-            let url = format!("http://{address}:{MONITORING_PORT}/actuator/prometheus");
+            let url = self.actuator(broker, "prometheus");
             wait_until(&format!("broker {broker} to have rebuilt its replicas"), async || {
                 let scrape = Scrape::parse(&http(Method::GET, &url).await?.text());
                 match scrape.sum("evenkeel_replica_rebuilding", &[]) {
@@ -267,12 +277,8 @@ impl Cluster {
 
     /// Whether a broker reports that its replicas run and that its disk has space.
     pub async fn is_serving(&self, broker: usize) -> bool {
-        let url = format!(
-            "http://{}:{MONITORING_PORT}/actuator",
-            self.network.address(End::Host(broker_host(broker)))
-        );
-        let health = http(Method::GET, &format!("{url}/health")).await;
-        let metrics = http(Method::GET, &format!("{url}/prometheus")).await;
+        let health = http(Method::GET, &self.actuator(broker, "health")).await;
+        let metrics = http(Method::GET, &self.actuator(broker, "prometheus")).await;
         health.is_ok_and(|reply| reply.status.is_success())
             && metrics
                 .is_ok_and(|reply| Scrape::parse(&reply.text()).sum("evenkeel_data_disk_full", &[]) == 0.0)
@@ -282,11 +288,11 @@ impl Cluster {
         self.client().topology().await.map_err(|error| error.to_string())
     }
 
-    /// The records that each broker has of a partition, in key order.
-    pub async fn replicas(&self, partition_id: u32) -> Result<Vec<Vec<Record>>, String> {
+    /// The records that each of these brokers has of a partition, in key order.
+    pub async fn replicas(&self, partition_id: u32, brokers: &[u64]) -> Result<Vec<Vec<Record>>, String> {
         let mut replicas = Vec::new();
-        for broker in 0..BROKERS {
-            let mut service = self.broker_service(broker).max_decoding_message_size(64 << 20);
+        for &broker in brokers {
+            let mut service = self.broker_service(broker as usize).max_decoding_message_size(64 << 20);
             let mut records: Vec<Record> = Vec::new();
             loop {
                 let after_key = records.last().map(|record| record.key.clone()).unwrap_or_default();
@@ -401,17 +407,22 @@ fn launch(
 fn contact_points(network: &Network) -> Vec<String> {
     let contact =
         |broker| format!("{broker}={}:{BROKER_PORT}", network.address(End::Host(broker_host(broker))));
-    (0..BROKERS).map(contact).collect()
+    (0..FOUNDERS).map(contact).collect()
 }
 
 fn broker_config(network: &Network, broker: usize, disk: &Path, kind: Disks) -> toml::Table {
     let (snapshot_after, kept) = kind.snapshot_after_and_kept();
     let mut config = toml::Table::new();
-    set(&mut config, "cluster.id", "chaos");
     set(&mut config, "cluster.node_id", i64::try_from(broker).unwrap());
-    set(&mut config, "cluster.brokers", contact_points(network));
-    set(&mut config, "cluster.partitions", i64::from(PARTITIONS));
-    set(&mut config, "cluster.replication_factor", i64::try_from(BROKERS).unwrap());
+    if broker < FOUNDERS {
+        set(&mut config, "cluster.id", "chaos");
+        set(&mut config, "cluster.brokers", contact_points(network));
+        set(&mut config, "cluster.partitions", i64::from(PARTITIONS));
+        set(&mut config, "cluster.replication_factor", i64::try_from(FOUNDERS).unwrap());
+    } else {
+        let contact = network.address(End::Host(broker_host(broker % FOUNDERS)));
+        set(&mut config, "cluster.join", vec![format!("{contact}:{BROKER_PORT}")]);
+    }
     set(&mut config, "network.host", network.address(End::Host(broker_host(broker))).to_string());
     // Only the test uses this network.
     set(&mut config, "network.insecure", true);

@@ -109,7 +109,7 @@ pub async fn carry_out(cluster: &mut Cluster, event: Event, random: &mut StdRng)
             sleep(lasts).await;
             cluster.restart_broker(broker);
         }
-        Fault::KillTwoBrokers(spared) => {
+        Fault::KillAllBrokersBut(spared) => {
             let killed: Vec<usize> = (0..BROKERS).filter(|broker| *broker != spared).collect();
             for broker in &killed {
                 cluster.brokers[*broker].kill();

@@ -1,9 +1,10 @@
 //! Fault injection on real processes, with virtual networks and disks.
 //!
-//! Three brokers and two gateways run on their own hosts ([`network`]). Clients read and write all the time
+//! Five brokers and two gateways run on their own hosts ([`network`]). Clients read and write all the time
 //! ([`load`]) and record everything. The nemesis kills, pauses, cuts links, fills disks and flips bits
-//! ([`nemesis`], [`faults`]), while an operator rebalances and drains ([`round`]). At the end the recorded
-//! history is checked for linearizability. Other rounds cut the power of all brokers ([`power`]).
+//! ([`nemesis`], [`faults`]), while an operator rebalances and drains ([`round`]), and the cluster grows
+//! and shrinks ([`scaling`]). At the end the recorded history is checked for linearizability. Other rounds cut
+//! the power of all brokers ([`power`]).
 //!
 //! ```sh
 //! cargo test --test chaos -- --include-ignored --nocapture                    # a short round of each kind
@@ -24,6 +25,7 @@ mod nemesis;
 mod network;
 mod power;
 mod round;
+mod scaling;
 
 use std::time::{Duration, Instant};
 

@@ -58,7 +58,7 @@ pub enum Fault {
     RollBrokers,
     RollGateways,
     /// Kills all brokers but this one: without a majority nothing can be written until the fault is over.
-    KillTwoBrokers(usize),
+    KillAllBrokersBut(usize),
 }
 
 /// One fault and its timing.
@@ -123,7 +123,7 @@ impl Schedule {
             12 => Fault::RestartAll,
             13 if self.random.random_bool(0.7) => Fault::RollBrokers,
             13 => Fault::RollGateways,
-            _ => Fault::KillTwoBrokers(broker),
+            _ => Fault::KillAllBrokersBut(broker),
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::cluster::{BROKERS, Cluster};
 use crate::harness::preloaded;
 use crate::load::Load;
 use crate::round::{Findings, conclude, settle};
+use crate::scaling::Scaling;
 
 /// At least this many power losses, however long they take.
 const LOSSES_MIN: u32 = 4;
@@ -52,6 +53,7 @@ pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings 
         broker.environment.push(("LD_PRELOAD".into(), late_syncs.clone().into()));
     }
     let load = Load::start(&cluster, format!("r{seed}"));
+    let scaling = Scaling::start(&cluster, seed).await;
     let mut findings = Findings::default();
     let mut random = StdRng::seed_from_u64(seed);
     let began = Instant::now();
@@ -76,7 +78,7 @@ pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings 
             settle(&mut cluster, &load).await;
         }
     }
-    conclude(&mut cluster, load, &mut findings).await;
+    conclude(&mut cluster, load, scaling, &mut findings).await;
     findings
 }
 

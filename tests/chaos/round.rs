@@ -8,11 +8,12 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
-use crate::cluster::{BROKERS, Cluster, GATEWAYS, PARTITIONS};
+use crate::cluster::{BROKERS, Cluster, FOUNDERS, GATEWAYS, PARTITIONS};
 use crate::faults::{Category, carry_out};
-use crate::harness::{http, wait_until};
+use crate::harness::{holders, http, wait_until};
 use crate::load::{Load, Recorded};
 use crate::nemesis::{Fault, Schedule};
+use crate::scaling::Scaling;
 
 /// Pause between two of the operator's requests, which never stop.
 const OPERATOR_PAUSE_MS: std::ops::Range<u64> = 300..1_500;
@@ -27,6 +28,8 @@ pub struct Findings {
     pub operations: usize,
     pub acknowledged: u64,
     pub faults: u32,
+    /// How often the cluster grew or shrank.
+    pub changes: u32,
     /// Calls without a useful response, by kind of failure.
     pub failures: BTreeMap<String, u64>,
     pub waits: BTreeMap<Category, Vec<Duration>>,
@@ -37,6 +40,7 @@ impl Findings {
         self.operations += other.operations;
         self.acknowledged += other.acknowledged;
         self.faults += other.faults;
+        self.changes += other.changes;
         for (how, count) in other.failures {
             *self.failures.entry(how).or_default() += count;
         }
@@ -47,8 +51,8 @@ impl Findings {
 
     pub fn print(&self, what: &str) {
         println!(
-            "{what}: {} faults, {} operations, {} answered; without: {:?}",
-            self.faults, self.operations, self.acknowledged, self.failures
+            "{what}: {} faults, {} changes of membership, {} operations, {} answered; without: {:?}",
+            self.faults, self.changes, self.operations, self.acknowledged, self.failures
         );
         for (category, waits) in &self.waits {
             let mut waits = waits.clone();
@@ -71,6 +75,7 @@ impl Findings {
 pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings {
     cluster.wait_until_healthy().await;
     let load = Load::start(&cluster, format!("r{seed}"));
+    let scaling = Scaling::start(&cluster, seed).await;
     let operator = tokio::spawn(operate(seed, (0..GATEWAYS).map(|gateway| cluster.api(gateway)).collect()));
     let mut findings = Findings::default();
     let mut random = StdRng::seed_from_u64(seed);
@@ -108,12 +113,14 @@ pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings 
     operator.abort();
     let _ = operator.await;
     undrain_all(&cluster).await;
-    conclude(&mut cluster, load, &mut findings).await;
+    conclude(&mut cluster, load, scaling, &mut findings).await;
     findings
 }
 
 /// Ends the load once the cluster has recovered, and checks what the clients saw and what the replicas hold.
-pub async fn conclude(cluster: &mut Cluster, load: Load, findings: &mut Findings) {
+pub async fn conclude(cluster: &mut Cluster, load: Load, scaling: Scaling, findings: &mut Findings) {
+    cluster.wait_until_healthy().await;
+    findings.changes = scaling.finish().await;
     settle(cluster, &load).await;
     findings.acknowledged = load.acknowledged();
     let recorded = load.stop(cluster).await;
@@ -179,7 +186,8 @@ async fn undrain_all(cluster: &Cluster) {
             let reply =
                 http(Method::DELETE, &format!("{}/cluster/v2/brokers/{broker}/drain", cluster.api(0)))
                     .await?;
-            if reply.status.is_success() { Ok(()) } else { Err(reply.text()) }
+            // A broker that is no member is unknown there.
+            if reply.status.is_success() || reply.status == 404 { Ok(()) } else { Err(reply.text()) }
         })
         .await;
     }
@@ -200,13 +208,16 @@ fn judge(recorded: Recorded) {
 }
 
 async fn replicas_are_equal(cluster: &Cluster) -> Result<(), String> {
+    let map = cluster.changes_api(0).map().await;
     for partition in 1..=PARTITIONS {
-        let replicas = cluster.replicas(partition).await?;
-        for (broker, replica) in replicas.iter().enumerate() {
+        let brokers = holders(&map, partition);
+        assert_eq!(brokers.len(), FOUNDERS, "partition {partition} is on {brokers:?}");
+        let replicas = cluster.replicas(partition, &brokers).await?;
+        for (broker, replica) in brokers.iter().zip(&replicas) {
             if replica != &replicas[0] {
                 let differs = replica.iter().zip(&replicas[0]).find(|(one, other)| one != other);
                 return Err(format!(
-                    "partition {partition}: broker {broker} has {} records, broker 0 {}; {differs:?}",
+                    "partition {partition}: broker {broker} has {} records, the first {}; {differs:?}",
                     replica.len(),
                     replicas[0].len()
                 ));

@@ -5,11 +5,9 @@ use std::path::Path;
 use evenkeel_protocol::internal::v1::WatchStatusRequest;
 use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
 use http::Method;
-use serde_json::Value;
-use toml::Table;
 use tonic::{Code, Status};
 
-use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http, wait_until};
+use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, exported_lines, file_exporter, http, wait_until};
 
 /// The broker that gets a snapshot.
 const REBUILT: usize = 2;
@@ -92,21 +90,6 @@ async fn a_held_back_cluster_sends_no_history() {
     assert_eq!(refused.code(), Code::OutOfRange, "{refused:?}");
 }
 
-/// Every complete line in the files below a directory.
-fn exported_lines(folder: &Path) -> Vec<Value> {
-    let mut lines = Vec::new();
-    for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-        if path.is_dir() {
-            lines.extend(exported_lines(&path));
-        } else {
-            let text = std::fs::read_to_string(&path).unwrap();
-            let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-            lines.extend(complete.map(|line| serde_json::from_str::<Value>(line).unwrap()));
-        }
-    }
-    lines
-}
-
 async fn wait_until_exported(folder: &Path, positions: &[u64]) {
     wait_until("every write to be exported", async || {
         let lines = exported_lines(folder);
@@ -131,10 +114,7 @@ async fn set_exporting(cluster: &Cluster, action: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exporter_keeps_its_position_after_a_snapshot() {
     let folder = tempfile::tempdir().unwrap();
-    let directory = folder.path().display().to_string();
-    let exporter = [("name", "files"), ("kind", "json-lines"), ("directory", &directory)];
-    let exporter: Table = exporter.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
-    let mut cluster = start_at_version_0_2(spec().broker("exporters", vec![exporter])).await;
+    let mut cluster = start_at_version_0_2(spec().broker("exporters", file_exporter(folder.path()))).await;
     wait_until_exported(folder.path(), &write(&cluster, 5).await).await;
 
     set_exporting(&cluster, "pause").await;

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use evenkeel_client::{Client, Options};
-use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
+use evenkeel_protocol::internal::v1::{BrokerStatus, StepDownRequest, WatchStatusRequest};
 use evenkeel_protocol::v1::TopologyResponse;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use flate2::read::GzDecoder;
@@ -47,7 +47,7 @@ pub struct Cluster {
     /// One for each broker, if the spec asks for disks. They come after the processes, which must be gone
     /// first.
     pub disks: Vec<SmallDisk>,
-    folder: TempDir,
+    pub(super) folder: TempDir,
     _slot: SemaphorePermit<'static>,
 }
 
@@ -185,6 +185,13 @@ impl Cluster {
 
     pub async fn scrape_gateway(&self, gateway: usize) -> Result<Scrape, String> {
         scrape(&self.spec, self.ports.gateways[gateway][2]).await
+    }
+
+    /// What a broker itself reports. Without TLS only.
+    pub async fn status_of(&self, node: usize) -> Result<BrokerStatus, String> {
+        let statuses = self.broker_service(node).watch_status(WatchStatusRequest::default()).await;
+        let first = statuses.map_err(|status| status.to_string())?.into_inner().message().await;
+        first.map_err(|status| status.to_string())?.ok_or_else(|| "no status".to_owned())
     }
 
     pub async fn topology(&self) -> TopologyResponse {
@@ -464,16 +471,7 @@ fn launch(spec: &Spec) -> (TempDir, Vec<SmallDisk>, ClusterPorts, Vec<Process>, 
         brokers: (0..spec.brokers).map(|_| reserve_ports().into()).collect(),
         gateways: (0..spec.gateways).map(|_| reserve_ports()).collect(),
     };
-    let start = |command: &str, name: String, config: toml::Table| {
-        let file = folder.path().join(format!("{name}.toml"));
-        std::fs::write(&file, config.to_string()).unwrap();
-        let args = [command.as_ref(), "--config".as_ref(), file.as_os_str(), "--stop-with-stdin".as_ref()];
-        let log = folder.path().join(format!("{name}.log"));
-        let mut process = Process::new(name, args, &log);
-        process.binary.clone_from(&spec.binary);
-        process.restart();
-        process
-    };
+    let start = |command, name, config| start_process(spec, folder.path(), command, name, &config);
     let brokers = (0..spec.brokers).map(|node| {
         let data = folder.path().join(format!("broker-{node}"));
         start("broker", format!("broker-{node}"), spec.broker_config(node, &ports, &data))
@@ -483,6 +481,23 @@ fn launch(spec: &Spec) -> (TempDir, Vec<SmallDisk>, ClusterPorts, Vec<Process>, 
         .map(|index| start("gateway", format!("gateway-{index}"), spec.gateway_config(index, &ports)))
         .collect();
     (folder, disks, ports, brokers, gateways)
+}
+
+pub(super) fn start_process(
+    spec: &Spec,
+    folder: &Path,
+    command: &str,
+    name: String,
+    config: &toml::Table,
+) -> Process {
+    let file = folder.join(format!("{name}.toml"));
+    std::fs::write(&file, config.to_string()).unwrap();
+    let args = [command.as_ref(), "--config".as_ref(), file.as_os_str(), "--stop-with-stdin".as_ref()];
+    let log = folder.join(format!("{name}.log"));
+    let mut process = Process::new(name, args, &log);
+    process.binary.clone_from(&spec.binary);
+    process.restart();
+    process
 }
 
 /// Waits until every process listens, and returns whether one of them lost its port to another program.
@@ -514,7 +529,7 @@ async fn lost_a_port(
     false
 }
 
-async fn look(spec: &Spec, port: u16, path: &str) -> Result<HttpResponse, String> {
+pub(super) async fn look(spec: &Spec, port: u16, path: &str) -> Result<HttpResponse, String> {
     match &spec.secured {
         None => http(Method::GET, &format!("http://127.0.0.1:{port}{path}")).await,
         Some(secured) => {

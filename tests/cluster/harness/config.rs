@@ -45,6 +45,10 @@ pub struct Spec {
     pub binary: PathBuf,
     /// A `.tar.gz` with the data directories that the brokers start on: `broker-0` and so on.
     pub data_folders: Option<PathBuf>,
+    /// The zone of each broker, including those that join later. Brokers beyond its end have none.
+    pub zones: Vec<String>,
+    /// The only broker in the gateways' `cluster.brokers`. By default they know all.
+    pub contact: Option<usize>,
     broker_settings: Vec<(String, Value)>,
     gateway_settings: Vec<(String, Value)>,
     pub secured: Option<Secured>,
@@ -61,6 +65,8 @@ impl Spec {
             disk_bytes: None,
             binary: BINARY.into(),
             data_folders: None,
+            zones: Vec::new(),
+            contact: None,
             broker_settings: Vec::new(),
             gateway_settings: Vec::new(),
             secured: None,
@@ -69,6 +75,12 @@ impl Spec {
 
     pub fn gateways(mut self, gateways: usize) -> Self {
         self.gateways = gateways;
+        self
+    }
+
+    /// Each letter is the zone of one broker.
+    pub fn zones(mut self, zones: &str) -> Self {
+        self.zones = zones.chars().map(String::from).collect();
         self
     }
 
@@ -126,16 +138,30 @@ impl Spec {
         set(&mut config, "network.port", i64::from(grpc));
         set(&mut config, "network.monitoring_port", i64::from(monitoring));
         set(&mut config, "data.directory", data.display().to_string());
+        if let Some(zone) = self.zones.get(usize::try_from(node).unwrap()) {
+            set(&mut config, "cluster.zone", zone.as_str());
+        }
         for (key, value) in &self.broker_settings {
             set(&mut config, key, value.clone());
         }
         config
     }
 
+    /// A broker that knows nothing of the cluster but the address of `contact`.
+    pub fn joiner_config(&self, node: u64, contact: usize, ports: &ClusterPorts, data: &Path) -> Table {
+        let mut config = self.broker_config(node, ports, data);
+        config.remove("partitioning");
+        let cluster = config["cluster"].as_table_mut().unwrap();
+        cluster.retain(|key, _| !["id", "brokers", "partitions", "replication_factor"].contains(&key));
+        set(cluster, "join", vec![format!("127.0.0.1:{}", ports.brokers[contact].0)]);
+        config
+    }
+
     pub fn gateway_config(&self, index: usize, ports: &ClusterPorts) -> Table {
         let [grpc, api, monitoring] = ports.gateways[index];
         let mut config = Table::new();
-        set(&mut config, "cluster.brokers", ports.contact_points());
+        let all = ports.contact_points();
+        set(&mut config, "cluster.brokers", self.contact.map_or(&all[..], |node| &all[node..=node]).to_vec());
         set(&mut config, "network.port", i64::from(grpc));
         set(&mut config, "network.api_port", i64::from(api));
         set(&mut config, "network.monitoring_port", i64::from(monitoring));

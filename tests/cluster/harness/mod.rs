@@ -1,9 +1,12 @@
 //! Starts clusters of real processes, observes them and injects faults.
 
+mod changes_api;
 mod cluster;
 mod config;
+mod exports;
 mod held_run;
 mod http;
+mod joining;
 mod load;
 mod metrics;
 mod ports;
@@ -15,11 +18,13 @@ mod secured;
 mod small_disk;
 mod waiting;
 
+pub use changes_api::{ChangesApi, holders, replicas_per_broker, state_of};
 pub use cluster::{Cluster, all_led, leaders, leads_per_broker, slot, terms, unpack};
 pub use config::{
     ClusterPorts, ENDLESS_LEASE, LONG_STAGGER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT,
     RELAXED_STAGGER, Spec, fixed_partitions, set,
 };
+pub use exports::{exported_lines, file_exporter};
 pub use held_run::{HELD, HeldRun, pending, transferring};
 pub use http::{HttpResponse, http, send};
 pub use load::Load;
