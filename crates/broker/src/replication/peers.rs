@@ -22,7 +22,6 @@ pub struct Peers {
 impl Peers {
     /// These peers, with no limit on catch-up traffic.
     #[cfg(test)]
-    #[cfg(test)]
     pub fn new(peers: impl IntoIterator<Item = Arc<Peer>>) -> Self {
         let all = Self::default();
         peers.into_iter().for_each(|peer| all.insert(peer));

@@ -113,7 +113,7 @@ impl Mover {
         assert_ne!(self.send(request).await, Changed::Committed, "{step:?} took effect twice");
     }
 
-    async fn finish(&mut self, from: u64, to: u64) {
+    async fn finish(&self, from: u64, to: u64) {
         self.take(swap(from, to)).await;
         let is_over = async || {
             let (_, members) = self.members().await;
@@ -197,14 +197,20 @@ async fn a_learner_catches_up_although_its_snapshot_outlasts_the_log() {
         (raft.catch_up_bytes_per_s_max, raft.catch_up_bytes_per_s_min) = (100_000, 1);
     };
     let mut mover = Mover::start(4, 3, short_log_and_low_limit).await;
-    for key in 0..30 {
+    // openraft purges at least 256 entries at once.
+    for key in 0..300 {
         let put =
-            BatchPut { key: format!("k{key}").into(), value: vec![7; 10_000].into(), precondition: None };
+            BatchPut { key: format!("k{key}").into(), value: vec![7; 1_000].into(), precondition: None };
         mover.cluster.write_command(0, &command(Operation::Put(put))).await;
     }
-    mover.cluster.keep_busy(0, 1, &put());
+    mover.cluster.keep_full(0, 1, &put());
     let began = Instant::now();
-    mover.move_replica(2, 3).await;
+    mover.set_target(2, 3).await;
+    mover.take(Step::AddLearner(3)).await;
+    let added_at = mover.cluster.seen_by(0).unwrap().appended;
+    mover.finish(2, 3).await;
+    let written = mover.cluster.seen_by(0).unwrap().appended - added_at;
+    assert!(written > 256, "only {written} entries were written meanwhile");
     assert!(began.elapsed() > Duration::from_secs(2), "the rate limit applies to a learner");
-    assert_eq!(mover.cluster.seen_by(3).unwrap().reader.records_count(), 31);
+    assert_eq!(mover.cluster.seen_by(3).unwrap().reader.records_count(), 301);
 }
