@@ -106,15 +106,18 @@ impl LeaderReports {
     }
 }
 
+/// Whether a change is moving the broker's replicas away. It then counts as drained.
+pub(crate) fn is_leaving(topology: &Topology, node: NodeId) -> bool {
+    let entry = topology.map.as_ref().and_then(|map| map.brokers.get(&node));
+    entry.is_some_and(|entry| entry.state == MemberState::Leaving)
+}
+
 /// The cluster in the form that the planner needs.
 pub(crate) fn cluster_view(topology: &Topology, reports: &LeaderReports) -> ClusterView {
-    let state_of = |node| Some(topology.map.as_ref()?.brokers.get(&node)?.state);
     let broker = |broker: &BrokerView| BrokerState {
         node: broker.node,
         healthy: broker.reachable,
-        drained: broker.stopping
-            || broker.is_deprioritized()
-            || state_of(broker.node) == Some(MemberState::Leaving),
+        drained: broker.stopping || broker.is_deprioritized() || is_leaving(topology, broker.node),
     };
     let partitions =
         topology.partitions.iter().map(|partition| partition_state(topology, reports, partition));
@@ -165,5 +168,57 @@ fn partition_state(
         records: report.map_or(partition.records, |report| report.records),
         replicas: partition.replicas.iter().filter_map(replica).collect(),
         priority_election: topology.priority_election,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use evenkeel_cluster::Quorum;
+    use evenkeel_cluster::topology::ReplicaView;
+
+    use super::*;
+    use crate::fake_cluster::seed;
+    use crate::planner::{PlanRequest, plan};
+
+    #[test]
+    fn no_leader_is_planned_on_a_learner_or_a_leaving_broker_or_during_a_joint() {
+        let target = |change: fn(&mut Topology)| {
+            let broker = |node: u64| {
+                let replica = ReplicaView {
+                    priority: node as u32 + 1,
+                    lag_entries: Some(0),
+                    ..ReplicaView::following(1)
+                };
+                BrokerView { replicas: vec![replica], ..BrokerView::reachable(node) }
+            };
+            let replicas = (0..3).map(NodeId).collect();
+            let mut topology = Topology {
+                priority_election: true,
+                brokers: (0..3).map(broker).collect(),
+                partitions: vec![PartitionView {
+                    leader: Some(NodeId(0)),
+                    replicas,
+                    ..PartitionView::unknown(1)
+                }],
+                ..Topology::default()
+            };
+            change(&mut topology);
+            let planned = plan(&cluster_view(&topology, &LeaderReports::default()), &PlanRequest::default());
+            planned.transfers.first().map(|transfer| transfer.to.0)
+        };
+        let leaving = |topology: &mut Topology| {
+            let mut map = seed(3, 1, 3);
+            map.brokers.get_mut(&NodeId(2)).unwrap().state = MemberState::Leaving;
+            topology.map = Some(Arc::new(map));
+        };
+        assert_eq!(target(|_| {}), Some(2));
+        assert_eq!(target(|topology| topology.brokers[2].replicas[0].learner = true), Some(1));
+        assert_eq!(target(leaving), Some(1));
+        assert_eq!(
+            target(|topology| topology.partitions[0].joint = Some(Quorum::joint([NodeId(0)], [NodeId(2)]))),
+            None
+        );
     }
 }

@@ -241,7 +241,7 @@ impl World {
                     broker.copies.insert(id, (placed.since, 0));
                 }
                 (None, _) if has_leader && group.members.committed && !votes && !learns => {
-                    drop(broker.copies.remove(&id))
+                    broker.copies.remove(&id);
                 }
                 (None, _) => {}
             }

@@ -49,16 +49,17 @@ impl MapStore {
         loop {
             // Taken before the read. Whatever it shows was committed, so the read must be at least as new.
             let topology = self.topology();
+            let own = self.cached(&topology);
             let stored = self.read().await?;
-            let cached = newest_cached(&topology);
+            let cached = newest_cached(&topology, own.as_deref());
             let next = match &stored {
                 Some(stored) if stored.map.head.version >= cached => {
-                    if own_map(&topology).is_none_or(|own| own.head.version < stored.map.head.version) {
+                    if topology.map.as_ref().is_none_or(|shown| shown.head != stored.map.head) {
                         self.cluster.publish_map(Arc::clone(&stored.map)).await;
                     }
                     return Ok(stored.clone());
                 }
-                _ if cached > 0 => self.restored(&topology, cached).await?,
+                _ if cached > 0 => self.restored(&topology, own.as_deref(), cached).await?,
                 _ => self.imported(&topology, seeds).await?,
             };
             let version = next.head.version;
@@ -75,10 +76,15 @@ impl MapStore {
         }
     }
 
-    async fn restored(&self, topology: &Topology, cached: u64) -> Result<ClusterMap, NoMap> {
+    async fn restored(
+        &self,
+        topology: &Topology,
+        own: Option<&ClusterMap>,
+        cached: u64,
+    ) -> Result<ClusterMap, NoMap> {
         let mut brokers = topology.brokers.iter().chain(&topology.standby);
         let holder = brokers.find(|broker| broker.reachable && broker.map_version == cached);
-        let mut map = match (own_map(topology).filter(|own| own.head.version == cached), holder) {
+        let mut map = match (own.filter(|own| own.head.version == cached), holder) {
             (Some(own), _) => own.clone(),
             (None, Some(holder)) => self.fetch(holder.node, false).await?,
             (None, None) => return Err(NoMap::NotYet("no broker offers its copy; retry".to_owned())),
@@ -121,21 +127,10 @@ impl MapStore {
     }
 }
 
-/// This gateway's cache, unless it is of a cluster that has since been replaced at the same addresses.
-fn own_map(topology: &Topology) -> Option<&ClusterMap> {
-    let is_ours =
-        |map: &&ClusterMap| topology.cluster_uuid.is_none_or(|uuid| map.head.cluster_uuid == Some(uuid));
-    topology.map.as_deref().filter(is_ours)
-}
-
 /// The highest version that this gateway or a reachable broker has; 0 if none has a map.
-fn newest_cached(topology: &Topology) -> u64 {
+fn newest_cached(topology: &Topology, own: Option<&ClusterMap>) -> u64 {
     let reachable = topology.brokers.iter().chain(&topology.standby).filter(|broker| broker.reachable);
-    reachable
-        .map(|broker| broker.map_version)
-        .chain(own_map(topology).map(|own| own.head.version))
-        .max()
-        .unwrap_or(0)
+    reachable.map(|broker| broker.map_version).chain(own.map(|own| own.head.version)).max().unwrap_or(0)
 }
 
 /// Version 1 of the map, if the seeds agree. Each broker knows its own entry best. Pure.

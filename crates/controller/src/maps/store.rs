@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, Head};
-use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::NodeId;
 use parking_lot::Mutex;
 
@@ -58,6 +58,16 @@ impl MapStore {
 
     pub(super) fn topology(&self) -> SharedTopology {
         self.cluster.topology().borrow().clone()
+    }
+
+    /// The newest map that this gateway has, unless it is of a cluster that has since been replaced at the same
+    /// addresses.
+    pub(super) fn cached(&self, topology: &Topology) -> Option<Arc<ClusterMap>> {
+        let is_ours = |map: &Arc<ClusterMap>| {
+            topology.cluster_uuid.is_none_or(|uuid| map.head.cluster_uuid == Some(uuid))
+        };
+        let known = [self.last.lock().clone(), topology.map.clone()];
+        known.into_iter().flatten().filter(is_ours).max_by_key(|map| map.head.version)
     }
 
     /// One consistent version of the map. If this gateway has that version already, only the head is read.

@@ -17,6 +17,7 @@ use super::outcome::{Outcome, PartitionResult, Phases};
 use super::planned::PlannedPartition;
 use super::transfer_outcome::{result_of, review_transfer};
 use super::{Attempt, Context, Sent};
+use crate::leader_reports::is_leaving;
 use crate::planner::Reason;
 
 /// Added to the run's timeouts for catching up and for the election. It covers probes and freezes.
@@ -91,7 +92,8 @@ impl TransferLeader {
     pub(super) async fn check(&mut self, cx: &Context, leader: NodeId) -> Result<(), Box<Outcome>> {
         let partition = self.planned.partition;
         let is_planned_leader = self.planned.leader == Some(leader);
-        let may_lead = cx.broker_is(leader, |broker| broker.is_healthy() && !broker.is_deprioritized());
+        let may_lead = cx.broker_is(leader, |broker| broker.is_healthy() && !broker.is_deprioritized())
+            && !is_leaving(&cx.cluster.topology().borrow(), leader);
         if is_planned_leader && self.planned.reason == Reason::Drained && may_lead {
             let detail = format!("broker {leader} may lead again, and keeps partition {partition}");
             let kept = self.outcome(PartitionResult::AlreadyLeader, detail);

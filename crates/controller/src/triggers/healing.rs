@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn one_broker_is_replaced_after_it_has_been_down_alone() {
         // The brokers that are down in each second, and the second in which one is due.
-        let table: [(&str, Option<u64>, &[&[u64]], _); 6] = [
+        let table: [(_, _, &[&[u64]], _); 6] = [
             ("stays down", Some(2), &[&[], &[1], &[1], &[1]], Some(3)),
             ("off by default", None, &[&[1], &[1], &[1], &[1]], None),
             ("returns in between", Some(2), &[&[1], &[1], &[], &[1], &[1]], None),

@@ -196,29 +196,6 @@ pub(super) fn earmark(topology: &Topology, now: &LeaderReports) -> Result<Earmar
     Ok(Earmarked { moves, is_blocked, brokers, owners: led.collect() })
 }
 
-impl Earmarked {
-    /// What to report if new brokers got replicas first, and leaders with them: the counts begin at `before`,
-    /// and what has moved until `now` was earmarked too.
-    pub(super) fn since(mut self, before: &Topology, now: &Topology) -> Self {
-        for (node, broker) in &mut self.brokers {
-            broker.owned = owned(before, *node).0;
-        }
-        let planned: BTreeMap<PartitionId, Move> =
-            self.moves.drain(..).map(|moving| (moving.partition, moving)).collect();
-        for old in &before.partitions {
-            let (Some(from), Some(new)) = (old.leader, now.partition(old.id)) else { continue };
-            let (to, epoch) = match planned.get(&old.id) {
-                Some(moving) => (Some(moving.to), Some(moving.epoch)),
-                None => (new.leader, old.epoch),
-            };
-            if let Some((to, epoch)) = to.filter(|to| *to != from).zip(epoch) {
-                self.moves.push(Move { partition: old.id, from, epoch, to, records: old.records });
-            }
-        }
-        self
-    }
-}
-
 /// The partitions of brokers that own more than the optimal count. No other broker is asked to unload, though
 /// an exchange might even out more. Nor is any of these brokers given anything: their other replicas are
 /// removed from the view.
@@ -305,6 +282,26 @@ pub(super) fn account(
         known.or_else(|| after.broker(node).map(|broker| broker.uuid.clone()))
     };
     accounts.into_iter().filter_map(|(node, account)| Some((uuid(node)?, account))).collect()
+}
+
+/// Makes the counts begin at `before`, if new brokers got replicas and leaders between that and `planned`.
+/// Only what a broker has lost on balance counts as unloaded: ESC knows no exchange between two brokers.
+pub(super) fn count_from(
+    accounts: &mut BTreeMap<String, OwnerCounts>,
+    before: &Topology,
+    planned: &Topology,
+) {
+    for broker in &planned.brokers {
+        let Some(counts) = accounts.get_mut(&broker.uuid) else { continue };
+        let is_led = |old: &&PartitionView| {
+            planned.partition(old.id).is_some_and(|new| new.leader == Some(broker.node))
+        };
+        let kept: u64 = before.partitions.iter().filter(is_led).map(|old| old.records).sum();
+        counts.previous_configs_count = owned(before, broker.node).0;
+        for unloaded in [&mut counts.requested_unload_count, &mut counts.accepted_unload_count] {
+            *unloaded = (*unloaded + counts.previous_configs_count).saturating_sub(kept);
+        }
+    }
 }
 
 /// Who owns what, in order of node id.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
 
 use self::decisions::{
-    Earmarked, account, earmark, is_complete, refused_by_brokers, refused_by_system_group,
+    Earmarked, account, count_from, earmark, is_complete, refused_by_brokers, refused_by_system_group,
     refused_by_topology,
 };
 pub use self::decisions::{Leaderless, Refused};
@@ -120,17 +120,19 @@ impl EscOwnership {
         };
         let before = self.share_replicas().await?;
         let (topology, earmarked) = self.plan().await?;
-        let reported = match &before {
-            Some(before) => earmarked.clone().since(before, &topology),
-            None => earmarked.clone(),
+        let counts = |after: &Topology, transferred: &BTreeMap<PartitionId, NodeId>| {
+            let mut accounts = account(&earmarked, after, transferred);
+            if let Some(before) = &before {
+                count_from(&mut accounts, before, &topology);
+            }
+            accounts
         };
-        if earmarked.moves.is_empty() && reported.moves.is_empty() {
-            return Ok(Rebalanced::Nothing);
-        }
-        if earmarked.is_blocked {
+        if earmarked.moves.is_empty() || earmarked.is_blocked {
             // A run that can move nothing would only fill the history, since callers ask again and again.
-            let accounts = account(&reported, &topology, &BTreeMap::new());
-            return Ok(Rebalanced::Done { accounts, run: None });
+            let accounts = counts(&topology, &BTreeMap::new());
+            let is_even = earmarked.moves.is_empty()
+                && accounts.values().all(|counts| counts.requested_unload_count == 0);
+            return Ok(if is_even { Rebalanced::Nothing } else { Rebalanced::Done { accounts, run: None } });
         }
         let started = self.start(&earmarked).await?;
         drop(planning);
@@ -140,7 +142,7 @@ impl EscOwnership {
             Accepted::Noop { run } => (run, BTreeMap::new()),
         };
         let after = self.after(&earmarked, &transferred).await;
-        Ok(Rebalanced::Done { accounts: account(&reported, &after, &transferred), run })
+        Ok(Rebalanced::Done { accounts: counts(&after, &transferred), run })
     }
 
     /// Gives new brokers replicas. If it did, returns who owned what before.
