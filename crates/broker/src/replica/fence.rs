@@ -105,10 +105,11 @@ impl Fence {
             return is_covered(old);
         }
         // A set of this replica alone has no witness. As the old set, it has decided nothing alone since joint
-        // consensus was committed. As the new set, it decides alone only after the others have elected it.
-        let was_elected = || self.votes(newest).any(|vote| vote.leader_id.node_id == self.node.0);
+        // consensus was committed. As the new set, it decides alone only after the others have stored
+        // an entry that it proposed.
+        let has_led = newest.last_log_id.is_some_and(|last| last.leader_id.node_id == self.node.0);
         (is_covered(old) || old == [self.node] && newest.is_committed)
-            && (is_covered(new) || new == [self.node] && !was_elected())
+            && (is_covered(new) || new == [self.node] && !has_led)
     }
 
     /// Whether a candidate that has this replica's lost vote may be missing from the reports. It could still get
@@ -244,11 +245,15 @@ mod tests {
 
     #[test]
     fn a_replica_that_may_have_decided_alone_does_not_recover() {
-        let elects =
-            |report| fence(&[1], &Report { is_late: true, ..report }).may_elect(&Vote::new(6, 1), entry(9));
+        let elects = |report: Report| {
+            fence(&[1], &Report { is_late: true, ..report.clone() })
+                .may_elect(&Vote::new(6, 1), report.last_log_id)
+        };
         let (arriving, leaving) = (report([&[1], &[0], &[]]), report([&[0], &[1], &[]]));
         assert!(elects(arriving.clone()) && elects(leaving.clone()));
-        assert!(!elects(Report { vote: Some(Vote::new(5, 0)), ..arriving }));
+        assert!(elects(Report { vote: Some(Vote::new(5, 0)), ..arriving.clone() }), "it has only campaigned");
+        let own_entry = Some(LogId::new(CommittedLeaderId { term: 5, node_id: 0 }, 10));
+        assert!(!elects(Report { last_log_id: own_entry, ..arriving }));
         assert!(!elects(Report { is_committed: false, ..leaving }));
     }
 
