@@ -54,7 +54,7 @@ struct Cli {
 enum Command {
     /// Run a local cluster until Ctrl-C, or add a broker to it
     Dev(dev::DevArgs),
-    /// Start a cluster, kill a broker under load, rebalance, grow, and check that nothing was lost
+    /// Kill a broker under load, rebalance, grow the cluster, and check that nothing was lost
     Demo(demo::DemoArgs),
     /// Run a broker; `broker rebuild` makes a stopped one recover damaged replicas from its peers
     Broker(Box<serve::BrokerArgs>),
