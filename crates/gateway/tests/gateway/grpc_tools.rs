@@ -30,7 +30,8 @@ use tonic_types::StatusExt;
 
 use crate::harness::{Harness, put, until};
 
-const SERVICES: [&str; 3] = ["evenkeel.v1.Records", "evenkeel.v1.Cluster", "gateway_protocol.Gateway"];
+const SERVICES: [&str; 4] =
+    ["evenkeel.v1.Records", "evenkeel.v1.Pools", "evenkeel.v1.Cluster", "gateway_protocol.Gateway"];
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 
 #[tokio::test]
