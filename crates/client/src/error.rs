@@ -116,10 +116,8 @@ impl ClientError {
     /// Whether a write's condition did not hold. Nothing was written then.
     #[must_use]
     pub fn is_precondition_failed(&self) -> bool {
-        // A caller reads the record and tries again, which cures none of the refusals of pools.
-        self.refusal().is_some_and(|refusal| {
-            refusal.code == Code::FailedPrecondition && matches!(&*refusal.reason, "" | "PRECONDITION_FAILED")
-        })
+        // A caller reads the record and tries again, which never gets past a fence.
+        self.code() == Some(Code::FailedPrecondition) && !self.is_fenced()
     }
 
     /// Whether a write was refused because its shard has passed to another owner. Nothing was written then.
