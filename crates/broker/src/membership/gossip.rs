@@ -12,7 +12,7 @@ use evenkeel_protocol::{ClusterVersion, MESSAGE_BYTES_MAX, NodeId, PrefixedChann
 use evenkeel_raft_storage::StateStore;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use crate::disk::map_cache::MapCache;
@@ -24,6 +24,9 @@ use crate::replication::peer::Peers;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between rounds. A gateway's push usually arrives meanwhile.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The members of a cluster that exists repeat their offer in every round of handshakes. One that nobody repeats
+/// came from a gateway whose brokers all lost their disks, and must not keep those from beginning again.
+const OFFER_EXPIRY: Duration = Duration::from_secs(10);
 
 /// Accepts, fetches and passes on maps.
 pub struct Gossip {
@@ -39,6 +42,7 @@ pub struct Gossip {
 pub struct GossipState {
     /// The map versions that peers have reported since the last round.
     versions: Mutex<BTreeMap<NodeId, u64>>,
+    offered_at: Mutex<Option<Instant>>,
     wake: Notify,
 }
 
@@ -46,6 +50,9 @@ impl Gossip {
     /// Records the map version of a peer that is of this cluster, or may be.
     pub fn note(&self, node: NodeId, version: u64) {
         self.state.versions.lock().insert(node, version);
+        if version > 0 {
+            *self.state.offered_at.lock() = Some(Instant::now());
+        }
         self.wake();
     }
 
@@ -92,6 +99,7 @@ impl Gossip {
             }),
             // Which cluster an empty directory belongs to is for a majority to say, not for one sender.
             None => {
+                *self.state.offered_at.lock() = Some(Instant::now());
                 if self.registry.is_blank() && theirs.version > known.newest().head.version {
                     self.maps.set_offered(Some(map));
                     self.wake();
@@ -115,13 +123,9 @@ impl Gossip {
     pub async fn run(self: Arc<Self>) {
         let mut settled = 0;
         loop {
-            self.state.wake.notified().await;
-            if let Some(offered) = self.maps.get().offered.filter(|_| self.identity.uuid().is_some()) {
-                let is_ours = offered.head.cluster_uuid == self.identity.uuid();
-                // If it is ours and cannot be written yet, it goes on forbidding a bootstrap.
-                if self.accept(offered).await.is_ok() || !is_ours {
-                    self.maps.set_offered(None);
-                }
+            let _ = timeout(OFFER_EXPIRY, self.state.wake.notified()).await;
+            if let Some(offered) = self.maps.get().offered {
+                self.settle_offer(offered).await;
             }
             let versions = std::mem::take(&mut *self.state.versions.lock());
             let known = self.maps.get().newest().head.version;
@@ -135,6 +139,17 @@ impl Gossip {
             futures::future::join_all(behind.map(|(node, _)| self.push(*node))).await;
             settled = self.maps.version();
             sleep(ROUND_INTERVAL_MIN).await;
+        }
+    }
+
+    async fn settle_offer(&self, offered: Arc<ClusterMap>) {
+        let is_settled = match self.identity.uuid() {
+            // If it is ours and cannot be written yet, it goes on forbidding a bootstrap.
+            Some(ours) => offered.head.cluster_uuid != Some(ours) || self.accept(offered).await.is_ok(),
+            None => self.state.offered_at.lock().is_none_or(|at| at.elapsed() >= OFFER_EXPIRY),
+        };
+        if is_settled {
+            self.maps.set_offered(None);
         }
     }
 
