@@ -33,7 +33,7 @@ use crate::harness::{
 use crate::identity::command;
 
 /// The directories in `tests/fixtures`.
-const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v1/records?limit=1000";
 
@@ -51,6 +51,15 @@ struct Fixture {
     answers: BTreeMap<String, Value>,
     changes: Vec<Change>,
     snapshots: Vec<RecordedSnapshot>,
+    /// From 0.3.0 on.
+    fenced: Option<FencedWrite>,
+}
+
+/// A write of a shard's earlier owner.
+#[derive(Deserialize)]
+struct FencedWrite {
+    key: String,
+    fence: String,
 }
 
 #[derive(Deserialize)]
@@ -272,6 +281,20 @@ async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
     assert_eq!(cluster.wait_for_version("0.3").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
     assert_whole(&cluster, &fixture).await;
     assert_replicas_move(&mut cluster, &fixture).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_0_3_0_opens_with_its_map_and_fence() {
+    let fixture = Fixture::of("0.3.0");
+    let cluster = Cluster::start(fixture.spec()).await;
+    assert_whole(&cluster, &fixture).await;
+    let moved = cluster.status_of(2).await.unwrap().replicas.swap_remove(1);
+    assert!(moved.partition_id == 1 && moved.since > 0 && !moved.recovering && !moved.learner, "{moved:?}");
+    let FencedWrite { key, fence } = fixture.fenced.as_ref().unwrap();
+    let url = cluster.api(&format!("/v1/records/{key}"));
+    let refused =
+        send(Method::PUT, &url, &[("evenkeel-fence", fence.as_str())], "late".to_owned()).await.unwrap();
+    assert!(refused.status == 412 && refused.text().contains("FENCED"), "{}", refused.text());
 }
 
 /// Guards the fixtures themselves: without a tail, no WAL would be replayed.

@@ -19,6 +19,7 @@ async fn rebalances_converge_while_priorities_differ() {
         }
     }
     let (_, text) = command(&cluster, "status").await;
+    let text = text.replace('\n', " ");
     assert!(text.contains("on broker 0, 1; checksum") && text.contains("on broker 2)"), "{text}");
 }
 
