@@ -33,6 +33,8 @@ const VARIABLES: [(&str, &str); 7] = [
 /// More writes than logs keep after a snapshot, and than are purged at once, in each of three partitions.
 const WRITES_MISSED: u64 = 2_400;
 const WRITES_AT_ONCE: u64 = 400;
+/// The broker that is added, decommissioned and switched off.
+const REMOVED: usize = 3;
 
 /// Metrics that promtool complains about. Zeebe's own dashboard reads them, so their names are not ours to
 /// choose.
@@ -93,9 +95,9 @@ async fn live_through_everything(cluster: &mut Cluster, prometheus: &Prometheus)
 /// A broker that waits, and one that has left and was switched off, are no cause for an alert.
 async fn standby_brokers_raise_no_alert(cluster: &mut Cluster, prometheus: &Prometheus) {
     cluster.join(2).await;
-    cluster.changes_api(0).apply(&json!({"add": [3]})).await;
-    cluster.changes_api(0).apply(&json!({"remove": [3]})).await;
-    cluster.kill(3);
+    cluster.changes_api(0).apply(&json!({"add": [REMOVED]})).await;
+    cluster.changes_api(0).apply(&json!({"remove": [REMOVED]})).await;
+    cluster.kill(REMOVED);
     // The lag behind a removed follower would grow with these.
     write_without_broker(cluster).await;
     cluster.rebalance_until_balanced().await;
@@ -265,8 +267,8 @@ fn complaints(text: &str) -> Vec<String> {
 }
 
 async fn scraped_text_is_as_prometheus_wants_it(cluster: &Cluster) {
-    let brokers = cluster.ports.brokers.iter();
-    let pages = brokers.map(|(_, port)| format!("http://127.0.0.1:{port}/actuator/prometheus"));
+    let running = cluster.ports.brokers.iter().enumerate().filter(|(node, _)| *node != REMOVED);
+    let pages = running.map(|(_, (_, port))| format!("http://127.0.0.1:{port}/actuator/prometheus"));
     let pages: Vec<String> = pages.chain([cluster.monitoring("/actuator/prometheus")]).collect();
     let mut wrong = BTreeMap::new();
     for url in pages {
