@@ -213,9 +213,20 @@ fn anchor_of(heading: &str) -> String {
 #[test]
 fn documented_paths_exist() {
     let mut paths = Vec::new();
-    for folder in
-        ["crates", "proto", "tests", "deploy", "dashboards", "docs", "fuzz", "benches", "patches", ".ci"]
-    {
+    for folder in [
+        "crates",
+        "proto",
+        "tests",
+        "deploy",
+        "dashboards",
+        "docs",
+        "fuzz",
+        "benches",
+        "patches",
+        ".ci",
+        "examples",
+        "clients",
+    ] {
         collect(&root().join(folder), Path::new(folder), &mut paths);
     }
     let is_path = |text: &&str| {
