@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use axum::Router;
 use evenkeel_api::changes::{Change, ChangeList, ChangeRequest, ChangeStatus, Map, MapPartition};
 use evenkeel_gateway::{InProcess, Options};
 use http::StatusCode;
@@ -20,7 +21,8 @@ use crate::{direct_calls, network};
 const CHANGES: &str = "/cluster/v2/changes";
 
 struct ChangeOperator {
-    gateway: InProcess,
+    /// Built once: that takes longer than a call.
+    routes: Router,
     shared: Shared,
     rng: SeededRng,
     requests: Requests,
@@ -33,8 +35,9 @@ pub async fn run(seed: u64, shared: Shared, shape: Shape) -> turmoil::Result {
     let mut options = Options::default();
     options.cluster.brokers = contacts(shape.brokers);
     tokio::spawn(direct_calls::transfer_to_learners(shared.clone(), rng("learners")));
+    let gateway = InProcess::start(&options, &network::dialer())?;
     let mut operator = ChangeOperator {
-        gateway: InProcess::start(&options, &network::dialer())?,
+        routes: gateway.api(),
         shared,
         rng: rng("changes"),
         requests: Requests::new(rng("requests"), shape.changes.is_some_and(|changes| changes.only_moves)),
@@ -126,7 +129,7 @@ impl ChangeOperator {
     }
 
     async fn call(&self, method: &str, path: &str, json: Vec<u8>) -> Answer {
-        let answer = http_call::call(self.gateway.api(), method, path, json).await;
+        let answer = http_call::call(self.routes.clone(), method, path, json).await;
         if answer.status == StatusCode::INTERNAL_SERVER_ERROR {
             self.shared.lock().fail(format!("{method} {path}: {answer}"));
         }

@@ -14,6 +14,8 @@ const BROKERS: [usize; 16] = [1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 6, 7];
 const REPLICATION_FACTORS: [u32; 12] = [1, 2, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5];
 /// Partitions times the replication factor stay within this.
 const REPLICAS_MAX: u32 = 8;
+/// How many seeds in a hundred change membership. They cost several times as much CPU time as the others.
+const CHANGES_PERCENT: u64 = 33;
 /// The last of so many seeds has a pool.
 const POOL_SEEDS: u64 = 16;
 
@@ -99,7 +101,7 @@ pub struct Shape {
 impl Shape {
     pub fn of(seed: u64, focus: Option<Focus>) -> Self {
         let (fixed, mut rng) = (Self::fixed(seed), SeededRng::new(seed, "changes"));
-        let drawn = if rng.percent(50) { Focus::Changes } else { Focus::Fixed };
+        let drawn = if rng.percent(CHANGES_PERCENT) { Focus::Changes } else { Focus::Fixed };
         let drawn = if (seed % POOL_SEEDS) + 1 == POOL_SEEDS { Focus::Pools } else { drawn };
         let (brokers, replication_factor, partitions) = match focus.unwrap_or(drawn) {
             Focus::Fixed => return fixed,
