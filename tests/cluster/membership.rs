@@ -165,7 +165,7 @@ async fn a_gateway_outlives_its_only_contact() {
     spec.contact = Some(0);
     let mut cluster = Cluster::start(spec).await;
     let (api, client) = (cluster.changes_api(0), cluster.client());
-    let load = Load::without_retries(cluster.records(), 2);
+    let load = Load::without_retries_on("before", cluster.records(), 2);
     cluster.join(1).await;
     api.apply(&json!({"add": [3], "remove": [0]})).await;
     assert_eq!(replicas_per_broker(&settled(&cluster).await), [0, 3, 3, 3]);
