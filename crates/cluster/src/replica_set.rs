@@ -6,16 +6,8 @@ use evenkeel_protocol::internal::v1::GroupMembers;
 use evenkeel_protocol::{NodeId, Priority};
 
 use crate::map::GroupEntry;
+use crate::member::Member;
 use crate::quorum::Quorum;
-
-/// One broker's place in a [`ReplicaSet`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Member {
-    /// The broker that holds the replica.
-    pub node: NodeId,
-    /// The replica with the highest priority is the preferred leader.
-    pub priority: Priority,
-}
 
 /// The replicas of one partition, with their priorities and their part in its quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
