@@ -8,15 +8,20 @@ use crate::harness::{Cluster, Spec, http, wait_until};
 use crate::rebalancing::relaxed;
 use crate::{assert_clean, is_retried};
 
-/// Opens a dialog, and waits for a plan that copies something. A broker that is silent for a moment counts as
+/// Waits for a plan that copies something. A broker that is silent for a moment counts as
 /// down, so a refused plan is made again.
-async fn plan(page: &Page, button: &str) {
-    page.click(button).await;
+async fn until_planned(page: &Page) {
     let is_planned = "(() => {
         if (document.querySelector('dialog [role=alert]')) document.querySelector('#start').previousSibling.click();
         return document.querySelector('#plan-sentence')?.innerText.includes('would be copied, about');
     })()";
     page.until_true(is_planned).await;
+}
+
+async fn choose(page: &Page, index: usize) {
+    let choice = "document.querySelector('#choice')";
+    page.value(&format!("{choice}.selectedIndex = {index}; {choice}.dispatchEvent(new Event('change'))"))
+        .await;
 }
 
 async fn set_ownership(cluster: &Cluster, verb: &str) {
@@ -44,6 +49,7 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.go(&origin).await;
+    page.until_contains("#connection", "live").await;
     page.click("#pages a[href='#/cluster']").await;
     until_row(&page, 4, "waiting\tb").await;
     page.until_contains("#changes", "No changes yet").await;
@@ -55,7 +61,8 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
 
     // During a pause no move begins, so the change stays to be looked at.
     set_ownership(&cluster, "pause").await;
-    plan(&page, "#add-3").await;
+    page.click("#add-3").await;
+    until_planned(&page).await;
     page.until_contains("dialog .command", "evenkeel cluster add 3").await;
     assert_eq!(cluster.changes_api(0).history().await, Ok(Vec::new()), "a dry run starts nothing");
     assert_accessible(&page, "plan of a change").await;
@@ -72,11 +79,14 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     page.until_contains("#changes", "cancelled").await;
     set_ownership(&cluster, "resume").await;
 
-    plan(&page, "#replace-1").await;
-    let last = "const choice = document.querySelector('#choice');
-        choice.selectedIndex = choice.length - 1;
-        choice.dispatchEvent(new Event('change'))";
-    page.value(last).await;
+    until_row(&page, 3, "waiting").await;
+    page.click("#replace-1").await;
+    until_planned(&page).await;
+    // Broker 3 is in the zone of broker 0.
+    choose(&page, 1).await;
+    page.until_contains("dialog [role=alert]", "zone").await;
+    choose(&page, 0).await;
+    until_planned(&page).await;
     page.until_contains("dialog .command", "evenkeel cluster replace 1 --with 4").await;
     page.click("#start").await;
     page.until_contains("#change", "Change 2 is completed").await;

@@ -39,6 +39,7 @@ async fn a_pool_shows_who_owns_each_shard() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.go(&origin).await;
+    page.until_contains("#connection", "live").await;
     page.click("#pages a[href='#/pools']").await;
     page.until_contains("main tbody tr", "deployments\t3\t4,096\t0\t0 to 4,096").await;
     assert_accessible(&page, "pools").await;

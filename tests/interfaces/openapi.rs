@@ -7,7 +7,7 @@ use http::Method;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http};
+use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http, send};
 use crate::python::python;
 
 const METHODS: [&str; 5] = ["get", "put", "post", "patch", "delete"];
@@ -111,10 +111,16 @@ async fn responses_have_exactly_the_documented_members() {
     // And a change.
     let priority = serde_json::json!({"priorities": [{"partitionId": 1, "nodeId": 0, "priority": 7}]});
     assert_eq!(cluster.changes_api(0).apply(&priority).await.id, 1);
+    // And a pool.
+    let member = r#"{"memberId": "m", "name": "m", "shards": 2, "timeoutMs": 300000}"#;
+    let joined =
+        send(Method::POST, &cluster.api("/v1/pools/p/members"), &[], member.to_owned()).await.unwrap();
+    assert_eq!(joined.status, 200, "{}", joined.text());
     let mut compared = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         let schema = &item["get"]["responses"]["200"]["content"]["application/json"]["schema"];
         let path = path.replace("{node}", "0").replace("{id}", "1");
+        let path = path.replace("{pool}", "p").replace("{memberId}", "m");
         for server in item["servers"].as_array().unwrap().iter().filter(|_| schema.is_object()) {
             let url = format!("{}{path}", base(&cluster, server));
             let response = http(Method::GET, &url).await.unwrap();

@@ -29,12 +29,16 @@ function openDecommission(node) {
   });
 }
 
-function openReplace(node, spares) {
+function openReplace(broker, spares) {
+  const node = broker.nodeId;
+  // One from another zone may be refused, so it is not the first choice.
+  const isElsewhere = (spare) => Number(spare.zone !== broker.zone);
+  const ranked = [...spares].sort((a, b) => isElsewhere(a) - isElsewhere(b));
   openChange({
     title: `Replace broker ${node}`,
     verb: "Replace",
     question: "With",
-    choices: spares.map(({ nodeId, zone }) => ({
+    choices: ranked.map(({ nodeId, zone }) => ({
       label: zone ? `broker ${nodeId} in ${zone}` : `broker ${nodeId}`,
       request: { add: [nodeId], remove: [node] },
       commandLine: `evenkeel cluster replace ${node} --with ${nodeId}`,
@@ -51,7 +55,7 @@ function actions(broker, spares, disabled) {
   if (!isMember(broker)) return canJoin(broker) && button("Add", () => openAdd([node]));
   return [
     button("Decommission", () => openDecommission(node)),
-    spares.length > 0 && button("Replace", () => openReplace(node, spares)),
+    spares.length > 0 && button("Replace", () => openReplace(broker, spares)),
   ];
 }
 

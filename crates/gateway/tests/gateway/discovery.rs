@@ -15,7 +15,8 @@ async fn with_one_contact(release: Release) -> Harness {
 /// Gives the brokers a newer map, as another gateway would.
 fn edit_map(harness: &Harness, edit: impl FnOnce(&mut ClusterMap)) {
     let mut map = harness.cluster.map().unwrap();
-    map.head.version += 10;
+    // Above the version under which the gateway stores the previous edit.
+    map.head.version += 10_000;
     edit(&mut map);
     harness.cluster.set_release(Release::Current(Some(map)));
 }
