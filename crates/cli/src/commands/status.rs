@@ -238,7 +238,7 @@ mod tests {
         let nobody = format!("http://127.0.0.1:{}", free_ports(1).unwrap()[0]);
         let connection = Connection { gateway: vec![gateway.serve().await], ..Connection::to_api(nobody) };
         let Frame { text, data } = frame(Output::Table, &fetch_view(&connection).await.unwrap());
-        assert!(text.contains("drained: broker 0; ") && data["brokers"][0]["drained"] == true, "{text}");
-        assert!(text.contains("whether ownership is paused is unknown: "), "{text}");
+        assert!(text.contains("drained: broker 0;") && data["brokers"][0]["drained"] == true, "{text}");
+        assert!(text.replace('\n', " ").contains("whether ownership is paused is unknown: "), "{text}");
     }
 }
