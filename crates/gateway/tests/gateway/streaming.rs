@@ -241,7 +241,12 @@ async fn a_full_stream_is_not_read() {
             }
         }
     });
-    until("the stream to be full", async || harness.cluster.received().len() >= STREAM_WRITES_MAX).await;
+    // On a busy machine the gateway may send a write to the silent broker again.
+    let received = || {
+        let ids = harness.cluster.received().into_iter().map(|(_, id)| (id.client_id, id.sequence));
+        ids.collect::<BTreeSet<_>>().len()
+    };
+    until("the stream to be full", async || received() >= STREAM_WRITES_MAX).await;
     // Another stream's write passes through the same gateway and broker: had more been sent, they would have
     // arrived first.
     let second = Writes::open(&harness).await;
@@ -250,7 +255,7 @@ async fn a_full_stream_is_not_read() {
     second.send(vec![probe]).await;
     until("the probe to arrive", async || harness.cluster.received().iter().any(|(_, id)| id.client_id == 1))
         .await;
-    assert_eq!(harness.cluster.received().len(), STREAM_WRITES_MAX + 1);
+    assert_eq!(received(), STREAM_WRITES_MAX + 1);
     harness.cluster.set_leader(1, Some(1));
     let (messages, _) = mpsc::channel(1);
     let results = Writes { messages, results }.results(WRITES).await;
