@@ -164,6 +164,8 @@ impl Ticker {
             |node| self.peers.get(node).is_some_and(|peer| peer.responded_within(now, self.options.lease));
         // If most peers do not respond, their silence says nothing about this broker.
         if self.elector.hears_a_broker()
+            // Nobody connects to a broker that waits to be added, or has left.
+            || !self.registry.iter().any(|replica| replica.is_placed())
             || !Quorum::of(self.peers.iter().map(|peer| peer.node)).is_met(responds)
         {
             self.reachable_at = now;
