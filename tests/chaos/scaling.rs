@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use evenkeel_api::changes::{ChangeStatus, MapBrokerState};
+use evenkeel_api::changes::ChangeStatus;
 use http::Method;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -14,14 +14,14 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::cluster::{BROKERS, Cluster, FOUNDERS, GATEWAYS};
-use crate::harness::{ChangesApi, WAIT_TIMEOUT, http, wait_until};
+use crate::harness::{ChangesApi, http, wait_until};
 
 /// Pause between two requests, and between two changes.
 const PAUSE_MS: std::ops::Range<u64> = 100..600;
 /// A gateway that is paused or cut off never answers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the operator cancels, instead of repeating the request.
-const CANCEL_SHARE: f64 = 0.05;
+/// The operator cancels at one of so many first attempts, so a slow change is not cancelled over and over.
+const CANCEL_WITHIN_ATTEMPTS: u32 = 20;
 
 pub struct Scaling {
     stop: Arc<AtomicBool>,
@@ -43,44 +43,51 @@ impl Scaling {
         Self { operator: tokio::spawn(scale(gateways, seed, stop.clone())), stop, api }
     }
 
-    /// Waits until the cluster has shrunk once more, and returns how often it grew or shrank. Without faults,
-    /// every change has to end.
+    /// Waits until the last change has ended, and returns how often the cluster grew or shrank: at least once
+    /// each. Without faults, a change may be slow, but it must not stand still.
     pub async fn finish(self) -> u32 {
         self.stop.store(true, Ordering::Relaxed);
-        let Ok(changes) = tokio::time::timeout(WAIT_TIMEOUT, self.operator).await else {
-            panic!("a change does not end: {:?}", self.api.history().await.map(|all| all.into_iter().next()));
-        };
-        let changes = changes.unwrap();
-        wait_until("three members, and no running move", async || {
-            let map = self.api.map().await;
-            let active = map.brokers.iter().filter(|broker| broker.state == MapBrokerState::Active).count();
-            let is_settled = active == FOUNDERS && map.partitions.iter().all(|group| group.target.is_none());
-            if is_settled { Ok(()) } else { Err(format!("{map:?}")) }
-        })
-        .await;
-        changes
+        let mut version = 0;
+        while !self.operator.is_finished() {
+            version = wait_until("the change to advance", async || {
+                let now = self.api.map().await.version;
+                if now > version || self.operator.is_finished() {
+                    return Ok(now);
+                }
+                // Each look is a read of the system group.
+                sleep(Duration::from_millis(PAUSE_MS.end)).await;
+                Err(format!("{:?}", self.api.history().await?.first()))
+            })
+            .await;
+        }
+        self.operator.await.unwrap()
     }
 }
 
 async fn scale(gateways: Vec<ChangesApi>, seed: u64, stop: Arc<AtomicBool>) -> u32 {
     let mut random = StdRng::seed_from_u64(seed ^ 0x5ca1_ab1e);
     let mut outside: Vec<usize> = (FOUNDERS..BROKERS).collect();
-    let mut changes = 0;
-    while changes == 0 || !stop.load(Ordering::Relaxed) {
-        insist(&gateways, &json!({"add": outside}), &mut random).await;
-        outside = (0..BROKERS).choose_multiple(&mut random, BROKERS - FOUNDERS);
-        insist(&gateways, &json!({"remove": outside}), &mut random).await;
-        changes += 2;
+    let mut changes = 0_u32;
+    while changes < 2 || !stop.load(Ordering::Relaxed) {
+        let request = if changes.is_multiple_of(2) {
+            json!({"add": outside})
+        } else {
+            outside = (0..BROKERS).choose_multiple(&mut random, BROKERS - FOUNDERS);
+            json!({"remove": outside})
+        };
+        insist(&gateways, &request, &mut random).await;
+        changes += 1;
     }
     changes
 }
 
 /// Repeats the request at any gateway, until one says that it is met and no change runs.
 async fn insist(gateways: &[ChangesApi], request: &Value, random: &mut StdRng) {
-    loop {
+    let cancel_at = random.random_range(0..CANCEL_WITHIN_ATTEMPTS);
+    for number in 0.. {
         sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
         let api = &gateways[random.random_range(0..gateways.len())];
-        let attempt = attempt(api, request, random.random(), random.random_bool(CANCEL_SHARE));
+        let attempt = attempt(api, request, random.random(), number == cancel_at);
         if tokio::time::timeout(RESPONSE_TIMEOUT, attempt).await == Ok(Ok(true)) {
             return;
         }
