@@ -58,7 +58,7 @@ async fn a_pool_shows_who_owns_each_shard() {
         &format!("worker-3 owns shard {} with token {}.", grant["shard"], grant["token"]),
     )
     .await;
-    let fits = page.value("document.documentElement.scrollHeight <= innerHeight").await;
+    let fits = page.value("shards.getBoundingClientRect().bottom <= innerHeight").await;
     assert_eq!(fits, true, "4,096 shards fit on one screen");
     assert_accessible(&page, "pool").await;
     page.picture("console-pool").await;
