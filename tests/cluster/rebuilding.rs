@@ -208,9 +208,14 @@ async fn stop_with_large_file(cluster: &mut Cluster, node: usize, folder: &str, 
             .filter(|path| path.parent().is_some_and(|parent| parent.ends_with(folder)));
         files.max_by_key(|path| std::fs::metadata(path).map_or(0, |meta| meta.len()))
     };
-    wait_until("a large file", async || match largest().and_then(|path| std::fs::metadata(path).ok()) {
-        Some(meta) if meta.len() > bytes_min => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait_until("a large file", async || {
+        let file = largest().ok_or("there is none")?;
+        let metadata = |path: PathBuf| std::fs::metadata(path).map_err(|error| error.to_string());
+        // A file that no manifest names yet is deleted at the next start, damaged or not.
+        let manifest = metadata(file.ancestors().nth(2).unwrap().join("current"))?;
+        let file = metadata(file)?;
+        let is_named = manifest.modified().unwrap() >= file.modified().unwrap();
+        if file.len() > bytes_min && is_named { Ok(()) } else { Err(format!("{file:?}")) }
     })
     .await;
     // A graceful stop, so that no file is half written.
