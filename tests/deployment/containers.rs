@@ -10,7 +10,8 @@ use serde_json::Value;
 use crate::harness::{http, require, wait_until};
 use crate::tools::{answers, at_root, command, output, run, static_binary};
 
-const IMAGE_BYTES_MAX: u64 = 64 << 20;
+/// What the image may hold besides the binary, whose size depends on how it was built.
+const EXTRA_BYTES_MAX: u64 = 1 << 20;
 const SERVICES: [&str; 4] = ["broker-0", "broker-1", "broker-2", "gateway"];
 const WRITES_PER_STEP: usize = 10;
 const LIVENESS_URL: &str = "http://127.0.0.1:9600/actuator/health/liveness";
@@ -68,7 +69,8 @@ fn the_image_is_small_and_not_root() {
     let image = Image::build();
     let shown = inspect("image", &image.tag);
     let bytes = shown["Size"].as_u64().unwrap();
-    assert!(bytes < IMAGE_BYTES_MAX, "{bytes}");
+    let binary = std::fs::metadata(static_binary()).unwrap().len();
+    assert!(bytes < binary + EXTRA_BYTES_MAX, "{bytes}, of which the binary takes {binary}");
     let config = &shown["Config"];
     assert_eq!(config["User"], "65532:65532");
     assert_eq!(config["StopSignal"], "SIGTERM");
