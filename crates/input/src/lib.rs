@@ -12,14 +12,17 @@
 //! | A boolean, size or duration | [`parse_bool`], [`parse_size`], [`parse_duration`] |
 //! | Settings or a request, with those inside | [`Lenient`] |
 
+#[cfg_attr(not(feature = "stream"), allow(dead_code, reason = "only a stream decodes piece by piece"))]
 mod encoding;
 mod error;
 mod escape;
 mod lenient;
 mod lines;
+#[cfg(feature = "properties")]
 mod properties;
 mod shell;
 mod small_file;
+#[cfg(feature = "stream")]
 mod stream;
 mod value;
 
@@ -28,8 +31,10 @@ pub use error::Error;
 pub use escape::{escape, needs_escape};
 pub use lenient::Lenient;
 pub use lines::{Line, Lines, filled_lines};
+#[cfg(feature = "properties")]
 pub use properties::{PropertiesError, Property, line_properties, yaml_properties};
 pub use shell::{shell_command, shell_word};
 pub use small_file::{read_bytes, read_text};
+#[cfg(feature = "stream")]
 pub use stream::Stream;
 pub use value::{Expected, parse_bool, parse_duration, parse_integer, parse_size, same_name, serde_duration};
