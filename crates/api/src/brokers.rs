@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::load::Load;
 use crate::partitions::Partition;
 
 /// All brokers, and what they agree on.
@@ -64,6 +65,8 @@ pub struct Broker {
     pub replicas: usize,
     /// The number of records in the partitions that it leads.
     pub records: u64,
+    /// The load of the partitions that it leads. Null if one of them has none to show.
+    pub load: Option<Load>,
     pub replicated_bytes_total: u64,
     pub disk_free_bytes: Option<u64>,
     pub disk_size_bytes: Option<u64>,

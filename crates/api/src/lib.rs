@@ -15,6 +15,7 @@ pub mod actuator;
 pub mod audit;
 pub mod brokers;
 pub mod changes;
+pub mod load;
 mod open;
 pub mod ownership;
 pub mod partitions;

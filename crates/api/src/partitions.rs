@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Open;
+use crate::load::Load;
 
 /// All partitions, in order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -23,6 +24,11 @@ pub struct Partition {
     /// The term of the current or last leader. With the leader's node id, it forms the fencing token.
     pub term: Option<u64>,
     pub records: u64,
+    /// An estimate of the bytes that one replica takes.
+    #[serde(default)]
+    pub size_bytes: u64,
+    /// Null if no replica reports it, as before release 0.3.0.
+    pub load: Option<Load>,
     pub balanced: bool,
     /// How many replicas it can lose and keep a quorum. Negative if it has no quorum.
     pub quorum_margin: i64,

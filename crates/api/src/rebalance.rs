@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Open;
+use crate::load::PlannedBroker;
 
 /// The settings of a rebalance. Durations are written as `PT10S` or `10s`, and are at most a day.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -172,6 +173,14 @@ pub struct Run {
     pub policy: Open<RunPolicy>,
     /// The fingerprint of the plan.
     pub plan: String,
+    /// Each broker before and after the plan. Absent except in a dry run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub brokers: Vec<PlannedBroker>,
+    /// For people: what limits the plan as a whole, such as a partition that is too hot. Absent except in a dry
+    /// run that has something to say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub note: Option<String>,
 }
 
 /// How a rebalance ended.

@@ -92,6 +92,7 @@ impl StatusHub {
             size_bytes: replica.reader().size_bytes(),
             received_bytes: replica.reader().received_bytes(),
             since: replica.since(),
+            served: None,
         }
     }
 }

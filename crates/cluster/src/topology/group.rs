@@ -15,6 +15,7 @@ use super::broker_state::BrokerState;
 use super::delta::Group;
 use super::view::{Indices, PartitionView, ReplicaView};
 use super::{disagreements, members};
+use crate::load::Load;
 use crate::map::{GroupEntry, Placed};
 
 type Brokers = BTreeMap<NodeId, BrokerState>;
@@ -50,6 +51,7 @@ pub(super) fn assemble(
         None => reported_voters(brokers, id, now).to_vec(),
     };
     let is_deprioritized = |node| brokers.get(&NodeId(node)).is_some_and(BrokerState::is_deprioritized);
+    let reachable = brokers.values().filter(|broker| broker.is_reachable(now));
     let view = PartitionView {
         id: PartitionId(id),
         leader: leader.map(|(node, _)| node),
@@ -60,6 +62,7 @@ pub(super) fn assemble(
         members: leaders_members.cloned(),
         records: of_leader_or_most(|status| status.records),
         size_bytes: of_leader_or_most(|status| status.size_bytes),
+        load: Load::of(reachable.filter_map(|broker| broker.replica(id)?.served.as_ref())),
         leader_caught_up: leader.is_some_and(|(_, status)| !status.catching_up),
     };
     let replica = |(&node, broker): (&NodeId, &BrokerState)| {

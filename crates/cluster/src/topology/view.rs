@@ -7,6 +7,7 @@ use evenkeel_protocol::internal::v1::{GroupMembers, JoinRequest};
 use evenkeel_protocol::v1::{Disagreement, Health, Role};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
+use crate::load::Load;
 use crate::map::ClusterMap;
 use crate::quorum::Quorum;
 
@@ -192,6 +193,8 @@ pub struct PartitionView {
     pub members: Option<GroupMembers>,
     /// Estimated bytes that a copy takes, by its leader; without one, the most that any replica has reported.
     pub size_bytes: u64,
+    /// What its leaders have recently served. `None` if no reachable replica reports that.
+    pub load: Option<Load>,
     /// How many records its leader has applied; without a leader, the most that any replica has reported.
     pub records: u64,
     /// Whether there is a leader that had applied everything acknowledged by earlier ones when it counted.
@@ -213,6 +216,7 @@ impl PartitionView {
             joint: None,
             members: None,
             size_bytes: 0,
+            load: None,
             records: 0,
             leader_caught_up: false,
         }

@@ -359,6 +359,7 @@ impl World {
             joint: (!group.members.next_voters.is_empty()).then(|| group.quorum()),
             members: leader.map(|_| group.members.clone()),
             size_bytes: GROUP_BYTES,
+            load: None,
             records: 100,
             leader_caught_up: leader.is_some(),
             ..PartitionView::unknown(id.0)

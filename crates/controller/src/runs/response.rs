@@ -80,6 +80,8 @@ pub(super) fn run(run: &Run) -> api::Run {
         result: head.result.map(|result| run_result(result).into()),
         policy: policy(&head.settings).into(),
         plan: head.fingerprint.clone(),
+        brokers: Vec::new(),
+        note: None,
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use evenkeel_api::brokers::{Broker, Disagreement, SettingValue};
 use evenkeel_api::partitions::{self as api, Partition, ReplicaHealth, Role};
 use evenkeel_api::topology::{self, ClusterSnapshot, MembershipState, TopologyBroker, TopologyReplica};
+use evenkeel_cluster::Load;
 use evenkeel_cluster::map::{GroupEntry, Placed};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, ReplicaView, Topology};
 use evenkeel_controller::clock::timestamp;
@@ -84,6 +85,7 @@ pub(super) fn broker(topology: &Topology, broker: &BrokerView) -> Broker {
         primaries: topology.partitions.iter().filter(|p| p.preferred_leader == Some(broker.node)).count(),
         replicas: broker.replicas.iter().filter(|replica| !replica.learner).count(),
         records: led().map(|partition| partition.records).sum(),
+        load: led().map(|partition| partition.load).sum::<Option<Load>>().map(Into::into),
         replicated_bytes_total: broker.replicated_bytes_total,
         disk_free_bytes: broker.facts.disk_free_bytes,
         disk_size_bytes: broker.facts.disk_size_bytes,
@@ -147,6 +149,8 @@ fn partition_of(
         primary: view.preferred_leader.map(|node| node.0),
         term: view.epoch.map(|epoch| epoch.term),
         records: view.records,
+        size_bytes: view.size_bytes,
+        load: view.load.map(Into::into),
         balanced: view.is_balanced(topology.priority_election && !topology.any_leader),
         quorum_margin,
         replicas,
