@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::bench::own_cluster::{
     LoadedCluster, balance_leaders, fill, kill_broker, on_own_cluster, until_replaced,
 };
-use crate::load::{Load, LoadPlan};
+use crate::load::{Keys, Load, LoadPlan};
 use crate::local_cluster::follower_lags::follower_lags;
 use crate::local_cluster::{LocalCluster, log_tail};
 
@@ -168,13 +168,14 @@ impl Measured {
 
 async fn measure(args: &CatchUpBenchArgs, cluster: &mut LocalCluster) -> Result<Measured, Failure> {
     let (client, http) = (cluster.client(1)?, Http::default());
-    fill(&client, args.records, args.on.value_bytes).await?;
+    fill(&client, 0..args.records, args.on.value_bytes).await?;
     balance_leaders(cluster, &client).await?;
     let plan = LoadPlan {
         clients: args.on.clients as usize,
         value_bytes: args.on.value_bytes,
         partitions: args.on.partitions,
         key_prefix: "bench-catch-up-".into(),
+        keys: Keys::Hot,
         per_second: None,
         in_flight: None,
     };

@@ -25,7 +25,7 @@ use crate::bench::own_cluster::{
     LoadedCluster, balance_leaders, kill_broker, on_own_cluster, until_replaced,
 };
 use crate::bench::spread::Spread;
-use crate::load::{Load, LoadPlan, keys_by_partition};
+use crate::load::{Keys, Load, LoadPlan, keys_by_partition};
 use crate::local_cluster::LocalCluster;
 
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -107,6 +107,7 @@ async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result
             value_bytes: args.on.value_bytes,
             partitions: args.on.partitions,
             key_prefix: "bench-failover-".into(),
+            keys: Keys::Hot,
             per_second: args.per_second.map(f64::from),
             in_flight: None,
         },

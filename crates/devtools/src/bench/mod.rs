@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod failover;
+mod growth;
 mod overload;
 pub(crate) mod own_cluster;
 mod own_records;
@@ -10,6 +11,7 @@ mod processors;
 mod reads;
 mod rebalance;
 mod rebalance_report;
+mod sampler;
 mod scale;
 mod spread;
 mod writes;
@@ -22,6 +24,7 @@ use evenkeel_server::process_metrics::MachineTimes;
 
 use crate::bench::catch_up::CatchUpBenchArgs;
 use crate::bench::failover::FailoverBenchArgs;
+use crate::bench::growth::GrowthBenchArgs;
 use crate::bench::overload::OverloadBenchArgs;
 use crate::bench::pool::PoolBenchArgs;
 use crate::bench::rebalance::RebalanceBenchArgs;
@@ -50,6 +53,8 @@ enum Action {
     Failover(FailoverBenchArgs),
     /// Measure catch-up on a temporary cluster: write throughput while a restarted broker recovers
     CatchUp(CatchUpBenchArgs),
+    /// Measure reads and writes on a temporary cluster as its data grows
+    Growth(GrowthBenchArgs),
     /// Measure overload on a temporary cluster: the share of peak throughput left at a multiple of that load
     Overload(OverloadBenchArgs),
     /// Measure growing and shrinking a temporary cluster under load; exits 0 only if no request failed, and no
@@ -74,6 +79,7 @@ pub async fn run(args: BenchArgs, connection: &Connection) -> Result<(), Failure
         None => bench_writes(args.writes, connection).await,
         Some(Action::Failover(args)) => Box::pin(failover::run(args)).await,
         Some(Action::CatchUp(args)) => Box::pin(catch_up::run(args)).await,
+        Some(Action::Growth(args)) => Box::pin(growth::run(args)).await,
         Some(Action::Overload(args)) => Box::pin(overload::run(args)).await,
         Some(Action::Pool(args)) => Box::pin(pool::run(args)).await,
         Some(Action::Scale(args)) => Box::pin(scale::run(args)).await,

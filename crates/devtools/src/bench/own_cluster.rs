@@ -1,5 +1,6 @@
 //! Temporary clusters for benchmarks.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -116,15 +117,19 @@ pub async fn change_cluster(
     }
 }
 
-/// Writes records that the load leaves alone.
-pub async fn fill(client: &Client, records: u64, value_bytes: usize) -> Result<(), ClientError> {
+/// The key of a record that [`fill`] writes. Successive numbers land far apart, as real keys do.
+pub fn filled_key(number: u64) -> Bytes {
+    // Multiplying by an odd number permutes all integers.
+    format!("bench-record-{:016x}", number.wrapping_mul(0x9E37_79B9_7F4A_7C15)).into()
+}
+
+/// Writes the records with these numbers, which the load leaves alone.
+pub async fn fill(client: &Client, records: Range<u64>, value_bytes: usize) -> Result<(), ClientError> {
     let (pipeline, value) = (client.pipeline(FILLING_IN_FLIGHT), Bytes::from(vec![b'x'; value_bytes]));
     let bar = bar("{bar:30} {pos}/{len} records  {elapsed}");
-    bar.set_length(records);
-    let put = async |number| {
-        pipeline.put(format!("bench-record-{number}"), value.clone(), None).await.map(|_| bar.inc(1))
-    };
-    let filled = stream::iter((0..records).map(Ok)).try_for_each_concurrent(FILLING_IN_FLIGHT, put).await;
+    bar.set_length(records.end - records.start);
+    let put = async |number| pipeline.put(filled_key(number), value.clone(), None).await.map(|_| bar.inc(1));
+    let filled = stream::iter(records.map(Ok)).try_for_each_concurrent(FILLING_IN_FLIGHT, put).await;
     bar.finish_and_clear();
     filled
 }

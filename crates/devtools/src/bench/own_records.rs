@@ -11,8 +11,8 @@ use evenkeel_client::{Client, ClientError, ListQuery};
 use futures::future::try_join_all;
 use futures::{TryStreamExt, stream};
 
-/// Timeout for the cleanup.
-const DELETING_MAX: Duration = Duration::from_secs(30);
+/// The cleanup gives up if one page of records takes longer. There may be millions in all.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Partitions whose records are deleted at the same time, and how many of each: together as many writes as a
 /// client may have in flight.
 const PARTITIONS_AT_ONCE: usize = 16;
@@ -30,8 +30,7 @@ pub async fn delete_own(client: &Client, prefix: &str, partitions: u32) -> Resul
     let stopped_early = stopped_early()?;
     let deleting = Box::pin(delete_all(client, prefix, partitions));
     let problem = tokio::select! {
-        deleted = deleting => deleted.err().map(|error| error.to_string()),
-        () = tokio::time::sleep(DELETING_MAX) => Some(format!("not done within {DELETING_MAX:?}")),
+        deleted = deleting => deleted.err(),
         failure = stopped_early => Some(failure.message),
     };
     if let Some(problem) = problem {
@@ -40,24 +39,33 @@ pub async fn delete_own(client: &Client, prefix: &str, partitions: u32) -> Resul
     Ok(())
 }
 
-async fn delete_all(client: &Client, prefix: &str, partitions: u32) -> Result<(), ClientError> {
-    stream::iter((1..=partitions).map(Ok::<_, ClientError>))
+async fn delete_all(client: &Client, prefix: &str, partitions: u32) -> Result<(), String> {
+    stream::iter((1..=partitions).map(Ok))
         .try_for_each_concurrent(PARTITIONS_AT_ONCE, |partition_id| delete_in(client, prefix, partition_id))
         .await
 }
 
-async fn delete_in(client: &Client, prefix: &str, partition_id: u32) -> Result<(), ClientError> {
+/// Ends with an empty first page: writes that were in flight when the benchmark stopped may be applied late.
+async fn delete_in(client: &Client, prefix: &str, partition_id: u32) -> Result<(), String> {
     let prefix = Bytes::copy_from_slice(prefix.as_bytes());
-    let query = ListQuery { prefix, partition_id, page_size: RECORDS_AT_ONCE, ..ListQuery::default() };
+    let mut query = ListQuery { prefix, partition_id, page_size: RECORDS_AT_ONCE, ..ListQuery::default() };
     loop {
-        // The first page again: writes that were in flight when the benchmark was stopped may be applied by
-        // now.
-        let records = client.list(query.clone()).await?.records;
-        if records.is_empty() {
+        let deleted = tokio::time::timeout(PAGE_TIMEOUT, delete_page(client, query.clone())).await;
+        let deleted = deleted.map_err(|_| format!("no progress for {PAGE_TIMEOUT:?}"))?;
+        let (count, next_page_token) = deleted.map_err(|error| error.to_string())?;
+        if count == 0 && query.page_token.is_empty() && next_page_token.is_empty() {
             return Ok(());
         }
-        try_join_all(records.into_iter().map(|record| client.delete(record.key, None))).await?;
+        query.page_token = next_page_token;
     }
+}
+
+/// Returns how many records the page had, and the token of the next.
+async fn delete_page(client: &Client, query: ListQuery) -> Result<(usize, Bytes), ClientError> {
+    let page = client.list(query).await?;
+    let deleted =
+        try_join_all(page.records.into_iter().map(|record| client.delete(record.key, None))).await?;
+    Ok((deleted.len(), page.next_page_token))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::bench::own_records::{delete_own, new_prefix};
 use crate::bench::reads::{self, ReadPlan, Reads};
-use crate::load::{Gaps, Load, LoadPlan, LoadReport, millis};
+use crate::load::{Gaps, Keys, Load, LoadPlan, LoadReport, millis};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 
@@ -25,6 +25,9 @@ pub struct WriteArgs {
     /// Size of each value
     #[arg(long, default_value_t = 256)]
     value_bytes: usize,
+    /// Which keys to write
+    #[arg(long, value_enum, default_value_t, conflicts_with = "reads")]
+    keys: Keys,
     /// Write at this fixed rate instead of as fast as the cluster responds; a write's latency counts from
     /// when it was due
     #[arg(long, value_name = "WRITES_PER_S", conflicts_with_all = ["streamed", "reads"], value_parser = clap::value_parser!(u32).range(1..))]
@@ -94,6 +97,7 @@ async fn measure(
         value_bytes: args.value_bytes,
         partitions,
         key_prefix: prefix.into(),
+        keys: args.keys,
         per_second: args.rate.map(f64::from),
         in_flight: args.streamed.then_some(args.in_flight.into()),
     };
@@ -115,6 +119,7 @@ fn to_json(args: &WriteArgs, measured: &Measured) -> Value {
         "clients": args.clients,
         "in_flight": if args.streamed { args.in_flight } else { 1 },
         "calls": args.calls,
+        "keys": <&str>::from(args.keys),
         "value_bytes": args.value_bytes,
         "writes_per_s": writes_per_s(measured),
         "p50_ms": latency(0.5),
@@ -136,7 +141,7 @@ fn to_text(args: &WriteArgs, measured: &Measured) -> String {
     let latency = |quantile| millis(measured.report.latencies.value_at_quantile(quantile));
     [
         format!(
-            "{} writes/s  ({} clients{}, {} bytes, {} s)",
+            "{} writes/s  ({} clients{}, {} bytes, {} keys, {} s)",
             writes_per_s(measured),
             args.clients,
             match (args.streamed, args.calls) {
@@ -145,6 +150,7 @@ fn to_text(args: &WriteArgs, measured: &Measured) -> String {
                 (false, false) => String::new(),
             },
             args.value_bytes,
+            <&str>::from(args.keys),
             args.seconds
         ),
         format!(

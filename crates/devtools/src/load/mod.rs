@@ -6,6 +6,7 @@
 //! bytes, and does no work per write beyond a random number, some short locks and a histogram entry.
 
 mod ack_gap;
+mod keys;
 pub mod pacing;
 mod streamed;
 
@@ -18,17 +19,16 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use bytes::Bytes;
 use evenkeel_client::{Client, ClientError};
-use evenkeel_protocol::partition_of;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::load::ack_gap::AckGap;
+use crate::load::keys::KeySource;
+pub use crate::load::keys::{Keys, keys_by_partition};
 use crate::load::pacing::Pace;
 
-/// Keys that a client has in each partition.
-const KEYS_PER_PARTITION: usize = 4;
 /// Longest latency that the histogram distinguishes, in microseconds.
 const LATENCY_US_MAX: u64 = 120_000_000;
 /// Pause after a failure, so that a cluster that refuses is not asked again at once.
@@ -42,6 +42,7 @@ pub struct LoadPlan {
     pub partitions: u32,
     /// Prefix of every key.
     pub key_prefix: String,
+    pub keys: Keys,
     /// Total writes per second; `None` for as fast as the cluster responds.
     pub per_second: Option<f64>,
     /// Writes that each client has in flight on a stream of its own; `None` for one call after the other.
@@ -105,7 +106,7 @@ pub struct LoadReport {
     pub failed: u64,
     /// The message of the last failure.
     pub last_failure: Option<String>,
-    /// By key.
+    /// By key; only for hot keys.
     pub ledger: BTreeMap<Bytes, KeyLedger>,
 }
 
@@ -232,7 +233,7 @@ impl Load {
         }
         let mut tasks = Vec::with_capacity(plan.clients);
         for number in 0..plan.clients {
-            let keys = keys_by_partition(&format!("{}{number}-", plan.key_prefix), plan.partitions);
+            let keys = KeySource::new(plan.keys, &plan.key_prefix, number, plan.partitions);
             let (client, shared, value) = (client.clone(), Arc::clone(&shared), value.clone());
             if let Some(in_flight) = plan.in_flight {
                 let pipeline = client.pipeline(in_flight);
@@ -340,7 +341,7 @@ impl Schedule {
 async fn write_in_a_loop(
     client: Client,
     shared: Arc<Shared>,
-    keys: Vec<Vec<Bytes>>,
+    keys: KeySource,
     value: Bytes,
     mut schedule: Option<Schedule>,
 ) -> anyhow::Result<ClientReport> {
@@ -353,38 +354,21 @@ async fn write_in_a_loop(
         if shared.is_stopped() {
             return Ok(report);
         }
-        let partition = rand::random_range(0..keys.len());
-        let key = &keys[partition][rand::random_range(0..keys[partition].len())];
+        let (key, partition) = keys.choose();
         let mut sent = shared.sent(partition);
         sent.at_us = due_us.unwrap_or(sent.at_us);
         let result = client.put(key.clone(), value.clone(), None).await;
         let is_acknowledged = shared.completed(&sent, result, shared.now_us(), &mut report);
-        let entry = report.ledger.entry(key.clone()).or_default();
-        if is_acknowledged {
-            entry.acknowledged += 1;
-        } else {
-            entry.unknown += 1;
+        // A ledger of new keys would grow without bound.
+        if matches!(keys, KeySource::Hot(_)) {
+            let entry = report.ledger.entry(key).or_default();
+            entry.acknowledged += u64::from(is_acknowledged);
+            entry.unknown += u64::from(!is_acknowledged);
+        }
+        if !is_acknowledged {
             tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         }
     }
-}
-
-/// Keys that begin with `prefix`, some for each partition; index 0 is partition 1.
-pub fn keys_by_partition(prefix: &str, partitions: u32) -> Vec<Vec<Bytes>> {
-    let mut keys = vec![Vec::with_capacity(KEYS_PER_PARTITION); partitions as usize];
-    let mut lacking = keys.len();
-    for number in 0u64.. {
-        if lacking == 0 {
-            break;
-        }
-        let key = format!("{prefix}{number}");
-        let of_partition = &mut keys[partition_of(key.as_bytes(), partitions).0 as usize - 1];
-        if of_partition.len() < KEYS_PER_PARTITION {
-            of_partition.push(Bytes::from(key));
-            lacking -= usize::from(of_partition.len() == KEYS_PER_PARTITION);
-        }
-    }
-    keys
 }
 
 #[cfg(test)]
@@ -393,20 +377,18 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn every_partition_gets_its_keys() {
-        let keys = keys_by_partition("p-", 7);
-        assert_eq!(keys.len(), 7);
-        for (index, keys) in keys.iter().enumerate() {
-            assert_eq!(keys.len(), KEYS_PER_PARTITION);
-            assert!(keys.iter().all(|key| partition_of(key, 7).0 as usize == index + 1));
-        }
-    }
-
     fn plan(per_second: Option<f64>) -> LoadPlan {
         let key_prefix = "t-".into();
         let in_flight = None;
-        LoadPlan { clients: 4, value_bytes: 16, partitions: 3, key_prefix, per_second, in_flight }
+        LoadPlan {
+            clients: 4,
+            value_bytes: 16,
+            partitions: 3,
+            key_prefix,
+            keys: Keys::Hot,
+            per_second,
+            in_flight,
+        }
     }
 
     async fn until_acknowledged(load: &Load, writes: u64) {

@@ -8,13 +8,13 @@ use evenkeel_protocol::v1::{BatchOperation, BatchPut, batch_operation};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
-use super::{ClientReport, PAUSE_AFTER_FAILURE, Shared};
+use super::{ClientReport, KeySource, PAUSE_AFTER_FAILURE, Shared};
 
 /// Keeps `in_flight` writes in flight. Keeps no ledger, since writes of one key may overtake each other.
 pub(super) async fn write_streamed(
     pipeline: Pipeline,
     shared: Arc<Shared>,
-    keys: Vec<Vec<Bytes>>,
+    keys: KeySource,
     value: Bytes,
     in_flight: usize,
 ) -> anyhow::Result<ClientReport> {
@@ -22,8 +22,7 @@ pub(super) async fn write_streamed(
     let mut pending = FuturesUnordered::new();
     loop {
         while pending.len() < in_flight && !shared.is_stopped() {
-            let partition = rand::random_range(0..keys.len());
-            let key = keys[partition][rand::random_range(0..keys[partition].len())].clone();
+            let (key, partition) = keys.choose();
             let put = BatchPut { key, value: value.clone(), precondition: None };
             let operation = BatchOperation { operation: Some(batch_operation::Operation::Put(put)) };
             let sent = shared.sent(partition);

@@ -31,7 +31,7 @@ use crate::bench::own_cluster::{
 use crate::bench::scale::deliveries::{Acknowledged, exporter_settings, missed_by_exporter};
 use crate::bench::scale::planning::{copies_min, time_plans};
 use crate::bench::scale::report::{MoveRate, Report, Resize, UnderLoad};
-use crate::load::{Load, LoadPlan, LoadReport, Phase, millis};
+use crate::load::{Keys, Load, LoadPlan, LoadReport, Phase, millis};
 use crate::local_cluster::{LocalCluster, Plan};
 
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -93,7 +93,7 @@ pub async fn run(args: ScaleBenchArgs) -> Result<(), Failure> {
 async fn filled(args: &ScaleBenchArgs, cluster: &LocalCluster) -> Result<Client, Failure> {
     let client = cluster.client(1)?;
     balance_leaders(cluster, &client).await?;
-    fill(&client, args.records, args.on.value_bytes).await?;
+    fill(&client, 0..args.records, args.on.value_bytes).await?;
     balance_leaders(cluster, &client).await?;
     Ok(client)
 }
@@ -171,6 +171,7 @@ async fn under_load(args: &ScaleBenchArgs, cluster: &mut LocalCluster) -> Result
         value_bytes: args.on.value_bytes,
         partitions: args.on.partitions,
         key_prefix: LOAD_PREFIX.into(),
+        keys: Keys::Hot,
         per_second: None,
         in_flight: None,
     };

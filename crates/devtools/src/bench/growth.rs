@@ -1,0 +1,145 @@
+//! `evenkeel bench growth`: how reads and writes hold up once the data no longer fits the caches.
+//!
+//! It fills a temporary cluster in steps. After each it reads and overwrites records at random, so that the
+//! measurement leaves their number unchanged.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use bytesize::ByteSize;
+use clap::Args;
+use evenkeel_admin::client::http::Http;
+use evenkeel_admin::client::metrics_text::samples;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::note;
+use evenkeel_admin::output::tables::{right_align, table};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::bench::own_cluster::{LoadedCluster, balance_leaders, fill, filled_key, on_own_cluster};
+use crate::bench::sampler::{Sampled, sample};
+use crate::local_cluster::LocalCluster;
+
+#[derive(Args, Debug)]
+pub struct GrowthBenchArgs {
+    /// Numbers of records to measure with
+    #[arg(long, value_delimiter = ',', default_value = "1000000,10000000", value_name = "N,…", value_parser = clap::value_parser!(u64).range(1..))]
+    records: Vec<u64>,
+    /// Seconds to measure reads, and then writes, at each size
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    #[command(flatten)]
+    on: LoadedCluster,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+}
+
+/// The figures for one size. The field names are published.
+#[derive(Serialize)]
+struct Step {
+    records: u64,
+    /// While filling up to this size.
+    streamed_writes_per_s: f64,
+    reads: Sampled,
+    overwrites: Sampled,
+    /// Of broker 0, as are the next.
+    resident_bytes: u64,
+    wal_bytes: u64,
+    state_bytes: u64,
+}
+
+pub async fn run(mut args: GrowthBenchArgs) -> Result<(), Failure> {
+    args.records.sort_unstable();
+    args.records.dedup();
+    let measure = async |cluster: &mut LocalCluster| measure(&args, cluster).await;
+    let steps = on_own_cluster(args.on.brokers, args.on.partitions, LocalCluster::start, measure).await?;
+    args.output.show(|| to_text(&steps), || json!({ "steps": steps }))?;
+    let mut all = steps.iter().flat_map(|step| [&step.reads, &step.overwrites]);
+    match all.find_map(|sampled| sampled.last_failure.as_ref()) {
+        None => Ok(()),
+        Some(failure) => Err(Failure::new(1, format!("client requests failed, such as: {failure}"))),
+    }
+}
+
+async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<Step>, Failure> {
+    let client = cluster.client(1)?;
+    balance_leaders(cluster, &client).await?;
+    let value = Bytes::from(vec![b'x'; args.on.value_bytes]);
+    let (callers, duration) = (args.on.clients as usize, Duration::from_secs(args.seconds));
+    let (mut steps, mut filled) = (Vec::new(), 0);
+    for &records in &args.records {
+        note(format_args!("filling the cluster to {records} records"));
+        let began = Instant::now();
+        fill(&client, filled..records, value.len()).await?;
+        let streamed_writes_per_s = (records - filled) as f64 / began.elapsed().as_secs_f64();
+        filled = records;
+
+        let any_key = move || filled_key(rand::random_range(0..records));
+        let reads = sample(&client, callers, duration, move |client| async move {
+            let found = client.get(any_key(), Default::default()).await.map_err(|error| error.to_string())?;
+            found.map(drop).ok_or_else(|| "a record that was written is missing".to_owned())
+        })
+        .await?;
+        let value = value.clone();
+        let overwrites =
+            sample(&client, callers, duration, move |client| {
+                let value = value.clone();
+                async move {
+                    client.put(any_key(), value, None).await.map(drop).map_err(|error| error.to_string())
+                }
+            })
+            .await?;
+
+        let directory = cluster.plan.broker_directory(0);
+        steps.push(Step {
+            records,
+            streamed_writes_per_s,
+            reads,
+            overwrites,
+            resident_bytes: resident_bytes(cluster).await?,
+            wal_bytes: bytes_in(&directory.join("log")),
+            state_bytes: bytes_in(&directory.join("state")),
+        });
+    }
+    Ok(steps)
+}
+
+async fn resident_bytes(cluster: &LocalCluster) -> Result<u64, Failure> {
+    const METRIC: &str = "process_resident_memory_bytes";
+    let (_, monitoring) = cluster.plan.ports.brokers[0];
+    let response = Http::default().get(&format!("http://127.0.0.1:{monitoring}/metrics")).await?;
+    let resident = samples(&response.text(), METRIC).first().map(|sample| sample.value as u64);
+    resident.ok_or_else(|| Failure::new(1, format!("broker 0 does not report {METRIC}")))
+}
+
+/// The broker is running, so files may vanish while they are counted.
+fn bytes_in(directory: &Path) -> u64 {
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| metadata.len()),
+    };
+    std::fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
+}
+
+fn to_text(steps: &[Step]) -> String {
+    let mut table =
+        table(["RECORDS", "FILL/S", "READS/S", "P99 MS", "OVERWRITES/S", "P99 MS", "MEMORY", "WAL", "STATE"]);
+    for step in steps {
+        table.add_row([
+            step.records.to_string(),
+            format!("{:.0}", step.streamed_writes_per_s),
+            step.reads.per_s.to_string(),
+            format!("{:.1}", step.reads.p99_ms),
+            step.overwrites.per_s.to_string(),
+            format!("{:.1}", step.overwrites.p99_ms),
+            ByteSize(step.resident_bytes).to_string(),
+            ByteSize(step.wal_bytes).to_string(),
+            ByteSize(step.state_bytes).to_string(),
+        ]);
+    }
+    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8]);
+    format!("{}\nMemory, WAL and state are those of one broker.", table.unwrapped())
+}

@@ -1,0 +1,77 @@
+//! Measures the rate and latency of one kind of request, with one in flight for each caller.
+
+use std::time::{Duration, Instant};
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_client::Client;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use crate::load::{millis, new_histogram};
+
+const WARM_UP: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
+
+/// What the callers saw. The field names are published.
+#[derive(Debug, Serialize)]
+pub struct Sampled {
+    pub per_s: u64,
+    pub p50_ms: f64,
+    pub p99_ms: f64,
+    pub p999_ms: f64,
+    pub max_ms: f64,
+    pub failed: u64,
+    #[serde(skip)]
+    pub last_failure: Option<String>,
+}
+
+/// Sends requests for `duration`, after a warm-up. Those count that begin within that time.
+pub async fn sample<F: Future<Output = Result<(), String>> + Send + 'static>(
+    client: &Client,
+    callers: usize,
+    duration: Duration,
+    request: impl Fn(Client) -> F + Clone + Send + 'static,
+) -> Result<Sampled, Failure> {
+    let from = Instant::now() + WARM_UP;
+    let mut tasks = JoinSet::new();
+    for _ in 0..callers {
+        let (client, request, mut latencies) = (client.clone(), request.clone(), new_histogram()?);
+        tasks.spawn(async move {
+            let (mut failed, mut last_failure) = (0, None);
+            loop {
+                let began = Instant::now();
+                if began >= from + duration {
+                    return (latencies, failed, last_failure);
+                }
+                let response = request(client.clone());
+                match response.await {
+                    Ok(()) if began < from => {}
+                    Ok(()) => latencies.saturating_record(began.elapsed().as_micros() as u64),
+                    Err(error) => {
+                        failed += 1;
+                        last_failure = Some(error);
+                        tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+                    }
+                }
+            }
+        });
+    }
+    let (mut latencies, mut failed, mut last_failure) = (new_histogram()?, 0u64, None);
+    while let Some(ended) = tasks.join_next().await {
+        let (own, own_failed, own_failure) =
+            ended.map_err(|error| Failure::new(1, format!("a caller stopped: {error}")))?;
+        latencies.add(own).map_err(|error| Failure::new(1, error.to_string()))?;
+        failed += own_failed;
+        last_failure = own_failure.or(last_failure);
+    }
+    let latency = |quantile| millis(latencies.value_at_quantile(quantile));
+    Ok(Sampled {
+        per_s: (latencies.len() as f64 / duration.as_secs_f64()).round() as u64,
+        p50_ms: latency(0.5),
+        p99_ms: latency(0.99),
+        p999_ms: latency(0.999),
+        max_ms: millis(latencies.max()),
+        failed,
+        last_failure,
+    })
+}
