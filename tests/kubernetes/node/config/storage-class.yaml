@@ -1,0 +1,8 @@
+# addons.py provisions the volumes.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: local
+  annotations: { storageclass.kubernetes.io/is-default-class: "true" }
+provisioner: evenkeel.test/local
+volumeBindingMode: WaitForFirstConsumer
