@@ -38,3 +38,28 @@ install_disk_tools() {
     fi
     xfs_io -V
 }
+
+# install_from_conda_forge PROGRAM PACKAGE... puts the program on the PATH. If it is missing, the packages are
+# installed below target/tools/, where later runs find them.
+install_from_conda_forge() {
+    local program="$1" prefix
+    shift
+    ! command -v "$program" || return 0
+    prefix="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/tools/$program")"
+    if [ ! -x "$prefix/bin/$program" ]; then
+        if ! command -v micromamba; then
+            printf '%s is missing: install it, or install micromamba to get it from conda-forge\n' "$program" >&2
+            return 1
+        fi
+        rm -rf "$prefix"
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$@" || return
+    fi
+    # Last, so that the package's dependencies hide none of the machine's programs.
+    export PATH="$PATH:$prefix/bin"
+}
+
+# Helm, with which the chart is tested and packaged.
+install_helm() {
+    install_from_conda_forge helm 'kubernetes-helm=4.2'
+    helm version --short
+}
