@@ -14,7 +14,8 @@
 //! written beside the data that it replaces, and a full database could not clean up an unfinished one.
 //!
 //! So a broker stops growing early, and the remaining space serves votes, purges and snapshots. Part of it is
-//! reserved in a file that is released when headroom runs out, in case other programs have used the rest. If
+//! reserved in a file that is released when headroom runs out, in case other programs have used the rest. An
+//! eighth of that file stays for the cluster map: a broker must store it before it can delete a replica. If
 //! the WAL hits a full disk anyway, it waits. To avoid flapping, a level is left only with an eighth more
 //! than its threshold.
 //!
@@ -253,9 +254,11 @@ impl FreeSpace {
     }
 
     async fn keep_reserve(&self, keep: bool) {
-        let bytes = if keep { (self.free_bytes_min / RESERVE_SHARE).min(RESERVE_BYTES_MAX) } else { 0 };
+        let bytes = (self.free_bytes_min / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
         let data = Arc::clone(&self.data);
-        if let Ok(Err(error)) = self.offload.run(move || data.keep_reserve(bytes)).await {
+        let resize =
+            move || if keep { data.keep_reserve(bytes) } else { data.shrink_reserve(bytes / RESERVE_SHARE) };
+        if let Ok(Err(error)) = self.offload.run(resize).await {
             tracing::warn!(%error, "cannot reserve space on the disk");
         }
     }

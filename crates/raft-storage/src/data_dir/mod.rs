@@ -25,6 +25,7 @@ mod error;
 mod identity;
 mod presence;
 mod rebuilding;
+mod reserve;
 #[cfg(test)]
 mod tests;
 
@@ -45,7 +46,7 @@ use self::identity::{IDENTITY_FILE, Identity};
 pub use self::presence::Presence;
 pub use self::rebuilding::RecoveringReplicas;
 use crate::disk::DiskSpace;
-use crate::disk::files::{has_entries, remove_dir, remove_file, set_flag, sync_dir, write_json_atomically};
+use crate::disk::files::{has_entries, remove_dir, set_flag, sync_dir, write_json_atomically};
 
 const DRAINED_FILE: &str = "drained";
 const EXPORTING_PAUSED_FILE: &str = "exporting-paused";
@@ -276,12 +277,14 @@ impl DataDirectory {
     }
 
     /// Writes a JSON file for the owner of the directory, durably: after a crash it is either complete or
-    /// unchanged.
+    /// unchanged. On a full disk it takes its space from the reserve.
     ///
     /// # Errors
     /// When the directory cannot be written.
     pub fn write_file(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
-        write_json_atomically(&self.path, name, content)
+        reserve::with_space(&self.path.join(RESERVE_FILE), || {
+            write_json_atomically(&self.path, name, content)
+        })
     }
 
     /// Space on the disk that holds the directory.
@@ -295,21 +298,17 @@ impl DataDirectory {
     /// Reserves this many bytes for when the disk is full, or releases them if 0. Blocks.
     ///
     /// # Errors
-    /// When there is no space for them; then nothing is reserved.
+    /// When there is no space for them; then the reserve stays as it was.
     pub fn keep_reserve(&self, bytes: u64) -> io::Result<()> {
-        let path = self.path.join(RESERVE_FILE);
-        if bytes == 0 {
-            return remove_file(&path);
-        }
-        let file = File::options().create(true).truncate(false).write(true).open(&path)?;
-        let kept = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
-        if let Err(error) = kept {
-            // Nothing depends on the reserve: without it there is only a little less time to react to a full
-            // disk.
-            let _ = std::fs::remove_file(path);
-            return Err(error.into());
-        }
-        Ok(())
+        reserve::keep(&self.path.join(RESERVE_FILE), bytes)
+    }
+
+    /// Releases the reserve beyond this many bytes, which remain for [`Self::write_file`]. Blocks.
+    ///
+    /// # Errors
+    /// When the directory cannot be written.
+    pub fn shrink_reserve(&self, bytes: u64) -> io::Result<()> {
+        reserve::shrink(&self.path.join(RESERVE_FILE), bytes)
     }
 
     /// Where the write-ahead log is.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DataDirectory;
 use super::identity::Format;
-use crate::disk::files::{set_flag, write_json_atomically};
+use crate::disk::files::set_flag;
 use crate::type_config::GroupId;
 
 /// Version of `rebuilding.json`.
@@ -81,7 +81,7 @@ impl DataDirectory {
     /// When the directory cannot be written; then either the earlier record or this one holds.
     pub fn set_rebuilding(&self, recovering: &RecoveringReplicas) -> io::Result<()> {
         let rebuilding = Rebuilding { format: REBUILDING_FORMAT, recovering: recovering.clone() };
-        write_json_atomically(&self.path, REBUILDING_FILE, &rebuilding)
+        self.write_file(REBUILDING_FILE, &rebuilding)
     }
 
     /// Whether the process ended while replicas were being wiped.
