@@ -6,6 +6,7 @@ use anyhow::Context;
 use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
 
+use crate::keys::Keys;
 use crate::load::{Connections, Measured, Peer};
 
 type Row = (&'static str, fn(&Measured) -> Option<f64>, usize);
@@ -30,6 +31,7 @@ const NOTES: &str = "\
 Medians over rounds. evenkeel/X is our figure divided by theirs.
 evenkeel and etcd acknowledge when a majority has synced the write to disk. NATS JetStream does not sync each write: it
 acknowledges when a majority has it in memory, and syncs every two minutes by default; a power cut may take acknowledged writes.
+With sync_interval: always (\"synced\") it syncs every write.
 Leaders that move: etcd one, NATS one for each stream, evenkeel all partitions. CPU and bytes are those of all servers, our gateway
 with them; the loader shares the machine. What stores nothing is one server that answers etcd's calls at once: what calls alone cost.
 Failed are those that a client was told of: evenkeel's gateway parks and replays what a move delays, the others' clients are told.";
@@ -49,8 +51,11 @@ pub fn table(lines: &str) -> anyhow::Result<String> {
             Connections::Shared => "connections shared",
         };
         let rounds = peers.values().map(Vec::len).max().unwrap_or(0);
-        let bytes = peers.values().flatten().next().map_or(0, |measured| measured.value_bytes);
-        text.push_str(&format!("{clients} clients, {connected}, {bytes}-byte values, {rounds} rounds\n\n"));
+        let Some(first) = peers.values().flatten().next() else { continue };
+        let (bytes, keys) = (first.value_bytes, if first.keys == Keys::New { "new" } else { "hot" });
+        text.push_str(&format!(
+            "{clients} clients, {connected}, {bytes}-byte values, {rounds} rounds, {keys} keys\n\n"
+        ));
         text.push_str(&of_peers(&peers));
         text.push_str("\n\n");
     }
@@ -62,7 +67,7 @@ fn of_peers(peers: &BTreeMap<Peer, Vec<Measured>>) -> String {
     let theirs: Vec<Peer> = columns
         .iter()
         .copied()
-        .filter(|peer| matches!(peer, Peer::Etcd | Peer::Nats | Peer::Nothing))
+        .filter(|peer| matches!(peer, Peer::Etcd | Peer::Nats | Peer::NatsSynced | Peer::Nothing))
         .collect();
     let ours = if peers.contains_key(&Peer::Evenkeel) { Peer::Evenkeel } else { Peer::EvenkeelStreamed };
     let mut table = Table::new();
@@ -93,6 +98,7 @@ fn name(peer: Peer) -> &'static str {
         Peer::EvenkeelStreamed => "evenkeel, streamed",
         Peer::Etcd => "etcd",
         Peer::Nats => "NATS R3, not synced",
+        Peer::NatsSynced => "NATS R3, synced",
         Peer::Nothing => "nothing stored",
     }
 }
@@ -119,6 +125,7 @@ mod tests {
             peer,
             clients: 64,
             connections: Connections::Own,
+            keys: Keys::New,
             value_bytes: 256,
             writes_per_s,
             p50_ms: 1.0,
@@ -147,7 +154,7 @@ mod tests {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         assert_eq!(cells, ["", "writes/s", "1000", "200", "500", "5.00 ×", "2.00 ×", ""]);
         assert!(
-            table.contains("64 clients, a connection for each, 256-byte values, 3 rounds")
+            table.contains("64 clients, a connection for each, 256-byte values, 3 rounds, new keys")
                 && table.contains("does not sync each write")
         );
     }

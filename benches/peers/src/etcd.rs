@@ -9,9 +9,9 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
+use crate::keys::ClientKeys;
 use crate::load::Recorder;
 
-const KEYS: u64 = 1_000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -35,18 +35,14 @@ pub fn connect(endpoint: &str) -> anyhow::Result<Channel> {
 
 pub async fn write(
     channel: Channel,
-    client: usize,
+    mut keys: ClientKeys,
     value: Bytes,
     mut recorder: Recorder,
 ) -> anyhow::Result<Recorder> {
     let mut grpc = Grpc::new(channel);
-    for number in 0u64.. {
-        if recorder.is_stopped() {
-            break;
-        }
+    while !recorder.is_stopped() {
         let began = Instant::now();
-        let key = Bytes::from(format!("k{client}-{}", number % KEYS));
-        let request = PutRequest { key, value: value.clone() };
+        let request = PutRequest { key: keys.take().into(), value: value.clone() };
         recorder.record(began, put(&mut grpc, request).await).await;
     }
     Ok(recorder)

@@ -13,6 +13,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use crate::keys::{ClientKeys, Keys};
 use crate::processes::Usage;
 use crate::{etcd, evenkeel, nats};
 
@@ -30,6 +31,8 @@ pub enum Peer {
     EvenkeelStreamed,
     Etcd,
     Nats,
+    /// With `sync_interval: always`.
+    NatsSynced,
     /// Answers at once, as etcd would.
     Nothing,
 }
@@ -58,6 +61,8 @@ pub struct LoadArgs {
     pub in_flight: usize,
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
+    #[arg(long, value_enum, default_value_t = Keys::Hot)]
+    pub keys: Keys,
     #[arg(long, default_value_t = 10)]
     pub seconds: u64,
     /// Streams of NATS, each with three replicas
@@ -79,6 +84,7 @@ pub struct Measured {
     pub peer: Peer,
     pub clients: usize,
     pub connections: Connections,
+    pub keys: Keys,
     pub value_bytes: usize,
     pub writes_per_s: f64,
     pub p50_ms: f64,
@@ -191,7 +197,7 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
     });
     let value = Bytes::from(vec![b'x'; args.value_bytes]);
     let mut writers: JoinSet<anyhow::Result<Recorder>> = JoinSet::new();
-    if args.peer == Peer::Nats {
+    if matches!(args.peer, Peer::Nats | Peer::NatsSynced) {
         if args.connections == Connections::Shared {
             bail!("NATS's clients have connections of their own here: leave --connections out");
         }
@@ -209,25 +215,25 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
                 clusters.push(evenkeel::connect(&args.endpoints).await?)
             }
             Peer::Etcd | Peer::Nothing => channels.push(etcd::connect(endpoint)?),
-            Peer::Nats => {}
+            Peer::Nats | Peer::NatsSynced => {}
         }
     }
     for client in 0..args.clients {
         let recorder = Recorder { shared: Arc::clone(&shared), steady: new_histogram()? };
-        let value = value.clone();
+        let (keys, value) = (ClientKeys::new(args.keys, client), value.clone());
         let turn = client % connected;
         match args.peer {
-            Peer::Evenkeel => writers.spawn(evenkeel::write(clusters[turn].clone(), client, value, recorder)),
+            Peer::Evenkeel => writers.spawn(evenkeel::write(clusters[turn].clone(), keys, value, recorder)),
             Peer::EvenkeelStreamed => {
                 let pipeline = clusters[turn].pipeline(args.in_flight);
-                writers.spawn(evenkeel::stream(pipeline, client, args.in_flight, value, recorder))
+                writers.spawn(evenkeel::stream(pipeline, keys, args.in_flight, value, recorder))
             }
             Peer::Etcd | Peer::Nothing => {
-                writers.spawn(etcd::write(channels[turn].clone(), client, value, recorder))
+                writers.spawn(etcd::write(channels[turn].clone(), keys, value, recorder))
             }
-            Peer::Nats => {
+            Peer::Nats | Peer::NatsSynced => {
                 let endpoints = args.endpoints.clone();
-                writers.spawn(nats::write(endpoints, client, args.streams, value, recorder))
+                writers.spawn(nats::write(endpoints, client, keys, args.streams, value, recorder))
             }
         };
     }
@@ -264,6 +270,7 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
         peer: args.peer,
         clients: args.clients,
         connections: args.connections,
+        keys: args.keys,
         value_bytes: args.value_bytes,
         writes_per_s: writes as f64 / elapsed.as_secs_f64(),
         p50_ms: millis(0.5),

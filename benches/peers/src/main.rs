@@ -7,6 +7,7 @@ mod clusters;
 mod compare;
 mod etcd;
 mod evenkeel;
+mod keys;
 mod load;
 mod nats;
 mod processes;

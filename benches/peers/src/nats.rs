@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, BufWrit
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
+use crate::keys::ClientKeys;
 use crate::load::Recorder;
 
 /// How long NATS clients wait for an acknowledgement by default.
@@ -134,6 +135,7 @@ pub async fn create_streams(endpoints: &[String], streams: usize) -> anyhow::Res
 pub async fn write(
     endpoints: Vec<String>,
     client: usize,
+    mut keys: ClientKeys,
     streams: usize,
     value: Bytes,
     mut recorder: Recorder,
@@ -145,7 +147,7 @@ pub async fn write(
             break;
         }
         let began = Instant::now();
-        let subject = format!("s{}.k{client}-{}", (number as usize + client) % streams, number % 1_000);
+        let subject = format!("s{}.{}", (number as usize + client) % streams, keys.take());
         let written = async {
             let open = match connection.take() {
                 Some(open) => connection.insert(open),

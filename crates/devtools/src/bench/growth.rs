@@ -15,6 +15,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_protocol::v1::Consistency;
 use serde::Serialize;
 use serde_json::json;
 
@@ -79,7 +80,8 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
 
         let any_key = move || filled_key(rand::random_range(0..records));
         let reads = sample(&client, callers, duration, move |client| async move {
-            let found = client.get(any_key(), Default::default()).await.map_err(|error| error.to_string())?;
+            let found =
+                client.get(any_key(), Consistency::Linearizable).await.map_err(|error| error.to_string())?;
             found.map(drop).ok_or_else(|| "a record that was written is missing".to_owned())
         })
         .await?;
