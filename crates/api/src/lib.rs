@@ -11,9 +11,11 @@
 //!
 //! Times are in RFC 3339, and durations in ISO 8601.
 
+pub mod activity;
 pub mod actuator;
 pub mod audit;
 pub mod brokers;
+pub mod caller;
 pub mod changes;
 pub mod load;
 mod open;

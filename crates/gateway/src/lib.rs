@@ -9,12 +9,14 @@
 //! | --- | --- |
 //! | `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
+//! | `activity` | The last hour, for the console |
 //! | `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
 
 mod access;
+mod activity;
 mod admission;
 mod clock;
 mod control_plane;
@@ -24,6 +26,7 @@ mod gateway;
 mod grpc_server;
 mod health;
 mod http;
+mod latency;
 mod links;
 mod memory;
 mod metric_definitions;

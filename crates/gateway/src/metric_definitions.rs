@@ -12,6 +12,8 @@ use metrics::{
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tonic::Code;
 
+use crate::latency;
+
 const PARTITION_ROLES: &str = "zeebe_gateway_topology_partition_roles";
 const REQUESTS: &str = "evenkeel_gateway_requests_total";
 const REQUEST_SECONDS: &str = "evenkeel_gateway_request_seconds";
@@ -161,17 +163,28 @@ const CODES: usize = 17;
 pub(crate) struct MethodMetrics {
     method: &'static str,
     seconds: Histogram,
+    /// For the console's charts.
+    latency: Option<&'static latency::Histogram>,
     by_code: [OnceLock<Counter>; CODES],
 }
 
 impl MethodMetrics {
     pub(crate) fn new(method: &'static str) -> Self {
         let seconds = histogram!(REQUEST_SECONDS, "method" => method);
-        Self { method, seconds, by_code: std::array::from_fn(|_| OnceLock::new()) }
+        let latency = match method {
+            "Put" | "Delete" | "Batch" | "WriteStream" => Some(&latency::WRITES),
+            "Get" => Some(&latency::READS),
+            _ => None,
+        };
+        Self { method, seconds, latency, by_code: std::array::from_fn(|_| OnceLock::new()) }
     }
 
     pub(crate) fn record(&self, code: Code, took: Duration) {
         self.seconds.record(took.as_secs_f64());
+        // Requests that are refused on arrival would make an overloaded gateway look fast.
+        if let Some(latency) = self.latency.filter(|_| code != Code::ResourceExhausted) {
+            latency.record(took);
+        }
         if let Some(counter) = self.by_code.get(code as usize) {
             counter
                 .get_or_init(|| counter!(REQUESTS, "method" => self.method, "status" => code_name(code)))

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::activity::ActivityLog;
 use crate::admission::watchers::Watchers;
 use crate::controller_adapter::ControllerAdapter;
 use crate::http::{HttpState, Permits, api_routes, monitoring_routes};
@@ -73,6 +74,8 @@ impl Wired {
         let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
         let leaderships = Leaderships::default();
         background.spawn(leaderships.clone().follow(topology.clone()));
+        let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
+        background.spawn(activity.clone().follow(topology.clone()));
         let records = Arc::new(records);
         let http = HttpState {
             topology,
@@ -87,6 +90,7 @@ impl Wired {
             audit,
             router: Arc::clone(&router),
             leaderships,
+            activity,
             permits: Permits::default(),
             prometheus,
             leaving: CancellationToken::new(),

@@ -11,9 +11,11 @@
 //! A `GET` then requires the role `read`. Any other method requires `operate` and is audited.
 //! [`crate::access`] and [`audit`] hold the exceptions.
 
+mod activity;
 mod actuator;
 mod audit;
 mod brokers;
+mod caller;
 mod changes;
 mod cluster_json;
 mod console;

@@ -17,8 +17,9 @@ use super::openapi::{self, Section};
 use super::operation::{Operation, Port, get};
 use super::state::HttpState;
 use super::{
-    actuator, audit, brokers, changes, console, esc, event_streams, exporting, openapi_page, partitions,
-    pools, rebalance, records, restart_risk, topology, trace_names, verify, zeebe_cluster,
+    activity, actuator, audit, brokers, caller, changes, console, esc, event_streams, exporting,
+    openapi_page, partitions, pools, rebalance, records, restart_risk, topology, trace_names, verify,
+    zeebe_cluster,
 };
 
 const INTENT_POLICY: IntentPolicy = IntentPolicy { input: route_input, refuse: refuse_unsupported };
@@ -41,8 +42,15 @@ fn sections() -> Vec<Section> {
         section("Pools", "Share out work among processes, and fence their writes.", &[pools::operations]),
         section(
             "Cluster",
-            "The topology, partitions and the audit log.",
-            &[topology::operations, partitions::operations, verify::operations, audit::operations],
+            "The topology, partitions, recent activity, the audit log and the caller.",
+            &[
+                topology::operations,
+                partitions::operations,
+                activity::operations,
+                verify::operations,
+                audit::operations,
+                caller::operations,
+            ],
         ),
         section("Rebalance", "Rebalance leaders; Zeebe 8.10's routes.", &[rebalance::operations]),
         section(

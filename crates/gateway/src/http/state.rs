@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::activity::ActivityLog;
 use crate::pools::PoolsService;
 use crate::records::router::Router as RecordsRouter;
 use crate::records::service::RecordsService;
@@ -43,6 +44,7 @@ pub(crate) struct HttpState {
     pub(crate) store: SystemStore,
     pub(crate) router: Arc<RecordsRouter>,
     pub(crate) leaderships: Leaderships,
+    pub(crate) activity: ActivityLog,
     pub(crate) permits: Permits,
     pub(crate) prometheus: PrometheusHandle,
     /// Cancelled when the gateway is asked to stop.

@@ -28,7 +28,7 @@ const CAUGHT_UP_ENTRIES_MAX: u64 = 64;
 
 /// The result of a sample.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Rate {
+pub enum Rate {
     /// The last sample is too recent.
     TooSoon,
     /// A broker is reachable that was not in the last sample, so the time since then is unknown.
@@ -40,13 +40,13 @@ pub(crate) enum Rate {
 
 /// Bytes replicated per second by all leaders, from the totals that brokers report.
 #[derive(Debug, Default)]
-pub(crate) struct AppendRate {
+pub struct AppendRate {
     last: Option<(Instant, BTreeMap<NodeId, u64>)>,
 }
 
 impl AppendRate {
     /// Samples the totals of all reachable brokers.
-    pub(crate) fn observe(&mut self, totals: BTreeMap<NodeId, u64>, now: Instant) -> Rate {
+    pub fn observe(&mut self, totals: BTreeMap<NodeId, u64>, now: Instant) -> Rate {
         if totals.is_empty() {
             self.last = None;
             return Rate::NoBrokers;

@@ -14,7 +14,8 @@ use croner::Cron;
 use evenkeel_cluster::topology::SharedTopology;
 use tokio_util::sync::CancellationToken;
 
-use self::decisions::{Activity, AppendRate, IdleGate, Rate, Round, Skipped, decide};
+use self::decisions::{Activity, IdleGate, Round, Skipped, decide};
+pub use self::decisions::{AppendRate, Rate};
 use crate::audit::{Audit, Entry, STORED_WAIT};
 use crate::clock::ticker;
 use crate::metric_definitions;
