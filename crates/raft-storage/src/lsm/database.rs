@@ -64,6 +64,11 @@ pub(crate) trait StateDatabase: Send + Sync + 'static {
     fn commit_without_waiting(&self, rows: Rows) -> io::Result<()> {
         self.commit(rows, false)
     }
+    /// Like [`commit`](Self::commit), for bulk work that no client waits for. It waits sooner, and so leaves
+    /// memory to the others.
+    fn commit_bulk(&self, rows: Rows) -> io::Result<()> {
+        self.commit(rows, false)
+    }
     /// Whether a commit would have to wait for the database to catch up.
     fn would_stall(&self) -> bool {
         false

@@ -129,7 +129,7 @@ fn drop_generation(
             }
             let Some((last, _)) = rows.0.last() else { break };
             from = [&**last, &[0]].concat();
-            database.commit(rows, false)?;
+            database.commit_bulk(rows)?;
             pause(began.elapsed());
         }
     }

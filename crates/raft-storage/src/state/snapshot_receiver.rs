@@ -160,7 +160,7 @@ impl Receiving {
         }
         let received = self.row.as_ref().map_or(0, PartitionRow::size_bytes);
         self.filling.incarnation.received_bytes.store(received, Ordering::Relaxed);
-        database.commit(rows, false)
+        database.commit_bulk(rows)
     }
 
     fn next_frame(&mut self) -> io::Result<Option<(u8, Bytes)>> {

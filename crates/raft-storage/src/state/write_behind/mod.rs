@@ -22,7 +22,10 @@
 //! database, and only what must become durable waits. Nothing is lost if the broker stops then: the WAL has
 //! it.
 //!
-//! Such a view takes whole maps: `active` becomes `frozen`, and commits begin a new one. The rows are sorted
+//! A snapshot arrives faster than it is flushed. Its [bulk commits](StateDatabase::commit_bulk) wait at a
+//! lower bound, so that applies do not wait with them.
+//!
+//! An overlaid view takes whole maps: `active` becomes `frozen`, and commits begin a new one. The rows are sorted
 //! outside the lock, since runtime threads take that lock, too.
 //!
 //! # Costs
@@ -228,6 +231,15 @@ impl WriteBehind {
         Ok(Self { shared, flusher })
     }
 
+    fn wait_while(&self, is_full: fn(&Pending) -> bool) -> io::Result<MutexGuard<'_, Pending>> {
+        let mut pending = self.shared.pending.lock();
+        while self.flusher.is_some() && is_full(&pending) {
+            pending.check()?;
+            self.shared.has_capacity.wait(&mut pending);
+        }
+        Ok(pending)
+    }
+
     fn insert(&self, mut pending: MutexGuard<'_, Pending>, rows: Rows) -> io::Result<()> {
         pending.check()?;
         pending.insert(rows);
@@ -284,13 +296,12 @@ impl StateDatabase for WriteBehind {
     }
 
     fn commit(&self, rows: Rows, sync: bool) -> io::Result<()> {
-        let mut pending = self.shared.pending.lock();
-        while self.flusher.is_some() && pending.is_full() {
-            pending.check()?;
-            self.shared.has_capacity.wait(&mut pending);
-        }
-        self.insert(pending, rows)?;
+        self.insert(self.wait_while(Pending::is_full)?, rows)?;
         if sync { self.persist() } else { Ok(()) }
+    }
+
+    fn commit_bulk(&self, rows: Rows) -> io::Result<()> {
+        self.insert(self.wait_while(Pending::is_full_for_bulk)?, rows)
     }
 
     fn commit_without_waiting(&self, rows: Rows) -> io::Result<()> {

@@ -41,8 +41,16 @@ impl Pending {
     /// Whether commits have to wait. While nothing is being flushed, the limit is higher: the flusher may
     /// take a moment to begin.
     pub fn is_full(&self) -> bool {
-        let late = if self.flushing.is_empty() { FLUSH_BYTES / 2 } else { 0 };
-        self.active_bytes >= FLUSH_BYTES + late
+        self.active_bytes >= self.bytes_max()
+    }
+
+    /// Whether bulk commits have to wait. They still fill enough to begin a flush.
+    pub fn is_full_for_bulk(&self) -> bool {
+        self.active_bytes >= self.bytes_max() - FLUSH_BYTES / 2
+    }
+
+    fn bytes_max(&self) -> usize {
+        FLUSH_BYTES + if self.flushing.is_empty() { FLUSH_BYTES / 2 } else { 0 }
     }
 
     pub fn check(&self) -> io::Result<()> {

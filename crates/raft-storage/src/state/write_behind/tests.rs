@@ -136,6 +136,18 @@ fn blocked_commits_resume_when_a_flush_begins() {
 }
 
 #[test]
+fn bulk_commits_leave_memory_for_applies() {
+    let disk = SimulatedState::new();
+    let database = database(&disk, Offload::Threads);
+    let value = "v".repeat(FLUSH_BYTES / 16);
+    for number in 0..64 {
+        database.commit_bulk(rows(&[(&format!("k{number:02}"), Some(&value))])).unwrap();
+        assert!(database.has_memory(), "after {number}");
+    }
+    assert_eq!(all(&*database.view().unwrap()).len(), 64);
+}
+
+#[test]
 fn commits_continue_during_flushes() {
     let disk = SimulatedState::new();
     let database = database(&disk, Offload::Threads);
