@@ -23,6 +23,7 @@ pub mod proposal_permits;
 pub mod proposals;
 pub mod quiescence;
 mod reads;
+mod served;
 pub mod spans;
 pub mod start;
 mod votes;
@@ -55,6 +56,7 @@ use self::penalties::Penalties;
 use self::proposals::Writes;
 use self::quiescence::Quiescence;
 pub use self::reads::ReadRefusal;
+use self::served::Served;
 pub use self::writes::WriteResponse;
 use crate::metric_definitions::ReplicaMetrics;
 use crate::replication::in_flight::InFlightCounter;
@@ -77,6 +79,7 @@ pub struct Replica {
     replication: ReplicationState,
     metrics: ReplicaMetrics,
     commits: CommitCounter,
+    served: Served,
 
     participation: Participation,
     /// Brokers whose replicas differ from this one, while no majority decides which is right.
@@ -126,6 +129,10 @@ impl Replica {
 
     pub fn metrics(&self) -> &ReplicaMetrics {
         &self.metrics
+    }
+
+    pub fn served(&self) -> &Served {
+        &self.served
     }
 
     pub fn lease(&self) -> Duration {

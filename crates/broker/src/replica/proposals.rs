@@ -63,6 +63,7 @@ async fn propose_batch(replica: &Arc<Replica>, permits: &Arc<ProposalPermits>) {
     propose_next(replica.clone(), permits.clone());
     let mut commands = Vec::with_capacity(batch.count);
     arrived.iter_mut().for_each(|arrived| commands.append(&mut arrived.commands));
+    let bytes = commands.iter().map(|command| command.0.len()).sum();
     let spans = LeaderSpans::begin(replica.partition().0, &mut commands);
     let mut proposed = Proposed::new(arrived, spans);
     if replica.is_stalled() && !replica.must_step_down() {
@@ -78,6 +79,9 @@ async fn propose_batch(replica: &Arc<Replica>, permits: &Arc<ProposalPermits>) {
             () = replica.until_stalled() => {}
         }
         proposed.respond_to_rest(|| unknown_outcome(ABANDONED));
+    }
+    if proposed.applied > 0 {
+        replica.served.add_writes(proposed.applied, bytes);
     }
     replica.batcher.complete(batch);
 }
@@ -104,12 +108,14 @@ struct Proposed {
     late: Vec<pb::WriteResult>,
     /// How many writes have a response.
     number: usize,
+    /// How many of them were applied.
+    applied: usize,
     spans: LeaderSpans,
 }
 
 impl Proposed {
     fn new(arrived: Vec<Writes>, spans: LeaderSpans) -> Self {
-        Self { arrived: arrived.into(), late: Vec::new(), number: 0, spans }
+        Self { arrived: arrived.into(), late: Vec::new(), number: 0, applied: 0, spans }
     }
 
     /// Sends the next write's outcome to its gateway.
@@ -117,6 +123,7 @@ impl Proposed {
         let Some(Writes { tags, results, .. }) = self.arrived.front_mut() else { return };
         self.spans.end(self.number, &response);
         self.number += 1;
+        self.applied += usize::from(matches!(response, WriteResponse::Outcome(_)));
         let result = tags.pop_front().map(|tag| pb::WriteResult { tag, result: Some(response) });
         // A gateway that has disconnected retries elsewhere.
         if let Some(result) = result

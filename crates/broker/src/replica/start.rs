@@ -19,6 +19,7 @@ use super::members::MemberCache;
 use super::participation::{Participation, Stage};
 use super::quiescence::Quiescence;
 use super::reads::reliable_lease;
+use super::served::Served;
 use super::{Raft, Replica};
 use crate::clock;
 use crate::config::Options;
@@ -135,6 +136,7 @@ impl Host {
             replication,
             metrics: ReplicaMetrics::new(partition.0),
             commits: Mutex::default(),
+            served: Served::new(clock::now()),
             participation: Participation::new(stage),
             differs_from: Mutex::default(),
             is_new: promised_until.is_none(),

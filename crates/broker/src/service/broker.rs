@@ -73,7 +73,7 @@ impl broker_server::Broker for BrokerService {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
             Ok((replica, _permit)) => match get(&replica, request.key).await {
-                Ok(record) => R::Found(pb::Found { record }),
+                Ok(record) => R::Found(counted(&replica, request.stale, pb::Found { record })),
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
         };
@@ -93,12 +93,13 @@ impl broker_server::Broker for BrokerService {
     ) -> Result<Response<pb::BrokerListResponse>, Status> {
         use pb::broker_list_response::Result as R;
         let request = request.into_inner();
-        let result = match self.readable(request.partition_id, request.stale).await {
+        let stale = request.stale;
+        let result = match self.readable(request.partition_id, stale).await {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
             Ok((replica, _permit)) => match list(&replica, request).await {
                 Ok(ListPage { records, more, position }) => {
-                    R::Page(pb::Page { records, more, position: Some(position) })
+                    R::Page(counted(&replica, stale, pb::Page { records, more, position: Some(position) }))
                 }
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
@@ -197,6 +198,14 @@ impl BrokerService {
         let replica = readable(&self.registry, partition, stale).await?;
         Ok((replica, permit))
     }
+}
+
+/// Counts a read towards the partition's load, unless any replica could have served it.
+fn counted<T: prost::Message>(replica: &Replica, stale: bool, response: T) -> T {
+    if !stale {
+        replica.served().add_reads(1, response.encoded_len());
+    }
+    response
 }
 
 /// Runs off the runtime. It usually takes microseconds, but readers block while the state database adds a

@@ -84,7 +84,7 @@ impl Getter {
             Ok(replica) => {
                 let now = Instant::now();
                 gets.iter_mut().for_each(|get| get.start_waiting(now));
-                self.read(&replica, gets.into()).await;
+                self.read(&replica, stale, gets.into()).await;
             }
             Err(ReadRefusal::NotLeader(not)) => self.queue.refuse(&gets, &GetResult::NotLeader(not)),
             Err(ReadRefusal::Refused(refused)) => self.queue.refuse(&gets, &GetResult::Refused(refused)),
@@ -93,7 +93,7 @@ impl Getter {
 
     /// Uncached records are read off the runtime. That usually takes microseconds, but readers block while
     /// the state database adds a table.
-    async fn read(&self, replica: &Arc<Replica>, gets: Arc<[Get]>) {
+    async fn read(&self, replica: &Arc<Replica>, stale: bool, gets: Arc<[Get]>) {
         let mut done = 0;
         while done < gets.len() {
             let cached = are_cached(replica.reader(), &gets[done..]);
@@ -117,6 +117,9 @@ impl Getter {
             match group {
                 Ok(group) => {
                     let read = &rest[..group.1.len()];
+                    if !stale {
+                        replica.served().add_reads(read.len(), group.0);
+                    }
                     self.queue.send(slot, read, group);
                     done += read.len();
                 }

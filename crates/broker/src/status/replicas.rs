@@ -1,8 +1,8 @@
 //! The reported role, health and lag of one replica.
 
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::v1::{Health, Role};
+use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
 
 use super::StatusHub;
 use crate::clock;
@@ -92,7 +92,11 @@ impl StatusHub {
             size_bytes: replica.reader().size_bytes(),
             received_bytes: replica.reader().received_bytes(),
             since: replica.since(),
-            served: None,
+            // Gateways poll the system group, whose status would then change all the time.
+            served: replica
+                .served()
+                .report(leads, clock::now())
+                .filter(|_| replica.partition() != SYSTEM_GROUP),
         }
     }
 }
