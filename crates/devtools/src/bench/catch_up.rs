@@ -176,6 +176,7 @@ async fn measure(args: &CatchUpBenchArgs, cluster: &mut LocalCluster) -> Result<
         partitions: args.on.partitions,
         key_prefix: "bench-catch-up-".into(),
         keys: Keys::Hot,
+        skew: None,
         per_second: None,
         in_flight: None,
     };

@@ -108,6 +108,7 @@ async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result
             partitions: args.on.partitions,
             key_prefix: "bench-failover-".into(),
             keys: Keys::Hot,
+            skew: None,
             per_second: args.per_second.map(f64::from),
             in_flight: None,
         },

@@ -48,12 +48,18 @@ pub struct ReadPlan {
     pub seconds: u64,
 }
 
-pub async fn run(plan: ReadPlan, client: &Client, output: Output) -> Result<(), Failure> {
+pub async fn run(plan: ReadPlan, skew: Option<f64>, client: &Client, output: Output) -> Result<(), Failure> {
     // A gateway that has just started knows of no partitions, but keeps writes until it does.
     let partitions = client.found_topology().await?.partitions_count;
     let (prefix, stopped_early) = (new_prefix(), stopped_early()?);
+    let measuring = async {
+        match skew {
+            None => measure(plan, client, &prefix).await,
+            Some(exponent) => measure_skewed(plan, client, &prefix, exponent, partitions).await,
+        }
+    };
     let measured = tokio::select! {
-        measured = Box::pin(measure(plan, client, &prefix)) => measured,
+        measured = Box::pin(measuring) => measured,
         failure = stopped_early => Err(failure),
     };
     delete_own(client, &prefix, partitions).await?;
@@ -70,6 +76,7 @@ pub async fn run(plan: ReadPlan, client: &Client, output: Output) -> Result<(), 
     let to_json = || {
         json!({
             "reads": name,
+            "skew": skew,
             "clients": plan.clients,
             "value_bytes": plan.value_bytes,
             "reads_per_s": per_s,
@@ -89,9 +96,7 @@ pub async fn run(plan: ReadPlan, client: &Client, output: Output) -> Result<(), 
 
 async fn measure(plan: ReadPlan, client: &Client, prefix: &str) -> Result<Sampled, Failure> {
     let keys: Arc<[Bytes]> = (0..RECORDS).map(|n| Bytes::from(format!("{prefix}{n}"))).collect();
-    let value = Bytes::from(vec![b'x'; plan.value_bytes]);
-    let pipeline = client.pipeline(RECORDS);
-    try_join_all(keys.iter().map(|key| pipeline.put(key.clone(), value.clone(), None))).await?;
+    write(plan, client, &keys).await?;
     sample(client, plan.clients, Duration::from_secs(plan.seconds), move |client| {
         let key = keys[rand::random_range(0..keys.len())].clone();
         // A stale read may be older than what was written just now, and find nothing.

@@ -226,6 +226,7 @@ impl Bench {
             partitions,
             key_prefix: self.prefix.clone(),
             keys: Keys::Hot,
+            skew: None,
             per_second,
             in_flight: None,
         }

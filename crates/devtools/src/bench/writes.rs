@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::bench::own_records::{delete_own, new_prefix};
 use crate::bench::reads::{self, ReadPlan, Reads};
+use crate::load::skew::parse_exponent;
 use crate::load::{Gaps, Keys, Load, LoadPlan, LoadReport, millis};
 
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -28,6 +29,10 @@ pub struct WriteArgs {
     /// Which keys to write
     #[arg(long, value_enum, default_value_t, conflicts_with = "reads")]
     keys: Keys,
+    /// Send partition n a share of the requests in proportion to 1/n^EXPONENT (Zipf); the exponent is 1 unless
+    /// given
+    #[arg(long, value_name = "EXPONENT", num_args = 0..=1, default_missing_value = "1", value_parser = parse_exponent)]
+    skew: Option<f64>,
     /// Write at this fixed rate instead of as fast as the cluster responds; a write's latency counts from
     /// when it was due
     #[arg(long, value_name = "WRITES_PER_S", conflicts_with_all = ["streamed", "reads"], value_parser = clap::value_parser!(u32).range(1..))]
@@ -65,7 +70,7 @@ pub async fn bench_writes(args: WriteArgs, connection: &Connection) -> Result<()
     let clients = args.clients as usize;
     if let Some(reads) = args.reads {
         let plan = ReadPlan { reads, clients, value_bytes: args.value_bytes, seconds: args.seconds };
-        return reads::run(plan, &connection.client_for(clients).await?, args.output).await;
+        return reads::run(plan, args.skew, &connection.client_for(clients).await?, args.output).await;
     }
     // One stream is worth many calls.
     let mut options = connection.options_for(if args.streamed { 1 } else { clients })?;
@@ -98,6 +103,7 @@ async fn measure(
         partitions,
         key_prefix: prefix.into(),
         keys: args.keys,
+        skew: args.skew,
         per_second: args.rate.map(f64::from),
         in_flight: args.streamed.then_some(args.in_flight.into()),
     };
@@ -120,6 +126,7 @@ fn to_json(args: &WriteArgs, measured: &Measured) -> Value {
         "in_flight": if args.streamed { args.in_flight } else { 1 },
         "calls": args.calls,
         "keys": <&str>::from(args.keys),
+        "skew": args.skew,
         "value_bytes": args.value_bytes,
         "writes_per_s": writes_per_s(measured),
         "p50_ms": latency(0.5),
@@ -141,7 +148,7 @@ fn to_text(args: &WriteArgs, measured: &Measured) -> String {
     let latency = |quantile| millis(measured.report.latencies.value_at_quantile(quantile));
     [
         format!(
-            "{} writes/s  ({} clients{}, {} bytes, {} keys, {} s)",
+            "{} writes/s  ({} clients{}, {} bytes, {} keys{}, {} s)",
             writes_per_s(measured),
             args.clients,
             match (args.streamed, args.calls) {
@@ -151,6 +158,7 @@ fn to_text(args: &WriteArgs, measured: &Measured) -> String {
             },
             args.value_bytes,
             <&str>::from(args.keys),
+            args.skew.map_or_else(String::new, |exponent| format!(", skew {exponent}")),
             args.seconds
         ),
         format!(

@@ -203,6 +203,7 @@ impl Demo {
             partitions: self.args.partitions,
             key_prefix: LOAD_PREFIX.into(),
             keys: Keys::Hot,
+            skew: None,
             per_second: None,
             in_flight: None,
         };

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use evenkeel_protocol::partition_of;
 
+use super::skew::Skew;
+
 /// Hot keys that a client has in each partition.
 const KEYS_PER_PARTITION: usize = 4;
 
@@ -37,18 +39,22 @@ impl KeySource {
         }
     }
 
-    /// The next key, and the index of its partition.
-    pub(super) fn choose(&self) -> (Bytes, usize) {
+    /// The next key, and the index of its partition. Without a skew, all partitions are equally likely.
+    pub(super) fn choose(&self, skew: Option<&Skew>) -> (Bytes, usize) {
+        let wanted = skew.map(Skew::choose);
         match self {
             Self::Hot(keys) => {
-                let partition = rand::random_range(0..keys.len());
+                let partition = wanted.unwrap_or_else(|| rand::random_range(0..keys.len()));
                 (keys[partition][rand::random_range(0..keys[partition].len())].clone(), partition)
             }
-            Self::New { prefix, partitions } => {
+            // A key's hash decides its partition, so a skew costs as many tries as there are partitions.
+            Self::New { prefix, partitions } => loop {
                 let key = format!("{prefix}{:016x}", rand::random::<u64>());
                 let partition = partition_of(key.as_bytes(), *partitions).0 as usize - 1;
-                (key.into(), partition)
-            }
+                if wanted.is_none_or(|wanted| wanted == partition) {
+                    break (key.into(), partition);
+                }
+            },
         }
     }
 }
@@ -88,10 +94,20 @@ mod tests {
     }
 
     #[test]
+    fn a_skew_favours_the_first_partition() {
+        for keys in [Keys::Hot, Keys::New] {
+            let (source, skew) = (KeySource::new(keys, "p-", 0, 3), Skew::new(10.0, 3));
+            let chosen = (0..200).map(|_| source.choose(Some(&skew)));
+            let first = chosen.filter(|(key, index)| *index == 0 && partition_of(key, 3).0 == 1).count();
+            assert!(first > 150, "{first} of 200");
+        }
+    }
+
+    #[test]
     fn only_hot_keys_repeat() {
         for (keys, distinct) in [(Keys::Hot, 3 * KEYS_PER_PARTITION), (Keys::New, 2_000)] {
             let source = KeySource::new(keys, "p-", 0, 3);
-            let chosen: BTreeSet<_> = (0..2_000).map(|_| source.choose()).collect();
+            let chosen: BTreeSet<_> = (0..2_000).map(|_| source.choose(None)).collect();
             assert_eq!(chosen.len(), distinct);
             for (key, partition) in chosen {
                 assert!(key.starts_with(b"p-"));

@@ -8,6 +8,7 @@
 mod ack_gap;
 mod keys;
 pub mod pacing;
+pub mod skew;
 mod streamed;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use crate::load::ack_gap::AckGap;
 use crate::load::keys::KeySource;
 pub use crate::load::keys::{Keys, keys_by_partition};
 use crate::load::pacing::Pace;
+use crate::load::skew::Skew;
 
 /// Longest latency that the histogram distinguishes, in microseconds.
 const LATENCY_US_MAX: u64 = 120_000_000;
@@ -43,6 +45,8 @@ pub struct LoadPlan {
     /// Prefix of every key.
     pub key_prefix: String,
     pub keys: Keys,
+    /// The exponent of a Zipf distribution over partitions; `None` for an even load.
+    pub skew: Option<f64>,
     /// Total writes per second; `None` for as fast as the cluster responds.
     pub per_second: Option<f64>,
     /// Writes that each client has in flight on a stream of its own; `None` for one call after the other.
@@ -122,6 +126,7 @@ struct Shared {
     overall: Mutex<AckGap>,
     /// Index 0 is partition 1.
     partitions: Vec<Mutex<AckGap>>,
+    skew: Option<Skew>,
 }
 
 impl Shared {
@@ -220,6 +225,7 @@ impl Load {
             last_failure: Mutex::new(None),
             overall: Mutex::new(AckGap::default()),
             partitions: (0..plan.partitions).map(|_| Mutex::new(AckGap::default())).collect(),
+            skew: plan.skew.map(|exponent| Skew::new(exponent, plan.partitions)),
         });
         let value = Bytes::from(vec![b'x'; plan.value_bytes]);
         let pace = match plan.per_second {
@@ -354,7 +360,7 @@ async fn write_in_a_loop(
         if shared.is_stopped() {
             return Ok(report);
         }
-        let (key, partition) = keys.choose();
+        let (key, partition) = keys.choose(shared.skew.as_ref());
         let mut sent = shared.sent(partition);
         sent.at_us = due_us.unwrap_or(sent.at_us);
         let result = client.put(key.clone(), value.clone(), None).await;
@@ -386,6 +392,7 @@ mod tests {
             partitions: 3,
             key_prefix,
             keys: Keys::Hot,
+            skew: None,
             per_second,
             in_flight,
         }

@@ -22,7 +22,7 @@ pub(super) async fn write_streamed(
     let mut pending = FuturesUnordered::new();
     loop {
         while pending.len() < in_flight && !shared.is_stopped() {
-            let (key, partition) = keys.choose();
+            let (key, partition) = keys.choose(shared.skew.as_ref());
             let put = BatchPut { key, value: value.clone(), precondition: None };
             let operation = BatchOperation { operation: Some(batch_operation::Operation::Put(put)) };
             let sent = shared.sent(partition);

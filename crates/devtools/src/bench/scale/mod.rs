@@ -172,6 +172,7 @@ async fn under_load(args: &ScaleBenchArgs, cluster: &mut LocalCluster) -> Result
         partitions: args.on.partitions,
         key_prefix: LOAD_PREFIX.into(),
         keys: Keys::Hot,
+        skew: None,
         per_second: None,
         in_flight: None,
     };
