@@ -3,7 +3,7 @@
 //! Broker 0 leads in term 5 and transfers to broker 1.
 //!
 //! ```text
-//! 0ms begin
+//! 0ms begin                              or: begin writes=60ms, if writes take that long
 //! 1ms probe ready                        or: probe failed REASON
 //! 2ms see leader=0 term=5 last=110 matched=90 bytes=0          also: applied=100; by default all are
 //! 3ms frozen
@@ -18,13 +18,14 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use evenkeel_broker::transfer::machine::{Effect, Event, FREEZE_MS_MAX, Limits, Transfer, View};
+use evenkeel_broker::transfer::machine::{Attempts, Effect, Event, FREEZE_MS_MAX, Limits, Transfer, View};
 use evenkeel_protocol::NodeId;
 
 const LIMITS: Limits = Limits {
     probe: Duration::from_millis(200),
     catch_up: Duration::from_secs(10),
     freeze: Duration::from_millis(FREEZE_MS_MAX),
+    freeze_scale: 1,
     leader_wait: Duration::from_secs(3),
     lag_bytes_max: 1 << 20,
 };
@@ -38,8 +39,13 @@ fn transfers_follow_their_scripts() {
             let (at, command) = line.split_once(' ').unwrap();
             let now = start + humantime::parse_duration(at).unwrap();
             let effects = match command {
-                "begin" => {
-                    let (begun, effects) = Transfer::new(NodeId(0), NodeId(1), 5, LIMITS, now);
+                begin if begin.starts_with("begin") => {
+                    let mut attempts = Attempts::new(LIMITS);
+                    if let Some((_, latency)) = begin.split_once("writes=") {
+                        attempts.scale_for(humantime::parse_duration(latency).unwrap());
+                    }
+                    let limits = attempts.next_limits().unwrap();
+                    let (begun, effects) = Transfer::new(NodeId(0), NodeId(1), 5, limits, now);
                     transfer = Some(begun);
                     effects
                 }

@@ -1,13 +1,30 @@
 //! How long leader transfers may pause one partition's writes. A leader applies the limit within a step-down,
 //! and the controller across all step-downs of a run, so that retrying a target adds no pause.
+//!
+//! A transfer takes about three round trips behind the closed gate. On a saturated machine, or with distant
+//! brokers, those outlast any fixed limit. So the limit grows with the time that writes take anyway.
 
 use std::time::Duration;
 
-/// Longest write freeze while the old leader still leads, whatever its targets do. Clients see it as 100 ms.
+/// Longest write freeze while the old leader still leads, whatever its targets do, at a [`freeze_scale`] of 1.
+/// Clients see it as 100 ms.
 pub const FREEZE_MS_MAX: u64 = 90;
 /// If less than this is left, there is no further attempt: a target that wins just after writes have resumed
 /// has deposed a leader for nothing.
 const ATTEMPT_MS_MIN: u64 = 30;
+
+/// Writes may take this long for each [`FREEZE_MS_MAX`] of the limit.
+const WRITE_LATENCY_STEP: Duration = Duration::from_millis(10);
+/// The largest [`freeze_scale`].
+pub const FREEZE_SCALE_MAX: u32 = 20;
+
+/// The factor on [`FREEZE_MS_MAX`] for a partition whose writes take `write_latency` from proposal to
+/// outcome. A slow target does not raise it, as long as the others are a majority.
+#[must_use]
+pub fn freeze_scale(write_latency: Duration) -> u32 {
+    let steps = write_latency.as_micros().div_ceil(WRITE_LATENCY_STEP.as_micros());
+    u32::try_from(steps).unwrap_or(u32::MAX).clamp(1, FREEZE_SCALE_MAX)
+}
 
 /// How much of `freeze` is left for another attempt after writes were frozen for `frozen`. `None` if that
 /// is too little.
@@ -20,6 +37,13 @@ pub fn freeze_left(freeze: Duration, frozen: Duration) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_limit_grows_with_the_write_latency() {
+        for (ms, scale) in [(0, 1), (10, 1), (11, 2), (60, 6), (200, 20), (u64::MAX, 20)] {
+            assert_eq!(freeze_scale(Duration::from_millis(ms)), scale, "{ms} ms");
+        }
+    }
 
     #[test]
     fn earlier_freezes_use_up_the_limit() {

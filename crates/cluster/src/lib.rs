@@ -19,7 +19,7 @@ mod restart_risk;
 pub mod topology;
 
 pub use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
-pub use freeze::{FREEZE_MS_MAX, freeze_left};
+pub use freeze::{FREEZE_MS_MAX, FREEZE_SCALE_MAX, freeze_left, freeze_scale};
 pub use group_health::{GroupHealth, ReplicaHealth, health_of_groups};
 pub use lag::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 pub use load::{LOAD_WINDOW, Load};

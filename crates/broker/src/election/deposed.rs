@@ -48,6 +48,8 @@ pub async fn lead_again(replica: Arc<Replica>, peers: Peers, epoch: Epoch) {
     });
     loop {
         let round_trip = peers.get(candidate(&replica)).map_or(Duration::ZERO, |peer| peer.round_trip());
+        // Under load, an election takes as long as a write does. A probe may have been lucky.
+        let round_trip = round_trip.max(replica.write_latency());
         if !stays_leaderless(successor.as_mut(), round_trip, || may_win(&replica, &peers)).await {
             return;
         }

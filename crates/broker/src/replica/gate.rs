@@ -16,6 +16,8 @@ use super::Replica;
 use super::batcher::Throttle;
 use super::penalties::Penalties;
 use super::proposals::Writes;
+use super::write_latency::WriteLatency;
+use crate::clock;
 use crate::replication::in_flight::InFlightGuard;
 
 #[derive(Default)]
@@ -26,6 +28,8 @@ pub(super) struct Gate {
     /// The term in which a transfer was abandoned after TimeoutNow. Its target may still win, because voters
     /// ignore the lease for it, so this leadership serves no lease reads.
     lease_void_in_term: AtomicU64,
+    /// How long proposals hold the gate open, and so how long closing it takes.
+    pub(super) write_latency: parking_lot::Mutex<WriteLatency>,
 }
 
 impl Gate {
@@ -110,6 +114,11 @@ impl Replica {
     /// Targets of earlier transfers that failed.
     pub fn penalties(&self) -> MutexGuard<'_, Penalties> {
         self.penalties.lock()
+    }
+
+    /// How long this leader's writes have recently taken; zero if there were none.
+    pub fn write_latency(&self) -> Duration {
+        self.gate.write_latency.lock().recent(clock::now()).unwrap_or_default()
     }
 
     /// How many writes have arrived since the start.

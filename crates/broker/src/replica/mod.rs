@@ -27,6 +27,7 @@ mod served;
 pub mod spans;
 pub mod start;
 mod votes;
+mod write_latency;
 mod writes;
 
 use std::collections::BTreeSet;

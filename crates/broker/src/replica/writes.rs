@@ -9,6 +9,7 @@ use openraft::ReadPolicy;
 use openraft::errors::ClientWriteError;
 
 use super::{Replica, refused};
+use crate::clock;
 
 impl Replica {
     /// Proposes commands in order, and responds to each in the same order once it is applied. Waits at the gate
@@ -26,6 +27,7 @@ impl Replica {
             Box::pin(self.renew_lease()).await;
         }
         let _open = self.gate.pass().await;
+        let (proposed_at, mut is_applied) = (clock::now(), false);
         let mut results = match self.raft.client_write_many(commands).await {
             // A replica that stops ends the stream early, and openraft's stream must not be polled after its end.
             Ok(results) => results.fuse(),
@@ -38,7 +40,10 @@ impl Replica {
         };
         for _ in 0..total {
             respond(match results.next().await {
-                Some(Ok(Ok(response))) => WriteResponse::Outcome(response.response),
+                Some(Ok(Ok(response))) => {
+                    is_applied = true;
+                    WriteResponse::Outcome(response.response)
+                }
                 Some(Ok(Err(ClientWriteError::ForwardToLeader(to)))) => {
                     WriteResponse::NotLeader(self.not_leader(&to))
                 }
@@ -46,6 +51,9 @@ impl Replica {
                 Some(Err(fatal)) => unknown_outcome(fatal.to_string()),
                 None => unknown_outcome("the replica stopped before it responded"),
             });
+        }
+        if is_applied {
+            self.gate.write_latency.lock().record(proposed_at, clock::now());
         }
     }
 

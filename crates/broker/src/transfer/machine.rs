@@ -24,6 +24,9 @@
 //! a short round the next will be short too, and that one runs behind the closed gate. Counting entries or
 //! bytes would predict less: on a slow disk even a few small entries take long.
 //!
+//! Meanwhile the batcher keeps few writes in flight. That shortens a round to one round trip, but on a saturated
+//! machine even that is slow. So the budget is multiplied by [`Limits::freeze_scale`].
+//!
 //! A step-down may try several targets. They share one pause budget ([`Attempts`]), so bad targets pause a
 //! partition for at most [`FREEZE_MS_MAX`] in total. A stopping leader that finds no target that keeps up
 //! pauses writes for longer ([`STOPPING_FREEZE`]) rather than leave the partition without a leader.
@@ -32,11 +35,13 @@ use std::ops::AddAssign;
 use std::time::{Duration, Instant};
 
 pub use evenkeel_cluster::FREEZE_MS_MAX;
-use evenkeel_cluster::{LagVerdict, freeze_left, judge_lag};
+use evenkeel_cluster::{LagVerdict, freeze_left, freeze_scale, judge_lag};
 use evenkeel_protocol::NodeId;
 
 /// A target that has not campaigned this long after TimeoutNow never will: the request was lost or late.
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A probe queues behind the same work as a write, so it may take as long as this many writes.
+const PROBE_WRITES: u32 = 4;
 /// A target is abandoned after this many slow rounds: it keeps up, but will get no faster.
 pub const LONG_ROUNDS_MAX: u32 = 20;
 /// How long a stopping leader waits for one target to catch up. Another target may be ready, and other
@@ -53,6 +58,8 @@ pub struct Limits {
     pub catch_up: Duration,
     /// From the closing of the gate until it opens.
     pub freeze: Duration,
+    /// See [`evenkeel_cluster::freeze_scale`]. [`Attempts`] applies it to `freeze`.
+    pub freeze_scale: u32,
     pub leader_wait: Duration,
     pub lag_bytes_max: u64,
 }
@@ -180,8 +187,21 @@ impl Attempts {
 
     /// The limits of the next attempt; `None` if the pause budget is spent.
     pub fn next_limits(&self) -> Option<Limits> {
-        let freeze = freeze_left(self.limits.freeze, self.spent.paused)?;
+        let scale = self.limits.freeze_scale;
+        let left = freeze_left(self.limits.freeze, self.spent.paused / scale)?;
+        // The longer budget of a stopping leader is not scaled.
+        let freeze = left.max(left.min(Duration::from_millis(FREEZE_MS_MAX)) * scale);
         Some(Limits { freeze, ..self.limits })
+    }
+
+    /// Scales the limits for a partition whose writes take this long.
+    pub fn scale_for(&mut self, write_latency: Duration) {
+        self.limits.freeze_scale = freeze_scale(write_latency);
+        self.limits.probe = self.limits.probe.max(write_latency * PROBE_WRITES);
+    }
+
+    pub fn freeze_scale(&self) -> u32 {
+        self.limits.freeze_scale
     }
 
     /// Sets the pause budget of all attempts together.
@@ -368,7 +388,7 @@ impl Transfer {
         let took = now.saturating_duration_since(began);
         if is_idle || is_over && took <= half {
             // A transfer that is allowed to take longer gets twice what it needs, and no less than others.
-            let needed = (took * 4).max(Duration::from_millis(FREEZE_MS_MAX));
+            let needed = (took * 4).max(Duration::from_millis(FREEZE_MS_MAX) * self.limits.freeze_scale);
             self.limits.freeze = self.limits.freeze.min(needed);
             self.frozen_at = Some(now);
             self.gate_is_closed = true;

@@ -14,6 +14,7 @@ fn limits() -> Limits {
         probe: Duration::from_millis(200),
         catch_up: Duration::from_secs(10),
         freeze: Duration::from_millis(FREEZE_MS_MAX),
+        freeze_scale: 1,
         leader_wait: Duration::from_secs(3),
         lag_bytes_max: 1 << 20,
     }
@@ -56,11 +57,17 @@ struct Driver {
     now: Instant,
     closed_at: Option<Instant>,
     closed: Duration,
+    budget: Duration,
     has_scope: bool,
     sent_timeout_now: bool,
 }
 
 impl Driver {
+    fn new(freeze_scale: u32) -> Self {
+        let (now, closed, budget) = (Instant::now(), Duration::ZERO, limits().freeze * freeze_scale);
+        Self { now, closed_at: None, closed, budget, has_scope: true, sent_timeout_now: false }
+    }
+
     fn carry_out(&mut self, effects: &[Effect]) {
         for effect in effects {
             match effect {
@@ -75,7 +82,7 @@ impl Driver {
                     let closed = self.now - self.closed_at.expect("writes wait while the target campaigns");
                     assert!(!self.has_scope, "the leader scope is suspended first");
                     let spent = self.closed + closed + Duration::from_millis(ELECTION_MS_MIN);
-                    assert!(spent <= limits().freeze, "too late to ask: {spent:?}");
+                    assert!(spent <= self.budget, "too late to ask: {spent:?}");
                     self.sent_timeout_now = true;
                 }
             }
@@ -124,11 +131,11 @@ proptest! {
     #[test]
     fn a_step_down_keeps_to_its_pause_budget(
         scripts in proptest::collection::vec(events(), 1..5),
+        write_ms in prop_oneof![Just(0u64), 0..300u64],
     ) {
         let mut attempts = Attempts::new(limits());
-        let now = Instant::now();
-        let mut driver =
-            Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+        attempts.scale_for(Duration::from_millis(write_ms));
+        let mut driver = Driver::new(attempts.freeze_scale());
         for (target, script) in (1..).map(NodeId).zip(scripts) {
             let Some(limits) = attempts.next_limits() else { break };
             let transfer = driver.attempt(target, limits, script);
@@ -136,7 +143,7 @@ proptest! {
             prop_assert_eq!(driver.closed_at, None, "the gate is open at the end");
             let paused = attempts.spent().paused;
             prop_assert!(driver.closed <= paused, "the reported pause includes the wait for the winner");
-            prop_assert!(driver.closed <= Duration::from_millis(FREEZE_MS_MAX));
+            prop_assert!(driver.closed <= driver.budget);
             let over = matches!(transfer.outcome(), Some(Outcome::Transferred | Outcome::LeaderChanged(_)));
             prop_assert!(driver.has_scope || (over && driver.sent_timeout_now), "a leader that continues has its scope");
             if transfer.outcome() == Some(&Outcome::Transferred) {
@@ -151,9 +158,7 @@ proptest! {
 
 #[test]
 fn a_stalled_attempt_leaves_half_of_the_budget() {
-    let now = Instant::now();
-    let mut driver =
-        Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+    let mut driver = Driver::new(1);
     let mut attempts = Attempts::new(limits());
     let caught_up = View {
         term: TERM,
@@ -177,9 +182,7 @@ fn a_stalled_attempt_leaves_half_of_the_budget() {
 
 #[test]
 fn a_slow_target_pauses_no_writes_and_is_abandoned() {
-    let now = Instant::now();
-    let mut driver =
-        Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+    let mut driver = Driver::new(1);
     // It is always one round behind.
     let behind = |written: u64| View {
         term: TERM,
@@ -200,9 +203,7 @@ fn a_slow_target_pauses_no_writes_and_is_abandoned() {
 
 #[test]
 fn attempts_without_a_pause_leave_the_whole_budget() {
-    let now = Instant::now();
-    let mut driver =
-        Driver { now, closed_at: None, closed: Duration::ZERO, has_scope: true, sent_timeout_now: false };
+    let mut driver = Driver::new(1);
     let mut attempts = Attempts::new(limits());
     for target in 1..4 {
         let limits = attempts.next_limits().expect("no writes have waited");

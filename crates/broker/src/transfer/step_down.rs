@@ -66,6 +66,7 @@ impl Transfers {
             probe: transfer.probe_timeout,
             catch_up: transfer.catch_up_timeout,
             freeze: Duration::from_millis(FREEZE_MS_MAX),
+            freeze_scale: 1,
             leader_wait: transfer.leader_wait_timeout,
             lag_bytes_max: transfer.lag_bytes_max,
         };
@@ -132,6 +133,7 @@ impl Transfers {
             Err(refusal) => respond(refusal),
         };
         response.idle = replica.writes_received() == writes_before;
+        response.freeze_scale = attempts.freeze_scale();
         report_cost(&mut response, attempts.spent());
         response
     }
@@ -155,6 +157,7 @@ impl Transfers {
         };
         // Writes in flight would count as the followers' lag.
         transfer.await_few_writes(FEW_WRITES_TIMEOUT).await;
+        attempts.scale_for(replica.write_latency());
         if replica.leads() != Some(epoch) {
             return Err((
                 Code::NotLeader,

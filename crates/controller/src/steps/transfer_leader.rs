@@ -33,7 +33,8 @@ pub(crate) struct TransferLeader {
     /// How long writes were frozen. Like `phases`, `None` until a leader has reported it.
     frozen_us: Option<u64>,
     phases: Option<Phases>,
-    /// The part of the freezes during which the partition was not idle, so that writes may have waited.
+    /// The part of the freezes during which the partition was not idle, so that writes may have waited. Each
+    /// is divided by its leader's scale.
     writes_waited: Duration,
 }
 
@@ -206,7 +207,7 @@ impl TransferLeader {
         let frozen = Duration::from_micros(response.frozen_us);
         cx.charge_budget(frozen);
         if !response.idle {
-            self.writes_waited = self.writes_waited.saturating_add(frozen);
+            self.writes_waited = self.writes_waited.saturating_add(frozen / response.freeze_scale.max(1));
         }
         if response.result() == StepDown::Transferred || !frozen.is_zero() {
             self.frozen_us = Some(self.frozen_us.unwrap_or(0).saturating_add(response.frozen_us));

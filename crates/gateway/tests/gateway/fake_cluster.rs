@@ -950,6 +950,7 @@ impl Broker for FakeBroker {
             to: best,
             term: 0,
             frozen_us,
+            freeze_scale: 1,
             idle,
             detail: String::new(),
             phases: Some(pb::TransferPhases {

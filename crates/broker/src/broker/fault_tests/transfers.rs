@@ -214,3 +214,23 @@ async fn a_penalty_ends_when_the_target_leads_or_the_leader_stops() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_saturated_partition_is_transferred_at_the_first_attempt() {
+    for sync_ms in [12, 40, 120] {
+        let cluster = Cluster::start(3).await;
+        // Every round trip is slow, however few writes it carries.
+        cluster.slow_disks(0..3, Duration::from_millis(sync_ms));
+        for (from, to) in [(0, 1), (1, 2)] {
+            let before = cluster.leader_of(|epoch| epoch.node.0 == from).await;
+            cluster.keep_full(from as usize, 300, &put());
+            sleep(Duration::from_millis(500)).await;
+            let response = cluster.step_down(from as usize, &[to]).await;
+            assert_eq!(response.result(), StepDown::Transferred, "{sync_ms} ms: {response:?}");
+            assert!(!response.idle && response.freeze_scale > 1, "{sync_ms} ms: {response:?}");
+            assert!(response.frozen_us < 5_000 * sync_ms + 20_000, "{sync_ms} ms: {response:?}");
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(cluster.leader_of(|_| true).await, Epoch { term: before.term + 1, node: NodeId(to) });
+        }
+    }
+}
