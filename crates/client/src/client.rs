@@ -7,7 +7,7 @@ use bytes::Bytes;
 use evenkeel_protocol::Cursor;
 use evenkeel_protocol::v1::{
     BatchOperation, BatchResponse, Consistency, DeleteRequest, DeleteResponse, GetRequest, ListRequest,
-    ListResponse, Precondition, PutRequest, PutResponse, Record, TopologyResponse,
+    ListResponse, Precondition, PutRequest, PutResponse, Record, RecordBackupRequest, TopologyResponse,
 };
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::expect::{Condition, Expect};
 use crate::gateways::Link;
 use crate::options::Options;
 use crate::pipeline::Pipeline;
-use crate::rpc::records;
+use crate::rpc::{cluster, records};
 use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
 
@@ -270,6 +270,16 @@ impl Client {
     /// responds.
     pub async fn watch_topology(&self) -> Result<TopologyWatch, ClientError> {
         TopologyWatch::open(Arc::clone(&self.core)).await
+    }
+
+    /// Tells the cluster that a backup of it is safely stored. Gateways export the time of the latest one.
+    ///
+    /// # Errors
+    /// `Refused` with `INVALID_ARGUMENT` by any other cluster, and with `UNIMPLEMENTED` below cluster version 0.3;
+    /// `DeadlineExceeded` if the system group is without a leader for too long.
+    pub async fn record_backup(&self, backup: RecordBackupRequest) -> Result<(), ClientError> {
+        let send = |link: Link, request| async move { cluster(link.channel).record_backup(request).await };
+        self.core.call("record backup", backup, send).await.map(drop)
     }
 
     /// Whether the next write should share a stream with those in flight.

@@ -33,6 +33,13 @@ impl Cluster for Gateway {
         Ok(Response::new(TopologyResponse::default()))
     }
 
+    async fn record_backup(
+        &self,
+        _: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupResponse>, Status> {
+        Err(Status::unimplemented("this gateway has no system group"))
+    }
+
     async fn watch_topology(&self, _: Request<WatchTopologyRequest>) -> Result<Response<Events>, Status> {
         let script = self.watches.lock().pop_front();
         match script {

@@ -22,7 +22,7 @@ use crate::triggers::drain::Drains;
 use crate::triggers::esc::EscOwnership;
 use crate::triggers::healing::Healing;
 use crate::upkeep::Upkeep;
-use crate::{metric_definitions, pause_gauge};
+use crate::{backups, metric_definitions, pause_gauge};
 
 /// Handles to a running controller. Cheap to clone.
 #[derive(Clone)]
@@ -70,9 +70,8 @@ impl Controller {
                 AutomaticRebalancer::new(config, rebalancer, audit, topology.clone(), stopping.clone()).run(),
             );
         }
-        background.spawn(
-            stopping.clone().run_until_cancelled_owned(pause_gauge::run(store.clone(), topology)).map(drop),
-        );
+        let pause_gauge = pause_gauge::run(store.clone(), topology.clone());
+        let backup_gauges = backups::run_gauges(store.clone(), topology);
         let maps = MapStore::new(Arc::clone(&cluster));
         let changes = Changes::new(
             Arc::clone(&cluster),
@@ -86,7 +85,7 @@ impl Controller {
         background.spawn(push_to_brokers(Arc::clone(&cluster)));
         let upkeep = Upkeep::new(Arc::clone(&cluster), maps, changes.clone()).run();
         let healing = Healing::new(Arc::clone(&cluster), changes.clone(), audit.clone()).run();
-        for task in [upkeep.boxed(), healing.boxed()] {
+        for task in [pause_gauge.boxed(), backup_gauges.boxed(), upkeep.boxed(), healing.boxed()] {
             background.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
         }
         let ownership = EscOwnership::new(

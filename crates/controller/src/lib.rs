@@ -13,12 +13,13 @@
 //! - `jobs` has what runs and changes share: an owner, its heartbeats, and takeover.
 //! - `steps` are what a run does to one partition.
 //! - [`planner`] is a pure function from the cluster's state and a policy to a plan.
-//! - [`audit`] and [`system_store`] keep records in the system group.
+//! - [`audit`], [`backups`] and [`system_store`] keep records in the system group.
 //! - [`cluster`] has the traits through which all of them reach the brokers.
 //!
 //! `docs/internals/controller.md` gives the safety arguments.
 
 pub mod audit;
+pub mod backups;
 pub mod changes;
 pub mod clock;
 pub mod cluster;

@@ -25,6 +25,8 @@ const CHANGE_MOVES: &str = "evenkeel_cluster_change_moves";
 const CHANGE_BYTES_REMAINING: &str = "evenkeel_cluster_change_bytes_remaining";
 const CHANGES: &str = "evenkeel_cluster_changes_total";
 const REPLICA_MOVES: &str = "evenkeel_replica_moves_total";
+const LAST_BACKUP: &str = "evenkeel_backup_last_success_timestamp_seconds";
+const LAST_BACKUP_RECORDS: &str = "evenkeel_backup_last_success_records";
 const POOLS: &str = "evenkeel_pools";
 const POOL_MEMBERS: &str = "evenkeel_pool_members";
 const POOL_SHARDS: &str = "evenkeel_pool_shards";
@@ -98,6 +100,11 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
         OWNERSHIP_REBALANCES,
         "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed"
     );
+    describe_gauge!(
+        LAST_BACKUP,
+        "When the cluster's last successful backup began; 0 if none is recorded, and absent below cluster version 0.3"
+    );
+    describe_gauge!(LAST_BACKUP_RECORDS, "Records that the cluster's last successful backup listed");
     register_membership();
     register_pools();
     for outcome in ["stored", "lost"] {
@@ -267,6 +274,11 @@ pub(crate) fn append_rate() -> Gauge {
 
 pub(crate) fn ownership_paused(paused: bool) {
     gauge!(OWNERSHIP_PAUSED).set(f64::from(u8::from(paused)));
+}
+
+pub(crate) fn last_backup(begun_at_unix_seconds: u64, records: u64) {
+    gauge!(LAST_BACKUP).set(begun_at_unix_seconds as f64);
+    gauge!(LAST_BACKUP_RECORDS).set(records as f64);
 }
 
 pub(crate) fn rebalance_active(active: bool) {

@@ -19,6 +19,7 @@ pub(crate) fn grpc_need(path: &str) -> Need {
         "grpc.health.v1.Health" => Need::Nothing,
         "evenkeel.v1.Records" if WRITES.contains(&method) => Need::Role(Role::Write),
         "evenkeel.v1.Pools" if !POOL_READS.contains(&method) => Need::Role(Role::Write),
+        // This includes `RecordBackup`: a backup needs no other role, and whoever has it can take one.
         "evenkeel.v1.Records"
         | "evenkeel.v1.Pools"
         | "evenkeel.v1.Cluster"
@@ -81,6 +82,7 @@ mod tests {
             ("/evenkeel.v1.Pools/Heartbeat", WRITE),
             ("/evenkeel.v1.Pools/RaiseFence", WRITE),
             ("/evenkeel.v1.Cluster/WatchTopology", READ),
+            ("/evenkeel.v1.Cluster/RecordBackup", READ),
             ("/gateway_protocol.Gateway/Topology", READ),
             ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", READ),
             ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", READ),

@@ -66,6 +66,7 @@ pub(crate) fn routes(
     let topology = || {
         TopologyService::new(
             router.topology.clone(),
+            wired.http.store.clone(),
             records.responses.clone(),
             watchers.clone(),
             stopping.clone(),

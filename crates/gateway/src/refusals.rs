@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use evenkeel_controller::backups::NotRecorded;
 use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::v1::{RequestId, WriteError};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, ERROR_DOMAIN, NodeId, PartitionId, Revision};
@@ -142,6 +143,8 @@ pub(crate) enum Refusal {
     Fenced { current_token: u64 },
     #[error(transparent)]
     Pool(#[from] Refused),
+    #[error(transparent)]
+    Backup(#[from] NotRecorded),
     #[error("the gateway is stopping; connect to another one or wait for it to return")]
     Stopping,
     #[error("invalid response from a broker: {detail}")]
@@ -206,6 +209,7 @@ impl Refusal {
             }
             Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
             Self::Pool(refused) => refused.code_and_reason(),
+            Self::Backup(refused) => refused.code_and_reason(),
             Self::Stopping => (Code::Unavailable, "STOPPING"),
             Self::BrokerMisbehaved { .. } => (Code::Internal, "BROKER_MISBEHAVED"),
         }
@@ -266,6 +270,7 @@ impl Refusal {
             Self::Fenced { current_token } => vec![("current_token", current_token.to_string())],
             Self::NoTopology
             | Self::Pool(_)
+            | Self::Backup(_)
             | Self::RequestIdReused
             | Self::RequestLate { .. }
             | Self::SlowWatcher { .. }
@@ -297,9 +302,11 @@ impl Refusal {
             | Self::OutcomeUnknown { id_given: true, .. }
             | Self::Stopping => Some(RETRY_WHEN_LEADERLESS),
             Self::Pool(Refused::Busy) => Some(RETRY_WHEN_FULL),
-            Self::Pool(Refused::Stopping | Refused::Store(_)) => Some(RETRY_WHEN_LEADERLESS),
+            Self::Pool(Refused::Stopping | Refused::Store(_))
+            | Self::Backup(NotRecorded::Busy | NotRecorded::Store(_)) => Some(RETRY_WHEN_LEADERLESS),
             Self::RequestLate { .. }
             | Self::Pool(_)
+            | Self::Backup(_)
             | Self::Fenced { .. }
             | Self::SlowWatcher { .. }
             | Self::OutcomeUnknown { id_given: false, .. }

@@ -288,6 +288,13 @@ impl Cluster for FakeGateway {
         }))
     }
 
+    async fn record_backup(
+        &self,
+        _: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupResponse>, Status> {
+        Err(Status::unimplemented("this gateway has no system group"))
+    }
+
     async fn watch_topology(
         &self,
         request: Request<WatchTopologyRequest>,

@@ -1,12 +1,16 @@
 //! The gRPC services that show the cluster: ours, and the part of Zeebe's gateway that existing clients read.
 
+use std::time::SystemTime;
+
 use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_controller::backups::{self, NotRecorded};
+use evenkeel_controller::system_store::SystemStore;
 use evenkeel_protocol::gateway_protocol::gateway_server::Gateway;
 use evenkeel_protocol::v1::cluster_server::Cluster;
 use evenkeel_protocol::{gateway_protocol as zeebe, v1};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
@@ -16,27 +20,54 @@ use super::watcher::{self, QUEUE_EVENTS_MAX};
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::metric_definitions::MethodMetrics;
+use crate::refusals::Refusal;
 
-/// Serves the published topology. Never waits.
+/// Serves the published topology, without ever waiting, and records backups.
 pub(crate) struct TopologyService {
     topology: watch::Receiver<SharedTopology>,
+    store: SystemStore,
+    /// One backup is recorded at a time, so that callers who may only read cannot flood the system group.
+    recording: Semaphore,
     responses: ResponseBudget,
     watchers: Watchers,
     stopping: CancellationToken,
     metrics: MethodMetrics,
     watch_metrics: MethodMetrics,
+    backup_metrics: MethodMetrics,
 }
 
 impl TopologyService {
     /// `stopping` ends open watches.
     pub(crate) fn new(
         topology: watch::Receiver<SharedTopology>,
+        store: SystemStore,
         responses: ResponseBudget,
         watchers: Watchers,
         stopping: CancellationToken,
     ) -> Self {
-        let (metrics, watch_metrics) = (MethodMetrics::new("Topology"), MethodMetrics::new("WatchTopology"));
-        Self { topology, responses, watchers, stopping, metrics, watch_metrics }
+        let [metrics, watch_metrics, backup_metrics] =
+            ["Topology", "WatchTopology", "RecordBackup"].map(MethodMetrics::new);
+        let recording = Semaphore::new(1);
+        Self {
+            topology,
+            store,
+            recording,
+            responses,
+            watchers,
+            stopping,
+            metrics,
+            watch_metrics,
+            backup_metrics,
+        }
+    }
+
+    async fn record(&self, backup: &v1::RecordBackupRequest) -> Result<(), Refusal> {
+        let topology = self.topology.borrow().clone();
+        if !topology.is_reachable() {
+            return Err(Refusal::NoTopology);
+        }
+        let _permit = self.recording.try_acquire().map_err(|_| NotRecorded::Busy)?;
+        Ok(backups::record(&self.store, &topology, backup, SystemTime::now()).await?)
     }
 
     fn show<Q, T: Message>(
@@ -81,6 +112,18 @@ impl Cluster for TopologyService {
             Some((event.map_err(Status::from), (events_rx, permit)))
         });
         Ok(Response::new(events.boxed()))
+    }
+
+    async fn record_backup(
+        &self,
+        request: Request<v1::RecordBackupRequest>,
+    ) -> Result<Response<v1::RecordBackupResponse>, Status> {
+        let started = Instant::now();
+        let recorded = self.record(request.get_ref()).await;
+        self.backup_metrics
+            .record(recorded.as_ref().map_or_else(Refusal::code, |()| Code::Ok), started.elapsed());
+        recorded?;
+        Ok(Response::new(v1::RecordBackupResponse {}))
     }
 }
 

@@ -1,0 +1,126 @@
+//! The cluster's record of its last successful backup, and the metrics that show it.
+//!
+//! Backups are taken and stored by a client, which reports them. Every gateway polls the record: an alert about
+//! its age must not depend on the gateway that wrote it.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_protocol::v1::RecordBackupRequest;
+use evenkeel_protocol::{ClusterUuid, ClusterVersion};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tonic::Code;
+
+use crate::clock::ticker;
+use crate::metric_definitions;
+use crate::system_store::{SystemStore, SystemStoreError};
+
+/// Holds a [`Backup`], from cluster version 0.3.
+const LAST_KEY: &str = "backup/last";
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Stored, so the field names are fixed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Backup {
+    begun_at_unix_seconds: u64,
+    records: u64,
+}
+
+/// Why a backup was not recorded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotRecorded {
+    #[error(
+        "backups are recorded from cluster version 0.3, and the cluster is at {version}; upgrade every broker and \
+         remove cluster.version_max from their settings"
+    )]
+    ClusterVersionTooLow { version: ClusterVersion },
+    #[error("the backup is not of this cluster, whose UUID is {ours}; check the gateway's address")]
+    OtherCluster { ours: String },
+    #[error("another backup is waiting for the system group to record it; retry later")]
+    Busy,
+    #[error(transparent)]
+    Store(#[from] SystemStoreError),
+}
+
+impl NotRecorded {
+    /// The gRPC code, and the stable name of the error.
+    pub fn code_and_reason(&self) -> (Code, &'static str) {
+        match self {
+            Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
+            Self::OtherCluster { .. } => (Code::InvalidArgument, "BACKUP_OF_OTHER_CLUSTER"),
+            Self::Busy | Self::Store(_) => (Code::Unavailable, "SYSTEM_GROUP_UNAVAILABLE"),
+        }
+    }
+}
+
+/// Records a backup, unless a later one is recorded already.
+pub async fn record(
+    store: &SystemStore,
+    topology: &Topology,
+    request: &RecordBackupRequest,
+    now: SystemTime,
+) -> Result<(), NotRecorded> {
+    if topology.cluster_version < ClusterVersion::V0_3 {
+        return Err(NotRecorded::ClusterVersionTooLow { version: topology.cluster_version });
+    }
+    if ClusterUuid::from_wire(&request.cluster_uuid) != topology.cluster_uuid {
+        return Err(NotRecorded::OtherCluster { ours: ClusterUuid::to_wire(topology.cluster_uuid) });
+    }
+    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let reported = Backup { begun_at_unix_seconds: request.begun_at_unix_seconds, records: request.records };
+    show(store.change(LAST_KEY, |stored| replacement(stored, reported, now)).await?);
+    Ok(())
+}
+
+/// What to store, if anything. A time in the future would silence the alert until then, so none is stored or kept.
+fn replacement(stored: Option<&Backup>, reported: Backup, now: u64) -> Option<Backup> {
+    let began = reported.begun_at_unix_seconds.min(now);
+    let is_later =
+        |stored: &Backup| began < stored.begun_at_unix_seconds && stored.begun_at_unix_seconds <= now;
+    (!stored.is_some_and(is_later)).then_some(Backup { begun_at_unix_seconds: began, ..reported })
+}
+
+/// Keeps the metrics current until the topology closes. They are absent until the first read, so that 0 always
+/// means that there was no backup.
+pub(crate) async fn run_gauges(store: SystemStore, mut topology: watch::Receiver<SharedTopology>) {
+    let mut poll = ticker(POLL_INTERVAL);
+    loop {
+        poll.tick().await;
+        let is_ready =
+            |view: &SharedTopology| view.cluster_version >= ClusterVersion::V0_3 && view.has_system_leader();
+        if topology.wait_for(is_ready).await.is_err() {
+            return;
+        }
+        match store.get(LAST_KEY).await {
+            Ok(stored) => show(stored.map(|stored| stored.value)),
+            Err(error) => tracing::debug!("the metrics of the last backup may be stale: {error}"),
+        }
+    }
+}
+
+fn show(last: Option<Backup>) {
+    let Backup { begun_at_unix_seconds, records } = last.unwrap_or_default();
+    metric_definitions::last_backup(begun_at_unix_seconds, records);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_latest_backup_is_kept_and_none_is_in_the_future() {
+        let at = |begun_at_unix_seconds| Backup { begun_at_unix_seconds, records: 7 };
+        let table = [
+            ("the first", None, 50, Some(50)),
+            ("a later one", Some(40), 50, Some(50)),
+            ("an old file is verified", Some(60), 50, None),
+            ("the client's clock is ahead", Some(60), 500, Some(100)),
+            ("a gateway's clock was ahead", Some(500), 50, Some(50)),
+        ];
+        for (name, stored, reported, expected) in table {
+            assert_eq!(replacement(stored.map(at).as_ref(), at(reported), 100), expected.map(at), "{name}");
+        }
+    }
+}
