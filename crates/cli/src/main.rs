@@ -25,8 +25,9 @@ use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::{note, suggestions};
 use evenkeel_devtools::{bench, demo, dev};
 
+use crate::commands::backup::{self, restore};
 use crate::commands::pools::{self, lock, process_group};
-use crate::commands::records::{backup, delete, get, import, list, put, restore, watch};
+use crate::commands::records::{delete, get, import, list, put, watch};
 use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, ownership,
     partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
@@ -133,7 +134,7 @@ enum Command {
     Pools(pools::PoolsArgs),
     /// Import JSON, CSV or an export as records; a rerun writes only what is missing or differs
     Import(import::ImportArgs),
-    /// Back up all records into one file, while the cluster is in use
+    /// Back up all records into one file, while the cluster is in use; `backup verify` checks such a file
     Backup(backup::BackupArgs),
     /// Write the records of a backup into a cluster; to resume after an interruption, add --overwrite
     Restore(restore::RestoreArgs),

@@ -1,6 +1,7 @@
 //! The operator's commands, one module each, and the helpers that several of them share.
 
 pub mod audit;
+pub mod backup;
 pub mod brokers;
 mod ca;
 pub mod check;

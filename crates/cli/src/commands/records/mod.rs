@@ -1,7 +1,5 @@
 //! Reading and writing records.
 
-pub mod backup;
-mod backup_file;
 pub mod delete;
 mod delete_prefix;
 pub mod fence;
@@ -11,5 +9,4 @@ mod keys;
 pub mod list;
 mod pages;
 pub mod put;
-pub mod restore;
 pub mod watch;

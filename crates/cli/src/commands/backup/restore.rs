@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
@@ -14,19 +14,21 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::writers::{IN_FLIGHT_MAX, Tally, TooLarge, Writers, lines_bar};
 use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
-use evenkeel_admin::output::{bar, note};
 use evenkeel_client::{Client, ListQuery};
 use evenkeel_input::{Stream, escape};
 use indicatif::ProgressBar;
 use serde_json::json;
 
-use crate::commands::records::backup_file::{BackupError, Checked};
+use super::format::Checked;
+use super::source::{Source, check, unusable};
 
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// File that `evenkeel backup` wrote, plain or compressed with gzip or zstd; - reads standard input
-    file: String,
+    /// File that `evenkeel backup` wrote, plain or compressed with gzip or zstd; - reads standard input, and a
+    /// directory stands for its newest backup
+    file: PathBuf,
     /// Also restore into a cluster that has records: those with the same keys are replaced, others stay
     #[arg(long)]
     overwrite: bool,
@@ -54,7 +56,7 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
 }
 
 struct Restore<'a> {
-    file: &'a str,
+    file: &'a Path,
     overwrite: bool,
     writers: usize,
     tally: &'a Arc<Tally>,
@@ -62,48 +64,30 @@ struct Restore<'a> {
 
 impl Restore<'_> {
     async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let (first_pass, mut file) = self.open()?;
+        let Source { name, file } = Source::open(self.file)?;
+        let (first_pass, mut file) =
+            for_two_passes(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
         self.refuse_records(client).await?;
-        let checking = bar("checking  {pos} lines  {per_sec}  {elapsed}");
-        let input = Stream::new(first_pass).map_err(BackupError::from);
-        let checked = input.and_then(|input| Checked::read(input, || checking.inc(1)));
-        checking.finish_and_clear();
-        let checked = checked.map_err(|error| unusable(self.file, &error))?;
+        let checked = check(&name, first_pass)?;
         note(format_args!(
-            "restoring {} lines of the backup of {}, begun at {}{}",
+            "restoring {} lines from {name}, the backup of {}, begun at {}{}",
             checked.lines,
-            escape(&checked.header.brokers.join(", ")),
-            escape(&checked.header.begun_at),
+            escape(&checked.summary.header.brokers.join(", ")),
+            escape(&checked.summary.header.begun_at),
             if self.overwrite { "; records with the same keys are replaced, others stay" } else { "" }
         ));
         file.rewind()?;
         let bar = lines_bar();
         bar.set_length(checked.lines);
-        let written = self.write(client, file, checked, &bar).await;
+        let written = self.write(client, Source { name, file }, checked, &bar).await;
         bar.finish_and_clear();
         written.map_err(|failure| {
             let (said, so_far) = (&failure.message, self.tally.summary());
             let message = format!(
-"{said}; so far: {so_far}. With --overwrite it resumes: existing records are not written again"
+                "{said}; so far: {so_far}. With --overwrite it resumes: existing records are not written again"
             );
             Failure::new(failure.code, message)
         })
-    }
-
-    /// The input of the first pass, and a file that has the same content once that is read.
-    fn open(&self) -> Result<(Box<dyn Read + Send>, File), Failure> {
-        let refuse = |error: io::Error| Failure::usage(format!("{}: {error}", escape(self.file)));
-        let file = match self.file {
-            "-" => io::stdin().as_fd().try_clone_to_owned().map(File::from),
-            path => File::open(path),
-        };
-        let mut file = file.map_err(refuse)?;
-        if file.metadata().map_err(refuse)?.is_file() {
-            file.rewind().map_err(refuse)?;
-            return Ok((Box::new(file.try_clone().map_err(refuse)?), file));
-        }
-        let copy = tempfile::tempfile().map_err(uncopyable).map_err(refuse)?;
-        Ok((Box::new(Copying { pipe: file, copy: copy.try_clone().map_err(refuse)? }), copy))
     }
 
     /// Refuses a cluster that has records, unless they may be overwritten.
@@ -128,11 +112,11 @@ impl Restore<'_> {
     async fn write(
         &self,
         client: &Client,
-        file: File,
+        Source { name, file }: Source,
         checked: Checked,
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
-        let (name, other) = (self.file.to_owned(), bar.clone());
+        let other = bar.clone();
         let input = Stream::new(file).map_err(|error| unusable(&name, &error.into()))?;
         let records = checked.records(input, move || other.inc(1));
         let lines = records.map(move |line| line.map_err(|error| unusable(&name, &error)));
@@ -140,6 +124,16 @@ impl Restore<'_> {
         let (count, overwrite) = (self.writers, self.overwrite);
         Writers { count, overwrite, too_large: TooLarge::Fail, bar, tally }.write(client, lines).await
     }
+}
+
+/// The input of the first pass, and a file that has the same content once that is read.
+fn for_two_passes(mut file: File) -> io::Result<(Box<dyn Read + Send>, File)> {
+    if file.metadata()?.is_file() {
+        file.rewind()?;
+        return Ok((Box::new(file.try_clone()?), file));
+    }
+    let copy = tempfile::tempfile().map_err(uncopyable)?;
+    Ok((Box::new(Copying { pipe: file, copy: copy.try_clone()? }), copy))
 }
 
 /// Copies what is read from a pipe. The check reads through it, so a pipe that holds no backup is refused at its
@@ -164,11 +158,6 @@ fn uncopyable(error: io::Error) -> io::Error {
     ))
 }
 
-fn unusable(file: &str, error: &BackupError) -> Failure {
-    let name = if file == "-" { "standard input" } else { file };
-    Failure::new(1, escape(&format!("{name}: {error}")))
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
@@ -179,14 +168,14 @@ mod tests {
     use tempfile::NamedTempFile;
 
     use super::*;
-    use crate::commands::records::backup_file::{BackupWriter, Header};
+    use crate::commands::backup::format::{BackupWriter, Header};
 
     const RECORDS: usize = 200;
 
     /// A backup of `RECORDS` records. The first one listed was then deleted, and the second one changed.
     fn backup() -> NamedTempFile {
         let file = NamedTempFile::new().unwrap();
-        let mut writer = BackupWriter::begin(&file, &Header::new("now".into(), Vec::new(), 3)).unwrap();
+        let mut writer = BackupWriter::begin(&file, &Header::new("now".into(), Vec::new(), 3, None)).unwrap();
         let record = |number: usize, value: &'static str| Record {
             key: format!("{number:03}").into(),
             value: value.into(),
@@ -201,8 +190,7 @@ mod tests {
 
     async fn restore(gateway: &FakeGateway, file: &NamedTempFile, overwrite: bool) -> (String, [u64; 3]) {
         let tally = Arc::<Tally>::default();
-        let file = file.path().to_str().unwrap();
-        let restore = Restore { file, overwrite, writers: 4, tally: &tally };
+        let restore = Restore { file: file.path(), overwrite, writers: 4, tally: &tally };
         let result = restore.run(&gateway.client().await).await;
         let [written, there, updated, ..] = tally.counts();
         (result.err().map(|failure| failure.message).unwrap_or_default(), [written, there, updated])

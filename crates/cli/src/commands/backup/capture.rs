@@ -1,5 +1,4 @@
-//! `evenkeel backup`: writes all records of a running cluster into one file, as a point-in-time snapshot of
-//! each partition.
+//! Reads all records of a running cluster, as a point-in-time snapshot of each partition.
 //!
 //! A watch of all partitions is opened before the first page is listed, and the changes that it delivers are
 //! written between the pages. A change of a key that is not listed yet is left out. Changes that arrive while
@@ -16,29 +15,21 @@
 //! Changes are kept only for a while. A partition whose changes are lost is started over.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal, Write};
-use std::path::Path;
+use std::io::{self, BufWriter, Write};
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use clap::Args;
-use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::{bar, note};
-use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, ListQuery, Watch, WatchQuery};
 use evenkeel_protocol::v1::{ListResponse, WatchResponse};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use indicatif::ProgressBar;
-use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
+use super::format::{BackupWriter, Counts, Header, Summary};
 use crate::commands::polling::poll_until;
-use crate::commands::records::backup_file::{BackupWriter, Header};
 
 /// The gateway's page limit.
 const PAGE_RECORDS_MAX: u32 = 1000;
@@ -52,122 +43,27 @@ const HELD_MESSAGES_MAX: usize = 32;
 const RESTARTS_MAX: u32 = 5;
 /// Partitions report their position every few seconds, so one that is silent for this long has no leader.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
-/// Suffix of a file that is still being written.
-const PARTIAL: &str = ".partial";
-/// Random letters and digits before the suffix, which keep two backups apart.
-const RANDOM_CHARS: usize = 6;
-/// A partial file that nobody has written to for this long was left behind by a backup that was killed:
-/// running ones write all the time, or give up.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 /// Bytes in one write to the file.
 const BUFFER_BYTES: usize = 1 << 20;
 
-#[derive(Args, Debug)]
-pub struct BackupArgs {
-    /// File to write atomically; - writes to standard output, which must not be a terminal
-    file: String,
-    /// Output format of the summary
-    #[arg(long, value_enum, default_value_t)]
-    output: Output,
-}
-
-/// What was written.
-#[derive(Clone, Copy, Debug, Default)]
-struct Counts {
-    listed: u64,
-    changes: u64,
-}
-
-pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
-    if args.file == "-" && io::stdout().is_terminal() {
-        return Err(Failure::usage(
-            "standard output is a terminal, which would mix messages into the backup; name a file, as in \
-             `evenkeel backup records.jsonl`, or redirect the output. With docker, kubectl or ssh, leave out -t",
-        ));
-    }
-    let client = connection.client().await?;
-    let bar = bar("{pos} records  {per_sec}  {elapsed}");
-    let written = match args.file.as_str() {
-        "-" => back_up(&client, io::stdout(), "standard output", &bar).await,
-        file => to_file(&client, file, &bar).await,
-    };
-    bar.finish_and_clear();
-    let Counts { listed, changes } = written?;
-    let summary = format!("{listed} records, and {changes} changes made during the backup");
-    if args.file == "-" {
-        note(summary);
-        return Ok(());
-    }
-    args.output.show(
-        || format!("{}: {summary}", args.file),
-        || json!({"file": args.file, "records": listed, "changes": changes}),
-    )
-}
-
-/// Writes to a file next to the target, and puts it in place once it is complete and on disk.
-async fn to_file(client: &Client, file: &str, bar: &ProgressBar) -> Result<Counts, Failure> {
-    let unwritable = |error: io::Error| Failure::new(1, format!("{file}: {error}"));
-    // If it is a link, its target is replaced.
-    let path = std::fs::canonicalize(file).unwrap_or_else(|_| file.into());
-    let (Some(name), false) = (path.file_name(), path.exists() && !path.is_file()) else {
-        return Err(Failure::usage(format!("{file}: no file; name one, or - for standard output")));
-    };
-    let directory =
-        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let prefix = format!("{}.", name.display());
-    remove_abandoned(directory, &prefix);
-    let mut new = tempfile::Builder::new();
-    let new = new.prefix(&prefix).rand_bytes(RANDOM_CHARS).suffix(PARTIAL).tempfile_in(directory);
-    let new = new.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => Failure::new(
-            1,
-            format!(
-                "{file}: there is no directory {}; create it, then run `evenkeel backup` again",
-                directory.display()
-            ),
-        ),
-        _ => unwritable(error),
-    })?;
-    let stop = stop_requested()?;
-    let counts = tokio::select! {
-        written = back_up(client, new.as_file(), file, bar) => written?,
-        signal = stop => return Err(Failure::new(1, format!("{file}: not written: ended by {signal}"))),
-    };
-    new.as_file().sync_all().map_err(unwritable)?;
-    new.persist(&path).map_err(|error| unwritable(error.error))?;
-    File::open(directory).and_then(|directory| directory.sync_all()).map_err(unwritable)?;
-    Ok(counts)
-}
-
-/// Removes what killed backups have left behind.
-fn remove_abandoned(directory: &Path, prefix: &str) {
-    for file in directory.read_dir().into_iter().flatten().flatten() {
-        let name = file.file_name();
-        let random = name.to_str().and_then(|name| name.strip_prefix(prefix)?.strip_suffix(PARTIAL));
-        let is_partial = random.is_some_and(|random| {
-            random.len() == RANDOM_CHARS && random.bytes().all(|byte| byte.is_ascii_alphanumeric())
-        });
-        let written_at = file.metadata().and_then(|file| file.modified());
-        let age = written_at.ok().and_then(|at| at.elapsed().ok());
-        if is_partial && age > Some(ABANDONED_AFTER) {
-            // A file that cannot be removed only wastes space.
-            let _ = std::fs::remove_file(file.path());
-        }
-    }
-}
-
 /// Writes a backup to `out`, which errors refer to by `name`.
-async fn back_up(client: &Client, out: impl Write, name: &str, bar: &ProgressBar) -> Result<Counts, Failure> {
+pub async fn capture(
+    client: &Client,
+    out: impl Write,
+    name: &str,
+    bar: &ProgressBar,
+) -> Result<Summary, Failure> {
     let unwritable = |error: io::Error| Failure::new(1, format!("{name}: {error}"));
     let topology = client.found_topology().await?;
     let count = topology.partitions_count;
     let brokers = topology.brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port));
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let header = Header::new(begun_at, brokers.collect(), count);
+    let cluster = ClusterUuid::from_wire(&topology.cluster_uuid);
+    let header = Header::new(begun_at, brokers.collect(), count, cluster);
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let mut backup = Backup {
         client,
-        cluster: ClusterUuid::from_wire(&topology.cluster_uuid),
+        cluster,
         partitions: (1..=count).map(|id| (id, Partition::default())).collect(),
         changes: stream::pending().boxed(),
         file: BackupWriter::begin(out, &header).map_err(unwritable)?,
@@ -178,7 +74,7 @@ async fn back_up(client: &Client, out: impl Write, name: &str, bar: &ProgressBar
     backup.watch().await?;
     backup.write().await?;
     backup.file.end().map_err(unwritable)?;
-    Ok(backup.counts)
+    Ok(Summary { header, counts: backup.counts })
 }
 
 /// How much of a partition the file has.
@@ -397,149 +293,5 @@ async fn list(client: &Client, query: ListQuery) -> Result<ListResponse, ClientE
             Err(error) if error.may_pass() && attempts < ATTEMPTS_MAX => attempts += 1,
             response => return response,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-    use std::sync::atomic::Ordering::Relaxed;
-
-    use evenkeel_admin::testing::FakeGateway;
-    use evenkeel_client::Options;
-    use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-    use super::*;
-    use crate::commands::records::backup_file::Checked;
-
-    const KEYS: u64 = 60;
-
-    async fn backup(gateway: &FakeGateway) -> Result<Vec<u8>, Failure> {
-        let mut file = Vec::new();
-        back_up(&gateway.client().await, &mut file, "file", &ProgressBar::hidden()).await?;
-        Ok(file)
-    }
-
-    fn restored(file: &[u8]) -> BTreeMap<Bytes, Bytes> {
-        let records = Checked::read(file, || {}).unwrap().records(file, || {});
-        records.map(|line| line.map(|line| (line.key, line.value)).unwrap()).collect()
-    }
-
-    fn there(gateway: &FakeGateway) -> BTreeMap<Bytes, Bytes> {
-        gateway.records.lock().iter().map(|(key, record)| (key.clone(), record.value.clone())).collect()
-    }
-
-    /// Writes or deletes some record. Which one, and its value, depend only on `chance`.
-    fn change_something(gateway: &FakeGateway, chance: u64) {
-        let value = (!chance.is_multiple_of(3)).then(|| Bytes::from(chance.to_string()));
-        gateway.change(format!("key-{:02}", (chance >> 8) % KEYS), value);
-    }
-
-    /// A gateway on which something changes before and after each of the first pages is read.
-    fn busy(seed: u64) -> FakeGateway {
-        let gateway = FakeGateway::default();
-        (0..KEYS).for_each(|number| gateway.change(format!("key-{number:02}"), Some("first".into())));
-        let mut times = 0;
-        *gateway.on_page.lock() = Some(Box::new(move |gateway| {
-            times += 1;
-            if times < 30 {
-                (0..5).for_each(|n| change_something(gateway, xxh3_64_with_seed(&[times, n], seed)));
-            }
-        }));
-        gateway
-    }
-
-    #[tokio::test]
-    async fn waits_for_the_gateway_to_discover_the_cluster() {
-        let gateway = FakeGateway::default();
-        gateway.change("key", Some("value".into()));
-        gateway.undiscovered_for.store(3, Relaxed);
-        assert_eq!(restored(&backup(&gateway).await.unwrap()), there(&gateway));
-    }
-
-    #[tokio::test]
-    async fn waits_for_a_leader_only_after_progress() {
-        let gateway = FakeGateway::default();
-        gateway.change("key", Some("value".into()));
-        gateway.leaderless_for.store(9, Relaxed);
-        let mut options = Options::new([gateway.serve().await]);
-        options.call_timeout = Duration::from_secs(1);
-        let client = Client::connect_with(options).await.unwrap();
-        back_up(&client, io::sink(), "file", &ProgressBar::hidden()).await.unwrap_err();
-        assert_eq!(gateway.leaderless_for.swap(0, Relaxed), 8, "it was asked once");
-
-        let leave = |gateway: &FakeGateway| gateway.leaderless_for.store(1, Relaxed);
-        *gateway.on_page.lock() = Some(Box::new(leave));
-        let mut file = Vec::new();
-        back_up(&client, &mut file, "file", &ProgressBar::hidden()).await.unwrap();
-        assert_eq!(restored(&file), there(&gateway));
-    }
-
-    #[tokio::test]
-    async fn concurrent_writes_end_up_in_the_backup() {
-        for seed in 0..40 {
-            let gateway = busy(seed);
-            let file = backup(&gateway).await.unwrap();
-            assert_eq!(restored(&file), there(&gateway), "seed {seed}");
-        }
-    }
-
-    /// As [`busy`], but at these times all changes up to the newest one are dropped.
-    fn forgetful(seed: u64, forgets: impl Fn(u32) -> bool + Send + 'static) -> FakeGateway {
-        let gateway = busy(seed);
-        let mut change = gateway.on_page.lock().take().unwrap();
-        let mut times = 0;
-        *gateway.on_page.lock() = Some(Box::new(move |gateway| {
-            change(gateway);
-            times += 1;
-            if forgets(times) {
-                gateway.change_and_drop("key-00", Some(times.to_string().into()));
-            }
-        }));
-        gateway
-    }
-
-    #[tokio::test]
-    async fn partition_restarts_when_changes_are_dropped() {
-        for seed in 0..10 {
-            let gateway = forgetful(seed, |times| times == 9);
-            let file = backup(&gateway).await.unwrap();
-            assert!(String::from_utf8_lossy(&file).contains(r#"{"event":"anew","partitionId":1}"#));
-            assert_eq!(restored(&file), there(&gateway), "seed {seed}");
-        }
-    }
-
-    #[tokio::test]
-    async fn repeated_losses_name_the_setting_to_raise() {
-        let gateway = forgetful(0, |_| true);
-        let failure = backup(&gateway).await.unwrap_err();
-        assert!(failure.message.contains("data.changes_retained_max"), "{failure}");
-    }
-
-    #[tokio::test]
-    async fn file_is_replaced_atomically() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("backup.jsonl");
-        std::fs::write(&path, "yesterday's").unwrap();
-        let begun = |name: &str, hours: u32| {
-            let file = File::create(directory.path().join(name)).unwrap();
-            file.set_modified(SystemTime::now() - hours * Duration::from_secs(3600)).unwrap();
-        };
-        begun("backup.jsonl.killed.partial", 2);
-        begun("backup.jsonl.others.partial", 0);
-        begun("backup.jsonl.of-tuesday.partial", 2);
-        let write = async |gateway: &FakeGateway| {
-            to_file(&gateway.client().await, path.to_str().unwrap(), &ProgressBar::hidden()).await
-        };
-        write(&forgetful(0, |_| true)).await.unwrap_err();
-        assert_eq!(std::fs::read(&path).unwrap(), b"yesterday's");
-        let gateway = busy(0);
-        write(&gateway).await.unwrap();
-        assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
-        let files = directory.path().read_dir().unwrap().map(|file| file.unwrap().file_name());
-        let files: BTreeSet<_> = files.map(|name| name.into_string().unwrap()).collect();
-        let expected = ["backup.jsonl", "backup.jsonl.of-tuesday.partial", "backup.jsonl.others.partial"];
-        let expected = expected.map(str::to_owned).into();
-        assert_eq!(files, expected, "only what a killed backup left is gone");
     }
 }

@@ -1,0 +1,71 @@
+//! A file that has a temporary name until it is complete and on disk.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tempfile::NamedTempFile;
+
+const SUFFIX: &str = ".partial";
+/// Random letters and digits before the suffix, which keep two backups apart.
+const RANDOM_CHARS: usize = 6;
+/// A partial file that nobody has written to for this long was left behind by a backup that was killed:
+/// running ones write all the time, or give up.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+
+/// Readable only by its owner. Removed when dropped.
+pub struct PartialFile {
+    file: NamedTempFile,
+    directory: PathBuf,
+}
+
+impl PartialFile {
+    /// Creates `STEM.RANDOM.partial`, and removes such files that killed backups have left behind.
+    pub fn create(directory: &Path, stem: &str) -> io::Result<Self> {
+        let prefix = format!("{stem}.");
+        remove_abandoned(directory, &prefix);
+        let mut builder = tempfile::Builder::new();
+        let file = builder.prefix(&prefix).rand_bytes(RANDOM_CHARS).suffix(SUFFIX).tempfile_in(directory);
+        let file = file.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::other(format!(
+                "there is no directory {}; create it, then run `evenkeel backup` again",
+                directory.display()
+            )),
+            _ => error,
+        })?;
+        Ok(Self { file, directory: directory.to_owned() })
+    }
+
+    pub fn as_file(&self) -> &File {
+        self.file.as_file()
+    }
+
+    /// Opens it for reading from the start.
+    pub fn reopen(&self) -> io::Result<File> {
+        self.file.reopen()
+    }
+
+    /// Durably replaces `path`, which must be in the same directory.
+    pub fn persist(self, path: &Path) -> io::Result<()> {
+        self.file.as_file().sync_all()?;
+        self.file.persist(path).map_err(|error| error.error)?;
+        File::open(&self.directory)?.sync_all()
+    }
+}
+
+fn remove_abandoned(directory: &Path, prefix: &str) {
+    for file in directory.read_dir().into_iter().flatten().flatten() {
+        let name = file.file_name();
+        let random = name.to_str().and_then(|name| name.strip_prefix(prefix)?.strip_suffix(SUFFIX));
+        let is_partial = random.is_some_and(|random| {
+            random.len() == RANDOM_CHARS && random.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        });
+        let written_at = file.metadata().and_then(|file| file.modified());
+        let age = written_at.ok().and_then(|at| at.elapsed().ok());
+        if is_partial && age > Some(ABANDONED_AFTER) {
+            // A file that cannot be removed only wastes space.
+            let _ = std::fs::remove_file(file.path());
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Takes a backup to standard output, to a file or to a directory. One that fails changes no existing file.
+
+use std::io::{self, Write};
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
+use evenkeel_admin::process::signals::stop_requested;
+use evenkeel_client::Client;
+use indicatif::ProgressBar;
+use tokio::sync::oneshot;
+
+use super::capture::capture;
+use super::compression::Compression;
+use super::directory::{self, Name};
+use super::format::Summary;
+use super::partial_file::PartialFile;
+use super::source::{check, shown};
+
+pub struct Save {
+    pub client: Client,
+    /// `None` leaves the choice to the destination.
+    pub compression: Option<Compression>,
+    pub bar: ProgressBar,
+}
+
+impl Save {
+    pub async fn to_standard_output(&self) -> Result<Summary, Failure> {
+        self.write(io::stdout(), "standard output", self.compression.unwrap_or(Compression::None)).await
+    }
+
+    /// Writes next to the file, and replaces it once the backup is complete and on disk.
+    pub async fn to_file(&self, file: &Path) -> Result<Summary, Failure> {
+        let name = shown(file);
+        // If it is a link, its target is replaced.
+        let path = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+        let is_other = path.exists() && !path.is_file() || name.ends_with('/');
+        let (Some(stem), false) = (path.file_name(), is_other) else {
+            return Err(Failure::usage(format!(
+                "{name}: no file; name one, - for standard output, or a directory with --directory"
+            )));
+        };
+        let compression = self.compression.or(Compression::of(file)).unwrap_or_else(|| {
+            note(format_args!("warning: {name} will not be compressed; only .gz and .zst files are"));
+            Compression::None
+        });
+        let directory =
+            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let partial = PartialFile::create(directory, &stem.to_string_lossy()).map_err(unwritable(&name))?;
+        let summary = unless_stopped(&name, self.write(partial.as_file(), &name, compression)).await?;
+        partial.persist(&path).map_err(unwritable(&name))?;
+        Ok(summary)
+    }
+
+    /// Adds a file to the directory. It is read back first, because older backups are deleted for it.
+    pub async fn to_directory(&self, path: &Path) -> Result<(Name, Summary), Failure> {
+        let (shown, compression) = (shown(path), self.compression.unwrap_or(Compression::Zstd));
+        let partial = PartialFile::create(path, directory::STEM).map_err(unwritable(&shown))?;
+        let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+        if directory::list(path).map_err(unwritable(&shown))?.iter().any(|name| name.began_at(&now)) {
+            // Names differ by the second.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        let summary = unless_stopped(&shown, async {
+            self.write(partial.as_file(), &shown, compression).await?;
+            read_back(&partial, &shown).await
+        });
+        let summary = Box::pin(summary).await?;
+        let name = Name::new(&summary.header, compression);
+        partial.persist(&path.join(name.file_name())).map_err(unwritable(&shown))?;
+        Ok((name, summary))
+    }
+
+    async fn write(&self, out: impl Write, name: &str, compression: Compression) -> Result<Summary, Failure> {
+        let mut encoder = compression.encoder(out).map_err(unwritable(name))?;
+        let summary = Box::pin(capture(&self.client, encoder.as_writer(), name, &self.bar)).await;
+        self.bar.finish_and_clear();
+        let summary = summary?;
+        encoder.finish().map_err(unwritable(name))?;
+        Ok(summary)
+    }
+}
+
+/// Deletes the backups that the one just `written` has made expire, and returns their paths. The backup has
+/// succeeded by now, so a problem is only a warning.
+pub fn delete_expired(path: &Path, written: &Name, keep: NonZeroUsize) -> Vec<PathBuf> {
+    let warn = |path: &Path, error: &io::Error| {
+        note(format_args!("warning: {}: {error}; delete old backups yourself", shown(path)));
+    };
+    let names = directory::list(path).inspect_err(|error| warn(path, error)).unwrap_or_default();
+    let files = directory::expired(&names, written, keep).into_iter().map(|name| path.join(name.file_name()));
+    files.filter(|file| std::fs::remove_file(file).inspect_err(|error| warn(file, error)).is_ok()).collect()
+}
+
+async fn read_back(partial: &PartialFile, directory: &str) -> Result<Summary, Failure> {
+    let file = partial.reopen().map_err(unwritable(directory))?;
+    let name = format!("the new backup in {directory}");
+    let (send, checked) = oneshot::channel();
+    // Not a task of the runtime, which would wait for it after a signal.
+    std::thread::Builder::new().spawn(move || drop(send.send(check(&name, file))))?;
+    let checked = checked.await.map_err(|_| Failure::new(1, "the check of the new backup ended early"))?;
+    Ok(checked?.summary)
+}
+
+/// Turns SIGINT and SIGTERM into a failure, so that the partial file is removed.
+async fn unless_stopped(
+    name: &str,
+    work: impl Future<Output = Result<Summary, Failure>>,
+) -> Result<Summary, Failure> {
+    let stop = stop_requested()?;
+    tokio::select! {
+        done = work => done,
+        signal = stop => Err(Failure::new(1, format!("{name}: not written: ended by {signal}"))),
+    }
+}
+
+fn unwritable(name: &str) -> impl Fn(io::Error) -> Failure {
+    move |error| Failure::new(1, format!("{name}: {error}"))
+}

@@ -1,0 +1,185 @@
+//! Backups of a fake gateway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::testing::FakeGateway;
+use evenkeel_client::{Client, Options};
+use evenkeel_input::Stream;
+use indicatif::ProgressBar;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::capture::capture;
+use super::compression::Compression;
+use super::format::Checked;
+use super::save::Save;
+
+const KEYS: u64 = 60;
+
+async fn backup(gateway: &FakeGateway) -> Result<Vec<u8>, Failure> {
+    let mut file = Vec::new();
+    capture(&gateway.client().await, &mut file, "file", &ProgressBar::hidden()).await?;
+    Ok(file)
+}
+
+fn stream(file: &[u8]) -> Stream {
+    Stream::new(io::Cursor::new(file.to_vec())).unwrap()
+}
+
+fn restored(file: &[u8]) -> BTreeMap<Bytes, Bytes> {
+    let records = Checked::read(stream(file), || {}).unwrap().records(stream(file), || {});
+    records.map(|line| line.map(|line| (line.key, line.value)).unwrap()).collect()
+}
+
+fn there(gateway: &FakeGateway) -> BTreeMap<Bytes, Bytes> {
+    gateway.records.lock().iter().map(|(key, record)| (key.clone(), record.value.clone())).collect()
+}
+
+/// Writes or deletes some record. Which one, and its value, depend only on `chance`.
+fn change_something(gateway: &FakeGateway, chance: u64) {
+    let value = (!chance.is_multiple_of(3)).then(|| Bytes::from(chance.to_string()));
+    gateway.change(format!("key-{:02}", (chance >> 8) % KEYS), value);
+}
+
+/// A gateway on which something changes before and after each of the first pages is read.
+fn busy(seed: u64) -> FakeGateway {
+    let gateway = FakeGateway::default();
+    (0..KEYS).for_each(|number| gateway.change(format!("key-{number:02}"), Some("first".into())));
+    let mut times = 0;
+    *gateway.on_page.lock() = Some(Box::new(move |gateway| {
+        times += 1;
+        if times < 30 {
+            (0..5).for_each(|n| change_something(gateway, xxh3_64_with_seed(&[times, n], seed)));
+        }
+    }));
+    gateway
+}
+
+#[tokio::test]
+async fn waits_for_the_gateway_to_discover_the_cluster() {
+    let gateway = FakeGateway::default();
+    gateway.change("key", Some("value".into()));
+    gateway.undiscovered_for.store(3, Relaxed);
+    assert_eq!(restored(&backup(&gateway).await.unwrap()), there(&gateway));
+}
+
+#[tokio::test]
+async fn waits_for_a_leader_only_after_progress() {
+    let gateway = FakeGateway::default();
+    gateway.change("key", Some("value".into()));
+    gateway.leaderless_for.store(9, Relaxed);
+    let mut options = Options::new([gateway.serve().await]);
+    options.call_timeout = Duration::from_secs(1);
+    let client = Client::connect_with(options).await.unwrap();
+    capture(&client, io::sink(), "file", &ProgressBar::hidden()).await.unwrap_err();
+    assert_eq!(gateway.leaderless_for.swap(0, Relaxed), 8, "it was asked once");
+
+    let leave = |gateway: &FakeGateway| gateway.leaderless_for.store(1, Relaxed);
+    *gateway.on_page.lock() = Some(Box::new(leave));
+    let mut file = Vec::new();
+    capture(&client, &mut file, "file", &ProgressBar::hidden()).await.unwrap();
+    assert_eq!(restored(&file), there(&gateway));
+}
+
+#[tokio::test]
+async fn concurrent_writes_end_up_in_the_backup() {
+    for seed in 0..40 {
+        let gateway = busy(seed);
+        let file = backup(&gateway).await.unwrap();
+        assert_eq!(restored(&file), there(&gateway), "seed {seed}");
+    }
+}
+
+/// As [`busy`], but at these times all changes up to the newest one are dropped.
+fn forgetful(seed: u64, forgets: impl Fn(u32) -> bool + Send + 'static) -> FakeGateway {
+    let gateway = busy(seed);
+    let mut change = gateway.on_page.lock().take().unwrap();
+    let mut times = 0;
+    *gateway.on_page.lock() = Some(Box::new(move |gateway| {
+        change(gateway);
+        times += 1;
+        if forgets(times) {
+            gateway.change_and_drop("key-00", Some(times.to_string().into()));
+        }
+    }));
+    gateway
+}
+
+#[tokio::test]
+async fn partition_restarts_when_changes_are_dropped() {
+    for seed in 0..10 {
+        let gateway = forgetful(seed, |times| times == 9);
+        let file = backup(&gateway).await.unwrap();
+        assert!(String::from_utf8_lossy(&file).contains(r#"{"event":"anew","partitionId":1}"#));
+        assert_eq!(restored(&file), there(&gateway), "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn repeated_losses_name_the_setting_to_raise() {
+    let gateway = forgetful(0, |_| true);
+    let failure = backup(&gateway).await.unwrap_err();
+    assert!(failure.message.contains("data.changes_retained_max"), "{failure}");
+}
+
+async fn save(gateway: &FakeGateway, compression: Option<Compression>) -> Save {
+    Save { client: gateway.client().await, compression, bar: ProgressBar::hidden() }
+}
+
+fn names(directory: &Path) -> BTreeSet<String> {
+    directory.read_dir().unwrap().map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn file_is_replaced_atomically() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("backup.jsonl");
+    std::fs::write(&path, "yesterday's").unwrap();
+    let begun = |name: &str, hours: u32| {
+        let file = File::create(directory.path().join(name)).unwrap();
+        file.set_modified(SystemTime::now() - hours * Duration::from_secs(3600)).unwrap();
+    };
+    begun("backup.jsonl.killed.partial", 2);
+    begun("backup.jsonl.others.partial", 0);
+    begun("backup.jsonl.of-tuesday.partial", 2);
+    save(&forgetful(0, |_| true), None).await.to_file(&path).await.unwrap_err();
+    assert_eq!(std::fs::read(&path).unwrap(), b"yesterday's");
+    let gateway = busy(0);
+    save(&gateway, None).await.to_file(&path).await.unwrap();
+    assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
+    let expected = ["backup.jsonl", "backup.jsonl.of-tuesday.partial", "backup.jsonl.others.partial"];
+    let expected = expected.map(str::to_owned).into();
+    assert_eq!(names(directory.path()), expected, "only what a killed backup left is gone");
+}
+
+#[tokio::test]
+async fn compression_follows_the_extension_and_shows_every_truncation() {
+    let (gzip, zstd, plain) = (&b"\x1f\x8b"[..], &b"\x28\xb5\x2f\xfd"[..], &b"{"[..]);
+    let table = [
+        ("a.jsonl", None, plain),
+        ("a.jsonl.gz", None, gzip),
+        ("a.ZST", None, zstd),
+        ("a.bak", Some(Compression::Zstd), zstd),
+        ("a.gz", Some(Compression::None), plain),
+    ];
+    let directory = tempfile::tempdir().unwrap();
+    for (name, flag, signature) in table {
+        let (gateway, path) = (busy(0), directory.path().join(name));
+        let summary = save(&gateway, flag).await.to_file(&path).await.unwrap();
+        let file = std::fs::read(&path).unwrap();
+        assert!(file.starts_with(signature), "{name}");
+        assert_eq!(restored(&file), there(&gateway), "{name}");
+        assert_eq!(Checked::read(stream(&file), || {}).unwrap().summary, summary, "{name}");
+        // The format's own tests truncate plain text.
+        for length in (0..file.len()).filter(|_| signature != plain) {
+            let input = Stream::new(io::Cursor::new(file[..length].to_vec()));
+            assert!(!input.is_ok_and(|input| Checked::read(input, || {}).is_ok()), "{name}: {length} bytes");
+        }
+    }
+}
