@@ -30,6 +30,7 @@ use crate::membership::peering::Peering;
 use crate::membership::recovery::Promoter;
 use crate::registry::Registry;
 use crate::replica::start::Host;
+use crate::replication::catch_up::CatchUpLimiter;
 use crate::replication::peer::Peers;
 use crate::status::{Identity, StatusHub};
 use crate::transfer::step_down::Transfers;
@@ -96,10 +97,9 @@ impl Parts {
         let presence =
             presence.map_err(|source| DataDirectoryError::Io { path: data.path().into(), source })?;
         let peering = Peering::new(&validated, &map, identity.prefix().clone(), dialer);
-        let peers = Peers::default().with_catch_up_limit(
-            options.raft.catch_up_bytes_per_s_max,
-            options.raft.catch_up_bytes_per_s_min,
-        );
+        let raft = &options.raft;
+        let limiter = CatchUpLimiter::new(raft.catch_up_bytes_per_s_max, raft.catch_up_bytes_per_s_min);
+        let peers = Peers::default().with_catch_up_limiter(limiter.with_move_min(raft.move_bytes_per_s_min));
         peering.sync(&peers, &map, &[]).into_iter().try_for_each(|peer| peer.map(drop))?;
         let registry = Registry::new(options.raft.lease, &storage.log);
         let host = Host::new(&options, storage.log.clone(), storage.store.clone(), peers.clone());

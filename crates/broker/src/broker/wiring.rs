@@ -88,6 +88,7 @@ impl Broker {
             quarantine: parts.quarantine.clone(),
         };
         tasks.spawn(checker.run());
+        tasks.spawn(parts.peers.move_pace().run());
         tasks.spawn(parts.gossip.clone().run());
         tasks.spawn_to_end(parts.security.clone().watch_files());
         tasks.spawn(parts.manage_free_space());

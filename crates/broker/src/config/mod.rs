@@ -183,6 +183,8 @@ pub struct RaftOptions {
     pub catch_up_bytes_per_s_max: u64,
     /// A lower rate limit is raised to this.
     pub catch_up_bytes_per_s_min: u64,
+    /// The rate that planned moves keep when they yield to clients.
+    pub move_bytes_per_s_min: u64,
 }
 
 impl Default for RaftOptions {
@@ -198,6 +200,7 @@ impl Default for RaftOptions {
             log_entries_kept: 20_000,
             catch_up_bytes_per_s_max: 64 << 20,
             catch_up_bytes_per_s_min: 4 << 20,
+            move_bytes_per_s_min: 2 << 20,
         }
     }
 }
@@ -387,6 +390,10 @@ impl Settings for Options {
             "Maximum bytes per second that this broker sends to followers that catch up, on top of new writes; 0: no limit",
         ),
         ("raft.catch_up_bytes_per_s_min", "A lower raft.catch_up_bytes_per_s_max is raised to this"),
+        (
+            "raft.move_bytes_per_s_min",
+            "A planned move slows down to this many bytes per second while this broker is short of CPU for its clients",
+        ),
         (
             "transfer.lag_bytes_max",
             "When this broker stops, it transfers leadership only to replicas that lag by at most this many bytes",

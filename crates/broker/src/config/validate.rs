@@ -177,6 +177,7 @@ impl Options {
             ("raft.log_entries_kept", raft.log_entries_kept, 1, LOG_ENTRIES_MAX),
             ("raft.catch_up_bytes_per_s_max", raft.catch_up_bytes_per_s_max, 0, SIZE_MAX),
             ("raft.catch_up_bytes_per_s_min", raft.catch_up_bytes_per_s_min, 1, SIZE_MAX),
+            ("raft.move_bytes_per_s_min", raft.move_bytes_per_s_min, 1, SIZE_MAX),
             ("transfer.lag_bytes_max", transfer.lag_bytes_max, 1, SIZE_MAX),
             ("limits.in_flight_writes_max", limits.in_flight_writes_max as u64, 1, 1 << 24),
             ("limits.threads", limits.threads as u64, 0, THREADS_MAX as u64),

@@ -23,6 +23,10 @@ use crate::transfer::step_down::Transfers;
 /// How long a step waits for its entry to commit. No transfer begins meanwhile.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A learner that lags by more is not promoted: as a voter it would take the rest at the expense of clients.
+/// Fewer entries may simply be in flight.
+const LEARNER_LAG_ENTRIES_MAX: u64 = 4_096;
+
 /// Why a step did not commit: a result and its message.
 pub(super) type Refusal = (Code, String);
 
@@ -157,7 +161,10 @@ async fn obstacle(replica: &Replica, transfers: &Transfers, node: NodeId) -> Opt
         return Some("has a full or hung disk");
     }
     let (entries, bytes) = replica.lag_of(&replica.raft_metrics(), node).unzip();
-    if judge_lag(entries, bytes.flatten(), transfers.limits().lag_bytes_max) != LagVerdict::WithinLimit {
+    let is_lagging_learner = !replica.replica_set().contains(node) && entries > Some(LEARNER_LAG_ENTRIES_MAX);
+    if is_lagging_learner
+        || judge_lag(entries, bytes.flatten(), transfers.limits().lag_bytes_max) != LagVerdict::WithinLimit
+    {
         return Some("is catching up");
     }
     // The leader's own records may be about a disk that has been lost since.

@@ -31,6 +31,7 @@ mod write_latency;
 mod writes;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -61,6 +62,7 @@ use self::served::Served;
 pub use self::writes::WriteResponse;
 use crate::metric_definitions::ReplicaMetrics;
 use crate::replication::in_flight::InFlightCounter;
+use crate::replication::move_pace::MovePace;
 use crate::replication::state::ReplicationState;
 
 pub type Raft = openraft::Raft<TypeConfig, PartitionStateMachine>;
@@ -98,6 +100,8 @@ pub struct Replica {
     quiescence: Quiescence,
     batcher: Batcher<Writes>,
     gate: Gate,
+    /// Is told of clients' requests. The system group has none.
+    move_pace: Option<Arc<MovePace>>,
     penalties: Mutex<Penalties>,
     /// This broker cannot serve as leader.
     is_ineligible: AtomicBool,
@@ -274,6 +278,13 @@ impl Replica {
         self.raft.trigger().purge_log(index).await?;
         self.replication.purge_index.store(index, Ordering::Release);
         Ok(())
+    }
+
+    /// Makes the broker's planned copies yield.
+    fn note_client(&self) {
+        if let Some(pace) = &self.move_pace {
+            pace.note_client();
+        }
     }
 
     /// Names the leader or, if there is none, the candidate that this replica voted for.

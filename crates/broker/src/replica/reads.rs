@@ -40,6 +40,7 @@ pub enum ReadRefusal {
 impl Replica {
     /// Returns once this replica may serve a linearizable read from its state machine.
     pub async fn confirm_leadership(&self) -> Result<(), ReadRefusal> {
+        self.note_client();
         let began = clock::now();
         let mut confirmed = std::pin::pin!(self.confirm());
         loop {

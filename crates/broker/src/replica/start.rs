@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use evenkeel_cluster::map::GroupEntry;
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId};
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, StateStore, Wal};
 use openraft::entry::RaftEntry;
@@ -124,6 +124,7 @@ impl Host {
         };
         let raft = Raft::new(self.node.0, self.config.clone(), network, log.clone(), state_machine).await;
         let raft = raft.map_err(|source| BrokerError::Raft { partition: partition.0, source })?;
+        replication.server_metrics.get_or_init(|| raft.server_metrics());
         let promised_until = log.vote().map(|_| clock::now() + self.lease);
         let is_catching_up = matches!(stage, Stage::Undetermined | Stage::Recovering(_));
         Ok(Replica {
@@ -148,6 +149,7 @@ impl Host {
             quiescence: Quiescence::new(clock::now()),
             batcher: Default::default(),
             gate: Default::default(),
+            move_pace: (partition != SYSTEM_GROUP).then(|| self.peers.move_pace()),
             penalties: Mutex::default(),
             is_ineligible: AtomicBool::new(false),
             stalled_at: AtomicU64::new(u64::MAX),

@@ -12,6 +12,9 @@
 //! - A snapshot is exempt once the log after it is long. Otherwise that log could be purged before the
 //!   snapshot is installed, and the follower would need one snapshot after another. If that happens all the
 //!   same, as with little disk space for logs, the next snapshot is exempt from its start.
+//!
+//! The learner of a planned move is also held to the [`MovePace`]. No commit or transfer waits for a learner, so
+//! those exempt none: commits stall when the broker is overloaded, and a faster copy would make that worse.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,6 +25,7 @@ use evenkeel_raft_storage::type_config::raft::LogId;
 use parking_lot::Mutex;
 
 use super::in_flight::InFlightCounter;
+use super::move_pace::MovePace;
 use crate::clock;
 
 /// The bucket holds the tokens of this much time.
@@ -43,8 +47,10 @@ const QUEUED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct CatchUpLimiter {
     /// Zero for no limit.
     bytes_per_s: u64,
-    /// When the bucket will be full again.
-    full_at: Arc<Mutex<Option<Instant>>>,
+    bucket: Bucket,
+    /// Planned moves take from this one too, at the rate of `move_pace`.
+    move_bucket: Bucket,
+    pub(super) move_pace: Arc<MovePace>,
     /// Exempt followers whose snapshots wait for a permit.
     exempt_queued: InFlightCounter,
 }
@@ -56,14 +62,30 @@ impl CatchUpLimiter {
         Self { bytes_per_s, ..Self::default() }
     }
 
+    /// Lets planned moves slow down to this rate.
+    pub fn with_move_min(self, bytes_per_s: u64) -> Self {
+        Self { move_pace: Arc::new(MovePace::new(bytes_per_s, self.bytes_per_s)), ..self }
+    }
+
+    /// Charges for `bytes`. Returns when the sender may go on, if not at once.
+    fn take(&self, bytes: u64, is_move: bool, now: Instant) -> Option<Instant> {
+        let paced = is_move.then(|| self.move_bucket.take(bytes, self.move_pace.rate_to_send(), now));
+        self.bucket.take(bytes, self.bytes_per_s, now).max(paced.flatten())
+    }
+}
+
+/// A token bucket, as the time when it will be full again. Clones share it.
+#[derive(Clone, Default)]
+struct Bucket(Arc<Mutex<Option<Instant>>>);
+
+impl Bucket {
     /// Takes tokens for `bytes`, going into debt if necessary. Returns when that debt is paid.
-    fn take(&self, bytes: u64, now: Instant) -> Option<Instant> {
-        if self.bytes_per_s == 0 || bytes == 0 {
+    fn take(&self, bytes: u64, bytes_per_s: u64, now: Instant) -> Option<Instant> {
+        if bytes_per_s == 0 || bytes == 0 {
             return None;
         }
-        let cost =
-            Duration::from_secs_f64((bytes as f64 / self.bytes_per_s as f64).min(WAIT_MAX.as_secs_f64()));
-        let mut full_at = self.full_at.lock();
+        let cost = Duration::from_secs_f64((bytes as f64 / bytes_per_s as f64).min(WAIT_MAX.as_secs_f64()));
+        let mut full_at = self.0.lock();
         let until_full = full_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
         let until_full = (until_full + cost).min(BURST + WAIT_MAX);
         *full_at = Some(now + until_full);
@@ -77,6 +99,8 @@ pub struct Throttle {
     log: GroupLog,
     /// The partition's running leader transfers.
     transfers: InFlightCounter,
+    /// Whether the follower is the learner of a planned move now.
+    is_move: Box<dyn Fn() -> bool + Send + Sync>,
     /// The follower waits for tokens until then.
     wait_until: Option<Instant>,
     /// The smallest lag so far, in bytes.
@@ -94,12 +118,18 @@ impl Throttle {
             limiter,
             log,
             transfers,
+            is_move: Box::new(|| false),
             wait_until: None,
             lag_min: None,
             committed: None,
             appended: None,
             progressed_at: clock::now(),
         }
+    }
+
+    /// Treats the follower as the learner of a planned move while `is_move` holds.
+    pub fn paced_while(self, is_move: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { is_move: Box::new(is_move), ..self }
     }
 
     /// Exempts this follower.
@@ -151,7 +181,8 @@ impl Throttle {
     }
 
     fn charge(&mut self, bytes: u64, now: Instant) -> Option<Instant> {
-        self.wait_until = if self.is_exempt(now) { None } else { self.limiter.take(bytes, now) };
+        self.wait_until =
+            if self.is_exempt(now) { None } else { self.limiter.take(bytes, (self.is_move)(), now) };
         self.poll(now)
     }
 
@@ -166,7 +197,8 @@ impl Throttle {
             (self.committed, self.progressed_at) = (committed, now);
             self.appended = self.log.state().last_log_id;
         }
-        self.transfers.any() || now.saturating_duration_since(self.progressed_at) >= POLL_INTERVAL
+        let is_stalled = now.saturating_duration_since(self.progressed_at) >= POLL_INTERVAL;
+        (self.transfers.any() || is_stalled) && !(self.is_move)()
     }
 }
 
@@ -291,6 +323,19 @@ mod tests {
     async fn a_snapshot_is_limited_until_the_log_after_it_is_long() {
         assert_eq!(snapshot_seconds(log_of(10).await, empty_log()).await, 10);
         assert_eq!(snapshot_seconds(log_of(AFTER_SNAPSHOT_ENTRIES_MAX + 2).await, empty_log()).await, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_move_keeps_its_pace_although_commits_stall() {
+        for (is_move, seconds) in [(false, 0), (true, 10)] {
+            let limiter = CatchUpLimiter::new(LIMIT, 1).with_move_min(LIMIT / 10);
+            let mut follower = throttle(&limiter, &log_of(1).await).paced_while(move || is_move);
+            let started = clock::now();
+            for _ in 0..102 {
+                follower.admit_snapshot_chunk(LIMIT / 100, 0).await;
+            }
+            assert_eq!((clock::now() - started).as_secs(), seconds);
+        }
     }
 
     #[tokio::test(start_paused = true)]

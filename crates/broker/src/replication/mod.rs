@@ -3,12 +3,13 @@
 //!
 //! [`network`] implements openraft's network traits. [`progress`] is the flow control of one follower's
 //! stream, [`peer_stream`] multiplexes all streams to one broker, and [`catch_up`] limits the rate for
-//! followers that lag. See `docs/internals/replication.md`.
+//! followers that lag, which [`move_pace`] lowers for moves. See `docs/internals/replication.md`.
 
 pub(crate) mod catch_up;
 pub(crate) mod coalesce;
 pub(crate) mod duplicate_id;
 pub(crate) mod in_flight;
+pub(crate) mod move_pace;
 pub(crate) mod network;
 pub(crate) mod peer;
 mod peer_stream;

@@ -129,7 +129,10 @@ impl Client {
     }
 
     fn throttle(&self) -> Throttle {
-        Throttle::new(self.peers.catch_up_limiter.clone(), self.log.clone(), self.state.transfers.clone())
+        let (state, peers, me, target) = (self.state.clone(), self.peers.clone(), self.me, self.target);
+        Throttle::new(peers.catch_up_limiter.clone(), self.log.clone(), state.transfers.clone()).paced_while(
+            move || state.is_planned_move(target, |voter| voter == me || peers.is_connected(voter)),
+        )
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<C> {

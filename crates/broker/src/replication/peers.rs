@@ -6,6 +6,7 @@ use evenkeel_protocol::NodeId;
 use parking_lot::RwLock;
 
 use super::catch_up::CatchUpLimiter;
+use super::move_pace::MovePace;
 use super::peer::Peer;
 
 /// All peers at one moment, in order of node id. It is the same allocation until they change.
@@ -28,9 +29,12 @@ impl Peers {
         all
     }
 
-    /// Limits catch-up traffic as [`CatchUpLimiter::new`] describes.
-    pub fn with_catch_up_limit(self, bytes_per_s_max: u64, bytes_per_s_min: u64) -> Self {
-        Self { catch_up_limiter: CatchUpLimiter::new(bytes_per_s_max, bytes_per_s_min), ..self }
+    pub fn with_catch_up_limiter(self, catch_up_limiter: CatchUpLimiter) -> Self {
+        Self { catch_up_limiter, ..self }
+    }
+
+    pub fn move_pace(&self) -> Arc<MovePace> {
+        self.catch_up_limiter.move_pace.clone()
     }
 
     /// Adds a peer that does not run yet. An earlier one with its node id is retired.

@@ -1,13 +1,16 @@
 //! What a replica and its network share about the replication of one partition.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use evenkeel_protocol::NodeId;
 use evenkeel_raft_storage::{GroupLog, TypeConfig};
 use openraft::RaftMetrics;
+use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 
 use super::in_flight::InFlightCounter;
@@ -26,6 +29,8 @@ pub struct ReplicationState {
     pub campaign_barred: Arc<AtomicBool>,
     /// The log has to be purged up to this index. A follower that blocks that for long gets a snapshot.
     pub purge_index: Arc<AtomicU64>,
+    /// Tells who votes. Set once openraft runs.
+    pub server_metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>>>,
     pub(super) voter_logs: VoterLogs,
     /// The highest index that each follower has acknowledged to this leader, for entries or heartbeats.
     pub(super) acknowledged: Arc<Mutex<HashMap<NodeId, u64>>>,
@@ -39,6 +44,15 @@ impl ReplicationState {
         self.voter_logs.forget(follower);
         self.acknowledged.lock().remove(&follower);
         self.snapshot_sent_at.lock().remove(&follower);
+    }
+
+    /// Whether `follower` is a learner, and all voters are up. If one is down, the learner may replace it, and the
+    /// partition has a replica fewer until then.
+    pub(super) fn is_planned_move(&self, follower: NodeId, is_up: impl Fn(NodeId) -> bool) -> bool {
+        self.server_metrics.get().is_some_and(|metrics| {
+            let members = metrics.borrow_watched().membership_config.clone();
+            members.voter_ids().map(NodeId).all(|voter| voter != follower && is_up(voter))
+        })
     }
 
     /// The follower's match index; `None` if it has not responded to this leader.

@@ -214,3 +214,35 @@ async fn a_learner_catches_up_although_its_snapshot_outlasts_the_log() {
     assert!(began.elapsed() > Duration::from_secs(2), "the rate limit applies to a learner");
     assert_eq!(mover.cluster.seen_by(3).unwrap().reader.records_count(), 301);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_planned_move_beside_clients_begins_slowly() {
+    for (has_clients, has_lost_voter, is_slow) in
+        [(true, false, true), (false, false, false), (true, true, false)]
+    {
+        let low_minimum = |options: &mut Options| {
+            let raft = &mut options.raft;
+            (raft.snapshot_after_entries, raft.log_entries_kept, raft.move_bytes_per_s_min) =
+                (10, 5, 200_000);
+        };
+        let mut mover = Mover::start(4, 3, low_minimum).await;
+        for key in 0..300 {
+            let put =
+                BatchPut { key: format!("k{key}").into(), value: vec![7; 4_000].into(), precondition: None };
+            mover.cluster.write_command(0, &command(Operation::Put(put))).await;
+        }
+        if has_clients {
+            mover.cluster.keep_busy(0, 1, &put());
+        }
+        if has_lost_voter {
+            mover.cluster.cut_off(2);
+        }
+        mover.set_target(2, 3).await;
+        mover.take(Step::AddLearner(3)).await;
+        let began = Instant::now();
+        let is_copied = async || mover.cluster.seen_by(3).filter(|seen| seen.reader.records_count() >= 300);
+        eventually("the learner has the records", is_copied).await;
+        let took = began.elapsed();
+        assert_eq!(took > Duration::from_secs(5), is_slow, "{has_clients} {has_lost_voter}: {took:?}");
+    }
+}
