@@ -21,6 +21,7 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_api::changes::{Change, ChangeRequest, MoveState};
 use evenkeel_client::Client;
+use evenkeel_input::parse_size;
 use evenkeel_protocol::v1::{Role, TopologyResponse};
 use serde_json::json;
 use tokio::time::Instant;
@@ -39,7 +40,6 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
 const LOAD_PREFIX: &str = "bench-scale-";
 /// The exporter's directory, below the cluster's.
 const EXPORTS: &str = "exports";
-const NO_RATE_LIMIT: &str = "\n[raft]\ncatch_up_bytes_per_s_max = 0\n";
 /// The broker that is rebuilt, and then replaced.
 const REPLACED: usize = 0;
 
@@ -59,6 +59,15 @@ pub struct ScaleBenchArgs {
     seconds: u64,
     #[command(flatten)]
     on: LoadedCluster,
+    /// The brokers' raft.move_bytes_per_s_min under load [default: their own]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
+    move_bytes_per_s_min: Option<u64>,
+    /// The brokers' raft.catch_up_bytes_per_s_max under load; 0: no limit [default: their own]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
+    catch_up_bytes_per_s_max: Option<u64>,
+    /// Skip the second cluster, which compares moves with a rebuild
+    #[arg(long)]
+    no_rebuild: bool,
     /// Partitions of the cluster that is only planned
     #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     plan_partitions: u32,
@@ -75,19 +84,34 @@ pub async fn run(args: ScaleBenchArgs) -> Result<(), Failure> {
     let LoadedCluster { brokers, partitions, .. } = args.on;
 
     let exporting = |plan: Plan| {
-        LocalCluster::start(Plan { broker_settings: exporter_settings(&plan.data_dir.join(EXPORTS)), ..plan })
+        let rates = rate_settings(args.move_bytes_per_s_min, args.catch_up_bytes_per_s_max);
+        let broker_settings = rates + &exporter_settings(&plan.data_dir.join(EXPORTS));
+        LocalCluster::start(Plan { broker_settings, ..plan })
     };
     let measure = async |cluster: &mut LocalCluster| under_load(&args, cluster).await;
     let under_load = on_own_cluster(brokers, partitions, exporting, measure).await?;
 
-    note("a second cluster, without a rate limit, compares moves with a rebuild");
-    let unlimited = |plan| LocalCluster::start(Plan { broker_settings: NO_RATE_LIMIT.into(), ..plan });
-    let measure = async |cluster: &mut LocalCluster| move_rate(&args, cluster).await;
-    let move_rate = on_own_cluster(brokers, partitions, unlimited, measure).await?;
+    let move_rate = if args.no_rebuild {
+        None
+    } else {
+        note("a second cluster, without a rate limit, compares moves with a rebuild");
+        let unlimited =
+            |plan| LocalCluster::start(Plan { broker_settings: rate_settings(None, Some(0)), ..plan });
+        let measure = async |cluster: &mut LocalCluster| move_rate(&args, cluster).await;
+        Some(on_own_cluster(brokers, partitions, unlimited, measure).await?)
+    };
 
     let report = Report { records: args.records, under_load, move_rate, plan };
     args.output.show(|| report.to_text(), || json!(report))?;
     report.under_load.check()
+}
+
+/// The section of a broker's configuration with those rates that are given.
+fn rate_settings(move_min: Option<u64>, catch_up_max: Option<u64>) -> String {
+    let rates = [("move_bytes_per_s_min", move_min), ("catch_up_bytes_per_s_max", catch_up_max)];
+    let lines: Vec<_> =
+        rates.iter().filter_map(|&(key, rate)| Some(format!("{key} = {}\n", rate?))).collect();
+    format!("\n[raft]\n{}", lines.concat())
 }
 
 async fn filled(args: &ScaleBenchArgs, cluster: &LocalCluster) -> Result<Client, Failure> {
@@ -143,9 +167,10 @@ impl Loads {
         let copies_min = copies_min(&cluster.api().map().await?, to);
         let (load, _) = self.start().await?;
         load.begin(Phase::Change);
-        let began = Instant::now();
+        let (began, before) = (Instant::now(), load.acknowledged());
         let change = change_cluster(cluster, &request, &mut Progress::default()).await?;
         let seconds = began.elapsed().as_secs_f64();
+        let writes_per_s = (load.acknowledged() - before) as f64 / seconds;
         let report = self.stop(load).await?;
         let copies = change.moves.iter().filter(|moved| moved.partition_id != 0 && moved.to.is_some());
         Ok(Resize {
@@ -155,6 +180,7 @@ impl Loads {
             bytes: change.bytes,
             copies: copies.count(),
             copies_min,
+            writes_per_s,
             p99_before_ms: millis(report.latencies.value_at_quantile(0.99)),
             p99_ms: millis(report.latencies_in_change.value_at_quantile(0.99)),
         })

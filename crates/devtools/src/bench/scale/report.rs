@@ -10,7 +10,8 @@ pub struct Report {
     pub records: u64,
     #[serde(flatten)]
     pub under_load: UnderLoad,
-    pub move_rate: MoveRate,
+    /// `None` with `--no-rebuild`.
+    pub move_rate: Option<MoveRate>,
     pub plan: Planning,
 }
 
@@ -37,6 +38,8 @@ pub struct Resize {
     /// Without those of the system group, as `copies_min` is.
     pub copies: usize,
     pub copies_min: usize,
+    /// Less than was offered if clients fell behind.
+    pub writes_per_s: f64,
     pub p99_before_ms: f64,
     pub p99_ms: f64,
 }
@@ -65,9 +68,23 @@ impl Resize {
         format!(
             "{from_brokers} to {to_brokers} brokers: {} in {seconds:.1} s\n  \
              copies   {copies}, at least {copies_min}: {of_min:.2} times the minimum\n  \
+             load     {:.0} writes/s\n  \
              p99      {p99_ms:.1} ms, {p99_before_ms:.1} ms just before: {:.2} times",
             ByteSize(self.bytes),
+            self.writes_per_s,
             p99_ms / p99_before_ms
+        )
+    }
+}
+
+impl MoveRate {
+    fn to_text(&self) -> String {
+        let per_second = |seconds: f64| ByteSize((self.bytes as f64 / seconds) as u64);
+        format!(
+            "without a rate limit: moves {}/s, a rebuild from an empty disk {}/s: {:.2} times as fast",
+            per_second(self.move_seconds),
+            per_second(self.rebuild_seconds),
+            self.rebuild_seconds / self.move_seconds
         )
     }
 }
@@ -75,8 +92,7 @@ impl Resize {
 impl Report {
     pub fn to_text(&self) -> String {
         let Self { records, under_load: load, move_rate: rate, plan } = self;
-        let per_second = |seconds: f64| ByteSize((rate.bytes as f64 / seconds) as u64);
-        [
+        let mut lines = vec![
             format!(
                 "{records} records; {:.0} writes/s, of {:.0} at full load",
                 load.offered_writes_per_s, load.full_writes_per_s
@@ -87,18 +103,13 @@ impl Report {
                 "{} writes acknowledged, {} failed; the watch missed {}, the exporter {}",
                 load.acknowledged, load.failed, load.missed_by_watch, load.missed_by_exporter
             ),
-            format!(
-                "without a rate limit: moves {}/s, a rebuild from an empty disk {}/s: {:.2} times as fast",
-                per_second(rate.move_seconds),
-                per_second(rate.rebuild_seconds),
-                rate.rebuild_seconds / rate.move_seconds
-            ),
-            format!(
-                "a plan for {} partitions on {} brokers: {:.3} s to add a tenth, {:.3} s to remove a tenth",
-                plan.partitions, plan.brokers, plan.add_seconds, plan.remove_seconds
-            ),
-        ]
-        .join("\n")
+        ];
+        lines.extend(rate.as_ref().map(MoveRate::to_text));
+        lines.push(format!(
+            "a plan for {} partitions on {} brokers: {:.3} s to add a tenth, {:.3} s to remove a tenth",
+            plan.partitions, plan.brokers, plan.add_seconds, plan.remove_seconds
+        ));
+        lines.join("\n")
     }
 }
 
