@@ -5,8 +5,7 @@ use std::path::Path;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::dev_cluster::announcement;
-use crate::harness::{Cluster, Process, RELAXED_LEASE, Spec, evenkeel, slot, wait_until};
+use crate::harness::{Cluster, Process, RELAXED_LEASE, Spec, announcement, evenkeel, slot, wait_until};
 
 /// Runs a command that must exit with `code`. Returns its standard output, and then its standard error.
 async fn exits(code: i32, line: &str, place: &[&str]) -> String {

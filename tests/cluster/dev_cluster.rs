@@ -7,19 +7,7 @@ use evenkeel_client::{Client, Options};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
-use crate::harness::{Process, evenkeel, slot, wait_until};
-
-/// Waits for the first JSON object in the output.
-pub async fn announcement(dev: &mut Process) -> Value {
-    wait_until("dev's announcement", async || {
-        assert!(dev.is_running(), "{}", dev.log());
-        let log = dev.log();
-        let object = log.find('{').map(|start| &log[start..]).unwrap_or_default();
-        let mut values = serde_json::Deserializer::from_str(object).into_iter::<Value>();
-        values.next().and_then(Result::ok).ok_or(log)
-    })
-    .await
-}
+use crate::harness::{Process, announcement, evenkeel, slot, wait_until};
 
 fn pid(member: &Value) -> Pid {
     Pid::from_raw(i32::try_from(member["pid"].as_i64().unwrap()).unwrap()).unwrap()

@@ -14,9 +14,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 
-use crate::dev_cluster::announcement;
 use crate::harness::{
-    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, require, retry_scenario, shell, slot, wait_until,
+    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, require, retry_scenario, shell,
+    slot, wait_until,
 };
 use crate::readme::{manual_paths, page_paths, page_text, parts};
 

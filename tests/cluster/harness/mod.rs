@@ -31,7 +31,7 @@ pub use load::Load;
 pub use metrics::{PARTITIONS, Scrape};
 pub use ports::reserve_ports;
 pub use prerequisites::require;
-pub use process::{Process, evenkeel, evenkeel_unread, evenkeel_with, preloaded, shell};
+pub use process::{Process, announcement, evenkeel, evenkeel_unread, evenkeel_with, preloaded, shell};
 pub use rebalance_api::{RebalanceApi, partition_of, partitions_where, run_of};
 pub use secured::{ADMIN, READER, Secured, WRITER};
 pub use waiting::{WAIT_TIMEOUT, retry_scenario, wait_until};

@@ -7,6 +7,7 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use super::waiting::{WAIT_TIMEOUT, wait_until};
 
@@ -67,6 +68,18 @@ pub fn shell(line: &str) -> tokio::process::Command {
     let mut shell = tokio::process::Command::from(without_own_settings(Command::new("sh")));
     shell.args(["-c", line]).env("PATH", path).stdin(Stdio::null()).kill_on_drop(true);
     shell
+}
+
+/// Waits for the first JSON object in the output of `evenkeel dev`.
+pub async fn announcement(dev: &mut Process) -> Value {
+    wait_until("dev's announcement", async || {
+        assert!(dev.is_running(), "{}", dev.log());
+        let log = dev.log();
+        let object = log.find('{').map(|start| &log[start..]).unwrap_or_default();
+        let mut values = serde_json::Deserializer::from_str(object).into_iter::<Value>();
+        values.next().and_then(Result::ok).ok_or(log)
+    })
+    .await
 }
 
 /// Compiles a library that a process can load before all others, through `LD_PRELOAD` in its environment.
