@@ -12,6 +12,7 @@ mod containers;
 mod harness;
 mod package;
 mod probes;
+mod release;
 mod supervised;
 mod tools;
 mod units;

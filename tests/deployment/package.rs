@@ -6,6 +6,9 @@ use std::path::Path;
 use crate::harness::require;
 use crate::tools::{at_root, command, run, static_binary};
 
+/// At its usual level, xz spends most of a minute on a debug binary.
+pub const FAST_COMPRESSION: (&str, &str) = ("DPKG_DEB_COMPRESSOR_LEVEL", "0");
+
 #[test]
 #[ignore = "needs dpkg-deb, systemd-sysusers and the static binary"]
 fn the_package_installs_a_working_binary_and_units() {
@@ -13,7 +16,8 @@ fn the_package_installs_a_working_binary_and_units() {
     require("systemd-sysusers", "systemd");
     let binary = static_binary();
     let folder = tempfile::tempdir().unwrap();
-    let built = run(&mut command(at_root("deploy/deb/build.sh"), [binary.as_path(), folder.path()]));
+    let mut build = command(at_root("deploy/deb/build.sh"), [binary.as_path(), folder.path()]);
+    let built = run(build.envs([FAST_COMPRESSION]));
     let package = Path::new(built.trim());
     let control = run(command("dpkg-deb", ["--field"]).arg(package));
     // The binary is for this machine's architecture, and so is the package.
