@@ -22,6 +22,8 @@ const MEMORY_BUDGET: &str = "evenkeel_gateway_memory_budget_bytes";
 const REPLAYS: &str = "evenkeel_gateway_replays_total";
 const FENCED_WRITES: &str = "evenkeel_fenced_writes_total";
 const PARTITION_BALANCED: &str = "evenkeel_partition_balanced";
+const PARTITION_LEADER: &str = "evenkeel_partition_leader";
+const PARTITION_WORK: &str = "evenkeel_partition_work";
 const QUORUM_MARGIN: &str = "evenkeel_partition_quorum_margin";
 const BROKER_REACHABLE: &str = "evenkeel_broker_reachable";
 const BROKER_DRAINED: &str = "evenkeel_broker_drained";
@@ -77,6 +79,12 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
         PARTITION_BALANCED,
         "1 when the partition is led by its preferred leader, or by anybody where priorities do not decide or \
          rebalance.policy is not primary; else 0"
+    );
+    describe_gauge!(PARTITION_LEADER, "Node id of the partition's leader; -1 while it has none");
+    describe_gauge!(
+        PARTITION_WORK,
+        "The partition's load per second, averaged over 30 s: a read counts 1, a write 2, and every 4 KiB another 1; \
+         0 if no leader reports it"
     );
     describe_gauge!(
         QUORUM_MARGIN,
@@ -142,6 +150,15 @@ pub(crate) fn fenced_writes() -> Counter {
 
 pub(crate) fn partition_balanced(partition: PartitionId) -> Gauge {
     gauge!(PARTITION_BALANCED, "partition" => partition.to_string())
+}
+
+pub(crate) fn partition_leader(partition: PartitionId, leader: Option<NodeId>) {
+    gauge!(PARTITION_LEADER, "partition" => partition.to_string())
+        .set(leader.map_or(-1.0, |node| node.0 as f64));
+}
+
+pub(crate) fn partition_work(partition: PartitionId) -> Gauge {
+    gauge!(PARTITION_WORK, "partition" => partition.to_string())
 }
 
 pub(crate) fn quorum_margin(partition: PartitionId) -> Gauge {

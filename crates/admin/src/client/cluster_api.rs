@@ -10,6 +10,7 @@ use std::time::Duration;
 use evenkeel_api::audit::AuditEntry;
 use evenkeel_api::brokers::{Broker, BrokerList, Drained, Undrained};
 use evenkeel_api::ownership::{Ownership, Paused};
+use evenkeel_api::partitions::{Partition, PartitionList};
 use evenkeel_api::rebalance::{Cancelled, PartitionResult, RebalanceRequest, Run, RunSummary};
 use evenkeel_api::restart_risk::RestartRisk;
 use futures::StreamExt;
@@ -29,6 +30,7 @@ const PAGE_PATH: &str = "/";
 const SLOW_AFTER: Duration = Duration::from_millis(500);
 const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
 const BROKERS_PATH: &str = "/cluster/v2/brokers";
+pub(super) const PARTITIONS_PATH: &str = "/cluster/v2/partitions";
 const AUDIT_PATH: &str = "/cluster/v2/audit";
 const OWNERSHIP_PATH: &str = "/ESCManager/internal/ownership";
 
@@ -196,6 +198,12 @@ impl ClusterApi {
     pub async fn brokers(&self) -> Result<Vec<Broker>, Failure> {
         let (url, response) = self.get(BROKERS_PATH).await?;
         Ok(read::<BrokerList>(&url, &response)?.brokers)
+    }
+
+    /// Every partition.
+    pub async fn partitions(&self) -> Result<Vec<Partition>, Failure> {
+        let (url, response) = self.get(PARTITIONS_PATH).await?;
+        Ok(read::<PartitionList>(&url, &response)?.partitions)
     }
 
     /// What restarting the broker now would cost, with the original JSON.

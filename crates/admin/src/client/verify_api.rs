@@ -11,10 +11,10 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::client::cluster_api::PARTITIONS_PATH;
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
 
-const PARTITIONS_PATH: &str = "/cluster/v2/partitions";
 /// The gateway reports progress once a second, except while it quarantines replicas.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// A result takes a few hundred bytes for each replica.

@@ -114,6 +114,7 @@ fn record_changes(before: &Topology, delta: &TopologyDelta) {
     // If any leader will do, an alert about unbalanced partitions would never end.
     let prefers_leaders = delta.priority_election() && !before.any_leader;
     let balanced = |partition: &PartitionView| partition.is_balanced(prefers_leaders);
+    let work = |partition: &PartitionView| partition.load.map_or(0.0, |load| load.work());
     if before.priority_election != delta.priority_election() {
         // This decides whether a partition is balanced, even if it is not in the delta.
         for partition in &before.partitions {
@@ -139,6 +140,12 @@ fn record_changes(before: &Topology, delta: &TopologyDelta) {
         let earlier = before.as_ref().and_then(|group| group.view.leader);
         if earlier != group.view.leader {
             tracing::debug!(partition = %id, from = ?earlier, to = ?group.view.leader, "leader changed");
+        }
+        if before.is_none() || earlier != group.view.leader {
+            metric_definitions::partition_leader(id, group.view.leader);
+        }
+        if before.as_ref().map(|before| work(&before.view)) != Some(work(&group.view)) {
+            metric_definitions::partition_work(id).set(work(&group.view));
         }
         if before.as_ref().map(|before| balanced(&before.view)) != Some(balanced(&group.view)) {
             metric_definitions::partition_balanced(id).set(number(balanced(&group.view)));

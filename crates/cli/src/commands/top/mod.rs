@@ -1,4 +1,6 @@
-//! `evenkeel top`: a live view of the brokers and of a gateway's request rates.
+//! `evenkeel top`: a live view of the brokers, the hottest partitions and a gateway's request rates.
+
+mod hottest;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,6 +17,7 @@ use evenkeel_admin::topology::max_lag;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use self::hottest::Loads;
 use crate::commands::live::{Frame, repeat};
 use crate::commands::polling::{EXTRAS_TIMEOUT, parse_interval, with_timeout};
 use crate::commands::view::{ClusterView, fetch_view_with};
@@ -34,6 +37,9 @@ pub struct TopArgs {
     /// Show it once, with rates over one interval
     #[arg(long)]
     once: bool,
+    /// How many of the hottest partitions to show, by their load over the last 30 s
+    #[arg(long, value_name = "COUNT", default_value_t = 5)]
+    partitions: usize,
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
@@ -45,10 +51,10 @@ pub async fn run(args: TopArgs, connection: &Connection) -> Result<(), Failure> 
     if args.once {
         *before.lock() = scrape(connection, &http).await.ok();
         tokio::time::sleep(args.interval).await;
-        let Frame { text, data } = frame(connection, &http, &before).await?;
+        let Frame { text, data } = frame(connection, &http, &before, args.partitions).await?;
         return args.output.show(|| text, || data);
     }
-    repeat(args.output, args.interval, || frame(connection, &http, &before)).await
+    repeat(args.output, args.interval, || frame(connection, &http, &before, args.partitions)).await
 }
 
 /// One scrape of a gateway's counters.
@@ -102,15 +108,32 @@ async fn frame(
     connection: &Connection,
     http: &Http,
     before: &Mutex<Option<Scrape>>,
+    hottest: usize,
 ) -> Result<Frame, Failure> {
-    let (view, now) = fetch_view_with(connection, Box::pin(scrape(connection, http))).await?;
+    let api = connection.cluster_api()?;
+    let extras =
+        futures::future::join(scrape(connection, http), with_timeout(EXTRAS_TIMEOUT, api.partitions()));
+    let (view, (now, partitions)) = fetch_view_with(connection, Box::pin(extras)).await?;
+    let loads = partitions.map(Loads::new).map_err(|failure| format!("{failure}: no load is shown"));
     let found = assess(&view.topology, &view.intent);
     let traffic = now.map(|now| {
         let mut before = before.lock();
         let rates = before.as_ref().and_then(|before| rates(before, &now));
         (rates, before.insert(now).parked)
     });
-    Ok(Frame { text: to_text(&view, &found, &traffic), data: to_json(&view, &found, &traffic) })
+    let shown = Shown { view, found, traffic, loads, hottest };
+    Ok(Frame { text: to_text(&shown), data: to_json(&shown) })
+}
+
+/// Everything in one frame.
+struct Shown {
+    view: ClusterView,
+    found: Assessment,
+    traffic: Traffic,
+    /// Or why they are unknown.
+    loads: Result<Loads, String>,
+    /// How many partitions to show.
+    hottest: usize,
 }
 
 /// How many replicas a broker has, and the lag of the one that is furthest behind, if that is known.
@@ -132,20 +155,27 @@ fn state(view: &ClusterView, node: u64) -> &'static str {
     }
 }
 
-fn to_text(view: &ClusterView, found: &Assessment, traffic: &Traffic) -> String {
-    let mut brokers = table(["broker", "state", "leads", "replicas", "max lag bytes"]);
+fn to_text(Shown { view, found, traffic, loads, hottest }: &Shown) -> String {
+    let mut brokers = table(["broker", "state", "leads", "replicas", "max lag bytes", "work/s"]);
     for (node, led) in &found.leaders {
         let (replicas, lag) = of_broker(view, *node);
+        let work = loads.as_ref().ok().and_then(|loads| loads.work_of(*node));
         brokers.add_row([
             node.to_string(),
             state(view, *node).replace("away", "down"),
             led.to_string(),
             replicas.to_string(),
             lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
+            work.map_or_else(|| "?".to_owned(), |work| format!("{work:.0}")),
         ]);
     }
-    right_align(&mut brokers, &[0, 2, 3, 4]);
+    right_align(&mut brokers, &[0, 2, 3, 4, 5]);
     let mut text = format!("{}: {}\n{brokers}", found.state.name(), found.verdict);
+    if let Some(partitions) =
+        loads.as_ref().map_or_else(|problem| Some(problem.clone()), |loads| loads.to_text(*hottest))
+    {
+        text.push_str(&format!("\n{partitions}"));
+    }
     let (rates, parked) = match traffic {
         Ok(traffic) => traffic,
         Err(problem) => return format!("{text}\n{problem}"),
@@ -163,20 +193,22 @@ fn to_text(view: &ClusterView, found: &Assessment, traffic: &Traffic) -> String 
     text
 }
 
-fn to_json(view: &ClusterView, found: &Assessment, traffic: &Traffic) -> Value {
+fn to_json(Shown { view, found, traffic, loads, hottest }: &Shown) -> Value {
     let brokers = found.leaders.iter().map(|(node, led)| {
         let (replicas, lag) = of_broker(view, *node);
         json!({
             "nodeId": node, "state": state(view, *node), "leaders": led, "replicas": replicas, "lagBytesMax": lag,
+            "work": loads.as_ref().ok().and_then(|loads| loads.work_of(*node)),
         })
     });
     json!({
         "state": found.state.name(),
         "verdict": found.verdict,
         "brokers": brokers.collect::<Vec<_>>(),
+        "hottestPartitions": loads.as_ref().ok().map(|loads| loads.to_json(*hottest)),
         "requestsPerSecond": traffic.as_ref().ok().and_then(|(rates, _)| rates.as_ref()),
         "parkedRequests": traffic.as_ref().ok().map(|(_, parked)| parked),
-        "problem": traffic.as_ref().err(),
+        "problem": traffic.as_ref().err().or(loads.as_ref().err()),
     })
 }
 
@@ -227,9 +259,10 @@ mod tests {
         let monitoring = Some(nobody.clone());
         let connection = Connection { gateway, monitoring, ..Connection::to_api(nobody) };
         let http = connection.http().unwrap();
-        let Frame { text, data } = frame(&connection, &http, &Mutex::new(None)).await.unwrap();
+        let Frame { text, data } = frame(&connection, &http, &Mutex::new(None), 5).await.unwrap();
         assert!(text.ends_with("no rates are shown; see --monitoring"), "{text}");
         assert!(data["requestsPerSecond"].is_null() && data["problem"].is_string(), "{data}");
+        assert!(text.contains("no load is shown") && data["hottestPartitions"].is_null(), "{text}");
     }
 
     #[tokio::test]
