@@ -29,8 +29,8 @@ use crate::commands::backup::{self, restore};
 use crate::commands::pools::{self, lock, process_group};
 use crate::commands::records::{delete, get, import, list, put, watch};
 use crate::commands::{
-    audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, ownership,
-    partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
+    audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, kubernetes,
+    ownership, partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
 };
 use crate::flag_variables::with_variables;
 use crate::help::with_help;
@@ -107,6 +107,8 @@ enum Command {
     Alerts(installed::AlertsArgs),
     /// Print the systemd units of this version
     Systemd(installed::SystemdArgs),
+    /// Run a step of the Helm chart, in one of its pods
+    Kubernetes(kubernetes::KubernetesArgs),
     /// Print completions for a shell
     Completion(shell::CompletionArgs),
     /// Print manual pages
@@ -301,6 +303,7 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::Dashboards(args) => installed::dashboards(&args),
         Command::Alerts(args) => installed::alerts(&args),
         Command::Systemd(args) => installed::systemd(&args),
+        Command::Kubernetes(args) => Box::pin(kubernetes::run(args, connection)).await,
         Command::Completion(args) => shell::completion(&args, command_line()),
         Command::Man(args) => shell::man(&args, command_line()),
         Command::Tls(args) => tls::run(args, connection).await,
@@ -362,6 +365,7 @@ mod tests {
             "lock",
             "run",
             "pre-stop",
+            "kubernetes",
             "check",
             "dashboards",
             "alerts",

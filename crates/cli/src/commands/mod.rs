@@ -12,6 +12,7 @@ pub mod doctor;
 pub mod drain;
 pub mod health;
 pub mod installed;
+pub mod kubernetes;
 mod live;
 pub mod ownership;
 pub mod partitions;

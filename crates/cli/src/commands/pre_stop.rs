@@ -17,6 +17,7 @@ use evenkeel_admin::output::note;
 use evenkeel_api::restart_risk::{RestartRisk, RiskReason};
 use tokio::time::Instant;
 
+use crate::commands::kubernetes::removal;
 use crate::commands::polling::{parse_timeout, poll_until};
 
 /// Gives up after this long without a response. A restarting gateway is back sooner.
@@ -29,7 +30,7 @@ pub struct PreStopArgs {
     /// Node id of the broker that will be stopped
     #[arg(long, env = "EVENKEEL_CLUSTER_NODE_ID", value_name = "NODE_ID")]
     broker: u64,
-    /// Timeout for the whole command, such as 60s
+    /// Timeout of the wait for a safe restart, such as 60s
     #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = parse_timeout)]
     for_at_most: Duration,
     /// The broker's own monitoring port, asked for the restart risk if no gateway responds
@@ -40,9 +41,21 @@ pub struct PreStopArgs {
         default_value_if("ca", ArgPredicate::IsPresent, "https://127.0.0.1:9600")
     )]
     broker_monitoring: String,
+    /// In Kubernetes, the StatefulSet of this pod. If it is scaled below this broker, wait until the broker has
+    /// been decommissioned; if it is scaled to zero, do not wait
+    #[arg(long, value_name = "NAME")]
+    stateful_set: Option<String>,
+    /// Timeout of the wait for a decommission
+    #[arg(long, default_value = "30m", value_name = "DURATION", value_parser = parse_timeout)]
+    decommission_for_at_most: Duration,
 }
 
 pub async fn run(args: PreStopArgs, connection: &Connection) -> Result<(), Failure> {
+    if let Some(set) = &args.stateful_set
+        && !Box::pin(removal::is_restart(set, args.broker, args.decommission_for_at_most, connection)).await
+    {
+        return Ok(());
+    }
     let asked = async { until_safe(&args, &connection.cluster_api()?).await };
     let problem = match tokio::time::timeout(args.for_at_most, asked).await {
         Ok(Ok(risk)) if risk.safe => {
@@ -116,7 +129,13 @@ mod tests {
     fn args(for_at_most: Duration) -> PreStopArgs {
         // A port where nothing listens.
         let broker_monitoring = format!("http://127.0.0.1:{}", free_ports(1).unwrap()[0]);
-        PreStopArgs { broker: 1, for_at_most, broker_monitoring }
+        PreStopArgs {
+            broker: 1,
+            for_at_most,
+            broker_monitoring,
+            stateful_set: None,
+            decommission_for_at_most: LONG,
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -62,22 +62,23 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A new token, and its line for the servers.
 fn make(args: &TokenArgs) -> Result<(String, String), Failure> {
+    generate(&args.name, &args.roles.iter().map(Into::into).collect::<Vec<&str>>().join(","))
+}
+
+/// A new token, and its line for the servers. `roles` are comma-separated.
+pub fn generate(name: &str, roles: &str) -> Result<(String, String), Failure> {
     let mut bytes = [0; TOKEN_BYTES];
     SystemRandom::new()
         .fill(&mut bytes)
         .map_err(|_| Failure::new(1, "the system's random number generator failed"))?;
     let token: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    let roles = args.roles.iter().map(Into::into).collect::<Vec<&str>>().join(",");
-    let line = format!("{} {roles} {}", args.name, hashed(&token));
+    let line = format!("{name} {roles} {}", hashed(&token));
     // A line that servers accept may still be a comment, or give the token another name.
-    let is_named =
-        |tokens: Tokens| tokens.find(token.as_bytes()).is_some_and(|caller| caller.name == args.name);
-    if args.name.contains(needs_escape) || !line.parse().is_ok_and(is_named) {
+    let is_named = |tokens: Tokens| tokens.find(token.as_bytes()).is_some_and(|caller| caller.name == name);
+    if name.contains(needs_escape) || !line.parse().is_ok_and(is_named) {
         return Err(Failure::usage(format!(
-            "{:?}: not a name for a token; use one printable word of at most 64 bytes that does not begin with #",
-            args.name
+            "{name:?}: not a name for a token; use one printable word of at most 64 bytes that does not begin with #"
         )));
     }
     Ok((token, line))
