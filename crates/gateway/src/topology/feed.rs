@@ -114,7 +114,9 @@ fn record_changes(before: &Topology, delta: &TopologyDelta) {
     // If any leader will do, an alert about unbalanced partitions would never end.
     let prefers_leaders = delta.priority_election() && !before.any_leader;
     let balanced = |partition: &PartitionView| partition.is_balanced(prefers_leaders);
-    let work = |partition: &PartitionView| partition.load.map_or(0.0, |load| load.work());
+    let work = |partition: &PartitionView| {
+        partition.load.map_or(0.0, |load| evenkeel_api::load::Load::from(load).work)
+    };
     if before.priority_election != delta.priority_election() {
         // This decides whether a partition is balanced, even if it is not in the delta.
         for partition in &before.partitions {
