@@ -12,7 +12,7 @@ use crate::harness::{Cluster, Load, Process, Spec, evenkeel, wait_until};
 const RECORDS: usize = 3000;
 const VALUE_BYTES: usize = 4000;
 
-async fn records(client: &Client) -> BTreeMap<Bytes, Bytes> {
+pub async fn records(client: &Client) -> BTreeMap<Bytes, Bytes> {
     let mut query = ListQuery { page_size: 1000, ..Default::default() };
     let mut records = BTreeMap::new();
     loop {
@@ -26,9 +26,9 @@ async fn records(client: &Client) -> BTreeMap<Bytes, Bytes> {
 }
 
 /// Writes keys and values of arbitrary bytes.
-async fn fill(client: &Client) {
+pub async fn fill(client: &Client, count: usize) {
     let pipeline = client.pipeline(64);
-    let writes = (0..RECORDS).map(|number| {
+    let writes = (0..count).map(|number| {
         let key = [&number.to_be_bytes()[..], b"-record"].concat();
         let value: Vec<u8> = (0..VALUE_BYTES).map(|at| (at * number) as u8).collect();
         pipeline.put(key, value, None)
@@ -44,7 +44,7 @@ async fn a_backup_during_failover_has_every_acknowledged_write() {
     let file = folder.path().join("backup.jsonl");
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
     let client = cluster.client();
-    fill(&client).await;
+    fill(&client, RECORDS).await;
     let load = Load::with_retries(&client, 4);
     load.progress(100).await;
 

@@ -7,6 +7,7 @@
 mod advice;
 mod automatic;
 mod backup;
+mod backup_pages;
 mod bad_configuration;
 mod bad_targets;
 mod bootstrap;

@@ -134,6 +134,13 @@ async fn output_formats_agree_and_are_stable() {
     assert!(yaml.lines().any(|line| line == "healthy: true"), "{yaml}");
     let top = operator.json(&["top", "--once", "--interval", "200ms"]).await;
     assert_eq!(top["brokers"].as_array().map(Vec::len), Some(3), "{top}");
+    wait_until("the only busy partition to be the hottest", async || {
+        let written = cluster.client().put("hot", "", None).await.unwrap();
+        let top = operator.json(&["top", "--once", "--interval", "100ms"]).await;
+        let is_shown = top["hottestPartitions"][0]["partitionId"] == written.partition_id;
+        if is_shown { Ok(()) } else { Err(top.to_string()) }
+    })
+    .await;
 
     // Flags set by variables, and watching.
     let folder = tempfile::tempdir().unwrap();

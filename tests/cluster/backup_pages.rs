@@ -1,0 +1,219 @@
+//! Follows the pages on backups and on disaster recovery, with the commands that they show.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Output;
+
+use evenkeel_client::Client;
+use serde_json::Value;
+
+use crate::backup::{fill, records};
+use crate::harness::{ADMIN, Cluster, READER, Secured, Spec, WAIT_TIMEOUT, WRITER, shell, wait_until};
+use crate::readme::{page_text, parts};
+
+const LAST_SUCCESS: &str = "evenkeel_backup_last_success_timestamp_seconds";
+const LAST_RECORDS: &str = "evenkeel_backup_last_success_records";
+
+/// Stand-ins for the other programs in the pipelines. The bucket is the current directory.
+const STAND_INS: &str = r#"
+aws() {
+    from=${3#s3://backups/} to=${4#s3://backups/}
+    if [ "$2" = mv ]; then mv "$from" "$to"; elif [ "$from" = - ]; then carry > "$to"; else carry < "$from"; fi
+}
+kubectl() {
+    while [ "$1" != /evenkeel ]; do shift; done
+    shift
+    if [ "$2" = verify ]; then evenkeel "$@"; elif [ "$1" = backup ]; then evenkeel "$@" | carry; else carry | evenkeel "$@"; fi
+}
+"#;
+const WHOLE: &str = "carry() { cat; }";
+/// The stream ends early, and the program that carries it reports success.
+const TRUNCATED: &str = "carry() { head -c -20; }";
+
+/// The code blocks in this language under a page's heading.
+fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
+    let text = page_text(&format!("docs/operations/{page}"));
+    let section = text.split_once(&format!("\n## {heading}\n")).unwrap().1.split("\n## ").next().unwrap();
+    let code = parts(section).filter_map(|(is_code, part)| part.strip_prefix(language).filter(|_| is_code));
+    code.map(|block| block.trim().to_owned()).collect()
+}
+
+/// A shell in a directory, which stands for `/` in `/backup`.
+struct Terminal<'a> {
+    directory: &'a Path,
+    variables: Vec<(&'static str, String)>,
+}
+
+impl<'a> Terminal<'a> {
+    fn new(directory: &'a Path, cluster: &Cluster, token: &str) -> Self {
+        let gateway = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
+        let mut variables = vec![("EVENKEEL_GATEWAY", gateway), ("EVENKEEL_API", cluster.api(""))];
+        if let Some(secured) = &cluster.spec.secured {
+            variables.push(("EVENKEEL_CA", secured.path("ca.crt")));
+            variables.push(("EVENKEEL_TOKEN_FILE", secured.path(&format!("{token}.token"))));
+        }
+        Self { directory, variables }
+    }
+
+    async fn run(&self, script: &str) -> Output {
+        let mut shell = shell(&script.replace(" /backup", " backup"));
+        shell.current_dir(self.directory).envs(self.variables.clone());
+        tokio::time::timeout(WAIT_TIMEOUT, shell.output()).await.unwrap().unwrap()
+    }
+
+    /// Repeats a script until it succeeds without a warning: on a busy machine an election may get in its way.
+    async fn succeeds(&self, script: &str) -> String {
+        wait_until(script, async || {
+            let output = self.run(script).await;
+            let is_clean =
+                output.status.success() && !String::from_utf8_lossy(&output.stderr).contains("warning");
+            if is_clean { Ok(String::from_utf8(output.stdout).unwrap()) } else { Err(format!("{output:?}")) }
+        })
+        .await
+    }
+
+    /// Returns what the script wrote to standard error.
+    async fn fails(&self, script: &str) -> String {
+        let output = self.run(script).await;
+        assert!(!output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    }
+}
+
+async fn wait_for_metric(cluster: &Cluster, gateway: usize, name: &str, holds: impl Fn(f64) -> bool) {
+    wait_until(name, async || {
+        let value = cluster.scrape_gateway(gateway).await?.value(name, &[]);
+        if value.is_some_and(&holds) { Ok(()) } else { Err(format!("{value:?}")) }
+    })
+    .await;
+}
+
+/// Writes under a lock, and returns the lock's token.
+async fn write_fenced(client: &Client) -> u64 {
+    let lock = client.lock("nightly").await.unwrap();
+    lock.put("nightly/result", "done", None).await.unwrap();
+    let token = lock.token();
+    lock.release().await.unwrap();
+    token
+}
+
+fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
+    let entries = directory.read_dir().unwrap().map(Result::unwrap);
+    entries
+        .map(|file| (file.file_name().into_string().unwrap(), std::fs::read(file.path()).unwrap()))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
+    let folder = tempfile::tempdir().unwrap();
+    let (home, backups) = (folder.path(), folder.path().join("backup"));
+    std::fs::create_dir(&backups).unwrap();
+    let secured = Secured::new().await;
+    let mut old = Cluster::start(Spec::new(3, 3).secured(&secured)).await;
+    let uuid = old.wait_for_version("0.3").await;
+    fill(&old.client(), 300).await;
+    write_fenced(&old.client()).await;
+    let old_token = write_fenced(&old.client()).await;
+    let expected = records(&old.client()).await;
+    assert_eq!(expected.len(), 301);
+
+    // The nightly backup finds those of a week, and a file that is none of its own.
+    let of_day = |day: u32| format!("evenkeel-202001{day:02}T020000Z-{}.jsonl.zst", &uuid[..8]);
+    for name in (1..=7).map(of_day).chain(["before-upgrade.jsonl.zst".to_owned()]) {
+        std::fs::write(backups.join(name), "earlier").unwrap();
+    }
+    let crontab = &blocks("backup.md", "Scheduled backups", "text")[0];
+    let nightly = crontab.split_once("*  ").unwrap().1.split_once(" --gateway").unwrap().0;
+    let terminal = Terminal::new(home, &old, READER);
+    terminal.succeeds(nightly).await;
+    let saved = files(&backups);
+    assert!(saved.len() == 8 && !saved.contains_key(&of_day(1)), "{:?}", saved.keys());
+    assert!(saved.contains_key("before-upgrade.jsonl.zst"));
+    // The record is the cluster's, not the gateway's.
+    old.gateways[0].kill();
+    old.gateways[0].restart();
+    wait_for_metric(&old, 0, LAST_RECORDS, |records| records == 301.0).await;
+    wait_for_metric(&old, 0, LAST_SUCCESS, |at| at > 0.0).await;
+
+    let steps = blocks("disaster-recovery.md", "Recover from a backup", "sh");
+    let [check, wait, restore, compare, back_up] = &steps[..] else { panic!("other steps: {steps:?}") };
+    // Kills every process, and deletes every disk.
+    drop(old);
+    let checked = terminal.succeeds(check).await;
+    assert!(checked.contains("is intact: 301 records") && checked.contains(&uuid), "{checked}");
+    let new = Cluster::start(Spec::new(4, 5).secured(&secured)).await;
+    let [reader, writer, operator] = [READER, WRITER, ADMIN].map(|token| Terminal::new(home, &new, token));
+    reader.succeeds(wait).await;
+    if !writer.run(restore).await.status.success() {
+        writer.succeeds(&format!("{restore} --overwrite")).await;
+    }
+    operator.succeeds(compare).await;
+    assert!(records(&new.client()).await == expected, "the restored records are others");
+
+    wait_for_metric(&new, 0, LAST_SUCCESS, |at| at == 0.0).await;
+    let refused = reader.fails(&format!("{check} --record")).await;
+    assert!(refused.contains("not of this cluster"), "{refused}");
+    reader.succeeds(back_up).await;
+    wait_for_metric(&new, 0, LAST_RECORDS, |records| records == 301.0).await;
+    let now = files(&backups);
+    assert!(saved.iter().all(|(name, bytes)| now.get(name) == Some(bytes)), "{:?}", now.keys());
+    let refused = writer.fails(restore).await;
+    assert!(refused.contains("backups of 2 clusters"), "{refused}");
+    assert!(write_fenced(&new.client()).await < old_token, "tokens start over, and no fence refuses them");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelines_fail_with_their_backup_and_keep_the_previous_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("records.jsonl.zst");
+    let mut cluster = Cluster::start(Spec::new(1, 2)).await;
+    cluster.wait_for_version("0.3").await;
+    let (client, terminal) = (cluster.client(), Terminal::new(folder.path(), &cluster, READER));
+    fill(&client, 20).await;
+    let script = |carry: &str, block: &str| {
+        // This cluster has no tokens.
+        let block = block.replace("--token-file /etc/evenkeel/security/app.token", "");
+        format!("{STAND_INS}\n{carry}\n{block}")
+    };
+    let pipelines = blocks("backup.md", "Pipes", "sh");
+    assert_eq!(pipelines.len(), 4, "{pipelines:?}");
+    for (round, pair) in pipelines.chunks(2).enumerate() {
+        let (back_up, restore) = (&pair[0], &pair[1]);
+        client.put(format!("round-{round}"), "", None).await.unwrap();
+        let expected = records(&client).await;
+        terminal.succeeds(&script(WHOLE, back_up)).await;
+        let previous = std::fs::read(&file).unwrap();
+        terminal.succeeds("evenkeel delete --prefix '' --yes").await;
+
+        let reported = terminal.fails(&script(TRUNCATED, back_up)).await;
+        assert!(reported.contains("incomplete"), "{reported}");
+        assert!(std::fs::read(&file).unwrap() == previous, "{back_up}");
+        // The failed backup was of no records, and is not recorded.
+        wait_for_metric(&cluster, 0, LAST_RECORDS, |records| records == expected.len() as f64).await;
+
+        terminal.fails(&script(TRUNCATED, restore)).await;
+        assert!(records(&client).await.is_empty(), "{restore}");
+        terminal.succeeds(&script(WHOLE, restore)).await;
+        assert!(records(&client).await == expected, "{restore}");
+    }
+    let previous = std::fs::read(&file).unwrap();
+    cluster.gateways[0].kill();
+    for back_up in pipelines.iter().step_by(2) {
+        let reported = terminal.fails(&script(WHOLE, back_up)).await;
+        assert!(reported.contains("no gateway answers"), "{reported}");
+        assert!(std::fs::read(&file).unwrap() == previous, "{back_up}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_below_cluster_version_0_3_succeeds_unrecorded() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(Spec::new(1, 1).broker("cluster.version_max", "0.2")).await;
+    let terminal = Terminal::new(folder.path(), &cluster, READER);
+    let output = terminal.run("evenkeel backup records.jsonl.gz --output json").await;
+    let summary: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    assert!(output.status.success() && summary["recorded"] == false, "{output:?}");
+    let refused = terminal.fails("evenkeel backup verify records.jsonl.gz --record").await;
+    assert!(refused.contains("is intact") && refused.contains("cluster version 0.3"), "{refused}");
+}
