@@ -1,15 +1,18 @@
 // One broker: its machine, what a restart would cost, what it leads; and draining it.
 
 import { ask as send, get } from "./api.js";
+import { operating } from "./caller.js";
 import { cluster, look } from "./cluster.js";
 import { brokerState } from "./overview.js";
 import { announce, bar, dialog, facts, fill, h, partitionLink, table, trouble } from "./page.js";
-import { bytes, count, duration, plural, priority, role, some, together } from "./words.js";
+import { sorted } from "./partition_list.js";
+import { bytes, count, duration, plural, priority, rate, role, some, together } from "./words.js";
 
 const RISK_MS = 5_000;
 const EXPIRES_SOON_MS = 14 * 86_400_000;
 // Partitions that are named in a row.
 const NAMED_MAX = 24;
+const ROWS_MAX = 50;
 
 export function show(content, id) {
   const node = Number(id);
@@ -79,22 +82,23 @@ function shown(view, broker, risk, busy, act) {
   // What a broker that is away told last is old.
   const used = !broker.reachable || broker.diskSizeBytes === null ? null : broker.diskSizeBytes - (broker.diskFreeBytes ?? 0);
   const drain = broker.drained
-    ? h("button", { type: "button", id: "undrain", onclick: () => act("DELETE"), disabled: busy }, "Undrain")
-    : h("button", { type: "button", id: "drain", onclick: () => confirmDrain(broker, act), disabled: busy }, "Drain…");
+    ? h("button", { type: "button", id: "undrain", onclick: () => act("DELETE"), ...operating(busy) }, "Undrain")
+    : h("button", { type: "button", id: "drain", onclick: () => confirmDrain(broker, act), ...operating(busy) }, "Drain…");
   return [
     h("div", { class: "tools" }, brokerState(broker), h("code", null, `${broker.host}:${broker.port}`), drain),
-    facts(["Leads", `${count(broker.leaders)} of ${plural(broker.replicas, "replica")}`], ["Preferred for", count(broker.primaries)], ["Records led", count(broker.records)],
+    facts(["Leads", `${count(broker.leaders)} of ${plural(broker.replicas, "replica")}`], ["Preferred for", count(broker.primaries)], ["Load", rate(broker.load?.work)], ["Records led", count(broker.records)],
       ["Replicated since start", bytes(broker.replicatedBytesTotal)],
       used !== null && ["Disk", [`${bytes(broker.diskFreeBytes)} free of ${bytes(broker.diskSizeBytes)}`, bar(used, broker.diskSizeBytes)], broker.diskFreeBytes * 10 < broker.diskSizeBytes ? "warn" : null],
       certificate(broker), ["Version", broker.version || "–"], ["Id", h("code", null, broker.uuid || "–")]),
     // One that is away cannot be restarted, only started.
     risk && broker.reachable && restart(risk),
     h("h2", null, "Partitions"),
-    table(`Partitions with a replica on broker ${broker.nodeId}`, [{ title: "Partition", n: true }, "Role", { title: "Priority", n: true }, { title: "Lag, entries", n: true }, { title: "Lag, bytes", n: true }, { title: "Records", n: true }],
-      held.map((partition) => {
+    table(`Partitions with a replica on broker ${broker.nodeId}`, [{ title: "Partition", n: true }, "Role", { title: "Priority", n: true }, { title: "Lag, entries", n: true }, { title: "Lag, bytes", n: true }, { title: "Load", n: true }, { title: "Records", n: true }],
+      (held.length > ROWS_MAX ? sorted(held, "load").slice(0, ROWS_MAX) : held).map((partition) => {
         const replica = partition.replicas.find((one) => one.nodeId === broker.nodeId);
-        return [partitionLink(partition.partitionId), h("span", { class: `role ${replica.role}` }, role(replica, view.brokers)), priority(replica, partition), count(replica.lagEntries), bytes(replica.lagBytes), count(partition.records)];
+        return [partitionLink(partition.partitionId), h("span", { class: `role ${replica.role}` }, role(replica, view.brokers)), priority(replica, partition), count(replica.lagEntries), bytes(replica.lagBytes), rate(partition.load?.work), count(partition.records)];
       }), "None."),
+    held.length > ROWS_MAX && h("p", { class: "hint" }, `The ${ROWS_MAX} hottest. `, h("a", { href: `#/partitions?search=broker+${broker.nodeId}` }, `Show all ${count(held.length)}`)),
   ];
 }
 

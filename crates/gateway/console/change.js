@@ -1,6 +1,7 @@
 // One change of the cluster: its progress, why it is stalled, and its moves.
 
 import { ask } from "./api.js";
+import { operating } from "./caller.js";
 import { announce, facts, fill, h, partitionLink, table, trouble } from "./page.js";
 import { loading, poll } from "./polling.js";
 import { bytes, clock, count, duration, plural } from "./words.js";
@@ -50,8 +51,14 @@ export function progressOf(polled, draw) {
   return (change, ...links) => {
     const [value, max] = change.bytes > 0 ? [change.bytesDone, change.bytes] : [change.copiesDone, change.copies];
     const copied = `${count(change.copiesDone)} of ${plural(change.copies, "copy", "copies")} done`;
-    const disabled = busy || change.status !== "RUNNING";
-    const button = { type: "button", class: "danger", id: "cancel-change", disabled, onclick: () => cancel(change.id) };
+    const access = operating(busy || change.status !== "RUNNING");
+    const button = {
+      type: "button",
+      class: "danger",
+      id: "cancel-change",
+      ...access,
+      onclick: () => cancel(change.id),
+    };
     return h(
       "div",
       { class: `verdict ${tone(change)}`, id: "change", "data-key": "change" },

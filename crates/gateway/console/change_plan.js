@@ -2,7 +2,7 @@
 
 import { ask } from "./api.js";
 import { CHANGES, movesTable, warnings } from "./change.js";
-import { announce, command, dialog, fill, h, trouble } from "./page.js";
+import { announce, command, dialog, fill, h, isOpen, trouble } from "./page.js";
 import { bytes, plural } from "./words.js";
 
 function sentence(plan) {
@@ -23,7 +23,6 @@ function shown(plan, commandLine) {
 
 // `choices` are what the operator may ask for, each {label, request, commandLine}. With `question`, they choose one.
 export function openChange({ title, verb, question, choices }) {
-  if (document.querySelector("dialog")) return;
   dialog(title, (body, close) => {
     let [chosen, plan, error, busy, turn] = [choices[0], null, null, false, 0];
 
@@ -49,7 +48,7 @@ export function openChange({ title, verb, question, choices }) {
       if (change?.status === "UNCHANGED") plan = change;
       render();
       // Whoever has left the dialogue meanwhile stays where they are.
-      if (!change || change === plan || !body.isConnected) return;
+      if (!change || change === plan || !isOpen(body)) return;
       close();
       location.hash = `#/changes/${change.id}`;
     };

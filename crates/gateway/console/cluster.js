@@ -21,6 +21,8 @@ export const cluster = {
 const listeners = new Set();
 let end = () => {};
 let looking = null;
+// How many looks have begun, and which of them answered last: a slow answer must not replace a newer one.
+let [looks, answered] = [0, 0];
 // When the gateway had been heard before this stream, until the first that it tells, which may be as old.
 let since = null;
 
@@ -78,8 +80,11 @@ function merged(all, changed, key) {
 export async function look() {
   clearTimeout(looking);
   if (document.visibilityState === "visible") {
+    const mine = ++looks;
     try {
       const [balance, ownership] = await Promise.all([get("/cluster/v2/rebalance"), get("/ESCManager/internal/ownership")]);
+      if (mine < answered) return;
+      answered = mine;
       cluster.operations = { running: balance.runningRebalance, last: balance.lastCompletedRebalance, paused: ownership.paused };
       tell("operations");
     } catch (error) {

@@ -3,6 +3,7 @@
 import { onUnauthorized, token } from "./api.js";
 import * as audit from "./history.js";
 import * as broker from "./broker.js";
+import { identify, mayOperate, operating } from "./caller.js";
 import * as change from "./change.js";
 import { cluster, start, stop, subscribe } from "./cluster.js";
 import * as matrix from "./matrix.js";
@@ -12,13 +13,15 @@ import { announce, fill, h } from "./page.js";
 import * as partition from "./partition.js";
 import * as pools from "./pools.js";
 import { openRebalance } from "./rebalance.js";
+import * as records from "./records.js";
 import * as run from "./run.js";
 import { signIn } from "./sign_in.js";
 
 // A page is show(element, ...captured) → {title, update(what, partitions), close()}; the last two may be missing.
 const PAGES = [
   [/^#?\/?$/, overview.show],
-  [/^#\/partitions$/, matrix.show],
+  [/^#\/partitions(?:\?(.*))?$/, matrix.show],
+  [/^#\/records(?:\?(.*))?$/, records.show],
   [/^#\/partitions\/(\d+)$/, partition.show],
   [/^#\/brokers\/(\d+)$/, broker.show],
   [/^#\/runs\/(\d+)$/, run.show],
@@ -34,7 +37,9 @@ const content = document.getElementById("content");
 const connection = document.getElementById("connection");
 const signOut = document.getElementById("sign-out");
 const rebalance = document.getElementById("rebalance");
+const who = document.getElementById("caller");
 let page = null;
+let offersActions = true;
 let signingIn = false;
 let spoken = null;
 
@@ -45,7 +50,7 @@ function missing(element) {
 
 // Its dialogue would be about a page that is not there any more.
 function leave() {
-  document.querySelector("dialog")?.close();
+  document.querySelector("dialog[open]")?.close();
   page?.close?.();
   page = null;
 }
@@ -62,7 +67,7 @@ function navigate(byHand = true) {
   page = found ? found[1](place, ...found[0].slice(1)) : missing(place);
   document.title = `${page.title} · Evenkeel`;
   for (const link of document.querySelectorAll("#pages a")) {
-    const here = link.getAttribute("href") === (hash || "#/") || (link.hash === "#/partitions" && /^#\/partitions\//.test(hash)) || (link.hash === "#/history" && /^#\/runs\//.test(hash))
+    const here = link.getAttribute("href") === (hash.split("?")[0] || "#/") || (link.hash === "#/partitions" && /^#\/partitions\//.test(hash)) || (link.hash === "#/history" && /^#\/runs\//.test(hash))
       || (link.hash === "#/cluster" && /^#\/changes\//.test(hash)) || (link.hash === "#/pools" && /^#\/pools\//.test(hash));
     if (here) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
@@ -77,6 +82,21 @@ function connected(text, error) {
   connection.textContent = text;
   connection.className = `connection ${text === "live" ? "live" : "broken"}`;
   connection.title = error?.message ?? "";
+  // Roles may have changed while there was no connection.
+  if (text === "live") identify().then(offer);
+}
+
+// Shows who is signed in, and offers what they may do.
+function offer(caller) {
+  if (signingIn) return;
+  who.hidden = !caller || (caller.name === "anonymous" && mayOperate());
+  if (caller) fill(who, h("bdi", null, caller.name), !mayOperate() && h("span", { class: "tag" }, "view only"));
+  if (offersActions === mayOperate()) return;
+  offersActions = mayOperate();
+  const { disabled, title } = operating();
+  Object.assign(rebalance, { disabled, title: title ?? "" });
+  document.querySelector("#pages a[href='#/audit']").hidden = !offersActions;
+  navigate(false);
 }
 
 function begin() {
@@ -94,6 +114,7 @@ onUnauthorized((problem) => {
   connected("signed out");
   token.clear();
   signOut.hidden = true;
+  who.hidden = true;
   rebalance.hidden = true;
   signIn(content, problem, (text) => {
     signingIn = false;

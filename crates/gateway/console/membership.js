@@ -1,5 +1,6 @@
 // The brokers in the cluster map, what can be done with each, and the changes so far.
 
+import { operating } from "./caller.js";
 import { CHANGES, changeLink, isPending, progressOf, status, took, warnings } from "./change.js";
 import { openChange } from "./change_plan.js";
 import { brokerLink, facts, fill, h, table } from "./page.js";
@@ -50,7 +51,7 @@ function actions(broker, spares, disabled) {
   const node = broker.nodeId;
   const button = (verb, onclick) => {
     const names = { id: `${verb.toLowerCase()}-${node}`, "aria-label": `${verb} broker ${node}` };
-    return h("button", { type: "button", ...names, disabled, onclick }, `${verb}…`);
+    return h("button", { type: "button", ...names, ...operating(disabled), onclick }, `${verb}…`);
   };
   if (!isMember(broker)) return canJoin(broker) && button("Add", () => openAdd([node]));
   return [
@@ -77,7 +78,7 @@ function brokersTable({ brokers }, isChanging) {
     actions(broker, spares, isChanging),
   ];
   const waiting = spares.filter((broker) => broker.state === "WAITING").map((broker) => broker.nodeId);
-  const addAll = { type: "button", id: "add-all", disabled: isChanging, onclick: () => openAdd(waiting) };
+  const addAll = { type: "button", id: "add-all", ...operating(isChanging), onclick: () => openAdd(waiting) };
   return [
     h(
       "div",

@@ -1,16 +1,21 @@
 // How the cluster is, in one sentence and a few numbers; what is being done; and who leads how much.
 
+import { showActivity } from "./activity.js";
 import { ask } from "./api.js";
+import { operating } from "./caller.js";
 import { cluster, look } from "./cluster.js";
 import { bar, brokerLink, facts, fill, h, partitionLink, table, trouble } from "./page.js";
 import { planFor } from "./rebalance.js";
-import { afterwards, bytes, clock, count, largestLag, marginTone, plural, quorumMargin, split, takingPart, verdict } from "./words.js";
+import { afterwards, bytes, clock, count, largestLag, marginTone, plural, quorumMargin, rate, split, takingPart, verdict } from "./words.js";
 
 const CHANGES_SHOWN = 12;
 
 export const spokenVerdict = () => verdict(cluster.view, cluster.operations).headline;
 
 export function show(content) {
+  // The charts draw themselves, between what is drawn here.
+  const [above, charts, below] = [h("div"), h("section", { "aria-labelledby": "activity" }), h("div")];
+  content.replaceChildren(above, charts, below);
   let plan = null;
   let planError = null;
   let planning = false;
@@ -41,23 +46,24 @@ export function show(content) {
   };
   const render = () => {
     const { view, operations, heardAt, live } = cluster;
-    if (view === null) return fill(content, h("h1", { tabindex: "-1" }, "Overview"), h("p", { class: "loading" }, "Waiting for the gateway…"));
+    if (view === null) return fill(above, h("h1", { tabindex: "-1" }, "Overview"), h("p", { class: "loading" }, "Waiting for the gateway…"));
     if (plan && plannedFor !== leaders()) plan = null;
     const { tone, headline, remedy } = verdict(view, operations);
-    fill(content,
+    fill(above,
       h("h1", { class: "unseen", tabindex: "-1" }, "Overview"),
       h("section", { class: `verdict ${live ? tone : "warn"}`, "aria-label": "Verdict" },
         h("p", { class: "headline", id: "verdict" }, !live && `No update since ${clock(heardAt)}. Last known state: `, headline), remedy && h("p", { class: "remedy" }, remedy)),
       numbers(view),
-      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, operations, resume), resumeError && trouble(resumeError)),
+      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, operations, resume), resumeError && trouble(resumeError)));
+    fill(below,
       h("section", { "aria-labelledby": "loads" },
-        h("div", { class: "section-head" }, h("h2", { id: "loads" }, "Leaders and records per broker"),
-          h("button", { type: "button", onclick: compare, disabled: planning, id: "compare" }, planning ? "Planning…" : plan ? "Plan again" : "Compare with the plan")),
+        h("div", { class: "section-head" }, h("h2", { id: "loads" }, "Brokers"),
+          h("button", { type: "button", onclick: compare, ...operating(planning), id: "compare" }, planning ? "Planning…" : plan ? "Plan again" : "Compare with the plan")),
         loads(view, plan), planError && trouble(planError), plan && h("p", { class: "hint" }, inWords(plan))),
       h("section", { "aria-labelledby": "changes" }, h("h2", { id: "changes" }, "Leader changes since this page was opened"), changes()));
   };
   render();
-  return { title: "Overview", update: render };
+  return { title: "Overview", update: render, close: showActivity(charts) };
 }
 
 function numbers(view) {
@@ -85,7 +91,7 @@ function underWay(view, { running, paused }, resume) {
     const done = partitions.filter((partition) => partition.progress === "COMPLETED").length;
     lines.push(h("li", null, h("a", { href: `#/runs/${running.rebalanceId}` }, `Rebalance ${running.rebalanceId}`), ` since ${clock(running.startedAt)}: ${count(done)} of ${plural(partitions.length, "partition")} done`, running.cancelRequested && ", cancelling"));
   }
-  if (paused) lines.push(h("li", null, "Rebalancing is paused. ", h("button", { type: "button", id: "resume", onclick: resume }, "Resume")));
+  if (paused) lines.push(h("li", null, "Rebalancing is paused. ", h("button", { type: "button", id: "resume", onclick: resume, ...operating() }, "Resume")));
   for (const broker of view.brokers) {
     if (broker.drained) lines.push(h("li", null, brokerLink(broker.nodeId), ` is drained${broker.leaders ? ` and still leads ${count(broker.leaders)}` : ""}`));
     if (broker.stopping && broker.reachable) lines.push(h("li", null, brokerLink(broker.nodeId), " is stopping and transferring its leaders"));
@@ -102,13 +108,14 @@ function loads(view, plan) {
   const after = plan && afterwards(view, plan);
   const mostLeaders = Math.max(1, ...view.brokers.map((broker) => Math.max(broker.leaders, broker.primaries)));
   const mostRecords = Math.max(1, ...view.brokers.map((broker) => broker.records));
+  const mostLoad = Math.max(0, ...view.brokers.map((broker) => broker.load?.work ?? 0));
   const columns = ["Broker", "State", { title: "Leaders", n: true }, { title: "", class: "wide" }, { title: "Preferred for", n: true }, after && { title: "Planned", n: true },
-    { title: "Records", n: true }, { title: "", class: "wide" }, after && { title: "Planned", n: true }, { title: "Disk free", n: true }].filter(Boolean);
+    { title: "Load", n: true }, { title: "", class: "wide" }, { title: "Records", n: true }, { title: "", class: "wide" }, after && { title: "Planned", n: true }, { title: "Disk free", n: true }].filter(Boolean);
   const change = (before, planned) => h("span", { class: planned === before ? "same" : "differs" }, count(planned), planned !== before && h("span", { class: "delta" }, ` ${planned > before ? "+" : "−"}${count(Math.abs(planned - before))}`));
-  return table("Leaders and records per broker", columns, view.brokers.map((broker) => {
+  return table("Leaders, load and records per broker", columns, view.brokers.map((broker) => {
     const planned = after?.get(broker.nodeId);
     return [brokerLink(broker.nodeId), brokerState(broker), count(broker.leaders), bar(broker.leaders, mostLeaders, broker.primaries), count(broker.primaries), planned && change(broker.leaders, planned.leaders),
-      count(broker.records), bar(broker.records, mostRecords), planned && change(broker.records, planned.records), bytes(broker.reachable ? broker.diskFreeBytes : null)].filter((cell) => cell !== null && cell !== undefined);
+      rate(broker.load?.work), bar(broker.load?.work ?? 0, mostLoad), count(broker.records), bar(broker.records, mostRecords), planned && change(broker.records, planned.records), bytes(broker.reachable ? broker.diskFreeBytes : null)].filter((cell) => cell !== null && cell !== undefined);
   }));
 }
 

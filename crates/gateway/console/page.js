@@ -2,7 +2,7 @@
 
 // Announcements that stay in the page, for those who read them again.
 const ANNOUNCED_MAX = 20;
-const HANDLERS = ["onclick", "onchange", "oninput", "onsubmit"];
+const HANDLERS = ["onclick", "onchange", "oninput", "onsubmit", "onpointermove", "onpointerleave"];
 
 // An element: h("td", {class: "n"}, "text", child, [children]). Null and false are left out.
 export function h(tag, attributes, ...children) {
@@ -14,6 +14,21 @@ export function h(tag, attributes, ...children) {
   }
   element.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false));
   return element;
+}
+
+// The same for SVG. Children are elements or text.
+export function svg(name, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", name);
+  for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
+  element.append(...children);
+  return element;
+}
+
+// Keeps a page's choices in its address, so that they survive a reload and the way back. Empty ones are left out.
+export function remember(choices) {
+  const query = `${new URLSearchParams(Object.entries(choices).filter(([, value]) => value))}`;
+  const hash = location.hash.split("?")[0] + (query && `?${query}`);
+  if (hash !== location.hash) history.replaceState(null, "", hash);
 }
 
 // Makes `from` look like `to`. Elements that are there stay, so focus does, too.
@@ -65,11 +80,6 @@ export function facts(...pairs) {
 
 // A bar beside a number, which says the same in words: for the eye only.
 export function bar(value, most, mark) {
-  const svg = (name, attributes) => {
-    const element = document.createElementNS("http://www.w3.org/2000/svg", name);
-    for (const [key, text] of Object.entries(attributes)) element.setAttribute(key, text);
-    return element;
-  };
   const part = (number) => (most > 0 ? Math.min(100, (100 * number) / most) : 0).toFixed(1);
   const drawn = svg("svg", { class: "meter", viewBox: "0 0 100 10", preserveAspectRatio: "none", "aria-hidden": "true" });
   drawn.append(svg("rect", { class: "track", width: 100, height: 10 }), svg("rect", { class: "value", width: part(value), height: 10 }));
@@ -112,6 +122,9 @@ export function announce(text) {
 // A modal dialogue. The browser keeps the focus in it, and puts it back where it was afterwards. `fillIn` gets
 // its body and how to close it.
 export function dialog(title, fillIn) {
+  if (document.querySelector("dialog[open]")) return null;
+  // One that was closed stays until the browser reports that, which may be after the next click.
+  document.querySelector("dialog")?.remove();
   const close = () => element.close();
   const body = h("div", { class: "dialog-body" });
   const element = h("dialog", { "aria-labelledby": "dialog-title" },
@@ -123,6 +136,9 @@ export function dialog(title, fillIn) {
   element.showModal();
   return element;
 }
+
+// Whether the dialogue with this body is still shown.
+export const isOpen = (body) => body.closest("dialog").open;
 
 export const brokerLink = (node) => h("a", { href: `#/brokers/${node}` }, `broker ${node}`);
 export const partitionLink = (id) => h("a", { href: `#/partitions/${id}` }, `${id}`);

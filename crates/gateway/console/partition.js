@@ -1,10 +1,12 @@
 // One partition: its replicas, how far their logs are, and who led it.
 
 import { get } from "./api.js";
+import { operating } from "./caller.js";
 import { cluster } from "./cluster.js";
 import { brokerState } from "./overview.js";
-import { brokerLink, facts, fill, h, table, trouble } from "./page.js";
-import { bytes, clock, count, duration, marginTone, priority, role } from "./words.js";
+import { brokerLink, facts, fill, h, svg, table, trouble } from "./page.js";
+import { openTransfer } from "./rebalance.js";
+import { bytes, clock, count, duration, marginTone, priority, rate, role } from "./words.js";
 
 const ASK_MS_MIN = 1_000;
 const TONES = 6;
@@ -62,12 +64,18 @@ function shown(partition, leaderships) {
   const brokers = cluster.view?.brokers ?? [];
   // Says why the first of them may not be the primary: its broker is drained, or damaged.
   const state = (node) => brokers.filter((broker) => broker.nodeId === node).map(brokerState);
+  const { partitionId: id, load } = partition;
+  const transfer = ({ nodeId, learner }) => nodeId !== partition.leader && !learner && h("button", {
+    type: "button", id: `transfer-${nodeId}`, "aria-label": `Transfer here: broker ${nodeId}`, onclick: () => openTransfer(id, nodeId),
+    ...operating(partition.leader === null || !brokers.some((broker) => broker.nodeId === nodeId && broker.reachable)),
+  }, "Transfer here…");
   return [
     h("section", { class: `verdict ${tone}`, "aria-label": "Verdict" }, h("p", { class: "headline" }, words)),
-    facts(["Records", count(partition.records)], ["Term", count(partition.term)], ["Quorum margin", partition.quorumMargin < 0 ? "lost" : `${partition.quorumMargin}`, marginTone(partition.quorumMargin, replicas.length)], ["Replicas", `${replicas.length}`]),
+    facts(["Writes/s", rate(load?.writesPerSecond)], ["Reads/s", rate(load?.readsPerSecond)], ["Size", bytes(partition.sizeBytes)],
+      ["Records", h("a", { href: `#/records?partition=${id}`, "aria-label": `Browse ${count(partition.records)} records` }, count(partition.records))], ["Term", count(partition.term)], ["Quorum margin", partition.quorumMargin < 0 ? "lost" : `${partition.quorumMargin}`, marginTone(partition.quorumMargin, replicas.length)], ["Replicas", `${replicas.length}`]),
     h("h2", null, "Replicas"),
-    table("Replicas", ["Broker", "Role", { title: "Priority", n: true }, "Health", { title: "Lag, entries", n: true }, { title: "Lag, bytes", n: true }, { title: "Last log index", n: true }, { title: "Committed", n: true }, { title: "Applied", n: true }],
-      replicas.map((replica) => [[brokerLink(replica.nodeId), " ", state(replica.nodeId)], h("span", { class: `role ${replica.role}` }, role(replica, brokers)), priority(replica, partition), h("span", { class: `state ${replica.health === "healthy" ? "good" : "bad"}` }, replica.health), count(replica.lagEntries), bytes(replica.lagBytes), count(replica.lastLogIndex), count(replica.commitIndex), count(replica.appliedIndex)])),
+    table("Replicas", ["Broker", "Role", { title: "Priority", n: true }, "Health", { title: "Lag, entries", n: true }, { title: "Lag, bytes", n: true }, { title: "Last log index", n: true }, { title: "Committed", n: true }, { title: "Applied", n: true }, { title: "Leadership", class: "buttons" }],
+      replicas.map((replica) => [[brokerLink(replica.nodeId), " ", state(replica.nodeId)], h("span", { class: `role ${replica.role}` }, role(replica, brokers)), priority(replica, partition), h("span", { class: `state ${replica.health === "healthy" ? "good" : "bad"}` }, replica.health), count(replica.lagEntries), bytes(replica.lagBytes), count(replica.lastLogIndex), count(replica.commitIndex), count(replica.appliedIndex), transfer(replica)])),
     h("h2", null, "Leader history"),
     h("p", { class: "hint" }, "The last 50 leaders that this gateway has seen since it started."),
     timeline(leaderships),
@@ -81,12 +89,6 @@ function timeline(leaderships) {
   const oldest = [...leaderships].reverse();
   const begin = new Date(oldest[0].at).getTime();
   const span = Math.max(1, Date.now() - begin);
-  const svg = (name, attributes, text) => {
-    const element = document.createElementNS("http://www.w3.org/2000/svg", name);
-    for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
-    if (text) element.append(text);
-    return element;
-  };
   const drawn = svg("svg", { class: "timeline", viewBox: "0 0 1000 26", preserveAspectRatio: "none", "aria-hidden": "true" });
   oldest.forEach((leadership, i) => {
     const from = (1000 * (new Date(leadership.at).getTime() - begin)) / span;

@@ -7,9 +7,9 @@ import { h, trouble } from "./page.js";
 export const loading = ({ value, error }) =>
   error ? trouble(error) : !value && h("p", { class: "loading" }, "Loading…");
 
-// Gets `path` every `intervalMs` while the page is seen, and calls `draw` after each attempt. The result has the last
-// `value`, the `error` of the last attempt, `again()` to ask at once, and `close()`.
-export function poll(path, intervalMs, draw) {
+// Gets `source`, a path or an async function, every `intervalMs` while the page is seen, and calls `draw` after each
+// attempt. The result has the last `value`, the `error` of the last attempt, `again()` to ask at once, and `close()`.
+export function poll(source, intervalMs, draw) {
   let timer = null;
   let turn = 0;
   const close = () => {
@@ -20,7 +20,7 @@ export function poll(path, intervalMs, draw) {
     close();
     const mine = turn;
     if (document.visibilityState === "visible") {
-      const result = await get(path).then(
+      const result = await (typeof source === "function" ? source() : get(source)).then(
         (value) => ({ value, error: null }),
         (error) => ({ error }),
       );

@@ -1,6 +1,6 @@
 // Pools, and who owns which shard of each.
 
-import { facts, fill, h, table } from "./page.js";
+import { facts, fill, h, svg, table } from "./page.js";
 import { loading, poll } from "./polling.js";
 import { count, duration, plural } from "./words.js";
 
@@ -30,13 +30,6 @@ function ranges(shards) {
 function unownedShards(pool) {
   const owned = new Set(pool.members.flatMap(shardsOf));
   return [...Array(pool.shards).keys()].filter((shard) => !owned.has(shard));
-}
-
-function svg(name, attributes, ...children) {
-  const element = document.createElementNS("http://www.w3.org/2000/svg", name);
-  for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
-  element.append(...children);
-  return element;
 }
 
 // A square for each shard, row by row, and one path for each owner.

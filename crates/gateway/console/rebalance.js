@@ -2,9 +2,10 @@
 // thing for a terminal. What is started is this plan and no other.
 
 import { ask, token } from "./api.js";
-import { cluster, look } from "./cluster.js";
-import { announce, command, dialog, fill, h, table, trouble } from "./page.js";
-import { bytes, count, expectedPause, millis, plural, some, split, together, why } from "./words.js";
+import { cluster, look, subscribe } from "./cluster.js";
+import { lastPauses, recentAppendRate, timing } from "./forecast.js";
+import { announce, bar, command, dialog, fill, h, isOpen, table, trouble } from "./page.js";
+import { bytes, count, millis, plural, rate, some, split, together, why } from "./words.js";
 
 const PATH = "/cluster/v2/rebalance";
 // Partitions that are named in a sentence.
@@ -13,24 +14,36 @@ const POLICIES = {
   primary: "preferred leaders",
   "even-count": "equal leaders per broker",
   records: "equal records per broker",
+  load: "equal load per broker",
 };
 
 // A dry run: the balance, whose `runningRebalance` is the plan.
 export const planFor = async (body) => (await ask("POST", `${PATH}?dryRun=true`, { body })).value;
 
-export function openRebalance() {
-  if (document.querySelector("dialog")) return;
-  dialog("Rebalance leadership", (body, close) => {
-    const request = { policy: "primary" };
+export const openRebalance = () => open("Rebalance leadership", { policy: "primary" });
+
+// A transfer is a run of one partition with a given target.
+export const openTransfer = (id, node) => open(`Transfer partition ${id} to broker ${node}`, { partitions: [id], targets: { [id]: node } });
+
+function open(title, request) {
+  dialog(title, (body, close) => {
+    // What the forecast rests on. `pauses` is undefined if earlier runs could not be read.
+    let appendRate = null;
+    let pauses;
     let [balance, error, busy, asked] = [null, null, true, 0];
 
     const plan = async () => {
       const turn = ++asked;
       [busy, error] = [true, null];
       render();
+      recentAppendRate().then((recent) => {
+        appendRate = recent;
+        retime();
+      });
       try {
         const answer = await planFor(request);
-        if (turn === asked) balance = answer;
+        const earlier = await lastPauses(answer.lastCompletedRebalance).catch(() => undefined);
+        if (turn === asked) [balance, pauses] = [answer, earlier];
       } catch (failed) {
         if (turn === asked) [balance, error] = [null, failed];
       }
@@ -43,9 +56,9 @@ export function openRebalance() {
       [busy, error] = [true, null];
       render();
       try {
-        const { location: run } = await ask("POST", PATH, { body: { ...request, plan: balance.runningRebalance.plan } });
+        const { location: run } = await ask("POST", PATH, { body: exactly(balance.runningRebalance, request) });
         // Whoever has left the dialogue meanwhile stays where they are.
-        const isLeft = !body.isConnected;
+        const isLeft = !isOpen(body);
         close();
         look();
         if (!run) announce("Nothing had to move.");
@@ -66,32 +79,56 @@ export function openRebalance() {
       else delete request.pauseBudget;
       plan();
     };
+    const goodTime = () => {
+      if (cluster.view === null) return null;
+      const { tone, headline, reason } = timing(cluster.view, cluster.operations, appendRate, request.policy);
+      return h("p", { class: `verdict ${tone}`, id: "timing" }, h("strong", null, headline), ` ${reason}`);
+    };
+    const retime = () => fill(body.querySelector(".timing"), goodTime());
     const render = () => {
       const planned = balance?.runningRebalance;
       const moves = planned ? split(planned).moves.length : 0;
       const ready = moves > 0 && !busy && balance.state !== "BALANCING";
       const label = moves > 0 ? `Move ${plural(moves, "partition")}` : planned ? "Nothing to move" : "Rebalance";
       fill(body,
-        h("div", { class: "form" },
+        request.policy && h("div", { class: "form" },
           h("label", { for: "policy" }, "Policy"),
           h("select", { id: "policy", onchange: choose }, Object.entries(POLICIES).map(([value, title]) => h("option", { value }, title))),
           h("label", { for: "budget" }, "Pause budget"),
           h("span", null, h("input", { id: "budget", type: "number", min: "1", step: "1", inputmode: "numeric", placeholder: "no limit", onchange: limit }), " ms")),
-        h("div", { class: "plan", "aria-busy": busy ? "true" : "false" }, planned ? shown(planned, balance, request) : busy ? h("p", { class: "loading" }, "Checking replication lag…") : null),
+        h("div", { class: "timing" }, goodTime()),
+        h("div", { class: "plan", "aria-busy": busy ? "true" : "false" }, planned ? shown(planned, balance, request, pauses) : busy ? h("p", { class: "loading" }, "Checking replication lag…") : null),
         h("div", null, error && trouble(error)),
         h("div", { class: "actions" },
           h("button", { type: "button", onclick: close }, "Close"),
           h("button", { type: "button", onclick: plan, disabled: busy }, "Plan again"),
           h("button", { type: "button", class: "primary", id: "start", onclick: start, disabled: !ready }, label)));
     };
+    body.closest("dialog").addEventListener("close", subscribe(retime));
     plan();
   });
 }
 
+// The request that runs this plan and no other. Noise in the load changes a plan's fingerprint, so there the moves are named.
+function exactly(plan, request) {
+  if (request.policy !== "load") return { ...request, plan: plan.plan };
+  const { moves } = split(plan);
+  return { ...request, partitions: moves.map((move) => move.partitionId), targets: Object.fromEntries(moves.map((move) => [move.partitionId, Number(move.to)])) };
+}
+
+// What each broker leads now, and would lead afterwards.
+function beforeAndAfter(brokers) {
+  const most = Math.max(0, ...brokers.flatMap((broker) => [broker.loadBefore.work, broker.loadAfter.work]));
+  const gauge = (load) => h("span", { class: "gauge" }, rate(load.work), bar(load.work, most));
+  return h("div", { id: "before-after" }, table("Brokers before and after", ["Broker", ...["Leaders", "Load now", "Load after"].map((title) => ({ title, n: true }))],
+    brokers.map((broker) => [`broker ${broker.nodeId}`, `${count(broker.leadersBefore)} → ${count(broker.leadersAfter)}`, gauge(broker.loadBefore), gauge(broker.loadAfter)])));
+}
+
 function sentence(plan) {
   const { moves, stays, skips } = split(plan);
-  if (moves.length === 0 && skips.length === 0) return `Nothing has to move: all ${plural(stays.length, "partition")} are balanced.`;
-  const parts = [`${moves.length ? plural(moves.length, "partition") : "No partition"} would move`, `${count(stays.length)} stay`];
+  if (moves.length === 0 && skips.length === 0) return stays.length === 1 || plan.note ? "Nothing has to move." : `Nothing has to move: all ${plural(stays.length, "partition")} are balanced.`;
+  const parts = [`${moves.length ? plural(moves.length, "partition") : "No partition"} would move`];
+  if (stays.length) parts.push(`${count(stays.length)} stay`);
   if (skips.length) parts.push(`${count(skips.length)} would be skipped`);
   return `${parts.join(", ")}.`;
 }
@@ -103,28 +140,32 @@ function inWords(moves) {
     `Broker ${to} takes ${plural(ids.length, "partition")} over from broker ${from}: ${some(ids, NAMED_MAX)}`)));
 }
 
-function shown(plan, balance, request) {
+function shown(plan, balance, request, pause) {
   const { moves, skips } = split(plan);
   const { running } = cluster.operations;
-  const pause = expectedPause(moves.length, balance.lastCompletedRebalance);
-  const wait = moves.length === 0 ? null : pause === null
-    ? "Writes to a partition pause while it moves, usually for a few milliseconds. None fails. There is no earlier run to estimate from."
-    : `Writes to a partition pause for about ${millis(pause.median)} while it moves, ${millis(pause.all)} in total. None fails. The last run's ${plural(pause.of, "transfer")} took ${millis(pause.worst)} at most.`;
+  const wait = moves.length === 0 ? null : !pause
+    ? `Writes to a partition pause while it moves, usually for a few milliseconds. None fails.${pause === null ? " There is no earlier transfer to estimate from." : ""}`
+    : `Writes to a partition pause for about ${millis(pause.median)} while it moves, ${millis(pause.median * moves.length)} in total. None fails. In rebalance ${pause.rebalanceId}, ${plural(pause.transfers, "transfer")} took ${millis(pause.worst)} at most.`;
   const lag = Math.max(0, ...moves.map((move) => move.lagBytes ?? 0));
   const authorization = token.get() ? " -H \"Authorization: Bearer $EVENKEEL_TOKEN\"" : "";
-  const body = JSON.stringify({ ...request, plan: plan.plan });
+  const exact = exactly(plan, request);
+  const body = JSON.stringify(exact);
   const budget = request.pauseBudget ? ` --pause-budget ${Math.round(1000 * Number(request.pauseBudget.slice(2, -1)))}ms` : "";
+  const flags = [exact.plan && `--plan ${exact.plan}`, exact.policy && `--policy ${exact.policy}`,
+    exact.targets && `--partition ${exact.partitions.join()} --target ${Object.entries(exact.targets).map((target) => target.join("=")).join()}`];
   return [
     h("p", { class: "sentence", id: "plan-sentence" }, sentence(plan)),
+    plan.note && h("p", { id: "plan-note" }, plan.note[0].toUpperCase() + plan.note.slice(1).replace(/\.?$/, ".")),
     balance.state === "BALANCING" && h("p", { class: "trouble" }, "A rebalance is running: wait for it", running && [", or ", h("a", { href: `#/runs/${running.rebalanceId}` }, "view it")], "."),
     moves.length > 0 && inWords(moves),
-    wait && h("p", null, wait, lag > 0 && ` The new leaders lag by up to ${bytes(lag)} and catch up first.`),
+    plan.brokers?.length > 0 && beforeAndAfter(plan.brokers),
+    wait && h("p", { id: "pause" }, wait, lag > 0 && ` The new leaders lag by up to ${bytes(lag)} and catch up first.`),
     skips.length > 0 && h("h3", null, "Skipped partitions"),
     skips.length > 0 && table("Skipped partitions", [{ title: "Partitions", class: "ids" }, "Reason", "Remedy"],
       together(skips, (skip) => `${skip.reason ?? skip.result} ${why(skip)}`).map(({ ids, first }) => [some(ids, NAMED_MAX), h("code", null, first.reason ?? first.result), why(first)])),
     moves.length > 0 && h("details", null, h("summary", null, "Transfers"), table("Transfers", [{ title: "Partition", n: true }, "From", "To", { title: "Lag", n: true }, "Why"], moves.map((move) => [`${move.partitionId}`, `broker ${move.from}`, `broker ${move.to}`, bytes(move.lagBytes), why(move)]))),
     moves.length > 0 && h("details", { open: true }, h("summary", null, "Equivalent commands"),
-      command("command line", `evenkeel rebalance --plan ${plan.plan} --policy ${request.policy}${budget} --watch`),
+      command("command line", `evenkeel rebalance ${flags.filter(Boolean).join(" ")}${budget} --watch`),
       command("curl", `curl -X POST ${location.origin}${PATH}${authorization} -d '${body}'`)),
   ];
 }

@@ -1,6 +1,7 @@
 // One run: live while it goes on, and what became of each partition.
 
 import { ask, stream } from "./api.js";
+import { operating } from "./caller.js";
 import { cluster, look } from "./cluster.js";
 import { announce, brokerLink, facts, fill, h, partitionLink, table, trouble } from "./page.js";
 import { clock, count, duration, millis, outcomeWord, plural, takingPart, why } from "./words.js";
@@ -11,10 +12,12 @@ const ROWS_MAX = 300;
 export function show(content, id) {
   let [run, error, cancelling] = [null, null, false];
   const cancel = async () => {
-    cancelling = true;
+    [error, cancelling] = [null, true];
     render();
     try {
       const { value } = await ask("DELETE", `/cluster/v2/rebalance/${id}`);
+      // Only now is it true that no other transfer starts.
+      run.cancelRequested ||= value.wasRunning;
       announce(value.wasRunning ? "Cancelling: transfers in flight finish, and no others start." : "The run had ended already.");
       look();
     } catch (failed) {
@@ -37,7 +40,7 @@ export function show(content, id) {
       if (at < 0) run.partitions.push(data);
       else run.partitions[at] = data;
       if (data.progress === "COMPLETED") announce(`Partition ${data.partitionId}: ${data.detail ?? data.result}. ${progress(run)}`);
-    } else run = { ...data, partitions: takingPart(data) };
+    } else run = { ...data, partitions: takingPart(data), cancelRequested: data.cancelRequested || Boolean(run?.cancelRequested) };
     if (name === "finished") {
       announce(`Rebalance ${id}: ${outcome(run)}`);
       look();
@@ -53,8 +56,8 @@ export function show(content, id) {
     // Asked for by somebody else.
     update: (what) => {
       const now = cluster.operations.running;
-      if (what === "operations" && run && !run.result && now?.rebalanceId === run.rebalanceId && now.cancelRequested !== run.cancelRequested) {
-        run.cancelRequested = now.cancelRequested;
+      if (what === "operations" && run && !run.result && now?.rebalanceId === run.rebalanceId && now.cancelRequested && !run.cancelRequested) {
+        run.cancelRequested = true;
         later();
       }
     },
@@ -89,9 +92,9 @@ function shown(run, cancelling, cancel) {
   const stopping = run.cancelRequested || cancelling;
   return [
     h("section", { class: `verdict ${ended ? TONES[run.result] : "note"}`, "aria-label": "Progress" },
-      h("p", { class: "headline", id: "run-state" }, ended ? `${outcome(run)}.` : `${stopping ? "Cancelling" : "Running"}: ${progress(run)}.`),
+      h("p", { class: "headline", id: "run-state" }, ended ? `${outcome(run)}.` : `${run.cancelRequested ? "Cancelling" : "Running"}: ${progress(run)}.`),
       h("progress", { max: Math.max(1, run.partitions.length), value: done(run), "aria-label": "Partitions done" }),
-      !ended && h("div", { class: "actions" }, h("button", { type: "button", class: "danger", id: "cancel", onclick: cancel, disabled: stopping }, stopping ? "Cancelling…" : "Cancel"),
+      !ended && h("div", { class: "actions" }, h("button", { type: "button", class: "danger", id: "cancel", onclick: cancel, ...operating(stopping) }, stopping ? "Cancelling…" : "Cancel"),
         h("span", { class: "hint" }, "Transfers in flight finish, and no others start."))),
     facts(["Started", clock(run.startedAt)], elapsed && ["Duration", elapsed], ["Policy", run.policy], ["Plan", h("code", null, run.plan)],
       ["Write pause", gaps.length ? `${millis(gaps.reduce((a, b) => a + b, 0))} in total` : "–"],

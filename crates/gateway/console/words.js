@@ -5,6 +5,9 @@ const WHOLE = new Intl.NumberFormat("en");
 export const count = (n) => (n === null || n === undefined ? "–" : WHOLE.format(n));
 export const plural = (n, one, many = `${one}s`) => `${count(n)} ${n === 1 ? one : many}`;
 
+// Per second, or a load.
+export const rate = (n) => (n > 0 && n < 10 ? `${Math.max(0.1, Number(n.toFixed(1)))}` : count(n && Math.round(n)));
+
 export function bytes(n) {
   if (n === null || n === undefined) return "–";
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -45,7 +48,7 @@ export const role = (replica, brokers) => (replica.role === "inactive" && broker
 
 // As evenkeel status judges it, and a rebalance. Entries without bytes are more than the leader's log still holds.
 const LAG_BYTES_MAX = 8 * 1024 * 1024;
-const lags = (replica) => !replica.learner && (replica.lagBytes === null ? replica.lagEntries > 0 : replica.lagBytes > LAG_BYTES_MAX);
+export const lags = (replica) => !replica.learner && (replica.lagBytes === null ? replica.lagEntries > 0 : replica.lagBytes > LAG_BYTES_MAX);
 
 // The cluster in one sentence, what would help in another, and how bad it is: good, note, warn or bad.
 export function verdict(view, operations) {
@@ -168,12 +171,4 @@ export function afterwards(view, plan) {
     entry.records += partition.records;
   }
   return after;
-}
-
-// How long writes will be held back, from what earlier transfers took: {each, all} in milliseconds, or null.
-export function expectedPause(moves, last) {
-  const gaps = (last?.partitions ?? []).map((p) => p.gapMs).filter((gap) => gap !== null).sort((a, b) => a - b);
-  if (gaps.length === 0) return null;
-  const median = gaps[Math.floor(gaps.length / 2)];
-  return { median, worst: gaps.at(-1), all: median * moves, of: gaps.length };
 }

@@ -70,6 +70,12 @@ static FILES: &[File] = files! {
     "change.js": SCRIPT,
     "change_plan.js": SCRIPT,
     "pools.js": SCRIPT,
+    "activity.js": SCRIPT,
+    "chart.js": SCRIPT,
+    "caller.js": SCRIPT,
+    "forecast.js": SCRIPT,
+    "partition_list.js": SCRIPT,
+    "records.js": SCRIPT,
 };
 
 pub(super) fn operations() -> Vec<Operation> {

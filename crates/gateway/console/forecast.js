@@ -1,0 +1,100 @@
+// What to expect of a rebalance: whether now is a good time, and how long writes will pause.
+
+import { ACTIVITY } from "./activity.js";
+import { get } from "./api.js";
+import { bytes, lags, plural, some } from "./words.js";
+
+/**
+ * @typedef {{mean: number, threshold: number}} AppendRate in bytes per second
+ * @typedef {{rebalanceId: number, partitions: {result: string | null, gapMs: number | null}[]}} Run
+ * @typedef {{rebalanceId: number, transfers: number, median: number, worst: number}} Pauses in milliseconds
+ * @typedef {{tone: "good" | "note" | "warn", headline: string, reason: string}} Timing
+ */
+
+const RATE_OVER_SECONDS = 15;
+
+/**
+ * The recent append rate, or null if it is unknown.
+ * @returns {Promise<AppendRate | null>}
+ */
+export async function recentAppendRate() {
+  const activity = await get(`${ACTIVITY}?seconds=${RATE_OVER_SECONDS}`).catch(() => null);
+  const rates = (activity?.samples ?? []).map((sample) => sample.appendBytesPerSecond).filter((rate) => rate !== null);
+  if (rates.length === 0) return null;
+  return { mean: rates.reduce((a, b) => a + b) / rates.length, threshold: activity.lowLoadBytesPerSecond };
+}
+
+/**
+ * What speaks against a rebalance, apart from the load. These are the conditions of the recording rule
+ * cluster:evenkeel_rebalance_safe:bool.
+ * @param {{brokers: any[], partitions: any[]}} view
+ * @param {{running: object | null, paused: boolean | null}} operations
+ * @returns {string[]}
+ */
+function obstacles({ brokers, partitions }, { running, paused }) {
+  const down = brokers.filter((broker) => !broker.reachable).map((broker) => broker.nodeId);
+  const leaderless = partitions.filter((partition) => partition.leader === null).length;
+  const behind = partitions.flatMap((partition) => partition.replicas.filter(lags).map((replica) => replica.nodeId));
+  const lagging = [...new Set(behind)].filter((node) => !down.includes(node)).sort((a, b) => a - b);
+  const named = (nodes, one, many) =>
+    nodes.length > 0 && (nodes.length === 1 ? `Broker ${nodes[0]} ${one}.` : `Brokers ${some(nodes)} ${many}.`);
+  return [
+    running && "A rebalance is running.",
+    paused && "Rebalancing is paused.",
+    named(down, "is down", "are down"),
+    leaderless > 0 && `${plural(leaderless, "partition has", "partitions have")} no leader.`,
+    named(lagging, "is still catching up", "are still catching up"),
+  ].filter(Boolean);
+}
+
+/**
+ * @param {{brokers: any[], partitions: any[]}} view
+ * @param {{running: object | null, paused: boolean | null}} operations
+ * @param {AppendRate | null} rate
+ * @param {string} policy
+ * @returns {Timing}
+ */
+export function timing(view, operations, rate, policy) {
+  const against = obstacles(view, operations);
+  if (against.length > 0) return { tone: "warn", headline: "Not a good time.", reason: against.join(" ") };
+  const ready = "No follower is far behind";
+  if (rate === null) return { tone: "note", headline: "The load is not known yet.", reason: `${ready}.` };
+  const isLow = rate.mean < rate.threshold;
+  const compared = `${isLow ? "below" : "above"} the low-load threshold of ${bytes(rate.threshold)}/s`;
+  const load = `leaders replicate ${bytes(Math.round(rate.mean))}/s, ${compared}`;
+  if (isLow) return { tone: "good", headline: "Now is a good time.", reason: `${ready}, and ${load}.` };
+  if (policy === "load") {
+    return { tone: "good", headline: "Now is a good time to balance by load.", reason: `${ready}, and ${load}.` };
+  }
+  return {
+    tone: "note",
+    headline: "Safe now, but a quieter time is better.",
+    reason: `${ready}, but ${load}. More writes will wait than at low load.`,
+  };
+}
+
+/**
+ * The pauses of a run's transfers, or null if it moved nothing.
+ * @param {Run | null} run
+ * @returns {Pauses | null}
+ */
+function pausesOf(run) {
+  const moved = (run?.partitions ?? []).filter(({ result, gapMs }) => result === "TRANSFERRED" && gapMs !== null);
+  const gaps = moved.map(({ gapMs }) => gapMs).sort((a, b) => a - b);
+  if (gaps.length === 0) return null;
+  const median = gaps[Math.floor(gaps.length / 2)];
+  return { rebalanceId: run.rebalanceId, transfers: gaps.length, median, worst: gaps.at(-1) };
+}
+
+/**
+ * The pauses of the latest run that moved something, or null if none is known.
+ * @param {Run | null} last the latest run
+ * @returns {Promise<Pauses | null>}
+ */
+export async function lastPauses(last) {
+  const known = pausesOf(last);
+  if (known || !last) return known;
+  const { rebalances } = await get("/cluster/v2/rebalance/history");
+  const moved = rebalances.find((run) => run.rebalanceId !== last.rebalanceId && run.results.TRANSFERRED > 0);
+  return moved ? pausesOf(await get(`/cluster/v2/rebalance/${moved.rebalanceId}`)) : null;
+}
