@@ -184,7 +184,9 @@ async fn pipelines_fail_with_their_backup_and_keep_the_previous_one() {
         let expected = records(&client).await;
         terminal.succeeds(&script(WHOLE, back_up)).await;
         let previous = std::fs::read(&file).unwrap();
-        terminal.succeeds("evenkeel delete --prefix '' --yes").await;
+        for key in expected.keys() {
+            client.delete(key.clone(), None).await.unwrap();
+        }
 
         let reported = terminal.fails(&script(TRUNCATED, back_up)).await;
         assert!(reported.contains("incomplete"), "{reported}");
