@@ -255,3 +255,21 @@ groups:
             {{ if $labels.broker }}Broker {{ $labels.broker }} leads nothing, so the others carry its share.{{ else }}No
             manual or automatic rebalance can start.{{ end }} End the maintenance if it is over.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelMaintenanceForgotten.md
+
+      # 26 hours suit a daily backup. The time is 0 if there has been none, which counts once the cluster is as old. The
+      # look-back keeps the alert firing while gateways restart.
+      - alert: EvenkeelBackupTooOld
+        expr: >-
+          time() - (max by (cluster, namespace) (max_over_time(evenkeel_backup_last_success_timestamp_seconds[15m])) != 0
+          or max by (cluster, namespace) (max_over_time(evenkeel_backup_last_success_timestamp_seconds[15m]))
+          and max by (cluster, namespace) (max_over_time(evenkeel_backup_last_success_timestamp_seconds[1h] offset 26h)))
+          > 26 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has recorded no backup for 26 hours.
+          description: >-
+            If its disks are lost now, so is every write since the last backup. Take one, and find out why the scheduled
+            ones fail.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupTooOld.md

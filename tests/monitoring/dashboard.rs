@@ -70,13 +70,20 @@ pub fn panels() -> Vec<Panel> {
     found
 }
 
-/// Every query of every panel, with the panel's title.
+/// The name and the query of each annotation.
+fn annotations() -> Vec<(String, String)> {
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let all = dashboard()["annotations"]["list"].take();
+    all.as_array().unwrap().iter().map(|one| (text(&one["name"]), text(&one["expr"]))).collect()
+}
+
+/// Every query of every panel and annotation, with its title.
 pub fn queries() -> Vec<(String, String)> {
     let of_panel = |panel: Panel| {
         let title = format!("{} / {}", panel.row, panel.title);
         panel.queries.into_iter().map(move |query| (title.clone(), query))
     };
-    panels().into_iter().flat_map(of_panel).collect()
+    panels().into_iter().flat_map(of_panel).chain(annotations()).collect()
 }
 
 #[test]
@@ -199,17 +206,11 @@ fn rates_use_counters_and_the_rate_interval() {
 
 #[test]
 fn queries_filter_by_cluster_and_namespace() {
-    for panel in panels().iter().filter(|panel| !panel.is_fixed()) {
-        for query in &panel.queries {
-            for selector in selectors(query) {
-                let chosen = r#"cluster=~"$cluster", namespace=~"$namespace""#;
-                assert!(
-                    selector.matchers.contains(chosen),
-                    "{}: {} in {query}",
-                    panel.title,
-                    selector.metric
-                );
-            }
+    let is_fixed = |query: &str| FIXED_BY_ZEEBE.iter().any(|(_, fixed)| query == *fixed);
+    for (title, query) in queries().iter().filter(|(_, query)| !is_fixed(query)) {
+        for selector in selectors(query) {
+            let chosen = r#"cluster=~"$cluster", namespace=~"$namespace""#;
+            assert!(selector.matchers.contains(chosen), "{title}: {} in {query}", selector.metric);
         }
     }
 }

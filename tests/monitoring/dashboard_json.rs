@@ -9,6 +9,11 @@ use crate::{at_root, read};
 const SOURCE: &str = "dashboards/evenkeel.toml";
 const COMMITTED: &str = "dashboards/evenkeel.json";
 const GRID_COLUMNS: u64 = 24;
+/// Red is left for partitions without a leader.
+const BROKER_COLORS: [&str; 8] =
+    ["green", "blue", "yellow", "purple", "orange", "super-light-blue", "dark-green", "super-light-purple"];
+/// Node ids from this one on are shown as bare numbers, in grey.
+const BROKERS_NAMED: usize = 16;
 
 /// What a query may write instead of the matchers of the dashboard's variables, up to the one named.
 const MATCHERS: [(&str, &str); 3] = [
@@ -40,7 +45,22 @@ const VARIABLES: [(&str, &str, &str); 5] = [
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Source {
+    annotations: Vec<Annotation>,
     rows: Vec<Row>,
+}
+
+/// Marks on every panel, wherever a query is above 0.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Annotation {
+    name: String,
+    color: String,
+    query: String,
+    /// The query gives the time of the mark instead, in milliseconds.
+    #[serde(default)]
+    value_is_time: bool,
+    title: String,
+    text: String,
 }
 
 #[derive(Deserialize)]
@@ -79,6 +99,8 @@ enum Kind {
     #[default]
     TimeSeries,
     Stat,
+    /// A state timeline whose values are node ids, or -1.
+    Leaders,
 }
 
 fn datasource() -> Value {
@@ -97,9 +119,29 @@ fn dashboard(source: &Source) -> Value {
         "refresh": "10s",
         "time": { "from": "now-30m", "to": "now" },
         "timezone": "browser",
-        "annotations": { "list": [] },
+        "annotations": { "list": source.annotations.iter().map(annotation).collect::<Vec<_>>() },
         "templating": { "list": variables() },
         "panels": panels(source),
+    })
+}
+
+fn annotation(source: &Annotation) -> Value {
+    json!({
+        "name": source.name,
+        "datasource": datasource(),
+        "enable": true,
+        "iconColor": source.color,
+        "expr": expression(&source.query),
+        "step": "15s",
+        "useValueForTime": source.value_is_time,
+        "titleFormat": source.title,
+        "textFormat": source.text,
+    })
+}
+
+fn expression(query: &str) -> String {
+    MATCHERS.iter().fold(query.trim().replace('\n', " "), |query, (short, matchers)| {
+        query.replace(&format!("{{{short}"), &format!("{{{matchers}"))
     })
 }
 
@@ -161,28 +203,29 @@ fn panels(source: &Source) -> Vec<Value> {
 fn panel(source: &Panel) -> Value {
     let is_stat = source.kind == Kind::Stat;
     let target = |(at, [query, legend]): (usize, &[String; 2])| {
-        let mut expression = query.trim().replace('\n', " ");
-        for (short, matchers) in MATCHERS {
-            expression = expression.replace(&format!("{{{short}"), &format!("{{{matchers}"));
-        }
         json!({
             "refId": char::from(b'A' + u8::try_from(at).unwrap()).to_string(),
             "datasource": datasource(),
-            "expr": expression,
+            "expr": expression(query),
             "legendFormat": legend,
             "range": !is_stat,
             "instant": is_stat,
         })
     };
     let targets: Vec<Value> = source.queries.iter().enumerate().map(target).collect();
+    let (kind, field, options) = match source.kind {
+        Kind::TimeSeries => ("timeseries", series_field(source), series_options()),
+        Kind::Stat => ("stat", stat_field(source), stat_options(source)),
+        Kind::Leaders => ("state-timeline", leaders_field(source), leaders_options()),
+    };
     json!({
-        "type": if is_stat { "stat" } else { "timeseries" },
+        "type": kind,
         "title": source.title,
         "description": source.description,
         "datasource": datasource(),
         "targets": targets,
-        "fieldConfig": { "defaults": if is_stat { stat_field(source) } else { series_field(source) }, "overrides": [] },
-        "options": if is_stat { stat_options(source) } else { series_options() },
+        "fieldConfig": { "defaults": field, "overrides": [] },
+        "options": options,
     })
 }
 
@@ -244,6 +287,33 @@ fn series_options() -> Value {
     json!({
         "legend": { "displayMode": "table", "placement": "bottom", "calcs": ["lastNotNull", "max"] },
         "tooltip": { "mode": "multi", "sort": "desc" },
+    })
+}
+
+fn leaders_field(source: &Panel) -> Value {
+    let mut names = json!({ "-1": { "text": "no leader", "color": "dark-red", "index": 0 } });
+    for (node, color) in BROKER_COLORS.iter().cycle().take(BROKERS_NAMED).enumerate() {
+        names[node.to_string()] =
+            json!({ "text": format!("broker {node}"), "color": color, "index": node + 1 });
+    }
+    json!({
+        "unit": source.unit,
+        "mappings": [{ "type": "value", "options": names }],
+        // With thresholds, Grafana would merge all values between two of them.
+        "color": { "mode": "fixed", "fixedColor": "gray" },
+        "custom": { "fillOpacity": 80, "lineWidth": 0 },
+    })
+}
+
+fn leaders_options() -> Value {
+    json!({
+        "mergeValues": true,
+        "showValue": "auto",
+        "alignValue": "left",
+        "rowHeight": 0.9,
+        "perPage": 16,
+        "legend": { "showLegend": true, "displayMode": "list", "placement": "bottom" },
+        "tooltip": { "mode": "single", "sort": "none" },
     })
 }
 

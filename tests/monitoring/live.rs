@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::dashboard::{COUNTER_FUNCTIONS, queries};
 use crate::harness::{
-    Cluster, Load, READER, RELAXED_LEASE, Scrape, Secured, Spec, all_led, http, leads_per_broker,
+    Cluster, Load, READER, RELAXED_LEASE, Scrape, Secured, Spec, all_led, evenkeel, http, leads_per_broker,
     reserve_ports, wait_until,
 };
 use crate::metrics_reference::assert_documented;
@@ -90,6 +90,33 @@ async fn live_through_everything(cluster: &mut Cluster, prometheus: &Prometheus)
     verdict(prometheus, |verdict| verdict == 2.0, "leaders off their primaries").await;
     cluster.rebalance_until_balanced().await;
     verdict(prometheus, |verdict| verdict == 0.0, "a healthy and balanced cluster").await;
+}
+
+/// The leader timeline shows the real leaders, and the age of a backup replaces "never".
+async fn leaders_and_backups_are_shown(cluster: &Cluster, prometheus: &Prometheus, folder: &Path) {
+    let panel =
+        |title: &str| with_variables(&queries().iter().find(|(known, _)| known.ends_with(title)).unwrap().1);
+    let (timeline, age) = (panel("Leader timeline"), panel("Age of the last backup"));
+    wait_until("the timeline to show the leaders", async || {
+        let partitions = cluster.topology().await.partitions;
+        let wrong = partitions.iter().map(|partition| {
+            let (id, leader) = (partition.partition_id, partition.leader.map_or(-1.0, |node| node as f64));
+            format!(r#"absent(({timeline}) == {leader} and on (partition) evenkeel_partition_leader{{partition="{id}"}})"#)
+        });
+        let wrong = wrong.collect::<Vec<_>>().join(" or ");
+        if prometheus.query(&wrong).await?.is_empty() { Ok(()) } else { Err(wrong) }
+    })
+    .await;
+    shown(prometheus, &format!("({age}) == bool -1"), true).await;
+    let (file, gateway) =
+        (folder.join("backup.jsonl"), format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]));
+    wait_until("a backup to be recorded", async || {
+        let output = evenkeel(["backup", file.to_str().unwrap(), "--output=json", &gateway]).await;
+        let summary: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        if summary["recorded"] == true { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .await;
+    shown(prometheus, &format!("(({age}) >= 0) < bool 3600"), true).await;
 }
 
 /// A broker that waits, and one that has left and was switched off, are no cause for an alert.
@@ -333,6 +360,7 @@ async fn every_dashboard_and_rule_query_returns_data() {
     let prometheus = Prometheus::start(folder.path(), port, &cluster.ports).await;
 
     live_through_everything(&mut cluster, &prometheus).await;
+    leaders_and_backups_are_shown(&cluster, &prometheus, folder.path()).await;
     standby_brokers_raise_no_alert(&mut cluster, &prometheus).await;
 
     every_rule_is_evaluated(&prometheus).await;

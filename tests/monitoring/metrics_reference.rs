@@ -82,7 +82,8 @@ const LABELS: &[(&str, &str)] = &[
     ),
     ("outcome what", "evenkeel_security_reloads_total"),
     ("part", "evenkeel_gateway_memory_budget_bytes"),
-    ("partition", "evenkeel_partition_balanced evenkeel_partition_quorum_margin"),
+    ("partition", "evenkeel_partition_balanced evenkeel_partition_leader evenkeel_partition_quorum_margin
+         evenkeel_partition_work"),
     ("phase", "evenkeel_transfer_phase_seconds"),
     (
         "reason",

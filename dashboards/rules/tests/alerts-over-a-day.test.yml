@@ -1,4 +1,4 @@
-# promtool test rules: an alert that remembers a cluster for a day. To evaluate all rules in each minute of that
+# promtool test rules: alerts that remember a cluster for a day. To evaluate all rules in each minute of that
 # takes about as long as all other tests together, so this looks less often.
 rule_files:
   - ../recording.yml
@@ -44,3 +44,25 @@ tests:
               summary: Every cluster is down.
               description: *down-description
               runbook_url: *down-page
+
+  - name: one cluster is never backed up, and another one is only an hour old
+    interval: 5m
+    input_series:
+      - series: evenkeel_backup_last_success_timestamp_seconds{cluster="c", namespace="n", pod="g0"}
+        values: 0x324
+      - series: evenkeel_backup_last_success_timestamp_seconds{cluster="new", namespace="n", pod="g0"}
+        values: _x312 0x12
+    alert_rule_test:
+      - eval_time: 25h
+        alertname: EvenkeelBackupTooOld
+        exp_alerts: []
+      - eval_time: 27h
+        alertname: EvenkeelBackupTooOld
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: Cluster c has recorded no backup for 26 hours.
+              description: >-
+                If its disks are lost now, so is every write since the last backup. Take one, and find out why the
+                scheduled ones fail.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupTooOld.md

@@ -692,3 +692,33 @@ tests:
       - eval_time: 5h
         alertname: EvenkeelMaintenanceForgotten
         exp_alerts: []
+
+  # The clock starts at 0, so the last backup is 26 hours old after 10 minutes.
+  - name: a backup is overdue, and then one succeeds
+    interval: 1m
+    input_series:
+      # This gateway restarts after 25 minutes.
+      - series: evenkeel_backup_last_success_timestamp_seconds{cluster="c", namespace="n", pod="g0"}
+        values: -93000x24 stale _x4 -93000x9 2400x20
+      # This one is cut off from the system group, and keeps the old time.
+      - series: evenkeel_backup_last_success_timestamp_seconds{cluster="c", namespace="n", pod="g1"}
+        values: _x35 -93000x25
+      - series: evenkeel_backup_last_success_timestamp_seconds{cluster="new", namespace="n", pod="g0"}
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: EvenkeelBackupTooOld
+        exp_alerts: []
+      - eval_time: 27m
+        alertname: EvenkeelBackupTooOld
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: Cluster c has recorded no backup for 26 hours.
+              description: >-
+                If its disks are lost now, so is every write since the last backup. Take one, and find out why the
+                scheduled ones fail.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupTooOld.md
+      - eval_time: 41m
+        alertname: EvenkeelBackupTooOld
+        exp_alerts: []
