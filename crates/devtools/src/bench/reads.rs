@@ -16,6 +16,8 @@ use serde_json::json;
 
 use crate::bench::own_records::{delete_own, new_prefix};
 use crate::bench::sampler::{Sampled, sample};
+use crate::load::keys_by_partition;
+use crate::load::skew::Skew;
 
 /// How many records are read. They are written first.
 const RECORDS: usize = 1_024;
@@ -52,14 +54,9 @@ pub async fn run(plan: ReadPlan, skew: Option<f64>, client: &Client, output: Out
     // A gateway that has just started knows of no partitions, but keeps writes until it does.
     let partitions = client.found_topology().await?.partitions_count;
     let (prefix, stopped_early) = (new_prefix(), stopped_early()?);
-    let measuring = async {
-        match skew {
-            None => measure(plan, client, &prefix).await,
-            Some(exponent) => measure_skewed(plan, client, &prefix, exponent, partitions).await,
-        }
-    };
+    let skew_over = skew.map(|exponent| (exponent, partitions.max(1)));
     let measured = tokio::select! {
-        measured = Box::pin(measuring) => measured,
+        measured = Box::pin(measure(plan, client, &prefix, skew_over)) => measured,
         failure = stopped_early => Err(failure),
     };
     delete_own(client, &prefix, partitions).await?;
@@ -94,10 +91,23 @@ pub async fn run(plan: ReadPlan, skew: Option<f64>, client: &Client, output: Out
     Ok(())
 }
 
-async fn measure(plan: ReadPlan, client: &Client, prefix: &str) -> Result<Sampled, Failure> {
-    let keys: Arc<[Bytes]> = (0..RECORDS).map(|n| Bytes::from(format!("{prefix}{n}"))).collect();
-    write(plan, client, &keys).await?;
+/// `skew` is an exponent and the number of partitions.
+async fn measure(
+    plan: ReadPlan,
+    client: &Client,
+    prefix: &str,
+    skew: Option<(f64, u32)>,
+) -> Result<Sampled, Failure> {
+    let groups: Arc<[Vec<Bytes>]> = match skew {
+        None => [(0..RECORDS).map(|n| Bytes::from(format!("{prefix}{n}"))).collect::<Vec<_>>()].into(),
+        Some((_, partitions)) => keys_by_partition(prefix, partitions).into(),
+    };
+    let skew = skew.map(|(exponent, partitions)| Skew::new(exponent, partitions));
+    let value = Bytes::from(vec![b'x'; plan.value_bytes]);
+    let pipeline = client.pipeline(RECORDS);
+    try_join_all(groups.concat().into_iter().map(|key| pipeline.put(key, value.clone(), None))).await?;
     sample(client, plan.clients, Duration::from_secs(plan.seconds), move |client| {
+        let keys = &groups[skew.as_ref().map_or(0, Skew::choose)];
         let key = keys[rand::random_range(0..keys.len())].clone();
         // A stale read may be older than what was written just now, and find nothing.
         async move { client.get(key, plan.reads.consistency()).await.map(drop).map_err(|error| error.to_string()) }
@@ -116,7 +126,7 @@ mod tests {
         let gateway = FakeGateway::default();
         let client = gateway.client().await;
         let plan = ReadPlan { reads: Reads::Lease, clients: 3, value_bytes: 8, seconds: 1 };
-        let measured = measure(plan, &client, "k-").await.unwrap();
+        let measured = measure(plan, &client, "k-", None).await.unwrap();
         assert_eq!((measured.failed, measured.last_failure), (0, None));
         assert!(measured.per_s > 0);
         let records = gateway.records.lock();
