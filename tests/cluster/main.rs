@@ -36,6 +36,7 @@ mod import;
 mod joining;
 mod leadership;
 mod leases;
+mod load_balancing;
 mod membership;
 mod membership_api;
 mod membership_faults;

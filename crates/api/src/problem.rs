@@ -88,6 +88,8 @@ pub enum Reason {
     PriorityElectionDisabled,
     /// No partition has a single preferred leader.
     NoPrimary,
+    /// A leader does not report the load that the policy needs.
+    LoadUnknown,
     /// No broker that the request needs is reachable.
     NoBroker,
     /// A drain would leave no broker that can lead.

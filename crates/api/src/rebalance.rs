@@ -31,6 +31,10 @@ pub struct RebalanceRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, default = "primary")]
     pub policy: Option<Policy>,
+    /// The policy `load` moves leaders only to lower a broker's load by more than this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, default = 10, minimum = 1, maximum = 100)]
+    pub load_tolerance_percent: Option<u32>,
     /// The most transfers in flight at once. The default is one for every 100 partitions, from 1 to 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, minimum = 1, maximum = 64)]
@@ -68,6 +72,8 @@ pub enum Policy {
     EvenCount,
     /// Brokers lead equally many records, as far as the partitions allow.
     Records,
+    /// The busiest broker has as little load as the partitions allow. Like `primary` while the cluster is idle.
+    Load,
 }
 
 /// How a rebalance chose leaders: by a requested policy, or (`drain`) from any broker that is not drained.
@@ -78,6 +84,7 @@ pub enum RunPolicy {
     Primary,
     EvenCount,
     Records,
+    Load,
     Drain,
 }
 
@@ -87,6 +94,7 @@ impl From<Policy> for RunPolicy {
             Policy::Primary => Self::Primary,
             Policy::EvenCount => Self::EvenCount,
             Policy::Records => Self::Records,
+            Policy::Load => Self::Load,
         }
     }
 }
@@ -176,8 +184,8 @@ pub struct Run {
     /// Each broker before and after the plan. Absent except in a dry run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<PlannedBroker>,
-    /// For people: what limits the plan as a whole, such as a partition that is too hot. Absent except in a dry
-    /// run that has something to say.
+    /// For people: what limits the plan as a whole, such as a partition that is too hot. One line for each
+    /// remark. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub note: Option<String>,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use evenkeel_api::load as api;
 use evenkeel_protocol::internal::v1::ServedRequests;
+use serde::{Deserialize, Serialize};
 
 /// Leaders count the requests of this long a time.
 pub const LOAD_WINDOW: Duration = Duration::from_secs(30);
@@ -14,7 +15,7 @@ const WORK_PER_WRITE: u64 = 2;
 const BYTES_PER_WORK: u64 = 4096;
 
 /// Rates in thousandths per second. Integers keep sums independent of their order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
     reads: u64,
     writes: u64,

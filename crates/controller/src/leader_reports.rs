@@ -166,6 +166,7 @@ fn partition_state(
         leader: partition.leader,
         term: partition.epoch.map_or(0, |epoch| epoch.term),
         records: report.map_or(partition.records, |report| report.records),
+        load: partition.load.unwrap_or_default(),
         replicas: partition.replicas.iter().filter_map(replica).collect(),
         priority_election: topology.priority_election,
     }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::{NodeId, PartitionId};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::planner::{PlanRequest, Policy};
+use crate::planner::{LOAD_TOLERANCE_PERCENT, PlanRequest, Policy};
 
 /// How to execute a run. Stored with it, so that a gateway that takes over does the same. The field names are
 /// fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RunSettings {
     pub(crate) policy: Policy,
     pub(crate) replication_lag_bytes_max: u64,
@@ -31,6 +32,29 @@ pub struct RunSettings {
     /// Whether the run only moves leaders off drained brokers. Earlier versions do not store it.
     #[serde(default)]
     pub(crate) is_drain: bool,
+    /// For [`Policy::Load`]; `None` for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) load_tolerance_percent: Option<u32>,
+}
+
+/// A gateway before 0.3.0 could read no run at all once one named the policy `load`. So such a run is stored
+/// as `records`, and marked by its tolerance, which those gateways ignore.
+impl Serialize for RunSettings {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (policy, load_tolerance_percent) = match self.policy {
+            Policy::Load => (Policy::Records, Some(self.tolerance_percent())),
+            policy => (policy, None),
+        };
+        Self::serialize(&Self { policy, load_tolerance_percent, ..self.clone() }, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for RunSettings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let stored = Self::deserialize(deserializer)?;
+        let policy = if stored.load_tolerance_percent.is_some() { Policy::Load } else { stored.policy };
+        Ok(Self { policy, ..stored })
+    }
 }
 
 impl Default for RunSettings {
@@ -47,14 +71,20 @@ impl Default for RunSettings {
             targets: BTreeMap::new(),
             pause_budget: None,
             is_drain: false,
+            load_tolerance_percent: None,
         }
     }
 }
 
 impl RunSettings {
+    fn tolerance_percent(&self) -> u32 {
+        self.load_tolerance_percent.unwrap_or(LOAD_TOLERANCE_PERCENT)
+    }
+
     pub(crate) fn plan_request(&self) -> PlanRequest {
         PlanRequest {
             policy: self.policy,
+            load_tolerance_percent: self.tolerance_percent(),
             replication_lag_bytes_max: self.replication_lag_bytes_max,
             leaders_per_broker_max: self.leaders_per_broker_max,
             partitions: self.partitions.clone(),

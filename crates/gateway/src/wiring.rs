@@ -57,7 +57,8 @@ impl Wired {
         let mut background = JoinSet::new();
         let contacts = options.contacts()?;
         let any_leader = options.rebalance.policy != Policy::Primary;
-        let initial = Topology { any_leader, ..Topology::default() };
+        let initial =
+            Topology { any_leader, by_load: options.rebalance.policy == Policy::Load, ..Topology::default() };
         let (publish, topology) = watch::channel(SharedTopology::new(initial));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;

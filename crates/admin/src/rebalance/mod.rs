@@ -1,6 +1,7 @@
 //! Follows and reports rebalance runs.
 
 pub mod follow;
+pub mod load;
 pub mod report;
 
 use std::time::Duration;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use evenkeel_api::Open;
-use evenkeel_api::rebalance::{PartitionResult, RebalanceRequest, Run, RunPartition, RunSummary};
+use evenkeel_api::rebalance::{PartitionResult, Policy, RebalanceRequest, Run, RunPartition, RunSummary};
 
 use crate::output::format::Output;
 use crate::output::suggestions;
 use crate::output::tables::{Table, table};
+use crate::rebalance::load::{brokers_table, notes, pinned};
 use crate::rebalance::{RunExt, parse_iso_8601, result_of};
 
 /// Most partitions that one hint lists. The rest are counted.
@@ -137,17 +138,19 @@ pub fn plan_summary(plan: &Run, request: &RebalanceRequest) -> String {
     let fingerprint = &plan.plan;
     text.push_str(&format!("; plan {fingerprint}"));
     if moves > 0 {
-        text.push_str(&format!(
-            "\nrun just this plan: {}",
-            suggestions::command(&command_for(fingerprint, request))
-        ));
+        let command = match request.policy {
+            Some(Policy::Load) => format!("evenkeel rebalance{}", flags_for(&pinned(plan, request))),
+            _ => format!("evenkeel rebalance --plan {fingerprint}{}", flags_for(request)),
+        };
+        text.push_str(&format!("\nrun just this plan: {}", suggestions::command(&command)));
     }
-    text
+    let brokers = if request.policy == Some(Policy::Load) { brokers_table(plan) } else { String::new() };
+    format!("{brokers}{}{text}", notes(plan))
 }
 
 /// A plan depends on the request, so the command repeats all its parameters.
-fn command_for(fingerprint: &str, request: &RebalanceRequest) -> String {
-    let mut command = format!("evenkeel rebalance --plan {fingerprint}");
+fn flags_for(request: &RebalanceRequest) -> String {
+    let mut command = String::new();
     if let Some(policy) = request.policy.map(Open::from) {
         command.push_str(&format!(" --policy {policy}"));
     }

@@ -275,6 +275,8 @@ pub struct Topology {
     pub priority_election: bool,
     /// This gateway's `rebalance.policy` ignores preferred leaders, so any leader counts as balanced.
     pub any_leader: bool,
+    /// This gateway's `rebalance.policy` is `load`.
+    pub by_load: bool,
     /// The newest stored map that this gateway has seen.
     pub map: Option<Arc<ClusterMap>>,
     /// The members: brokers that are active or leaving. In order of node id.

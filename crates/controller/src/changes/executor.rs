@@ -219,7 +219,13 @@ impl<'a> Executor<'a> {
         loop {
             let topology = self.changes.topology();
             let by_priority = !topology.any_leader && check_policy(&topology, Policy::Primary).is_ok();
-            let policy = if by_priority { Policy::Primary } else { Policy::EvenCount };
+            let policy = if topology.by_load && check_policy(&topology, Policy::Load).is_ok() {
+                Policy::Load
+            } else if by_priority {
+                Policy::Primary
+            } else {
+                Policy::EvenCount
+            };
             let started = match rebalancer.check_may_start().await {
                 Ok(_) => rebalancer.start(&RunSettings { policy, ..RunSettings::default() }.into()).await,
                 Err(because) => Err(because),

@@ -1,5 +1,6 @@
 //! The planner's input: the cluster as its leaders report it.
 
+use evenkeel_cluster::Load;
 use evenkeel_protocol::{NodeId, PartitionId, Priority};
 
 /// The cluster at one moment.
@@ -24,6 +25,12 @@ pub struct BrokerState {
     pub drained: bool,
 }
 
+impl BrokerState {
+    pub(super) fn may_lead(&self) -> bool {
+        self.healthy && !self.drained
+    }
+}
+
 /// One partition, as its leader reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionState {
@@ -35,6 +42,8 @@ pub struct PartitionState {
     pub term: u64,
     /// How many records it holds.
     pub records: u64,
+    /// What its leaders have recently served.
+    pub load: Load,
     /// Its replicas, in any order.
     pub replicas: Vec<ReplicaState>,
     /// Whether priorities decide who leads it.

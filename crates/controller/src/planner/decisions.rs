@@ -1,5 +1,6 @@
 //! The planner's output.
 
+use evenkeel_cluster::Load;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
@@ -19,6 +20,10 @@ pub struct Plan {
     /// Identifies this plan with 16 hexadecimal digits. The same topology and request give the same
     /// fingerprint, as long as no replica's lag crosses the threshold.
     pub fingerprint: String,
+    /// Whether load decided. Not so if the policy `load` found the cluster idle.
+    pub by_load: bool,
+    /// For people: what limits the plan as a whole.
+    pub note: Option<String>,
 }
 
 impl Plan {
@@ -121,10 +126,10 @@ pub enum Reason {
     Misplaced,
     /// A broker leads more partitions than another one. It gives this one away, or passes it on in a chain.
     Uneven,
-    /// A broker owns more records than the optimal count. It gives this partition away, or receives it in
-    /// exchange for a larger one, or another broker passes it on in a chain.
+    /// A broker has more than its share of records, or of load. It gives this partition away, or receives it
+    /// in exchange for a larger one, or another broker passes it on in a chain.
     Overloaded,
-    /// Leaders, or records, are already as even as requested.
+    /// Leaders, records or loads are already as even as requested.
     EvenAlready,
     /// The preferred leader lags too far.
     PrimaryLagging,
@@ -195,4 +200,8 @@ pub struct BrokerLoad {
     pub records_after: u64,
     /// Records of the partitions that are earmarked to leave it.
     pub records_requested: u64,
+    /// The load of the partitions that it leads now.
+    pub load_before: Load,
+    /// The same if every move succeeds.
+    pub load_after: Load,
 }

@@ -1,10 +1,12 @@
 //! Turns each partition's placement into a decision, with its reason and alternative targets.
 
+use evenkeel_cluster::Load;
 use evenkeel_protocol::NodeId;
 
 use super::constraints::{Brokers, Constraints, Mobility, Obstacle, obstacle};
 use super::decisions::{Blocker, Decision, PartitionDecision, Reason};
 use super::explanation::Explanation;
+use super::load::{self, Share};
 use super::placement::Placement;
 use super::plan_request::{PlanRequest, Policy};
 use super::records;
@@ -14,19 +16,39 @@ use super::records;
 pub(super) struct Loads {
     pub(super) leaders: Vec<u32>,
     pub(super) records: Vec<u64>,
+    pub(super) load: Vec<Load>,
+    /// The load as one number.
+    pub(super) work: Vec<u64>,
 }
 
 impl Loads {
     /// The loads with every partition at its goal.
     pub(super) fn of(all_constraints: &[Constraints<'_>], goal: &[Option<usize>], brokers: usize) -> Self {
-        let mut loads = Self { leaders: vec![0; brokers], records: vec![0; brokers] };
+        let mut loads = Self {
+            leaders: vec![0; brokers],
+            records: vec![0; brokers],
+            load: vec![Load::default(); brokers],
+            work: vec![0; brokers],
+        };
         for (constraints, broker) in all_constraints.iter().zip(goal) {
             if let Some(broker) = *broker {
                 loads.leaders[broker] += 1;
                 loads.records[broker] = loads.records[broker].saturating_add(constraints.partition.records);
+                loads.load[broker] = loads.load[broker].plus(constraints.partition.load);
+                loads.work[broker] += load::work(constraints.partition);
             }
         }
         loads
+    }
+
+    /// How much the broker has of what the policy evens out.
+    fn measure(&self, policy: Policy, broker: usize) -> u64 {
+        match policy {
+            Policy::Primary => 0,
+            Policy::EvenCount => u64::from(self.leaders[broker]),
+            Policy::Records => self.records[broker],
+            Policy::Load => self.work[broker],
+        }
     }
 }
 
@@ -38,6 +60,7 @@ pub(super) struct Evaluator<'a> {
     pub(super) before: &'a Loads,
     pub(super) after: &'a Loads,
     pub(super) records_optimal: u64,
+    pub(super) share: Share,
     pub(super) paused: bool,
 }
 
@@ -173,9 +196,13 @@ impl Evaluator<'_> {
                 stay(Reason::EvenAlready)
             }
             Policy::Records if self.after.records[leader] <= self.records_most() => stay(Reason::EvenAlready),
-            Policy::EvenCount | Policy::Records => {
+            Policy::Load if self.after.work[leader] <= self.share.most() => stay(Reason::EvenAlready),
+            Policy::EvenCount | Policy::Records | Policy::Load => {
+                // Only a partition that is too hot by itself is worth pointing at.
+                let is_cool = self.request.policy == Policy::Load && !self.is_too_hot(constraints);
                 match self.pending_target(constraints, leader, projected) {
                     Some((pending_target, reason)) => (Decision::Skip, Some(pending_target), reason),
+                    None if is_cool => stay(Reason::EvenAlready),
                     None => stay(Reason::NoCandidate),
                 }
             }
@@ -192,15 +219,19 @@ impl Evaluator<'_> {
         projected: &mut Loads,
     ) -> Option<(NodeId, Reason)> {
         let (brokers, partition) = (self.brokers, constraints.partition);
-        let by_records = self.request.policy == Policy::Records;
-        let load = |broker: usize| {
-            if by_records { projected.records[broker] } else { u64::from(projected.leaders[broker]) }
+        let load = |broker: usize| projected.measure(self.request.policy, broker);
+        let (weight, most, worth) = match self.request.policy {
+            Policy::Primary | Policy::EvenCount => (1, 0, 0),
+            Policy::Records => {
+                (partition.records, self.records_most(), records::tolerance(self.records_optimal))
+            }
+            Policy::Load => {
+                (load::work(partition), self.share.most(), load(leader) - self.share.worthwhile(load(leader)))
+            }
         };
-        let (weight, most) = if by_records { (partition.records, self.records_most()) } else { (1, 0) };
         if weight == 0 || load(leader) <= most {
             return None;
         }
-        let worth = if by_records { records::tolerance(self.records_optimal) } else { 0 };
         let cap = self.request.leaders_per_broker_max.unwrap_or(u32::MAX);
         let improves = |to: usize| {
             projected.leaders[to] < cap
@@ -217,7 +248,14 @@ impl Evaluator<'_> {
         projected.leaders[to] += 1;
         projected.records[leader] = projected.records[leader].saturating_sub(partition.records);
         projected.records[to] = projected.records[to].saturating_add(partition.records);
+        projected.work[leader] -= load::work(partition);
+        projected.work[to] += load::work(partition);
         Some((brokers.at(to).node, obstacle.of_target()))
+    }
+
+    /// Whether the partition would overload any broker, even one that leads nothing else.
+    fn is_too_hot(&self, constraints: &Constraints<'_>) -> bool {
+        load::work(constraints.partition) > self.share.most()
     }
 
     /// How many records a broker may own without having to give any away.
@@ -228,7 +266,7 @@ impl Evaluator<'_> {
     /// The fewest leaders that a broker which may lead has after the plan.
     pub(super) fn least_led(&self) -> u32 {
         let brokers = self.brokers.iter().zip(&self.after.leaders);
-        let may_lead = brokers.filter(|(broker, _)| broker.healthy && !broker.drained);
+        let may_lead = brokers.filter(|(broker, _)| broker.may_lead());
         may_lead.map(|(_, leaders)| *leaders).min().unwrap_or(0)
     }
 
@@ -273,8 +311,8 @@ impl Evaluator<'_> {
                 None => Reason::Capped,
             },
             Policy::EvenCount => Reason::Uneven,
-            Policy::Records if self.over_cap(from) => Reason::Capped,
-            Policy::Records => Reason::Overloaded,
+            Policy::Records | Policy::Load if self.over_cap(from) => Reason::Capped,
+            Policy::Records | Policy::Load => Reason::Overloaded,
         }
     }
 
@@ -294,13 +332,9 @@ impl Evaluator<'_> {
             Policy::Primary => &constraints.successors[..constraints.leader_rank],
             // Only all moves together make loads even: a broker that took another's share would have too
             // much.
-            Policy::EvenCount | Policy::Records => return Vec::new(),
+            Policy::EvenCount | Policy::Records | Policy::Load => return Vec::new(),
         };
-        let load = |broker: usize| match self.request.policy {
-            Policy::Primary => 0,
-            Policy::EvenCount => u64::from(self.after.leaders[broker]),
-            Policy::Records => self.after.records[broker],
-        };
+        let load = |broker: usize| self.after.measure(self.request.policy, broker);
         let may_take = |broker: usize| broker != to && (constraints.must_leave || has_headroom(broker));
         let mut others: Vec<usize> = better.iter().copied().filter(|broker| may_take(*broker)).collect();
         // Stable: equals stay in order of priority.

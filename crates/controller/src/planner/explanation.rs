@@ -7,6 +7,7 @@ use evenkeel_protocol::NodeId;
 use super::constraints::{Constraints, Mobility, Obstacle, highest_priority, obstacle};
 use super::decisions::{Decision, Reason};
 use super::evaluator::Evaluator;
+use super::load::{shown, work};
 use super::plan_request::Policy;
 
 /// What a sentence is based on.
@@ -74,6 +75,20 @@ impl Explanation<'_, '_> {
             Reason::Uneven => {
                 format!("broker {from} leads {} partition(s) and broker {to} {}", led(from), led(to))
             }
+            Reason::Overloaded if evaluator.request.policy == Policy::Load => {
+                let busy =
+                    |node| evaluator.brokers.find(node).map_or(0, |broker| evaluator.before.work[broker]);
+                if busy(from) <= evaluator.share.mean {
+                    return passed_on;
+                }
+                format!(
+                    "it has a load of {}, broker {from} of {} and broker {to} of {}, where the mean is {}",
+                    shown(work(self.constraints.partition)),
+                    shown(busy(from)),
+                    shown(busy(to)),
+                    shown(evaluator.share.mean)
+                )
+            }
             Reason::Overloaded if owned(from) <= evaluator.records_optimal => passed_on,
             Reason::Overloaded => format!(
                 "broker {from} owns {} records and broker {to} {}, where {} are optimal",
@@ -94,6 +109,11 @@ impl Explanation<'_, '_> {
             Policy::Records => {
                 format!("owns {records} records, where {} are optimal", evaluator.records_optimal)
             }
+            Policy::Load => format!(
+                "has a load of {}, where the mean is {}",
+                shown(evaluator.after.work[leader]),
+                shown(evaluator.share.mean)
+            ),
             _ => format!(
                 "leads {leaders} partition(s), where the fewest of any broker are {}",
                 evaluator.least_led()
@@ -110,6 +130,11 @@ impl Explanation<'_, '_> {
                 self.cap()
             ),
             Reason::EvenAlready => format!("broker {node} keeps it: it {load}"),
+            Reason::NoCandidate if evaluator.request.policy == Policy::Load => format!(
+                "broker {node} keeps it: with a load of {}, it is too hot for any broker, where the mean is {}",
+                shown(work(self.constraints.partition)),
+                shown(evaluator.share.mean)
+            ),
             Reason::NoCandidate => format!(
                 "broker {node} keeps it: it {load}, but nothing that its replicas allow now makes this more even"
             ),

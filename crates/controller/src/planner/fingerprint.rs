@@ -59,6 +59,7 @@ impl Fields {
             Policy::Primary => 0,
             Policy::EvenCount => 1,
             Policy::Records => 2,
+            Policy::Load => 3,
         });
         self.number(request.replication_lag_bytes_max);
         self.optional(request.leaders_per_broker_max.map(u64::from));

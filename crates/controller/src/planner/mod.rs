@@ -17,7 +17,7 @@
 //!   drained.
 //! - A drained broker keeps a leadership only if nobody can take it over or the request left it out.
 //! - No broker is given more leaderships than the cap, except to drain another.
-//! - A move that evens out counts or records has no alternative targets: any other would leave them uneven.
+//! - A move that evens out counts, records or load has no alternative targets: any other would leave them uneven.
 //! - After a plan is executed, the next one is empty. Current leaders matter only to save moves, so plans
 //!   cannot oscillate. The exception is a partition that went to the next best replica because the best had a
 //!   penalty: it moves once more. The best stays the desired leader throughout, unless the partition had to
@@ -30,6 +30,7 @@ mod decisions;
 mod evaluator;
 mod explanation;
 mod fingerprint;
+mod load;
 mod placement;
 mod plan_request;
 mod records;
@@ -42,12 +43,19 @@ use constraints::{Brokers, Constraints};
 pub use decisions::{Blocker, BrokerLoad, Decision, PartitionDecision, Plan, Reason, Transfer};
 use evaluator::{Evaluator, Loads};
 use evenkeel_protocol::NodeId;
-pub use plan_request::{PlanRequest, Policy};
+use load::Share;
+pub use plan_request::{LOAD_TOLERANCE_PERCENT, LOAD_TOLERANCE_PERCENT_MAX, PlanRequest, Policy};
 
 /// Decides what to do with every partition. The same arguments give the same plan, in whatever order brokers,
 /// partitions and replicas are listed.
 #[must_use]
 pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
+    if request.policy == Policy::Load && load::is_idle(cluster) {
+        let by_priority = cluster.partitions.iter().any(|partition| partition.priority_election);
+        let policy = if by_priority { Policy::Primary } else { Policy::EvenCount };
+        let fallback = plan(cluster, &PlanRequest { policy, ..request.clone() });
+        return Plan { note: Some(load::idle_note(policy)), ..fallback };
+    }
     let brokers = Brokers::new(cluster);
     let mut partitions: Vec<&PartitionState> = cluster.partitions.iter().collect();
     partitions.sort_by_key(|partition| partition.id);
@@ -57,8 +65,11 @@ pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
     let now: Vec<Option<usize>> = all_constraints.iter().map(|constraints| constraints.leader).collect();
     let before = Loads::of(&all_constraints, &now, brokers.len());
     let records_optimal = records_optimal(&before, &brokers);
-    let placement = placement::place(&all_constraints, &brokers, request, records_optimal);
+    let share = Share::of(&before.load, &brokers, request.load_tolerance_percent);
+    let placement = placement::place(&all_constraints, &brokers, request, records_optimal, share);
     let after = Loads::of(&all_constraints, &placement.goal, brokers.len());
+    let by_load = request.policy == Policy::Load;
+    let note = by_load.then(|| load::explain(cluster, &brokers, share, &before.load, &after.load)).flatten();
 
     let evaluator = Evaluator {
         brokers: &brokers,
@@ -67,6 +78,7 @@ pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
         before: &before,
         after: &after,
         records_optimal,
+        share,
         paused: cluster.paused,
     };
     let (mut headroom, mut projected) = (evaluator.headroom(), after.clone());
@@ -88,7 +100,7 @@ pub fn plan(cluster: &ClusterView, request: &PlanRequest) -> Plan {
     let brokers = broker_loads(&brokers, &all_constraints, &reached, &before, &after);
     let transfers = spread_out(decisions.iter().filter_map(transfer));
     debug_assert!(!cluster.paused || transfers.is_empty(), "nothing moves during a pause");
-    Plan { decisions, transfers, brokers, records_optimal, fingerprint }
+    Plan { decisions, transfers, brokers, records_optimal, fingerprint, by_load, note }
 }
 
 fn transfer(decision: &PartitionDecision) -> Option<Transfer> {
@@ -120,7 +132,7 @@ fn spread_out(moves: impl Iterator<Item = Transfer>) -> Vec<Transfer> {
 
 fn records_optimal(before: &Loads, brokers: &Brokers) -> u64 {
     let total = before.records.iter().fold(0_u64, |sum, owned| sum.saturating_add(*owned));
-    let owners = brokers.iter().filter(|broker| broker.healthy && !broker.drained).count() as u64;
+    let owners = brokers.iter().filter(|broker| broker.may_lead()).count() as u64;
     total.div_ceil(owners.max(1))
 }
 
@@ -144,6 +156,8 @@ fn broker_loads(
         records_before: before.records[i],
         records_after: after.records[i],
         records_requested: requested[i],
+        load_before: before.load[i],
+        load_after: after.load[i],
     };
     brokers.iter().enumerate().map(load).collect()
 }

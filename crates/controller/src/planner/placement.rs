@@ -1,12 +1,13 @@
 //! Where each partition goes under each policy.
 //!
-//! All three use [`Assignment`]. They differ in what an option costs and what a broker's nth leader costs:
+//! All use [`Assignment`]. They differ in what an option costs and what a broker's nth leader costs:
 //!
 //! | policy | option costs | broker's nth leader costs |
 //! | --- | --- | --- |
 //! | primary | rank among those who can lead | nothing, over the cap much |
 //! | even count | nothing for the leader, one move for others | 2n − 1 moves, weighted: the sum of squares of leaders |
 //! | records | as even count | nothing, over the cap much; then `records` evens out |
+//! | load | as even count | as records; then `load` evens out |
 //!
 //! Costs of different kinds are whole orders of magnitude apart, so the first kind that differs decides. The
 //! lowest sum of squares has the lowest maximum, then the lowest second maximum, and so on, so no broker
@@ -18,9 +19,11 @@
 use std::cmp::Reverse;
 
 use super::assignment::Assignment;
+use super::cluster_view::PartitionState;
 use super::constraints::{Brokers, Constraints, Mobility};
+use super::load::{self, Share};
 use super::plan_request::{PlanRequest, Policy};
-use super::records;
+use super::records::{self, Problem};
 
 /// More than any sum of ranks along a path.
 const MOVE: i64 = 1 << 20;
@@ -50,6 +53,7 @@ pub(super) fn place(
     brokers: &Brokers,
     request: &PlanRequest,
     records_optimal: u64,
+    share: Share,
 ) -> Placement {
     let mut placement = Placement::unchanged(all_constraints);
     let mut loads = vec![0; brokers.len()];
@@ -76,16 +80,19 @@ pub(super) fn place(
             let odd = i64::try_from(2 * nth - 1).unwrap_or(i64::MAX / UNEVEN);
             over_cap(nth) + odd.min(OVER_CAP / UNEVEN) * UNEVEN
         }),
-        Policy::Primary | Policy::Records if cap < u64::MAX => assignment.minimize(|_, nth| over_cap(nth)),
-        Policy::Primary | Policy::Records => {}
+        _ if cap < u64::MAX => assignment.minimize(|_, nth| over_cap(nth)),
+        Policy::Primary | Policy::Records | Policy::Load => {}
     }
     for (option, i) in free.iter().enumerate() {
         placement.goal[*i] = Some(assignment.broker_of(option));
     }
+    let problem =
+        |weight: fn(&PartitionState) -> u64| Problem::new(all_constraints, brokers.len(), cap, weight);
     match request.policy {
         Policy::Records => {
-            records::even_out(all_constraints, brokers.len(), &mut placement.goal, records_optimal, cap)
+            records::even_out(problem(|partition| partition.records), &mut placement.goal, records_optimal)
         }
+        Policy::Load => load::even_out(&problem(load::work), brokers, share, &mut placement.goal),
         Policy::Primary | Policy::EvenCount => {}
     }
     enforce_cap(all_constraints, &mut placement, brokers.len(), cap);
@@ -98,8 +105,8 @@ fn options(constraints: &Constraints<'_>, policy: Policy) -> Vec<(usize, i64)> {
         let rank = i64::try_from(rank).unwrap_or(i64::MAX).min(MOVE - 1);
         match policy {
             Policy::Primary => rank,
-            Policy::EvenCount | Policy::Records if constraints.leader == Some(broker) => 0,
-            Policy::EvenCount | Policy::Records => MOVE + rank,
+            _ if constraints.leader == Some(broker) => 0,
+            Policy::EvenCount | Policy::Records | Policy::Load => MOVE + rank,
         }
     };
     candidates.iter().enumerate().map(|(rank, broker)| (*broker, cost(rank, *broker))).collect()

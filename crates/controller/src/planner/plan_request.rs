@@ -17,13 +17,22 @@ pub enum Policy {
     EvenCount,
     /// Records owned per broker as even as the partitions allow.
     Records,
+    /// The busiest broker's work as low as the partitions allow. Like `Primary` while the cluster is idle.
+    Load,
 }
+
+/// The default of [`PlanRequest::load_tolerance_percent`].
+pub const LOAD_TOLERANCE_PERCENT: u32 = 10;
+/// The most that users may ask for.
+pub const LOAD_TOLERANCE_PERCENT_MAX: u32 = 100;
 
 /// A request for a plan. The default moves leaders to the preferred replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRequest {
     /// Which brokers should lead.
     pub policy: Policy,
+    /// [`Policy::Load`] moves leaders only to lower a broker's work by more than this.
+    pub load_tolerance_percent: u32,
     /// Most bytes by which a new leader may lag.
     pub replication_lag_bytes_max: u64,
     /// Most leaderships that a broker may be given; `None` for no cap. Only a drain may exceed it.
@@ -39,6 +48,7 @@ impl Default for PlanRequest {
     fn default() -> Self {
         Self {
             policy: Policy::default(),
+            load_tolerance_percent: LOAD_TOLERANCE_PERCENT,
             replication_lag_bytes_max: REPLICATION_LAG_BYTES_MAX,
             leaders_per_broker_max: None,
             partitions: None,

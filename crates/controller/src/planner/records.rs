@@ -1,4 +1,5 @@
-//! Evens out the records that brokers own, partition by partition: greedy, then local improvement.
+//! Evens out the records that brokers own, partition by partition: greedy, then local improvement. The policy
+//! `load` starts from the same search, with work in place of records.
 //!
 //! A broker that owns more than the optimal count plus a tolerance gives partitions away until it is at most
 //! half the tolerance above that count. Each time it takes the first of these steps that applies:
@@ -21,6 +22,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::cluster_view::PartitionState;
 use super::constraints::{Constraints, Mobility};
 
 /// Unevenness that is not worth a transfer, as a divisor of the optimal count: 1 %, and nothing below 100
@@ -36,16 +38,55 @@ pub(super) fn tolerance(records_optimal: u64) -> u64 {
     records_optimal / TOLERANCE_DIVISOR
 }
 
+/// Weighted partitions, and the brokers that may lead each.
+#[derive(Clone)]
+pub(super) struct Problem {
+    pub(super) brokers: usize,
+    pub(super) weights: Vec<u64>,
+    /// Best first. Empty for a partition that is not free.
+    pub(super) candidates: Vec<Vec<usize>>,
+    /// Who leads now.
+    pub(super) leaders: Vec<Option<usize>>,
+    /// Most leaders per broker.
+    pub(super) cap: u64,
+}
+
+impl Problem {
+    pub(super) fn new(
+        all: &[Constraints<'_>],
+        brokers: usize,
+        cap: u64,
+        weight: fn(&PartitionState) -> u64,
+    ) -> Self {
+        let candidates =
+            |of: &Constraints<'_>| if of.mobility == Mobility::Free { of.candidates() } else { Vec::new() };
+        Self {
+            brokers,
+            weights: all.iter().map(|constraints| weight(constraints.partition)).collect(),
+            candidates: all.iter().map(candidates).collect(),
+            leaders: all.iter().map(|constraints| constraints.leader).collect(),
+            cap,
+        }
+    }
+
+    /// Each broker's weight and number of leaders, with every partition at its goal.
+    pub(super) fn totals(&self, goal: &[Option<usize>]) -> (Vec<u64>, Vec<u64>) {
+        let (mut weights, mut leaders) = (vec![0_u64; self.brokers], vec![0; self.brokers]);
+        for (weight, broker) in self.weights.iter().zip(goal) {
+            if let Some(broker) = *broker {
+                weights[broker] = weights[broker].saturating_add(*weight);
+                leaders[broker] += 1;
+            }
+        }
+        (weights, leaders)
+    }
+}
+
 /// Changes `goal` for free partitions so that no broker owns more than it has to.
-pub(super) fn even_out(
-    all_constraints: &[Constraints<'_>],
-    brokers: usize,
-    goal: &mut [Option<usize>],
-    records_optimal: u64,
-    cap: u64,
-) {
-    let mut search = Search::new(all_constraints, brokers, goal, records_optimal, cap);
-    let mut steps_left = STEPS_PER_PARTITION_MAX * all_constraints.len();
+pub(super) fn even_out(problem: Problem, goal: &mut [Option<usize>], optimal: u64) {
+    let brokers = problem.brokers;
+    let mut search = Search::new(problem, goal, optimal);
+    let mut steps_left = STEPS_PER_PARTITION_MAX * goal.len();
     loop {
         let mut sources: Vec<usize> = (0..brokers).filter(|broker| search.is_overloaded(*broker)).collect();
         sources.sort_by_key(|broker| (std::cmp::Reverse(search.owned[*broker]), *broker));
@@ -87,23 +128,14 @@ struct Search {
 type Move = (usize, usize);
 
 impl Search {
-    fn new(
-        all_constraints: &[Constraints<'_>],
-        brokers: usize,
-        goal: &[Option<usize>],
-        optimal: u64,
-        cap: u64,
-    ) -> Self {
-        let free = |constraints: &Constraints<'_>| constraints.mobility == Mobility::Free;
+    fn new(problem: Problem, goal: &[Option<usize>], optimal: u64) -> Self {
+        let Problem { brokers, weights, candidates, leaders, cap } = problem;
         let mut search = Self {
             brokers,
-            weights: all_constraints.iter().map(|constraints| constraints.partition.records).collect(),
-            candidates: all_constraints
-                .iter()
-                .map(|s| if free(s) { s.candidates() } else { Vec::new() })
-                .collect(),
+            weights,
+            candidates,
             goal: goal.to_vec(),
-            leaders_now: all_constraints.iter().map(|constraints| constraints.leader).collect(),
+            leaders_now: leaders,
             owned: vec![0; brokers],
             leaders: vec![0; brokers],
             arcs: vec![BTreeSet::new(); brokers * brokers],

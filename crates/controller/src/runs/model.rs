@@ -35,6 +35,9 @@ pub(crate) struct RunHead {
     pub(crate) result: Option<RunResult>,
     /// The number of partitions with each result; empty until the run has ended.
     pub(crate) results: BTreeMap<String, u64>,
+    /// What limited the plan as a whole. Earlier versions do not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) note: Option<String>,
 }
 
 impl Summary for RunHead {
@@ -58,6 +61,7 @@ impl RunHead {
             finished_at: None,
             result: None,
             results: BTreeMap::new(),
+            note: None,
         }
     }
 
@@ -266,7 +270,7 @@ impl Run {
             (PartitionResult::LeaderChanged, Some(_)) => Some(match self.head.settings.policy {
                 Policy::Primary => Reason::Misplaced,
                 Policy::EvenCount => Reason::Uneven,
-                Policy::Records => Reason::Overloaded,
+                Policy::Records | Policy::Load => Reason::Overloaded,
             }),
             (PartitionResult::LeaderChanged, None) => Some(Reason::NoLeader),
             _ => outcome.reason,

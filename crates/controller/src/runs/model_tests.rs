@@ -14,6 +14,7 @@ fn head() -> RunHead {
         finished_at: None,
         result: None,
         results: BTreeMap::new(),
+        note: None,
     }
 }
 
@@ -112,6 +113,17 @@ fn a_run_has_the_wire_shape_of_the_cluster_api() {
     let shown = serde_json::to_value(balance(&by_chance, None, None)).unwrap();
     let partition = &shown["partitions"][0];
     assert_eq!((&shown["state"], &partition["desiredLeader"]), (&"BALANCED".into(), &"0".into()), "{shown}");
+}
+
+#[test]
+fn a_run_by_load_is_stored_with_a_policy_that_older_gateways_know() {
+    let settings = RunSettings { policy: Policy::Load, ..RunSettings::default() };
+    let mut stored = serde_json::to_value(&settings).unwrap();
+    assert_eq!(stored["policy"], "records");
+    let read = |stored: &serde_json::Value| serde_json::from_value::<RunSettings>(stored.clone()).unwrap();
+    assert_eq!(read(&stored).plan_request(), settings.plan_request());
+    stored.as_object_mut().unwrap().remove("load_tolerance_percent");
+    assert_eq!(read(&stored).policy, Policy::Records, "as an older gateway reads it");
 }
 
 #[test]

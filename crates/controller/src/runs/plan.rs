@@ -8,7 +8,7 @@ use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::model::Unchanged;
-use crate::planner::{Plan, Policy, Reason};
+use crate::planner::{PartitionDecision, Plan, Policy, Reason};
 use crate::run_settings::RunSettings;
 use crate::steps::planned::PlannedPartition;
 
@@ -24,12 +24,23 @@ pub enum RefusedBecause {
     /// The policy needs preferred leaders, and no partition has one.
     #[error("no partition has a single primary; give each a replica with the single highest priority")]
     NoPrimary,
+    /// The policy needs loads, and a leader reports none.
+    #[error("broker {node} does not report its load; upgrade every broker to 0.3.0, or use another policy")]
+    LoadUnknown {
+        /// The leader's broker.
+        node: NodeId,
+    },
 }
 
 /// Checks that the policy can work on this cluster.
 pub(crate) fn check_policy(topology: &Topology, policy: Policy) -> Result<(), RefusedBecause> {
     if !topology.is_reachable() {
         Err(RefusedBecause::NoBroker)
+    } else if policy == Policy::Load {
+        let mut silent = topology.partitions.iter().filter(|partition| partition.load.is_none());
+        silent
+            .find_map(|partition| partition.leader)
+            .map_or(Ok(()), |node| Err(RefusedBecause::LoadUnknown { node }))
     } else if policy != Policy::Primary {
         Ok(())
     } else if !topology.priority_election {
@@ -51,9 +62,32 @@ pub(super) fn check_plan(
     let is_paused = plan.decisions.iter().any(|decided| decided.reason == Reason::Paused);
     let needs_policy = settings.targets.is_empty() && plan.is_empty() && !is_paused;
     match check_policy(topology, settings.policy) {
-        Err(because) if because == RefusedBecause::NoBroker || needs_policy => Err(because),
-        _ => Ok(()),
+        Err(RefusedBecause::PriorityElectionDisabled | RefusedBecause::NoPrimary) if !needs_policy => Ok(()),
+        checked => checked,
     }
+}
+
+/// The planner's note, and a warning if the plan and this gateway's policy work against each other.
+pub(super) fn note(plan: &Plan, topology: &Topology, policy: Policy) -> Option<String> {
+    let follows_policy = |decided: &PartitionDecision| {
+        matches!(decided.reason, Reason::Misplaced | Reason::Uneven | Reason::Overloaded)
+    };
+    let warning = if plan.by_load && !topology.by_load && !plan.is_empty() {
+        let unbalanced =
+            if topology.any_leader { "" } else { "status and alerts will call this unbalanced, and " };
+        Some(format!(
+            "{unbalanced}automatic rebalancing, if it is on, will undo it; to keep it, set rebalance.policy = \"load\" \
+             on every gateway"
+        ))
+    } else if policy != Policy::Load && topology.by_load && plan.decisions.iter().any(follows_policy) {
+        Some(
+            "these moves ignore load, although rebalance.policy is \"load\"; a request must name that policy"
+                .into(),
+        )
+    } else {
+        None
+    };
+    plan.note.iter().cloned().chain(warning).reduce(|first, second| format!("{first}\n{second}"))
 }
 
 /// The partitions that take part in a run, in the order of their steps. Empty if the cluster is balanced.

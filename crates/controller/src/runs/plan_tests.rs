@@ -345,6 +345,7 @@ fn an_unworkable_policy_is_refused() {
     switched_off.priority_election = false;
     assert_eq!(check_policy(&switched_off, Policy::Primary), Err(RefusedBecause::PriorityElectionDisabled));
     assert_eq!(check_policy(&switched_off, Policy::EvenCount), Ok(()));
+    assert!(matches!(check_policy(&switched_off, Policy::Load), Err(RefusedBecause::LoadUnknown { .. })));
 
     let no_primary = topology(&[(Some(0), None), (Some(1), None)]);
     assert_eq!(check_policy(&no_primary, Policy::Primary), Err(RefusedBecause::NoPrimary));

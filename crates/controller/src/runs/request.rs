@@ -7,7 +7,7 @@ use evenkeel_api::rebalance as api;
 use evenkeel_input::{Lenient, decode, escape, parse_duration};
 use evenkeel_protocol::{NodeId, PartitionId};
 
-use crate::planner::Policy;
+use crate::planner::{LOAD_TOLERANCE_PERCENT_MAX, Policy};
 use crate::run_settings::RunSettings;
 
 const CONCURRENT_MAX: u32 = 64;
@@ -84,13 +84,24 @@ impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
                 "plan = {plan:?} is no fingerprint; take the 16 hexadecimal digits that a dry run reports as its plan"
             )));
         }
+        if body.load_tolerance_percent.is_some() && body.policy != Some(api::Policy::Load) {
+            return Err(BadRequest(
+                "loadTolerancePercent: only the policy load has a tolerance; choose it, or leave the field out".into(),
+            ));
+        }
         let default = RunSettings::default();
         let settings = RunSettings {
             policy: match body.policy.unwrap_or_default() {
                 api::Policy::Primary => Policy::Primary,
                 api::Policy::EvenCount => Policy::EvenCount,
                 api::Policy::Records => Policy::Records,
+                api::Policy::Load => Policy::Load,
             },
+            load_tolerance_percent: count(
+                "loadTolerancePercent",
+                body.load_tolerance_percent,
+                LOAD_TOLERANCE_PERCENT_MAX,
+            )?,
             replication_lag_bytes_max: body
                 .replication_lag_threshold
                 .unwrap_or(default.replication_lag_bytes_max),
@@ -221,6 +232,7 @@ mod tests {
             targets: [(PartitionId(3), NodeId(2))].into(),
             pause_budget: Some(Duration::from_millis(500)),
             is_drain: false,
+            load_tolerance_percent: None,
         };
         assert_eq!((request.settings_for(3), request.plan.as_deref()), (expected, Some("00000000000000ff")));
     }
@@ -239,6 +251,8 @@ mod tests {
             (r#"{"leaderWaitTimeout": "PT0S"}"#, "leaderWaitTimeout"),
             (r#"{"maxTransferAttempts": 0}"#, "maxTransferAttempts"),
             (r#"{"maxConcurrent": 65}"#, "maxConcurrent"),
+            (r#"{"policy": "load", "loadTolerancePercent": 0}"#, "loadTolerancePercent = 0"),
+            (r#"{"loadTolerancePercent": 5}"#, "only the policy load"),
             (r#"{"partitions": []}"#, "partitions"),
             (r#"{"plan": "00ff\nforged"}"#, r#"plan = "00ff\nforged" is no"#),
             (r#"{"plan": "00000000000000FF"}"#, "plan = "),

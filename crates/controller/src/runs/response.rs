@@ -2,12 +2,13 @@
 //!
 //! The stored enums are separate from the API's, so that neither format can change the other by accident.
 
+use evenkeel_api::load::PlannedBroker;
 use evenkeel_api::rebalance as api;
 use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::model::{Run, RunHead, RunResult, StepState, Unchanged};
-use crate::planner::{Policy, Reason};
+use crate::planner::{BrokerLoad, Policy, Reason};
 use crate::run_settings::RunSettings;
 use crate::steps::Sent;
 use crate::steps::outcome::{PartitionResult, Phases};
@@ -81,7 +82,17 @@ pub(super) fn run(run: &Run) -> api::Run {
         policy: policy(&head.settings).into(),
         plan: head.fingerprint.clone(),
         brokers: Vec::new(),
-        note: None,
+        note: head.note.clone(),
+    }
+}
+
+pub(super) fn planned_broker(broker: &BrokerLoad) -> PlannedBroker {
+    PlannedBroker {
+        node_id: broker.node.0,
+        leaders_before: broker.leaders_before,
+        leaders_after: broker.leaders_after,
+        load_before: broker.load_before.into(),
+        load_after: broker.load_after.into(),
     }
 }
 
@@ -166,6 +177,7 @@ fn policy(settings: &RunSettings) -> api::RunPolicy {
         Policy::Primary => api::RunPolicy::Primary,
         Policy::EvenCount => api::RunPolicy::EvenCount,
         Policy::Records => api::RunPolicy::Records,
+        Policy::Load => api::RunPolicy::Load,
     }
 }
 

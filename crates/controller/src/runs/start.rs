@@ -9,7 +9,7 @@ use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::executor::final_corrections;
 use super::model::{Run, RunHead, Transition};
-use super::plan::{RefusedBecause, check_plan, check_policy, unbalanced, unchanged};
+use super::plan::{RefusedBecause, check_plan, check_policy, note, unbalanced, unchanged};
 use super::rebalancer::Rebalancer;
 use super::request::RebalanceRequest;
 use super::response;
@@ -123,7 +123,11 @@ impl Rebalancer {
         let poll = if request.plan.is_some() { Poll::LeadersWithProbes } else { Poll::Leaders };
         let (topology, plan) = self.checked_plan(request, poll, false).await?;
         let head = RunHead::new(0, &request.settings_for(topology.partitions_count), &plan.fingerprint, now);
-        let mut run = Run::assemble(head, unbalanced(&plan, &topology), []);
+        let mut run = Run::assemble(
+            RunHead { note: note(&plan, &topology, request.settings.policy), ..head },
+            unbalanced(&plan, &topology),
+            [],
+        );
         run.unchanged = unchanged(&plan);
         if !run.plan.is_empty() {
             self.create_active(run, not_paused, key).await
@@ -228,8 +232,13 @@ impl Rebalancer {
 
     /// Whether a run would move anything, judging by the topology alone.
     pub(crate) fn would_move(&self, settings: &RunSettings) -> bool {
+        !self.plan_from_topology(settings).is_empty()
+    }
+
+    /// A plan for which no leader is asked.
+    pub(crate) fn plan_from_topology(&self, settings: &RunSettings) -> Plan {
         let view = cluster_view(&self.owner.topology(), &LeaderReports::default());
-        !planner::plan(&view, &settings.plan_request()).is_empty()
+        planner::plan(&view, &settings.plan_request())
     }
 
     /// Checks that the partitions and brokers that the request names exist.
@@ -257,8 +266,10 @@ impl Rebalancer {
         let (topology, plan) = self.checked_plan(request, Poll::LeadersWithProbes, paused).await?;
         let head = RunHead::new(0, &request.settings, &plan.fingerprint, SystemTime::now());
         let run = response::run(&Run::assemble(head, all_planned(&topology, &plan), []));
+        let brokers = plan.brokers.iter().map(response::planned_broker).collect();
+        let note = note(&plan, &topology, request.settings.policy);
         Ok(api::Balance {
-            running_rebalance: Some(api::Run { dry_run: true, ..run }),
+            running_rebalance: Some(api::Run { dry_run: true, brokers, note, ..run }),
             ..self.balance(None).await?
         })
     }

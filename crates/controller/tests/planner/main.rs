@@ -4,6 +4,7 @@
 
 mod even_count;
 mod failures_and_returns;
+mod load;
 mod plans;
 mod records;
 mod size;

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use crate::world::{broker, carry_out, check, clusters, partition, replica, round_robin, set_drained};
 
 pub fn policies() -> impl Strategy<Value = Policy> {
-    prop_oneof![Just(Policy::Primary), Just(Policy::EvenCount), Just(Policy::Records)]
+    prop_oneof![Just(Policy::Primary), Just(Policy::EvenCount), Just(Policy::Records), Just(Policy::Load)]
 }
 
 fn requests() -> impl Strategy<Value = PlanRequest> {
@@ -29,6 +29,7 @@ fn requests() -> impl Strategy<Value = PlanRequest> {
             leaders_per_broker_max,
             partitions,
             targets,
+            ..PlanRequest::default()
         })
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
+use evenkeel_cluster::{Load, REPLICATION_LAG_BYTES_MAX};
 use evenkeel_gateway_controller::planner::{ClusterView, PlanRequest, Policy, plan};
 use evenkeel_protocol::NodeId;
 use rand::rngs::StdRng;
@@ -22,6 +22,7 @@ fn scattered(brokers: u64, partitions: u32) -> ClusterView {
         nodes.shuffle(&mut random);
         let replicas = nodes.into_iter().zip(1..).map(|(node, priority)| replica(node, priority)).collect();
         *state = partition(state.id.0, leader, random.random_range(0..2000), replicas);
+        state.load = Load::per_second(state.records, 0, 0);
     }
     cluster
 }
@@ -32,11 +33,12 @@ fn ten_thousand_partitions_on_fifty_brokers_plan_under_every_policy() {
         let mut cluster = round_robin(50, 10_000, 3, 1000);
         for partition in cluster.partitions.iter_mut().filter(|p| p.leader == Some(NodeId(7))) {
             partition.leader = partition.replicas.iter().find(|r| r.priority.0 == 2).map(|r| r.node);
+            partition.load = Load::per_second(10, 0, 0);
         }
         cluster
     };
     for (name, cluster) in [("one returned", returned), ("scattered", scattered(50, 10_000))] {
-        for policy in [Policy::Primary, Policy::EvenCount, Policy::Records] {
+        for policy in [Policy::Primary, Policy::EvenCount, Policy::Records, Policy::Load] {
             let request = PlanRequest { policy, ..PlanRequest::default() };
             let started = Instant::now();
             let plan = plan(&cluster, &request);
@@ -53,7 +55,7 @@ fn ten_thousand_partitions_on_fifty_brokers_plan_under_every_policy() {
 #[test]
 fn a_large_plan_keeps_the_guarantees() {
     let cluster = scattered(20, 600);
-    for policy in [Policy::Primary, Policy::EvenCount, Policy::Records] {
+    for policy in [Policy::Primary, Policy::EvenCount, Policy::Records, Policy::Load] {
         let request = PlanRequest { policy, leaders_per_broker_max: Some(40), ..PlanRequest::default() };
         let first = plan(&cluster, &request);
         check(&cluster, &first, REPLICATION_LAG_BYTES_MAX);

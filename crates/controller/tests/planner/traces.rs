@@ -4,15 +4,19 @@
 //! round-robin brokers=3 partitions=6 records=10    three replicas each, led by their primaries
 //! brokers 0 1 2                                    these, and no partitions
 //! partition 1 leader=2 records=5 0:3 1:2 2:1       replicas with priorities; also leader=none, election=off
+//!                                                  and load=READS_PER_S
 //! replica 1 0 lag=12/3400                          entries and bytes; also lag=unknown, unreachable,
-//! penalized, fine broker 0 dies | returns | catches-up | drained | undrained paused | resumed plan
-//! primary|even-count|records [cap=N] [lag=BYTES] [partitions=1,2] [target=1:2] summary …
-//! as plan, without the decisions apply                                            carries out what was
-//! planned last
+//!                                                  penalized, fine
+//! broker 0 dies | returns | catches-up | drained | undrained
+//! paused | resumed
+//! plan POLICY [cap=N] [lag=BYTES] [partitions=1,2] [target=1:2] [tolerance=PERCENT]
+//! summary …                                        as plan, without the decisions
+//! apply                                            carries out what was planned last
 //! ```
 
 use std::fmt::Write as _;
 
+use evenkeel_cluster::Load;
 use evenkeel_gateway_controller::planner::{
     ClusterView, Decision, Plan, PlanRequest, Policy, Transfer, plan,
 };
@@ -64,6 +68,7 @@ impl Script {
             match fact.split_once('=') {
                 Some(("leader", node)) => state.leader = node.parse().ok().map(NodeId),
                 Some(("records", records)) => state.records = records.parse().unwrap(),
+                Some(("load", reads)) => state.load = Load::per_second(reads.parse().unwrap(), 0, 0),
                 Some(("election", switch)) => state.priority_election = switch == "on",
                 _ => {
                     let (node, priority) = fact.split_once(':').unwrap();
@@ -108,12 +113,14 @@ fn request(policy: &str, settings: &[&str]) -> PlanRequest {
         "primary" => Policy::Primary,
         "even-count" => Policy::EvenCount,
         "records" => Policy::Records,
+        "load" => Policy::Load,
         _ => panic!("unknown policy {policy}"),
     };
     let mut request = PlanRequest { policy, ..PlanRequest::default() };
     for setting in settings {
         match setting.split_once('=').unwrap() {
             ("cap", most) => request.leaders_per_broker_max = Some(most.parse().unwrap()),
+            ("tolerance", percent) => request.load_tolerance_percent = percent.parse().unwrap(),
             ("lag", most) => request.replication_lag_bytes_max = most.parse().unwrap(),
             ("partitions", ids) => {
                 request.partitions =
@@ -151,7 +158,14 @@ fn print(plan: &Plan, decisions: bool) -> String {
         "transfers: {}",
         if order.is_empty() { "none".to_owned() } else { order.join(", ") }
     );
-    for load in &plan.brokers {
+    if let Some(note) = &plan.note {
+        let _ = writeln!(printed, "note: {note}");
+    }
+    for load in plan.brokers.iter().filter(|_| plan.by_load) {
+        let [before, after] = [load.load_before, load.load_after].map(|load| load.work() / 1000);
+        let _ = writeln!(printed, "broker {}: load {before} -> {after}", load.node);
+    }
+    for load in plan.brokers.iter().filter(|_| !plan.by_load) {
         let _ = writeln!(
             printed,
             "broker {}: leaders {} -> {}, records {} -> {}, {} requested",

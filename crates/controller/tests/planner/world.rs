@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use evenkeel_cluster::Load;
 use evenkeel_gateway_controller::planner::{
     BrokerState, ClusterView, Decision, PartitionState, Plan, ReplicaState, Transfer,
 };
@@ -33,6 +34,7 @@ pub fn partition(id: u32, leader: u64, records: u64, replicas: Vec<ReplicaState>
         leader: Some(NodeId(leader)),
         term: 1,
         records,
+        load: Load::default(),
         replicas,
         priority_election: true,
     }
@@ -209,15 +211,16 @@ fn any_partition(brokers: u64) -> impl Strategy<Value = PartitionState> {
         placed.map(|(node, replica)| ReplicaState { node: NodeId(node), ..replica }).collect::<Vec<_>>()
     });
     let leader = proptest::option::weighted(0.95, 0_usize..4);
-    (replicas, leader, 0_u64..300, prop::bool::weighted(0.95)).prop_map(
-        |(mut replicas, leader, records, priority_election)| {
+    (replicas, leader, 0_u64..300, 0_u64..30, prop::bool::weighted(0.95)).prop_map(
+        |(mut replicas, leader, records, heat, priority_election)| {
             let at = leader.map(|at| at % replicas.len());
             if let Some(at) = at {
                 let of_leader = replica(replicas[at].node.0, replicas[at].priority.0);
                 replicas[at] = of_leader;
             }
             let leader = at.map(|at| replicas[at].node);
-            PartitionState { id: PartitionId(0), leader, term: 3, records, replicas, priority_election }
+            let load = Load::per_second(heat * heat, 0, 0);
+            PartitionState { id: PartitionId(0), leader, term: 3, records, load, replicas, priority_election }
         },
     )
 }

@@ -156,6 +156,9 @@ pub(super) fn not_started(uri: &Uri, error: &NotStarted) -> Response {
             (StatusCode::CONFLICT, Reason::PriorityElectionDisabled.into())
         }
         NotStarted::Refused(RefusedBecause::NoPrimary) => (StatusCode::CONFLICT, Reason::NoPrimary.into()),
+        NotStarted::Refused(RefusedBecause::LoadUnknown { .. }) => {
+            (StatusCode::CONFLICT, Reason::LoadUnknown.into())
+        }
         NotStarted::Refused(RefusedBecause::NoBroker) => {
             (StatusCode::SERVICE_UNAVAILABLE, Reason::NoBroker.into())
         }

@@ -69,12 +69,22 @@ impl Settings for Options {
         ),
         ("rebalance.automatic", "When to rebalance without being asked: off, scheduled or when-idle"),
         ("rebalance.schedule", "Cron expression for scheduled, in UTC: minute, hour, day, month, weekday"),
-        ("rebalance.policy", "Who should lead after an automatic rebalance: primary, even-count or records"),
+        (
+            "rebalance.policy",
+            "Who should lead after an automatic rebalance: primary, even-count, records or load",
+        ),
+        (
+            "rebalance.load_tolerance_percent",
+            "With the policy load: leaders move only to lower a broker's load by more than this",
+        ),
         (
             "rebalance.idle_bytes_per_s",
             "The cluster counts as idle while all leaders together replicate less than this per second",
         ),
-        ("rebalance.idle_window", "How long the cluster must have been idle before leadership is moved"),
+        (
+            "rebalance.idle_window",
+            "How long the cluster must have been idle, or its load uneven, before leadership is moved",
+        ),
         ("rebalance.interval", "With when-idle: how often to check whether leadership should be moved"),
         ("rebalance.cool_down", "How long a partition that was moved is left alone"),
         (

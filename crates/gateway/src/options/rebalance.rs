@@ -5,7 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use croner::Cron;
 use croner::parser::{CronParser, Year};
-use evenkeel_controller::planner::Policy;
+use evenkeel_controller::planner::{LOAD_TOLERANCE_PERCENT, LOAD_TOLERANCE_PERCENT_MAX, Policy};
 use evenkeel_controller::triggers::automatic::{self, Schedule};
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +37,8 @@ pub struct RebalanceOptions {
     pub schedule: String,
     /// Which brokers should lead.
     pub policy: Policy,
+    /// The policy `load` moves leaders only to lower a broker's load by more than this.
+    pub load_tolerance_percent: u32,
     /// The cluster is idle while its leaders replicate less than this per second, all together…
     pub idle_bytes_per_s: i64,
     /// …for this long.
@@ -56,6 +58,7 @@ impl Default for RebalanceOptions {
             automatic: Automatic::Off,
             schedule: String::new(),
             policy: Policy::Primary,
+            load_tolerance_percent: LOAD_TOLERANCE_PERCENT,
             idle_bytes_per_s: 65_536,
             idle_window: Duration::from_secs(60),
             interval: Duration::from_secs(30),
@@ -98,6 +101,7 @@ impl RebalanceOptions {
         Ok(Some(automatic::Config {
             schedule,
             policy: self.policy,
+            load_tolerance_percent: self.load_tolerance_percent,
             idle_bytes_per_s: self.idle_bytes_per_s as f64,
             idle_window: self.idle_window,
             cool_down: self.cool_down,
@@ -114,6 +118,14 @@ impl RebalanceOptions {
                 self.idle_bytes_per_s,
                 "is a rate that no cluster stays below",
                 "set 1 or more; 65536 is the default",
+            ));
+        }
+        if !(1..=LOAD_TOLERANCE_PERCENT_MAX).contains(&self.load_tolerance_percent) {
+            return Err(refuse(
+                "rebalance.load_tolerance_percent",
+                self.load_tolerance_percent,
+                "is out of range",
+                format!("set 1 to {LOAD_TOLERANCE_PERCENT_MAX}; {LOAD_TOLERANCE_PERCENT} is the default"),
             ));
         }
         let durations = [

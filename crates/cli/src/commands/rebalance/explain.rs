@@ -11,7 +11,7 @@ use evenkeel_admin::rebalance::report::{
 use evenkeel_api::rebalance::{Run, RunPartition};
 use serde_json::{Value, json};
 
-use super::{RunArgs, check_targets};
+use super::RunArgs;
 
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
@@ -23,7 +23,7 @@ pub struct ExplainArgs {
 }
 
 pub async fn run(args: &ExplainArgs, api: &ClusterApi) -> Result<(), Failure> {
-    check_targets(&args.params.targets)?;
+    args.params.check()?;
     let body = args.params.body();
     let (plan, _) = api.dry_run(&body).await?;
     args.output.show(

@@ -18,6 +18,7 @@ use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::{note, say};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::follow::follow;
+use evenkeel_admin::rebalance::load::notes;
 use evenkeel_admin::rebalance::report::{
     above, hints, history_table, leaders_awaited, outcome_sentence, plan_summary, plan_table, run_table,
     without_balanced,
@@ -91,6 +92,9 @@ pub struct RunArgs {
     /// How to choose leaders [default: primary]
     #[arg(long, value_enum, ignore_case = true)]
     policy: Option<PolicyArg>,
+    /// With --policy load: move leaders only to lower a broker's load by more than this [default: 10]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    load_tolerance: Option<u32>,
     /// Only these partitions; several, comma-separated
     #[arg(long = "partition", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
     partitions: Vec<u32>,
@@ -127,6 +131,8 @@ enum PolicyArg {
     EvenCount,
     /// The same number of records led by each broker
     Records,
+    /// The least load on the busiest broker, with the fewest moves; primary while the cluster is idle
+    Load,
 }
 
 fn target(text: &str) -> Result<(u32, u64), String> {
@@ -160,13 +166,23 @@ fn up_to_a_day(text: &str) -> Result<Duration, String> {
 }
 
 impl RunArgs {
+    /// Refuses flags that contradict each other.
+    fn check(&self) -> Result<(), Failure> {
+        if self.load_tolerance.is_some() && self.policy != Some(PolicyArg::Load) {
+            return Err(Failure::usage("--load-tolerance needs --policy load; add that, or leave it out"));
+        }
+        check_targets(&self.targets)
+    }
+
     fn body(&self) -> RebalanceRequest {
         RebalanceRequest {
             policy: self.policy.map(|policy| match policy {
                 PolicyArg::Primary => Policy::Primary,
                 PolicyArg::EvenCount => Policy::EvenCount,
                 PolicyArg::Records => Policy::Records,
+                PolicyArg::Load => Policy::Load,
             }),
+            load_tolerance_percent: self.load_tolerance,
             partitions: (!self.partitions.is_empty()).then(|| self.partitions.iter().copied().collect()),
             max_concurrent: self.max_concurrent,
             max_leaders_per_broker: self.max_leaders_per_broker,
@@ -189,7 +205,7 @@ pub async fn run(args: RebalanceArgs, connection: &Connection) -> Result<(), Fai
         Some(Part::Explain(part)) => return explain::run(&part, &api).await,
         None => {}
     }
-    check_targets(&args.params.targets)?;
+    args.params.check()?;
     let body = args.params.body();
     if args.dry_run {
         return show_plan(&api, &body, args.output).await;
@@ -200,8 +216,15 @@ pub async fn run(args: RebalanceArgs, connection: &Connection) -> Result<(), Fai
             || json!({"rebalanceId": id}),
         ),
         Some(id) => follow_and_report(&api, id, args.watch, args.output).await,
-        None => args.output.show(|| "balanced: nothing to move", || json!({"rebalanceId": null})),
+        None => nothing_to_move(&api, &body, args.output).await,
     }
+}
+
+/// Under the policy `load`, brokers may be uneven although nothing moves. A dry run tells why.
+async fn nothing_to_move(api: &ClusterApi, body: &RebalanceRequest, output: Output) -> Result<(), Failure> {
+    let plan = if body.policy == Some(Policy::Load) { api.dry_run(body).await.ok() } else { None };
+    let notes = plan.map(|(plan, _)| notes(&plan)).unwrap_or_default();
+    output.show(|| format!("{notes}balanced: nothing to move"), || json!({"rebalanceId": null}))
 }
 
 /// Starts a run. If interrupted before the response, says that the run may have started.
@@ -262,7 +285,7 @@ async fn show(api: &ClusterApi, id: Option<u64>, watch: bool, output: Output) ->
     if watch {
         return follow_and_report(api, run.rebalance_id, true, output).await;
     }
-    output.show(|| above(&run, run_table(&run), outcome_sentence(&run)), || raw)
+    output.show(|| above(&run, run_table(&run), notes(&run) + &outcome_sentence(&run)), || raw)
 }
 
 /// Waits for the run to end and reports the outcome for each partition.
@@ -280,7 +303,7 @@ pub async fn follow_and_report(
 /// Succeeds if the run did; otherwise prints the remedies and fails.
 fn report_outcome(run: &Run, output: Output) -> Result<(), Failure> {
     if run.succeeded() {
-        return inform(&outcome_sentence(run), output);
+        return inform(&format!("{}{}", notes(run), outcome_sentence(run)), output);
     }
     for hint in hints(run) {
         inform(&hint, output)?;

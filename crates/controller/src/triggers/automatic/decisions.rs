@@ -4,6 +4,8 @@
 //! partitions that were recently moved, or failed to move. Every reason to skip a round has a name, for the
 //! log and the metric.
 //!
+//! The policy `load` exists for busy clusters. It waits instead until the imbalance has lasted: [`Persistence`].
+//!
 //! ```text
 //! busy ─── below the limit ───► quieting ─── for a whole window ───► idle
 //!   ▲                              │ at the limit                       │
@@ -86,6 +88,32 @@ pub(crate) enum Activity {
         remaining: Duration,
     },
     Idle,
+    /// The policy `load` has not wanted moves for a whole window yet.
+    Unsettled {
+        remaining: Duration,
+    },
+}
+
+/// For how long the policy `load` has wanted moves, so that neither a burst nor a lull causes any.
+#[derive(Debug)]
+pub(crate) struct Persistence {
+    window: Duration,
+    /// Whether the moves are by load, and since when plans have had such moves.
+    since: Option<(bool, Instant)>,
+}
+
+impl Persistence {
+    pub(crate) fn new(window: Duration) -> Self {
+        Self { window, since: None }
+    }
+
+    /// Records a plan. Returns [`Activity::Unsettled`] if its moves have to wait.
+    pub(crate) fn observe(&mut self, plan: &Plan, now: Instant) -> Option<Activity> {
+        let lasting = self.since.filter(|(by_load, _)| *by_load == plan.by_load);
+        self.since = (!plan.is_empty()).then(|| lasting.unwrap_or((plan.by_load, now)));
+        let remaining = self.window.saturating_sub(now.saturating_duration_since(self.since?.1));
+        (!remaining.is_zero()).then_some(Activity::Unsettled { remaining })
+    }
 }
 
 /// Distinguishes idle from busy, with hysteresis.
@@ -156,6 +184,8 @@ pub(crate) enum Skipped {
     #[error("the cluster has not been idle for long enough; {} s more are needed", remaining.as_secs_f64().ceil())]
     #[strum(serialize = "settling")]
     Quieting { remaining: Duration },
+    #[error("the load has not called for moves for long enough; {} s more are needed", remaining.as_secs_f64().ceil())]
+    LoadSettling { remaining: Duration },
     #[error("partition {partition}: its desired leader is not caught up")]
     Lagging { partition: PartitionId },
     #[error("partition {partition} has no leader")]
@@ -194,6 +224,8 @@ pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<Partiti
     let is_lagging = |decided: &&PartitionDecision| match decided.reason {
         // Even if another broker would lead until this one has caught up.
         Reason::PrimaryLagging | Reason::TargetLagging | Reason::NotReplicating => true,
+        // Under load, every follower lags a little. The planner has applied the limit in bytes.
+        _ if plan.by_load => false,
         _ => is_to_move(decided) && decided.lag_entries.is_none_or(|lag| lag > CAUGHT_UP_ENTRIES_MAX),
     };
     if let Some(decided) = plan.decisions.iter().find(is_lagging) {
@@ -206,6 +238,8 @@ pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<Partiti
         return skip(Skipped::Balanced);
     }
     match activity {
+        Activity::Unsettled { remaining } => return skip(Skipped::LoadSettling { remaining }),
+        _ if plan.by_load => {}
         Activity::Idle => {}
         Activity::Unknown => return skip(Skipped::ActivityUnknown),
         Activity::Busy { bytes_per_s } => return skip(Skipped::Busy { bytes_per_s }),
@@ -219,6 +253,9 @@ pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<Partiti
     Round::Start(ready)
 }
 
+#[cfg(test)]
+#[path = "day_tests.rs"]
+mod day_tests;
 #[cfg(test)]
 #[path = "decisions_tests.rs"]
 mod tests;

@@ -85,6 +85,8 @@ fn plan(decisions: Vec<PartitionDecision>) -> Plan {
         brokers: Vec::new(),
         records_optimal: 0,
         fingerprint: String::new(),
+        by_load: false,
+        note: None,
     }
 }
 

@@ -1,5 +1,5 @@
 //! Automatic rebalancing: measures how busy the cluster is, and starts a run when a round finds it idle and
-//! unbalanced.
+//! unbalanced, or finds a lasting imbalance of load.
 //!
 //! Every gateway with the option does this. Runs exclude each other, and the cool-down is read from the
 //! system group, so it applies to all gateways.
@@ -14,7 +14,7 @@ use croner::Cron;
 use evenkeel_cluster::topology::SharedTopology;
 use tokio_util::sync::CancellationToken;
 
-use self::decisions::{Activity, IdleGate, Round, Skipped, decide};
+use self::decisions::{Activity, IdleGate, Persistence, Round, Skipped, decide};
 pub use self::decisions::{AppendRate, Rate};
 use crate::audit::{Audit, Entry, STORED_WAIT};
 use crate::clock::ticker;
@@ -25,6 +25,8 @@ use crate::system_store::SystemStoreError;
 
 /// How often to sample the brokers' totals.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the policy `load` plans between rounds, to see whether an imbalance lasts.
+const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A scheduled round that would be later than this counts as missed: the machine slept, or its clock was set.
 const LATE_MAX: Duration = Duration::from_secs(60);
 
@@ -35,9 +37,11 @@ pub struct Config {
     pub schedule: Schedule,
     /// Which brokers should lead.
     pub policy: Policy,
+    /// For [`Policy::Load`].
+    pub load_tolerance_percent: u32,
     /// The cluster is idle while all leaders together replicate less than this for `idle_window`.
     pub idle_bytes_per_s: f64,
-    /// See `idle_bytes_per_s`.
+    /// See `idle_bytes_per_s`. Also how long an imbalance of load must last.
     pub idle_window: Duration,
     /// How long a partition is left alone after a run moved it, or failed to.
     pub cool_down: Duration,
@@ -59,6 +63,7 @@ pub(crate) struct AutomaticRebalancer {
     audit: Audit,
     topology: tokio::sync::watch::Receiver<SharedTopology>,
     stopping: CancellationToken,
+    persistence: Persistence,
     /// The last round's outcome.
     last_outcome: Option<&'static str>,
 }
@@ -112,7 +117,8 @@ impl AutomaticRebalancer {
         topology: tokio::sync::watch::Receiver<SharedTopology>,
         stopping: CancellationToken,
     ) -> Self {
-        Self { config, rebalancer, audit, topology, stopping, last_outcome: None }
+        let persistence = Persistence::new(config.idle_window);
+        Self { config, rebalancer, audit, topology, stopping, persistence, last_outcome: None }
     }
 
     /// Runs until the gateway stops.
@@ -122,6 +128,7 @@ impl AutomaticRebalancer {
         let mut rate = AppendRate::default();
         let mut gate = IdleGate::new(self.config.idle_bytes_per_s, self.config.idle_window);
         let mut poll = ticker(POLL_INTERVAL);
+        let mut next_sample = tokio::time::Instant::now().into_std();
         loop {
             tokio::select! {
                 () = self.stopping.cancelled() => return,
@@ -145,9 +152,13 @@ impl AutomaticRebalancer {
                     metric_definitions::append_rate().set(bytes_per_s);
                 }
             }
+            if self.config.policy == Policy::Load && now >= next_sample {
+                next_sample = now + LOAD_SAMPLE_INTERVAL;
+                self.persistence.observe(&self.rebalancer.plan_from_topology(&self.settings()), now);
+            }
             if let Some(due) = rounds.due(now, SystemTime::now().into()) {
                 let outcome = match due {
-                    Ok(()) => self.round(gate.activity()).await,
+                    Ok(()) => self.round(gate.activity(), now).await,
                     Err(missed) => Err(missed),
                 };
                 self.report(outcome);
@@ -155,9 +166,17 @@ impl AutomaticRebalancer {
         }
     }
 
-    async fn round(&self, activity: Activity) -> Result<u64, Skipped> {
-        let settings = RunSettings { policy: self.config.policy, ..RunSettings::default() };
+    fn settings(&self) -> RunSettings {
+        let load_tolerance_percent = Some(self.config.load_tolerance_percent);
+        RunSettings { policy: self.config.policy, load_tolerance_percent, ..RunSettings::default() }
+    }
+
+    async fn round(&mut self, mut activity: Activity, now: Instant) -> Result<u64, Skipped> {
+        let settings = self.settings();
         let plan = self.rebalancer.plan_now(&settings).await.map_err(skipped)?;
+        if settings.policy == Policy::Load {
+            activity = self.persistence.observe(&plan, now).unwrap_or(activity);
+        }
         let cooling = self.rebalancer.cooling_down(self.config.cool_down).await;
         let cooling = cooling.map_err(|error| skipped(error.into()))?;
         let ready = match decide(&plan, activity, &cooling) {
@@ -172,7 +191,13 @@ impl AutomaticRebalancer {
                     .await;
                 Ok(id)
             }
-            Accepted::Noop { .. } => Err(Skipped::Balanced),
+            // The other moves may help only together with those that have to wait.
+            Accepted::Noop { .. } => {
+                match plan.transfers.iter().filter(|transfer| cooling.contains(&transfer.partition)).count() {
+                    0 => Err(Skipped::Balanced),
+                    partitions => Err(Skipped::CoolingDown { partitions }),
+                }
+            }
         }
     }
 
