@@ -1,4 +1,4 @@
-# values.schema.json checks every key.
+# values.schema.json checks every key. docs/operations/kubernetes.md is the manual.
 
 image:
   repository: evenkeel
@@ -11,17 +11,61 @@ image:
 clusterId: production
 clusterDomain: cluster.local
 
+# Replaces the prefix of all objects' names. Must not change once there is data.
+fullnameOverride: ""
+# Stops all brokers and gateways. Their volumes are kept.
+stopped: false
+
+# By default, a Job puts a new CA, certificates and tokens into the Secret NAME-security.
 security:
-  # Secret with ca.crt, broker.crt, broker.key, gateway.crt, gateway.key, tokens and operator.token, and for
-  # serviceMonitor also prometheus.token. deploy/README.md explains how to create it. Processes pick up
-  # changed files by themselves.
+  # Further names and addresses for the gateways' generated certificate, such as a load balancer's.
+  extraHosts: []
+  # Your own Secret instead, with ca.crt, broker.crt, broker.key, gateway.crt, gateway.key, tokens and
+  # operator.token. serviceMonitor also needs prometheus.token, and a restore app.token. Processes pick up changed
+  # files by themselves.
   existingSecret: ""
   # No TLS and no authentication. Only for namespaces in which everybody is trusted.
   insecure: false
 
+# The account of brokers, gateways and backups.
+serviceAccount:
+  create: true
+  # Defaults to the prefix of all names, or without `create` to "default".
+  name: ""
+  annotations: {}
+rbac:
+  # Creates roles, and accounts for the Jobs. Otherwise all pods use serviceAccount, and you grant its access.
+  create: true
+
+# For all pods. broker, gateway and jobs take the same keys: their maps are merged into these, and their lists
+# appended.
+podLabels: {}
+podAnnotations: {}
+priorityClassName: ""
+nodeSelector: {}
+affinity: {}
+tolerations: []
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  runAsNonRoot: true
+  capabilities: { drop: [ALL] }
+  seccompProfile: { type: RuntimeDefault }
+
 broker:
-  # The numbers of brokers, partitions and replicas must not change once there is data.
+  # An upgrade adds or decommissions brokers to match this, and applies the replication factor.
   replicas: 3
+  # Must not change once there is data.
   partitions: 12
   replicationFactor: 3
   storage:
@@ -39,6 +83,16 @@ broker:
   # ConfigMap whose ca.crt is the CA for exporters' https receivers. In the exporter's settings, refer
   # to it with ca_file: /etc/evenkeel/exporters/ca.crt
   exportersCa: ""
+  # Secret with exporters' tokens and headers. In the exporter's settings, refer to its keys with
+  # token_file or headers_file: /etc/evenkeel/exporter-secrets/KEY
+  exportersSecret: ""
+  # Each broker's zone is the value of this label of its node, such as topology.kubernetes.io/zone. That needs a
+  # ClusterRole to read nodes.
+  zoneLabel: ""
+  # Or the brokers take these zones in turn, by ordinal. That does not affect where their pods run.
+  zones: []
+  # How long a pod that is scaled away without the chart's hook keeps running for its replicas to move.
+  decommissionSeconds: 1800
   # How long a stopping broker waits for previously restarted brokers to catch up. It then transfers its
   # leaders and stops.
   drainSeconds: 120
@@ -53,9 +107,6 @@ broker:
   upgradeWhileUnready: 0
   # How many brokers voluntary disruptions may take away at a time.
   maxUnavailable: 1
-  nodeSelector: {}
-  tolerations: []
-  podAnnotations: {}
 
 gateway:
   replicas: 2
@@ -71,9 +122,31 @@ gateway:
     # With any other type, the monitoring port gets a separate Service within the cluster.
     type: ClusterIP
     annotations: {}
-  nodeSelector: {}
-  tolerations: []
-  podAnnotations: {}
+
+# The pods of all Jobs, and of `helm test`.
+jobs:
+  resources:
+    requests: { cpu: 50m, memory: 64Mi }
+    limits: { memory: 1Gi }
+
+# The CronJobs NAME-backup and NAME-restore. The second is suspended, and only a template for a Job.
+backup:
+  enabled: false
+  schedule: "0 2 * * *"
+  # How many of this cluster's backups are kept.
+  keep: 7
+  # A backup that takes longer fails, so that it does not block the next.
+  deadlineSeconds: 43200
+  # The volume NAME-backup, which outlasts the release.
+  size: 20Gi
+  className: ""
+  # Your own claim instead.
+  existingClaim: ""
+restore:
+  # A file on the backup volume. Defaults to the newest backup.
+  file: ""
+  # Restores into a cluster that has records, or resumes an interrupted restore.
+  overwrite: false
 
 # Who may connect. Brokers can only be reached by gateways and by each other.
 networkPolicy:

@@ -1,31 +1,17 @@
-{{- if gt (int .Values.broker.replicationFactor) (int .Values.broker.replicas) }}
-{{- fail (printf "broker.replicationFactor = %d: there are only %d brokers; set at most that, or raise broker.replicas" (int .Values.broker.replicationFactor) (int .Values.broker.replicas)) }}
-{{- end }}
+{{- include "evenkeel.defaults" . }}
+{{- include "evenkeel.checkValues" . }}
+{{- include "evenkeel.checkUpgrade" . }}
 {{- $name := printf "%s-broker" (include "evenkeel.name" .) }}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $ready := dig "status" "readyReplicas" 0 $running | int }}
-{{- /* Nothing moves replicas, and surplus brokers are gone at once. So a cluster that serves keeps the layout
-       that it was created with. */}}
-{{- $layout := include "evenkeel.layout" . }}
-{{- $insecure := toString .Values.security.insecure }}
-{{- if $ready }}
-{{- $made := dig "metadata" "annotations" "evenkeel/layout" $layout $running }}
-{{- if ne $made $layout }}
-{{- fail (printf "%s: must not change once there is data; add --set %s" $layout $made) }}
-{{- end }}
-{{- /* Brokers would be restarted one after the other, and could not talk to the rest. */}}
-{{- if ne (dig "metadata" "annotations" "evenkeel/insecure" $insecure $running) $insecure }}
-{{- fail (printf "security.insecure = %s: brokers with and without TLS do not speak to each other; stop all of them first, which keeps their volumes: kubectl -n %s delete statefulset %s --cascade=foreground" $insecure .Release.Namespace $name) }}
-{{- end }}
-{{- end }}
-{{- /* An update begins with the highest ordinal, whatever the state of the lower ones: if one broker is away, it
-       would stop another. Permission for that is given to a single revision, since Helm may keep the value for
-       all later ones. */}}
-{{- if and $running (ne (int .Values.broker.upgradeWhileUnready) (int .Release.Revision)) }}
-{{- $brokers := int $running.spec.replicas }}
-{{- if lt $ready $brokers }}
-{{- fail (printf "%d of %d brokers are ready, and an update could stop one of them: wait until all are; if this upgrade is meant to repair the others, add --set broker.upgradeWhileUnready=%d" $ready $brokers .Release.Revision) }}
-{{- end }}
+{{- $broker := .Values.broker }}
+{{- $pod := include "evenkeel.podValues" (list . "broker") | fromYaml }}
+{{- $zoned := or $broker.zones $broker.zoneLabel }}
+{{- /* A spread constraint would need the number of brokers for this, so that scaling would restart them. */}}
+{{- if eq $broker.hostSpread "DoNotSchedule" }}
+{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $brokers := set (include "evenkeel.selector" . | fromYaml) "app.kubernetes.io/component" "broker" }}
+{{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $brokers) }}
+{{- $anti := $pod.affinity.podAntiAffinity | default dict }}
+{{- $_ := set $pod.affinity "podAntiAffinity" (set $anti $key (append (get $anti $key | default list) $apart)) }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -33,13 +19,9 @@ metadata:
   name: {{ $name }}
   labels: {{- include "evenkeel.labels" . | nindent 4 }}
     app.kubernetes.io/component: broker
-  annotations:
-    # What the next upgrade must not change.
-    evenkeel/layout: {{ $layout | quote }}
-    evenkeel/insecure: {{ $insecure | quote }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ .Values.broker.replicas }}
+  replicas: {{ ternary 0 $broker.replicas .Values.stopped }}
   # A partition needs a majority, so a broker that was started alone would never become ready. Updates still
   # replace one broker at a time, and wait until it is ready, which means that it has caught up.
   podManagementPolicy: Parallel
@@ -51,76 +33,79 @@ spec:
       app.kubernetes.io/component: broker
   template:
     metadata:
-      # Without the chart's version: a new version alone is no reason to restart anything.
-      labels: {{- include "evenkeel.selector" . | nindent 8 }}
-        app.kubernetes.io/component: broker
+      labels: {{- include "evenkeel.podLabels" (list . $pod "broker") | nindent 8 }}
       annotations:
-        # Changed settings replace the pods.
-        checksum/settings: {{ include "evenkeel.settings" (list . "broker") | sha256sum }}
-        {{- with .Values.broker.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        # Changed settings replace the pods. The replication factor changes while they run.
+        checksum/settings: {{ regexReplaceAll "\nreplication_factor = .*" (include "evenkeel.settings" (list . "broker")) "" | sha256sum }}
+        {{- with $pod.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      # Before SIGTERM, the broker's peers get {{ .Values.broker.drainSeconds }} s to catch up. It then transfers its
-      # leaders (10 s) and closes its WAL (5 s), and exits within 20 s.
-      terminationGracePeriodSeconds: {{ add .Values.broker.drainSeconds 40 }}
-      securityContext: {{- include "evenkeel.podSecurity" . | nindent 8 }}
+      # To read this StatefulSet before a stop, and the node's zone.
+      serviceAccountName: {{ include "evenkeel.account" . }}
+      automountServiceAccountToken: true
+      # The longest that the preStop hook waits. The broker then transfers its leaders (10 s) and closes its WAL
+      # (5 s), and exits within 20 s.
+      terminationGracePeriodSeconds: {{ add $broker.decommissionSeconds $broker.drainSeconds 40 }}
+      {{- include "evenkeel.podSpec" (list . $pod) | nindent 6 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: {{ .Values.broker.zoneSpread }}
+          whenUnsatisfiable: {{ $broker.zoneSpread }}
           labelSelector:
             matchLabels: {{- include "evenkeel.selector" . | nindent 14 }}
               app.kubernetes.io/component: broker
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: {{ .Values.broker.hostSpread }}
-          {{- if eq .Values.broker.hostSpread "DoNotSchedule" }}
-          # Otherwise only existing nodes count, and all brokers would fit on a single one.
-          minDomains: {{ .Values.broker.replicas }}
-          {{- end }}
+          whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{- include "evenkeel.selector" . | nindent 14 }}
               app.kubernetes.io/component: broker
-      {{- with .Values.broker.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.broker.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
+      {{- if $zoned }}
+      initContainers:
+        - name: zone
+          {{- include "evenkeel.container" (list . $pod $broker.resources) | nindent 10 }}
+          args:
+            - kubernetes
+            - zone
+            - /etc/evenkeel/broker.toml
+            - /etc/evenkeel/zoned/broker.toml
+            {{- if $broker.zones }}
+            - --zones={{ join "," $broker.zones }}
+            - --broker=$(ORDINAL)
+            {{- else }}
+            - --label={{ $broker.zoneLabel }}
+            - --node=$(NODE)
+            {{- end }}
+          env:
+            - name: ORDINAL
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+            - name: NODE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          volumeMounts:
+            - { name: configuration, mountPath: /etc/evenkeel/broker.toml, subPath: broker.toml, readOnly: true }
+            - { name: zoned, mountPath: /etc/evenkeel/zoned }
       {{- end }}
       containers:
         - name: broker
-          image: {{ include "evenkeel.image" . | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [broker, --config, /etc/evenkeel/broker.toml]
+          {{- include "evenkeel.container" (list . $pod $broker.resources) | nindent 10 }}
+          args: [broker, --config, /etc/evenkeel/{{ if $zoned }}zoned/{{ end }}broker.toml]
           env:
             # The node id is the pod's ordinal.
             - name: EVENKEEL_CLUSTER_NODE_ID
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
-            - name: EVENKEEL_CLUSTER_BROKERS
-              value: {{ include "evenkeel.brokerList" . | quote }}
-            # For commands in this pod, including the preStop hook: the gateway that serves them, and the
-            # broker itself if no gateway does.
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: EVENKEEL_NETWORK_ADVERTISED_ADDRESS
+              value: $(POD_NAME).{{ include "evenkeel.brokerDomain" . }}
+            # By reference, so that scaling restarts no broker.
+            - name: EVENKEEL_CLUSTER_BROKERS
+              valueFrom: { configMapKeyRef: { name: {{ $name }}, key: brokers } }
+            - name: EVENKEEL_CLUSTER_JOIN
+              valueFrom: { configMapKeyRef: { name: {{ $name }}, key: join, optional: true } }
+            # For commands in this pod, including the preStop hook: the broker itself if no gateway responds.
             - name: EVENKEEL_CLI_PRE_STOP_BROKER_MONITORING
-              value: {{ include "evenkeel.scheme" . }}://$(POD_NAME).{{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:9600
-            - name: EVENKEEL_GATEWAY
-              value: {{ include "evenkeel.gatewayHost" . }}:26500
-            {{- if ne .Values.gateway.service.type "ClusterIP" }}
-            - name: EVENKEEL_MONITORING
-              value: {{ include "evenkeel.scheme" . }}://{{ include "evenkeel.gatewayMonitoringHost" . }}:9600
-            {{- end }}
-            {{- if not .Values.security.insecure }}
-            - { name: EVENKEEL_CA, value: /etc/evenkeel/security/ca.crt }
-            - { name: EVENKEEL_TOKEN_FILE, value: /etc/evenkeel/security/operator.token }
-            {{- end }}
+              value: {{ include "evenkeel.scheme" . }}://$(POD_NAME).{{ include "evenkeel.brokerDomain" . }}:9600
+            {{- include "evenkeel.clientEnv" (list . "operator.token") | nindent 12 }}
+            {{- with $pod.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - { name: grpc, containerPort: 26501 }
             - { name: monitoring, containerPort: 9600 }
@@ -128,15 +113,19 @@ spec:
             preStop:
               exec:
                 # Waits until there is no restart risk, so that a rolling update continues only once the
-                # previous broker has caught up. Never fails, and takes at most this time, whatever happens to
-                # the gateways.
-                command: [/evenkeel, pre-stop, --for-at-most, {{ .Values.broker.drainSeconds }}s]
+                # previous broker has caught up. A pod that is scaled away waits until it holds no replicas.
+                command:
+                  - /evenkeel
+                  - pre-stop
+                  - --for-at-most={{ int $broker.drainSeconds }}s
+                  - --stateful-set={{ $name }}
+                  - --decommission-for-at-most={{ int $broker.decommissionSeconds }}s
           # Succeeds once the WAL has been replayed.
           startupProbe:
             {{- include "evenkeel.probe" (list . "startup") | nindent 12 }}
             periodSeconds: 5
             timeoutSeconds: 5
-            failureThreshold: {{ div (add .Values.broker.startupSeconds 4) 5 }}
+            failureThreshold: {{ div (add $broker.startupSeconds 4) 5 }}
           # Every replica has caught up, and can serve or name the leader. Updates and disruptions wait for this;
           # traffic does not depend on it.
           readinessProbe:
@@ -151,27 +140,43 @@ spec:
             failureThreshold: 3
             # A hung broker neither transfers its leaders nor handles SIGTERM.
             terminationGracePeriodSeconds: 30
-          resources: {{- toYaml .Values.broker.resources | nindent 12 }}
-          securityContext: {{- include "evenkeel.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - { name: configuration, mountPath: /etc/evenkeel/broker.toml, subPath: broker.toml, readOnly: true }
+            {{- if $zoned }}
+            - { name: zoned, mountPath: /etc/evenkeel/zoned, readOnly: true }
+            {{- end }}
             {{- if not .Values.security.insecure }}
             - { name: security, mountPath: /etc/evenkeel/security, readOnly: true }
             {{- end }}
-            {{- if .Values.broker.exportersCa }}
+            {{- if $broker.exportersCa }}
             - { name: exporters, mountPath: /etc/evenkeel/exporters, readOnly: true }
             {{- end }}
+            {{- if $broker.exportersSecret }}
+            - { name: exporter-secrets, mountPath: /etc/evenkeel/exporter-secrets, readOnly: true }
+            {{- end }}
             - { name: data, mountPath: /var/lib/evenkeel }
+            # For `evenkeel restore -` and `evenkeel import`.
+            - { name: tmp, mountPath: /tmp }
+            {{- with $pod.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - name: configuration
           secret: { secretName: {{ include "evenkeel.name" . }}-settings }
-        {{- if not .Values.security.insecure }}
-        {{- include "evenkeel.secretVolume" (list . "broker" (list "ca.crt" "broker.crt" "broker.key" "tokens" "operator.token")) | nindent 8 }}
+        - { name: tmp, emptyDir: {} }
+        {{- if $zoned }}
+        - { name: zoned, emptyDir: { medium: Memory } }
         {{- end }}
-        {{- with .Values.broker.exportersCa }}
+        {{- if not .Values.security.insecure }}
+        {{- include "evenkeel.secretVolume" (list . (list "ca.crt" "broker.crt" "broker.key" "tokens" "operator.token") (list "app.token")) | nindent 8 }}
+        {{- end }}
+        {{- with $broker.exportersCa }}
         - name: exporters
           configMap: { name: {{ . }} }
         {{- end }}
+        {{- with $broker.exportersSecret }}
+        - name: exporter-secrets
+          secret: { secretName: {{ . }}, defaultMode: 0440 }
+        {{- end }}
+        {{- with $pod.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
@@ -180,10 +185,10 @@ spec:
         labels: {{- include "evenkeel.selector" . | nindent 10 }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.broker.storage.className }}
+        {{- with $broker.storage.className }}
         storageClassName: {{ . }}
         {{- end }}
-        resources: { requests: { storage: {{ .Values.broker.storage.size }} } }
+        resources: { requests: { storage: {{ $broker.storage.size }} } }
 ---
 # Lets brokers find each other even before they are ready, because they need each other to become ready.
 apiVersion: v1
@@ -210,7 +215,7 @@ metadata:
 spec:
   # Counted from all brokers of the cluster. `maxUnavailable` would be counted from the size to which the set
   # was last scaled, so that brokers removed by scaling would not count as unavailable.
-  minAvailable: {{ max 0 (sub .Values.broker.replicas .Values.broker.maxUnavailable) }}
+  minAvailable: {{ max 0 (sub $broker.replicas $broker.maxUnavailable) }}
   selector:
     matchLabels: {{- include "evenkeel.selector" . | nindent 6 }}
       app.kubernetes.io/component: broker

@@ -1,3 +1,4 @@
+{{- include "evenkeel.defaults" . }}
 # A Secret, because an exporter's URL may contain a password.
 apiVersion: v1
 kind: Secret
@@ -9,3 +10,15 @@ stringData:
     {{- include "evenkeel.settings" (list . "broker") | nindent 4 }}
   gateway.toml: |
     {{- include "evenkeel.settings" (list . "gateway") | nindent 4 }}
+---
+# The size of the cluster. The scale Job adds `join` once the cluster has formed, and `zones`.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "evenkeel.name" . }}-broker
+  labels: {{- include "evenkeel.labels" . | nindent 4 }}
+data:
+  brokers: {{ include "evenkeel.brokerList" . | quote }}
+  replicas: {{ int .Values.broker.replicas | quote }}
+  replicationFactor: {{ int .Values.broker.replicationFactor | quote }}
+  security: {{ include "evenkeel.security" . }}

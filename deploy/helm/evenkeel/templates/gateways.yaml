@@ -1,3 +1,5 @@
+{{- include "evenkeel.defaults" . }}
+{{- $pod := include "evenkeel.podValues" (list . "gateway") | fromYaml }}
 {{- $name := printf "%s-gateway" (include "evenkeel.name" .) }}
 apiVersion: apps/v1
 kind: Deployment
@@ -6,27 +8,25 @@ metadata:
   labels: {{- include "evenkeel.labels" . | nindent 4 }}
     app.kubernetes.io/component: gateway
 spec:
-  replicas: {{ .Values.gateway.replicas }}
+  replicas: {{ ternary 0 .Values.gateway.replicas .Values.stopped }}
   strategy: { type: RollingUpdate, rollingUpdate: { maxUnavailable: 0, maxSurge: 1 } }
   selector:
     matchLabels: {{- include "evenkeel.selector" . | nindent 6 }}
       app.kubernetes.io/component: gateway
   template:
     metadata:
-      # Without the chart's version: a new version alone is no reason to restart anything.
-      labels: {{- include "evenkeel.selector" . | nindent 8 }}
-        app.kubernetes.io/component: gateway
+      labels: {{- include "evenkeel.podLabels" (list . $pod "gateway") | nindent 8 }}
       annotations:
         checksum/settings: {{ include "evenkeel.settings" (list . "gateway") | sha256sum }}
-        {{- with .Values.gateway.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with $pod.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
+      serviceAccountName: {{ include "evenkeel.account" . }}
       automountServiceAccountToken: false
-      enableServiceLinks: false
       # The gateway continues to serve for network.leave_delay, 5 min at most, and exits by itself within 20 s
       # after that.
       {{- $delay := include "evenkeel.leaveDelay" . }}
       terminationGracePeriodSeconds: {{ add (ternary (trimSuffix "s" $delay) 300 (regexMatch "^[0-9]+s$" $delay)) 25 }}
-      securityContext: {{- include "evenkeel.podSecurity" . | nindent 8 }}
+      {{- include "evenkeel.podSpec" (list . $pod) | nindent 6 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -40,26 +40,14 @@ spec:
           labelSelector:
             matchLabels: {{- include "evenkeel.selector" . | nindent 14 }}
               app.kubernetes.io/component: gateway
-      {{- with .Values.gateway.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.gateway.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
-      {{- end }}
       containers:
         - name: gateway
-          image: {{ include "evenkeel.image" . | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "evenkeel.container" (list . $pod .Values.gateway.resources) | nindent 10 }}
           args: [gateway, --config, /etc/evenkeel/gateway.toml]
           env:
             - name: EVENKEEL_CLUSTER_BROKERS
-              value: {{ include "evenkeel.brokerList" . | quote }}
+              valueFrom: { configMapKeyRef: { name: {{ include "evenkeel.name" . }}-broker, key: brokers } }
+            {{- with $pod.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - { name: grpc, containerPort: 26500 }
             - { name: http, containerPort: 8080 }
@@ -80,19 +68,19 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          resources: {{- toYaml .Values.gateway.resources | nindent 12 }}
-          securityContext: {{- include "evenkeel.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - { name: configuration, mountPath: /etc/evenkeel/gateway.toml, subPath: gateway.toml, readOnly: true }
             {{- if not .Values.security.insecure }}
             - { name: security, mountPath: /etc/evenkeel/security, readOnly: true }
             {{- end }}
+            {{- with $pod.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - name: configuration
           secret: { secretName: {{ include "evenkeel.name" . }}-settings }
         {{- if not .Values.security.insecure }}
-        {{- include "evenkeel.secretVolume" (list . "gateway" (list "ca.crt" "gateway.crt" "gateway.key" "tokens")) | nindent 8 }}
+        {{- include "evenkeel.secretVolume" (list . (list "ca.crt" "gateway.crt" "gateway.key" "tokens")) | nindent 8 }}
         {{- end }}
+        {{- with $pod.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
 ---
 {{- $inside := eq .Values.gateway.service.type "ClusterIP" }}
 # The address for clients and operators.

@@ -1,3 +1,4 @@
+{{- include "evenkeel.defaults" . }}
 {{- $name := include "evenkeel.name" . }}
 {{- if .Values.serviceMonitor.enabled }}
 {{- range $component := list "broker" "gateway" }}
@@ -19,12 +20,12 @@ spec:
       scheme: {{ include "evenkeel.scheme" $ }}
       {{- if not $.Values.security.insecure }}
       tlsConfig:
-        ca: { secret: { name: {{ $.Values.security.existingSecret }}, key: ca.crt } }
+        ca: { secret: { name: {{ include "evenkeel.secretName" $ }}, key: ca.crt } }
         # Pods are scraped at their IP addresses, but certificates contain names. All of them include the
         # service's name.
         serverName: {{ $name }}-{{ $component }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
       authorization:
-        credentials: { name: {{ $.Values.security.existingSecret }}, key: prometheus.token }
+        credentials: { name: {{ include "evenkeel.secretName" $ }}, key: prometheus.token }
       {{- end }}
       relabelings:
         # For the dashboard's variables. The labels namespace and pod exist already.

@@ -1,3 +1,4 @@
+{{- include "evenkeel.defaults" . }}
 {{- if .Values.networkPolicy.enabled }}
 {{- $name := include "evenkeel.name" . }}
 apiVersion: networking.k8s.io/v1
@@ -15,6 +16,7 @@ spec:
     - from:
         - podSelector:
             matchLabels: {{- include "evenkeel.selector" . | nindent 14 }}
+            matchExpressions: [{ key: app.kubernetes.io/component, operator: In, values: [broker, gateway] }]
       ports: [{ port: grpc, protocol: TCP }]
     # Metrics scrapers. Probes come from the node, which is always allowed.
     - ports: [{ port: monitoring, protocol: TCP }]
@@ -37,18 +39,16 @@ spec:
       {{- with .Values.networkPolicy.clients }}
       from:
         {{- toYaml . | nindent 8 }}
-        # Brokers ask for the restart risk before they stop.
+        # This release's Jobs, and brokers, which ask for the restart risk before they stop.
         - podSelector:
             matchLabels: {{- include "evenkeel.selector" $ | nindent 14 }}
-              app.kubernetes.io/component: broker
       {{- end }}
     - ports: [{ port: monitoring, protocol: TCP }]
       {{- with .Values.networkPolicy.monitoring }}
       from:
         {{- toYaml . | nindent 8 }}
-        # Commands in the brokers' pods ask for health and metrics.
+        # Commands in this release's pods ask for health and metrics.
         - podSelector:
             matchLabels: {{- include "evenkeel.selector" $ | nindent 14 }}
-              app.kubernetes.io/component: broker
       {{- end }}
 {{- end }}

@@ -1,0 +1,121 @@
+{{/* Refuses values that cannot work together. */}}
+{{- define "evenkeel.checkValues" -}}
+{{- $broker := .Values.broker }}
+{{- $cluster := dig "settings" "cluster" dict $broker }}
+{{- if gt (int $broker.replicationFactor) (int $broker.replicas) }}
+{{- fail (printf "broker.replicationFactor = %d: there are only %d brokers; set at most that, or raise broker.replicas" (int $broker.replicationFactor) (int $broker.replicas)) }}
+{{- end }}
+{{- if and .Values.security.insecure .Values.security.existingSecret }}
+{{- fail "security.insecure and security.existingSecret are both set; remove one of them" }}
+{{- end }}
+{{- if gt (list $broker.zones $broker.zoneLabel $cluster.zone | compact | len) 1 }}
+{{- fail "broker.zones, broker.zoneLabel and broker.settings.cluster.zone exclude each other; set only one of them" }}
+{{- end }}
+{{- if regexMatch "^v?0\\.[12]\\.[0-9]+$" (toString .Values.image.tag) }}
+{{- fail (printf "image.tag = %s: this chart runs commands of 0.3.0; add --set image.tag=%s" .Values.image.tag .Chart.AppVersion) }}
+{{- end }}
+{{- /* The checks below and the Jobs go by the values. */}}
+{{- range list (list "id" "clusterId" .Values.clusterId) (list "partitions" "broker.partitions" $broker.partitions) (list "replication_factor" "broker.replicationFactor" $broker.replicationFactor) }}
+{{- if and (hasKey $cluster (first .)) (ne (get $cluster (first .) | toString) (last . | toString)) }}
+{{- fail (printf "broker.settings.cluster.%s differs from %s; remove it, and set only the latter" (first .) (index . 1)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The objects that the next check reads, as JSON. Without access to Kubernetes, there are none. */}}
+{{- define "evenkeel.existing" -}}
+{{- $name := include "evenkeel.name" . }}
+{{- $space := .Release.Namespace }}
+{{- dict
+    "sets" (lookup "apps/v1" "StatefulSet" $space "").items
+    "pods" (lookup "v1" "Pod" $space "").items
+    "claims" (lookup "v1" "PersistentVolumeClaim" $space "").items
+    "config" (lookup "v1" "ConfigMap" $space (printf "%s-broker" $name)).data
+    "settings" (lookup "v1" "Secret" $space (printf "%s-settings" $name)).data
+  | toJson }}
+{{- end }}
+
+{{/* Refuses an install or upgrade that would stop brokers which the others need, or that the data does not fit.
+     Each refusal names a way on. */}}
+{{- define "evenkeel.checkUpgrade" -}}
+{{- $existing := include "evenkeel.existing" . | fromJson }}
+{{- $name := printf "%s-broker" (include "evenkeel.name" .) }}
+{{- $broker := .Values.broker }}
+{{- $wanted := int $broker.replicas }}
+{{- $config := $existing.config | default dict }}
+{{- $formed := hasKey $config "join" }}
+{{- $settings := get ($existing.settings | default dict) "broker.toml" | b64dec }}
+{{- /* Permission is given to a single revision, since Helm may keep the value for all later ones. */}}
+{{- $permitted := eq (int $broker.upgradeWhileUnready) (int .Release.Revision) }}
+{{- $permit := printf "--set broker.upgradeWhileUnready=%d" .Release.Revision }}
+{{- $restart := "add --set stopped=true, which stops all brokers and keeps their volumes, and then upgrade again with stopped=false" }}
+
+{{- /* The number of brokers so far. Earlier charts have it only in their StatefulSet. */}}
+{{- $size := int $config.replicas }}
+{{- $selector := include "evenkeel.selector" . | fromYaml }}
+{{- range $existing.sets }}
+{{- if eq .metadata.name $name }}
+{{- $size = $size | default (dig "metadata" "annotations" "evenkeel/layout" "" . | regexFind "replicas=[0-9]+" | trimPrefix "replicas=" | int) }}
+{{- else if deepEqual $selector (pick (.metadata.labels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance") }}
+{{- fail (printf "fullnameOverride: the volumes belong to the StatefulSet %s, so its name must not change; add --set fullnameOverride=%s" .metadata.name (trimSuffix "-broker" .metadata.name)) }}
+{{- end }}
+{{- end }}
+{{- $volumes := 0 }}
+{{- range $existing.claims }}
+{{- if and (regexMatch (printf "^data-%s-[0-9]+$" $name) .metadata.name) (not .metadata.deletionTimestamp) }}
+{{- $volumes = regexFind "[0-9]+$" .metadata.name | add1 | max $volumes | int }}
+{{- end }}
+{{- end }}
+{{- /* Brokers that are about to be removed need not be ready. */}}
+{{- $staying := min $wanted ($size | default $wanted) | int }}
+{{- $running := false }}
+{{- $ready := 0 }}
+{{- range $pod := $existing.pods }}
+{{- if and (regexMatch (printf "^%s-[0-9]+$" $name) .metadata.name) (not .metadata.deletionTimestamp) }}
+{{- $running = true }}
+{{- range dig "status" "conditions" list $pod }}
+{{- if and (eq .type "Ready") (eq .status "True") (lt (regexFind "[0-9]+$" $pod.metadata.name | int) $staying) }}
+{{- $ready = add1 $ready | int }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Values with which no broker has ever started may be corrected. */}}
+{{- if and $settings (or $formed $ready (and $volumes (not $running))) }}
+{{- $before := list }}
+{{- range list (list "id" "clusterId" .Values.clusterId) (list "partitions" "broker.partitions" (int $broker.partitions)) (list "replication_factor" "broker.replicationFactor" (int $broker.replicationFactor)) }}
+{{- $stored := regexFind (printf "\n%s = [^\n\\[]+" (first .)) $settings | splitList " = " | last | trimAll "\"" }}
+{{- if and (ne $stored (last . | toString)) (not (and $formed (eq (first .) "replication_factor"))) }}
+{{- $before = append $before (printf "%s=%s" (index . 1) $stored) }}
+{{- end }}
+{{- end }}
+{{- with $before }}
+{{- fail (printf "clusterId and broker.partitions must not change once there is data, nor broker.replicationFactor before all brokers have run this release; add --set %s" (join "," .)) }}
+{{- end }}
+{{- end }}
+
+{{- if and $size (ne $size $wanted) (not $formed) }}
+{{- fail (printf "broker.replicas = %d: the cluster can be scaled only after all its %d brokers have run this release without cluster.version_max, and the scale Job has seen that; add --set broker.replicas=%d, and scale afterwards. If they never will, uninstall the release, which keeps its volumes, and install it again" $wanted $size $size) }}
+{{- else if and (lt $wanted $size) (or .Values.stopped (not $running)) }}
+{{- fail (printf "broker.replicas = %d: brokers can be decommissioned only while the cluster runs; add --set broker.replicas=%d, and scale afterwards" $wanted $size) }}
+{{- else if and (not $size) $volumes (ne $volumes $wanted) (not $permitted) }}
+{{- fail (printf "broker.replicas = %d: there are volumes of %d brokers; add --set broker.replicas=%d, and scale afterwards. Or delete those claims data-%s-N that hold no data, as after a decommission. If a claim was lost, set broker.upgradeWhileUnready=%d" $wanted $volumes $volumes $name .Release.Revision) }}
+{{- end }}
+
+{{- if and $running $settings (not .Values.stopped) }}
+{{- /* Brokers would be restarted one after the other, and could not talk to the rest. */}}
+{{- $security := $config.security | default (ternary "existing" "insecure" (contains "\n[tls]" $settings)) }}
+{{- if ne $security (include "evenkeel.security" .) }}
+{{- fail (printf "security changes from %s to %s, and brokers of both kinds do not speak to each other; keep the earlier values of security, or %s" $security (include "evenkeel.security" .) $restart) }}
+{{- end }}
+{{- /* An update begins with the highest ordinal, whatever the state of the lower ones, and waits until that pod is
+       ready. So it may stop a second broker, and without a majority it never gets further. */}}
+{{- if and (lt $ready $staying) (not $permitted) }}
+{{- if gt (mul 2 $ready) $staying }}
+{{- fail (printf "%d of %d brokers are ready, and an update could stop one of them: wait until all are; if this upgrade is meant to repair the others, add %s" $ready $staying $permit) }}
+{{- end }}
+{{- fail (printf "%d of %d brokers are ready, too few for a rolling update: wait until all are; if this upgrade is meant to repair them, %s" $ready $staying $restart) }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,41 @@
+{{- include "evenkeel.defaults" . }}
+{{- $name := printf "%s-broker" (include "evenkeel.name" .) }}
+{{- $broker := .Values.broker }}
+{{- $readSet := dict "resource" "statefulsets" "name" $name "verbs" (list "get") }}
+{{- $hook := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $account := include "evenkeel.jobAccount" (list . "shrink") }}
+{{- if .Values.rbac.create }}
+{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get")) }}
+{{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules "annotations" $hook) }}
+{{- end }}
+---
+# Decommissions brokers before their pods are removed. If it fails, the upgrade changes nothing. It runs every
+# time, because a rollback and a rendered manifest cannot know the size before them.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "evenkeel.name" . }}-shrink
+  labels: {{- include "evenkeel.labels" . | nindent 4 }}
+    app.kubernetes.io/component: shrink
+  annotations: {{- toYaml $hook | nindent 4 }}
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  {{- $args := list "kubernetes" "shrink" $name (printf "--brokers=%d" (int $broker.replicas)) (printf "--replication-factor=%d" (int $broker.replicationFactor)) }}
+  {{- /* Before the first upgrade, and in Argo CD before the first sync, the Secret may not exist. */}}
+  template: {{- include "evenkeel.task" (dict "root" . "component" "shrink" "args" $args "account" $account "token" "operator.token" "tokenIsOptional" true) | nindent 4 }}
+{{- /* While the cluster version is held back, there is no map to change. */}}
+{{- $held := dig "settings" "cluster" "version_max" "" $broker | toString | regexMatch "^0\\.[12]([^0-9]|$)" }}
+{{- if not (or .Values.stopped $held) }}
+{{- $account = include "evenkeel.jobAccount" (list . "scale") }}
+{{- if .Values.rbac.create }}
+---
+{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get" "update")) }}
+{{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules) }}
+{{- end }}
+---
+# Adds the brokers of new pods, and decommissions those that the hook has not.
+{{- $runsFor := list .Release.Revision (pick $broker "replicas" "replicationFactor" "zones" "zoneLabel") | toJson }}
+{{ include "evenkeel.job" (dict "root" . "component" "scale" "args" (list "kubernetes" "scale" $name) "account" $account "token" "operator.token" "runsFor" $runsFor) }}
+{{- end }}
