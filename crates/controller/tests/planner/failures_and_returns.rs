@@ -126,7 +126,7 @@ fn plans_do_not_oscillate() {
         carry_out(&mut life.cluster, &last.transfers);
         assert!(plan(&life.cluster, &request).is_empty(), "seed {seed}");
         match policy {
-            Policy::Primary | Policy::EvenCount => {
+            Policy::Primary | Policy::EvenCount | Policy::Load => {
                 assert!(last.brokers.iter().all(|broker| broker.leaders_after == 4), "{:?}", last.brokers);
             }
             Policy::Records => {
