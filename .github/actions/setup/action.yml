@@ -1,0 +1,16 @@
+name: Set up
+description: Installs Rust and micromamba. The scripts in .ci install everything else.
+runs:
+  using: composite
+  steps:
+    # A fixed version, because a newer clippy brings new warnings.
+    - run: |
+        rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
+        rustup default 1.95.0
+      shell: bash
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
+        micromamba-binary-path: ${{ runner.temp }}/micromamba-bin/micromamba
+    - run: echo "$RUNNER_TEMP/micromamba-bin" >> "$GITHUB_PATH"
+      shell: bash

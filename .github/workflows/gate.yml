@@ -1,0 +1,27 @@
+name: Gate
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: gate-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  gate:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # tests read earlier releases from the history
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      # Tests mount disks and create networks.
+      - run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" .ci/run

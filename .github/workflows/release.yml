@@ -1,0 +1,51 @@
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  gate:
+    uses: ./.github/workflows/gate.yml
+
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - name: Build the release
+        env:
+          EVENKEEL_RELEASE_TAG: ${{ github.ref_name }}
+        run: |
+          source .ci/steps.sh
+          install_helm
+          deploy/release.sh
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/dist
+          if-no-files-found: error
+
+  # Only this job may write, and it runs none of the repository's code. A maintainer publishes the draft.
+  draft:
+    needs: [gate, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: dist
+      - name: Draft the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes dist/*
