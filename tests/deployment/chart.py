@@ -1,8 +1,10 @@
-"""Lints and renders the chart for several values, validates what comes out, and prints all objects as one JSON list per case.
+"""Renders the chart for several values, and prints all objects as one JSON list per case.
 
-Custom resources, which kubernetes-validate passes over, are checked against SHAPES below. Usage: chart.py CHART KUBERNETES_VERSION
+With Kubernetes versions, it also lints and validates them, and checks the chart's refusals. Custom resources, which
+kubernetes-validate passes over, are checked against SHAPES below. Usage: chart.py CHART [KUBERNETES_VERSION...]
 """
 
+import base64
 import contextlib
 import json
 import pathlib
@@ -16,11 +18,27 @@ import helm_python
 import kubernetes_validate
 import yaml
 
-# Values of each case; the chart must be refused where the value is a text, which is part of the refusal.
 SECURED = {"security": {"existingSecret": "evenkeel"}}
 EVERYTHING = {
     **SECURED,
-    "image": {"repository": "registry.example.net/evenkeel", "tag": "1.2.3", "pullSecrets": ["pull"]},
+    "enabled": True,
+    "global": {"team": "store"},
+    "serviceAccount": {"name": "store", "annotations": {"a": "b"}},
+    "priorityClassName": "high",
+    "podLabels": {"team": "store", "app.kubernetes.io/component": "not this"},
+    "extraEnv": [{"name": "TZ", "value": "UTC"}],
+    "podSecurityContext": {"fsGroup": 1000},
+    "backup": {"enabled": True, "className": "far"},
+    "restore": {"file": "a b.jsonl", "overwrite": True},
+    "jobs": {
+        "extraVolumes": [{"name": "more", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "more", "mountPath": "/more"}],
+    },
+    "image": {
+        "repository": "registry.example.net/evenkeel",
+        "tag": "1.2.3",
+        "pullSecrets": ["pull"],
+    },
     "broker": {
         "replicas": 5,
         "storage": {"size": "100Gi", "className": "fast"},
@@ -28,18 +46,54 @@ EVERYTHING = {
         "settings": {
             "raft": {"lease": "1s", "priority_election": True},
             "limits": {"in_flight_writes_max": 1000},
-            "auth": {"client_certificates": True, "certificate_roles": ["prometheus=read"]},
+            "auth": {
+                "client_certificates": True,
+                "certificate_roles": ["prometheus=read"],
+            },
             "partitioning": {
                 "scheme": "fixed",
-                "fixed": [{"partition_id": 1, "nodes": ["0=3", "1=2", "2=1"]}, {"partition_id": 2, "nodes": ["3=3", "4=2", "0=1"]}],
+                "fixed": [
+                    {"partition_id": 1, "nodes": ["0=3", "1=2", "2=1"]},
+                    {"partition_id": 2, "nodes": ["3=3", "4=2", "0=1"]},
+                ],
             },
             "exporters": [
-                {"name": "files", "kind": "json-lines", "directory": "/var/lib/evenkeel/exports"},
-                {"name": "hook", "kind": "http", "url": "http://me:password@hook.example.net/?a=1&b=2", "batch_bytes_max": 4194304},
-                {"name": "tls", "kind": "http", "url": "https://hook.example.net/", "ca_file": "/etc/evenkeel/exporters/ca.crt"},
+                {
+                    "name": "files",
+                    "kind": "json-lines",
+                    "directory": "/var/lib/evenkeel/exports",
+                },
+                {
+                    "name": "hook",
+                    "kind": "http",
+                    "url": "http://me:password@hook.example.net/?a=1&b=2",
+                    "batch_bytes_max": 4194304,
+                },
+                {
+                    "name": "tls",
+                    "kind": "http",
+                    "url": "https://hook.example.net/",
+                    "ca_file": "/etc/evenkeel/exporters/ca.crt",
+                    "token_file": "/etc/evenkeel/exporter-secrets/token",
+                },
             ],
         },
         "exportersCa": "receivers",
+        "exportersSecret": "credentials",
+        "zoneLabel": "topology.kubernetes.io/zone",
+        "priorityClassName": "higher",
+        "extraEnv": [{"name": "RUST_LOG", "value": "debug"}],
+        "securityContext": {"runAsUser": 1000},
+        "affinity": {
+            "podAntiAffinity": {
+                "requiredDuringSchedulingIgnoredDuringExecution": [
+                    {
+                        "topologyKey": "rack",
+                        "labelSelector": {"matchLabels": {"a": "b"}},
+                    }
+                ]
+            }
+        },
         "nodeSelector": {"disk": "nvme"},
         "tolerations": [{"key": "dedicated", "operator": "Exists"}],
         "podAnnotations": {"a": "b"},
@@ -51,7 +105,10 @@ EVERYTHING = {
         "settings": {
             "limits": {"batch_bytes_max": 4194304},
             "network": {"leave_delay": "1m 30s"},
-            "traces": {"endpoint": "http://collector.example.net:4317", "sample_ratio": 0.01},
+            "traces": {
+                "endpoint": "http://collector.example.net:4317",
+                "sample_ratio": 0.01,
+            },
         },
         "podAnnotations": {"a": "b"},
     },
@@ -69,14 +126,32 @@ EVERYTHING = {
 }
 VALUES = pathlib.Path(sys.argv[1], "values.yaml").read_text()
 CASES = {
-    "secured": SECURED,
-    "insecure": {"security": {"insecure": True}},
+    "defaults": {},
+    "insecure": {
+        "security": {"insecure": True},
+        "backup": {"enabled": True, "existingClaim": "mine"},
+    },
     "everything": EVERYTHING,
-    "example": {**SECURED, "broker": {"settings": yaml.safe_load(re.search(r"# Example: (.*)", VALUES)[1])}},
-    "open": {**SECURED, "networkPolicy": {"enabled": False}, "broker": {"hostSpread": "ScheduleAnyway"}},
+    "example": {
+        **SECURED,
+        "broker": {
+            "settings": yaml.safe_load(re.search(r"# Example: (.*)", VALUES)[1])
+        },
+    },
+    "open": {
+        **SECURED,
+        "networkPolicy": {"enabled": False},
+        "rbac": {"create": False},
+        "serviceAccount": {"create": False},
+        "broker": {"hostSpread": "ScheduleAnyway", "zones": ["a", "b"]},
+    },
 }
 REFUSED = {
-    "neither secured nor insecure": {},
+    "zones from two sources": {"broker": {"zones": ["a"], "zoneLabel": "zone"}},
+    "an image without the chart's commands": {"image": {"tag": "0.1.0"}},
+    "a setting that contradicts its value": {
+        "broker": {"settings": {"cluster": {"partitions": 7}}}
+    },
     "both": {"security": {"existingSecret": "a", "insecure": True}},
     "misspelt": {**SECURED, "brokers": {"replicas": 3}},
     "misspelt below": {**SECURED, "broker": {"replica": 3}},
@@ -86,7 +161,10 @@ REFUSED = {
     "runbooks nowhere": {**SECURED, "prometheusRule": {"runbooks": "docs/runbooks"}},
     "a setting without section": {**SECURED, "broker": {"settings": {"lease": "1s"}}},
     "a wait without bound": {**SECURED, "broker": {"drainSeconds": 100000}},
-    "one scrape in what rates are taken over": {**SECURED, "serviceMonitor": {"interval": "1m"}},
+    "one scrape in what rates are taken over": {
+        **SECURED,
+        "serviceMonitor": {"interval": "1m"},
+    },
 }
 
 # For each custom resource: fields by path, with their types; "*" is every element of a list, and "!" marks what must be there.
@@ -100,7 +178,10 @@ SHAPES = {
                     "path": str,
                     "interval": str,
                     "scheme": str,
-                    "tlsConfig": {"ca": {"secret": {"name!": str, "key!": str}}, "serverName": str},
+                    "tlsConfig": {
+                        "ca": {"secret": {"name!": str, "key!": str}},
+                        "serverName": str,
+                    },
                     "authorization": {"credentials": {"name!": str, "key!": str}},
                     "relabelings": [{"targetLabel": str, "replacement": str}],
                 }
@@ -135,13 +216,17 @@ def check_shape(value, shape, path):
     if isinstance(shape, type):
         assert isinstance(value, shape), f"{path} = {value!r}: is no {shape.__name__}"
     elif isinstance(shape, list):
-        assert isinstance(value, list) and value, f"{path} = {value!r}: is no list with something in it"
+        assert isinstance(value, list) and value, (
+            f"{path} = {value!r}: is no list with something in it"
+        )
         for index, element in enumerate(value):
             check_shape(element, shape[0], f"{path}[{index}]")
     else:
         assert isinstance(value, dict), f"{path} = {value!r}: is no object"
         known = {key.rstrip("!"): inner for key, inner in shape.items()}
-        missing = [key for key in shape if key.endswith("!") and key.rstrip("!") not in value]
+        missing = [
+            key for key in shape if key.endswith("!") and key.rstrip("!") not in value
+        ]
         assert not missing, f"{path}: lacks {missing}"
         for key, element in value.items():
             assert key in known, f"{path}.{key}: there is no such field"
@@ -166,7 +251,9 @@ def validate(path, document, version):
     if shape is not None:
         check_shape(document["spec"], shape["spec"], f"{where}: spec")
         return
-    assert "." not in document["apiVersion"] or ".k8s.io/" in document["apiVersion"], f"{where}: has no check"
+    assert "." not in document["apiVersion"] or ".k8s.io/" in document["apiVersion"], (
+        f"{where}: has no check"
+    )
     try:
         kubernetes_validate.validate(document, version, strict=True)
     except Exception as error:
@@ -175,7 +262,11 @@ def validate(path, document, version):
 
 def pods(chart, values):
     """What brokers and gateways are started from, by kind."""
-    sets = [document for _, document in render(chart, values) if document["kind"] in ("StatefulSet", "Deployment")]
+    sets = [
+        document
+        for _, document in render(chart, values)
+        if document["kind"] in ("StatefulSet", "Deployment")
+    ]
     return {document["kind"]: document["spec"]["template"] for document in sets}
 
 
@@ -198,134 +289,296 @@ def check_restarts(folder, chart):
         after = pods(chart, {**SECURED, name: {"settings": {"limits": {"threads": 1}}}})
         changed = [kind for kind in before if before[kind] != after[kind]]
         assert changed == [kind], f"a setting of the {name} changes {changed}"
+    assert (
+        pods(chart, {**SECURED, "broker": {"replicas": 5, "replicationFactor": 5}})
+        == before
+    ), "scaling restarts pods"
     with edited(folder, "Chart.yaml", "\nversion: ", "\nversion: 9") as newer:
-        assert pods(newer, SECURED) == before, "another version of the chart alone changes pods"
+        assert pods(newer, SECURED) == before, (
+            "another version of the chart alone changes pods"
+        )
 
 
 def check_names(chart):
     """The preStop hook and other commands are answered where only those are who call by names that were given."""
     named = {"settings": {"network": {"host_names": ["ops.example.net"]}}}
-    values = {"security": {"insecure": True}, "broker": named, "gateway": {**named, "service": {"type": "NodePort"}}}
-    [settings] = [document["stringData"] for _, document in render(chart, values) if "broker.toml" in document.get("stringData", {})]
-    names = {kind: tomllib.loads(settings[f"{kind}.toml"])["network"]["host_names"] for kind in ("broker", "gateway")}
+    values = {
+        "security": {"insecure": True},
+        "broker": named,
+        "gateway": {**named, "service": {"type": "NodePort"}},
+    }
+    [settings] = [
+        document["stringData"]
+        for _, document in render(chart, values)
+        if "broker.toml" in document.get("stringData", {})
+    ]
+    names = {
+        kind: tomllib.loads(settings[f"{kind}.toml"])["network"]["host_names"]
+        for kind in ("broker", "gateway")
+    }
     [broker] = pods(chart, values)["StatefulSet"]["spec"]["containers"]
     called = {variable["name"]: variable.get("value") for variable in broker["env"]}
-    gateways = [called["EVENKEEL_GATEWAY"].split(":")[0], called["EVENKEEL_MONITORING"].removeprefix("http://").split(":")[0]]
+    gateways = [
+        called["EVENKEEL_GATEWAY"].split(":")[0],
+        called["EVENKEEL_MONITORING"].removeprefix("http://").split(":")[0],
+    ]
     assert names["gateway"] == ["ops.example.net", *gateways], names
-    hook = called["EVENKEEL_CLI_PRE_STOP_BROKER_MONITORING"].removeprefix("http://").split(":")[0]
-    pods_called = [hook.replace("$(POD_NAME)", f"test-evenkeel-broker-{node}") for node in range(3)]
+    hook = (
+        called["EVENKEEL_CLI_PRE_STOP_BROKER_MONITORING"]
+        .removeprefix("http://")
+        .split(":")[0]
+    )
+    pods_called = [
+        hook.replace("$(POD_NAME)", f"test-evenkeel-broker-{node}") for node in range(3)
+    ]
     assert names["broker"] == ["ops.example.net", *pods_called], names
 
 
-def refusal(folder, running, values):
-    """What an upgrade to the seventh revision is refused with, empty when it is not. What runs is told by a cluster, which there is
-    none of here: it is put in its place."""
-    asked = 'lookup "apps/v1" "StatefulSet" .Release.Namespace $name'
-    with edited(folder, "templates/brokers.yaml", asked, f"fromJson `{json.dumps(running)}`") as chart:
-        try:
-            chart.validate_schema(values)
-            chart.render(values, name="test", namespace="store", revision=7, is_upgrade=True)
-        except helm_python.HelmError as error:
-            return str(error)
+def check_earlier_values(folder, chart):
+    """`--reuse-values` puts the defaults of the earlier chart in place of this one's."""
+    defaults = yaml.safe_load(VALUES)
+    added = [
+        "fullnameOverride",
+        "stopped",
+        "serviceAccount",
+        "rbac",
+        "jobs",
+        "backup",
+        "restore",
+        "podSecurityContext",
+        "securityContext",
+    ]
+    earlier = {key: value for key, value in defaults.items() if key not in added}
+    earlier["broker"] = {
+        key: value
+        for key, value in defaults["broker"].items()
+        if key not in ("zones", "decommissionSeconds")
+    }
+    earlier["security"] = {"existingSecret": "", "insecure": False}
+    with tempfile.TemporaryDirectory() as scratch:
+        copy = pathlib.Path(shutil.copytree(folder, f"{scratch}/evenkeel"))
+        (copy / "values.yaml").write_text(yaml.safe_dump(earlier))
+        with helm_python.Chart.load(str(copy)) as reused:
+            for values in ({}, {**SECURED, "backup": {"enabled": True}}):
+                assert render(reused, values) == render(chart, values), values
+
+
+def existing(chart, pods, volumes=3, kind="formed", values=SECURED):
+    """What the chart looks up. Each letter of `pods` is a broker that is Ready, Unready or Terminating. `kind` is a release whose
+    cluster has "formed" or is "new", one of an "earlier" chart, or "none"."""
+    made = {
+        (document["kind"], document["metadata"]["name"]): document
+        for _, document in render(chart, values)
+    }
+    name = "test-evenkeel-broker"
+    settings = made["Secret", "test-evenkeel-settings"]["stringData"]["broker.toml"]
+    config = {
+        **made["ConfigMap", name]["data"],
+        **({"join": "a:1"} if kind == "formed" else {}),
+    }
+    annotations = (
+        {
+            "evenkeel/layout": "clusterId=production,broker.replicas=3,broker.partitions=12"
+        }
+        if kind == "earlier"
+        else {}
+    )
+
+    def pod(node, state):
+        metadata = {
+            "name": f"{name}-{node}",
+            **({"deletionTimestamp": "2026-01-01T00:00:00Z"} if state == "T" else {}),
+        }
+        return {
+            "metadata": metadata,
+            "status": {"conditions": [{"type": "Ready", "status": str(state != "U")}]},
+        }
+
+    return {
+        "sets": [
+            {
+                "metadata": {
+                    **made["StatefulSet", name]["metadata"],
+                    "annotations": annotations,
+                }
+            }
+        ]
+        if pods
+        else [],
+        "pods": [pod(node, state) for node, state in enumerate(pods)],
+        "claims": [
+            {"metadata": {"name": f"data-{name}-{node}"}} for node in range(volumes)
+        ],
+        "config": config if kind in ("formed", "new") else {},
+        "settings": {}
+        if kind == "none"
+        else {"broker.toml": base64.b64encode(settings.encode()).decode()},
+    }
+
+
+def refusal(chart, found, flags):
+    """What an upgrade to the seventh revision with these `--set` flags is refused with; empty if it is not."""
+    values = {"security": dict(SECURED["security"]), "global": {"existing": found}}
+    for flag in filter(None, flags.split(",")):
+        path, text = flag.split("=")
+        *sections, key = path.split(".")
+        section = values
+        for name in sections:
+            section = section.setdefault(name, {})
+        section[key] = yaml.safe_load(text) if text else ""
+    try:
+        chart.validate_schema(values)
+        chart.render(
+            values, name="test", namespace="store", revision=7, is_upgrade=True
+        )
+    except helm_python.HelmError as error:
+        return str(error)
     return ""
 
 
 def check_upgrades(folder, chart):
-    """An upgrade is refused where it would stop brokers that the others need."""
-    sets = [document for _, document in render(chart, SECURED) if document["kind"] == "StatefulSet"]
-    made = sets[0]["metadata"]["annotations"]
+    """An upgrade is refused where it would stop brokers that the others need, or does not fit the data. The `--set` that a refusal
+    names gets past it."""
+    five = {**SECURED, "broker": {"replicas": 5}}
+    insecure = "security.insecure=true,security.existingSecret="
+    table = [
+        (existing(chart, "RRR"), "", ""),
+        (existing(chart, "RRR"), "broker.replicas=5,broker.replicationFactor=5", ""),
+        (
+            existing(chart, "RRR"),
+            "broker.partitions=24,clusterId=other",
+            "clusterId=production,broker.partitions=12",
+        ),
+        (
+            existing(chart, "RRR"),
+            "fullnameOverride=other",
+            "fullnameOverride=test-evenkeel",
+        ),
+        (existing(chart, "RRR"), insecure, "stopped=true"),
+        (existing(chart, "RRR"), "security.existingSecret=", "stopped=true"),
+        (existing(chart, "RUR"), "", "broker.upgradeWhileUnready=7"),
+        # Permission that was given to an earlier upgrade, and that of the first chart.
+        (
+            existing(chart, "RUR"),
+            "broker.upgradeWhileUnready=6",
+            "broker.upgradeWhileUnready=7",
+        ),
+        (
+            existing(chart, "RUR"),
+            "broker.upgradeWhileUnready=true",
+            "broker.upgradeWhileUnready=7",
+        ),
+        (existing(chart, "UUR"), "", "stopped=true"),
+        # Back from brokers that never started.
+        (existing(chart, "RRRUU", 5, values=five), "", ""),
+        # Stopped.
+        (existing(chart, "TTT"), insecure, ""),
+        (existing(chart, ""), "broker.replicas=5", ""),
+        (existing(chart, "", 5, values=five), "", "broker.replicas=5"),
+        (existing(chart, ""), "broker.partitions=24", "broker.partitions=12"),
+        # No broker has started with the present values.
+        (existing(chart, "UUU", kind="new"), "broker.partitions=24", "stopped=true"),
+        (existing(chart, "RRR", kind="new"), "broker.replicas=5", "broker.replicas=3"),
+        (
+            existing(chart, "RRR", kind="new"),
+            "broker.replicationFactor=1",
+            "broker.replicationFactor=3",
+        ),
+        (existing(chart, "RRR", kind="earlier"), "", ""),
+        (
+            existing(chart, "RRR", kind="earlier"),
+            "broker.replicas=5",
+            "broker.replicas=3",
+        ),
+        (existing(chart, "RRR", kind="earlier"), insecure, "stopped=true"),
+        (existing(chart, "", kind="earlier"), "broker.replicas=5", "broker.replicas=3"),
+        (existing(chart, "", kind="earlier"), insecure, ""),
+        (existing(chart, "", 0, kind="none"), "broker.replicas=5", ""),
+        (existing(chart, "", 5, kind="none"), "", "broker.replicas=5"),
+    ]
+    # There is no Kubernetes to look anything up in.
+    with edited(
+        folder,
+        "templates/_checks.tpl",
+        'include "evenkeel.existing" . | fromJson',
+        ".Values.global.existing",
+    ) as stubbed:
+        for row, (found, flags, expected) in enumerate(table):
+            refused = refusal(stubbed, found, flags)
+            advice = re.search(r"add --set ([^ ]*[^ ,])", refused)
+            assert (advice[1] if advice else refused) == expected, (
+                f"row {row}, {flags}: {refused or 'accepted'}"
+            )
+            refused = refusal(stubbed, found, f"{flags},{expected}")
+            assert not refused, f"row {row}, after {expected}: {refused}"
 
-    def running(ready, annotations=made):
-        status = {"readyReplicas": ready} if ready else {}
-        return {"metadata": {"annotations": annotations}, "spec": {"replicas": 3}, "status": status}
 
-    def brokers(**values):
-        return {**SECURED, "broker": values}
-
-    insecure = {"security": {"insecure": True}}
-    unready, layout, spoken_to = "brokers are ready", "must not change", "do not speak to each other"
-    for state, values, expected in [
-        (running(3), SECURED, ""),
-        (running(2), SECURED, unready),
-        (running(0), SECURED, unready),
-        (running(2), SECURED, "--set broker.upgradeWhileUnready=7"),
-        (running(2), brokers(upgradeWhileUnready=7), ""),
-        # Leave that was given to an earlier upgrade, and that of the first chart.
-        (running(2), brokers(upgradeWhileUnready=6), unready),
-        (running(2), brokers(upgradeWhileUnready=True), unready),
-        (running(3), brokers(replicas=5), layout),
-        (running(3), brokers(replicas=4, upgradeWhileUnready=7), layout),
-        (running(3), brokers(partitions=24), layout),
-        (running(3), brokers(replicationFactor=1), "add --set clusterId=production,broker.replicas=3,broker.partitions=12,"),
-        (running(3), {**SECURED, "clusterId": "other"}, layout),
-        (running(3), insecure, spoken_to),
-        # Nobody serves: what a set was wrongly made with can be put right.
-        (running(0), brokers(replicas=5, upgradeWhileUnready=7), ""),
-        # Made by the first chart.
-        (running(3, {}), brokers(replicas=5), ""),
-        ({}, insecure, ""),
-    ]:
-        told = refusal(folder, state, values)
-        assert expected in told and bool(expected) == bool(told), f"{state}, {values}: {told or 'taken'}"
+def check_dependency(folder):
+    """Another chart can depend on this one, with a condition and global values."""
+    with tempfile.TemporaryDirectory() as scratch:
+        shutil.copytree(folder, f"{scratch}/charts/evenkeel")
+        dependency = {
+            "name": "evenkeel",
+            "version": "*",
+            "condition": "evenkeel.enabled",
+        }
+        parent = {
+            "apiVersion": "v2",
+            "name": "shop",
+            "version": "1.0.0",
+            "dependencies": [dependency],
+        }
+        pathlib.Path(scratch, "Chart.yaml").write_text(yaml.safe_dump(parent))
+        with helm_python.Chart.load(scratch) as chart:
+            values = {"global": {"team": "store"}, "evenkeel": {"enabled": True}}
+            chart.validate_schema(values)
+            assert set(pods(chart, values)) == {"StatefulSet", "Deployment"}
 
 
-def check_backup(folder, chart, version):
-    """The job that docs/operations/backup.md shows reaches a cluster that was installed as deploy/README.md says, and is let in."""
-    root = pathlib.Path(folder).resolve().parents[2]
-    shown = [text.split("```")[0] for text in (root / "docs/operations/backup.md").read_text().split("```yaml\n")[1:]]
-    [job] = [yaml.safe_load(text) for text in shown if "kind: CronJob" in text]
-    kubernetes_validate.validate(job, version, strict=True)
-    pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    [container] = pod["containers"]
-    flags = dict(zip(container["args"], container["args"][1:]))
+def check_objects(folder, chart, version):
+    # Validation is slow, and most objects are the same in several cases.
+    distinct = {}
+    for values in CASES.values():
+        report = helm_python.lint(
+            folder, values, strict=True, kube_version=f"v{version}.0"
+        )
+        bad = [message for message in report["messages"] if message["severity"] >= 2]
+        assert not bad and not report["errors"], report
+        chart.validate_schema(values)
+        distinct |= {json.dumps(document): (path, document) for path, document in render(chart, values)}
+    for path, document in distinct.values():
+        validate(path, document, version)
 
-    values = {**SECURED, "image": {"repository": "registry.example.net/evenkeel"}}
-    rendered = chart.render(values, name="evenkeel", namespace="store")
-    brokers = next(yaml.safe_load_all(rendered["evenkeel/templates/brokers.yaml"]))
-    settings = yaml.safe_load(rendered["evenkeel/templates/configuration.yaml"])
-    [broker] = brokers["spec"]["template"]["spec"]["containers"]
-    [gateway] = [variable["value"] for variable in broker["env"] if variable["name"] == "EVENKEEL_GATEWAY"]
-    assert (container["image"], flags["--gateway"]) == (broker["image"], gateway), f"{container}: not {gateway}"
 
-    installed = (root / "deploy/README.md").read_text()
-    host = gateway.split(":")[0]
-    assert f" g={host}\n" in installed, f"no certificate is for {host}"
-    [secret] = [volume["secret"] for volume in pod["volumes"] if "secret" in volume]
-    assert f"create secret generic {secret['secretName']} " in installed, secret
-    assert settings["metadata"]["name"] != secret["secretName"], "the chart would have to overwrite the operator's own Secret"
-    assert not secret["defaultMode"] & 0o004, "everybody can read the token, so it is refused"
-    [mounted] = [mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == "security"]
-    for flag in ("--ca", "--token-file"):
-        files = [f"{mounted}/{key}" for key in re.findall(r"--from-file=([a-z.]+)", installed)]
-        assert flags[flag] in files, f"{flag} {flags[flag]} is none of {files}"
+def check_values(chart):
+    for name, values in REFUSED.items():
+        try:
+            chart.validate_schema(values)
+            chart.render(values)
+        except helm_python.HelmError:
+            continue
+        raise AssertionError(f"{name}: the chart takes {values}")
 
 
 def main():
-    folder, version = sys.argv[1:]
-    for values in CASES.values():
-        report = helm_python.lint(folder, values, strict=True, kube_version=f"v{version}.0")
-        bad = [message for message in report["messages"] if message["severity"] >= 2]
-        assert not bad and not report["errors"], report
-    cases = {}
+    folder, *versions = sys.argv[1:]
     with helm_python.Chart.load(folder) as chart:
-        for name, values in REFUSED.items():
-            try:
-                chart.validate_schema(values)
-                chart.render(values)
-            except helm_python.HelmError:
-                continue
-            raise AssertionError(f"{name}: the chart takes {values}")
-        for name, values in CASES.items():
-            chart.validate_schema(values)
-            objects = render(chart, values)
-            for path, document in objects:
-                validate(path, document, version)
-            cases[name] = [document for _, document in objects]
-        check_restarts(folder, chart)
-        check_names(chart)
-        check_upgrades(folder, chart)
-        check_backup(folder, chart, version)
-    json.dump(cases, sys.stdout)
+        for version in versions:
+            check_objects(folder, chart, version)
+        if versions:
+            check_values(chart)
+            check_restarts(folder, chart)
+            check_names(chart)
+            check_earlier_values(folder, chart)
+            check_upgrades(folder, chart)
+            check_dependency(folder)
+        json.dump(
+            {
+                name: [document for _, document in render(chart, values)]
+                for name, values in CASES.items()
+            },
+            sys.stdout,
+        )
 
 
 main()

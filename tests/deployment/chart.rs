@@ -17,7 +17,8 @@ const STOP_SECONDS_MAX: u64 = 20;
 
 type Objects = BTreeMap<String, Vec<Value>>;
 
-fn rendered(version: &str) -> Objects {
+/// The objects of each case. They are linted and validated for these Kubernetes versions.
+fn rendered(versions: &[&str]) -> Objects {
     let python = std::env::var(PYTHON).unwrap_or_else(|_| "python3".into());
     assert!(
         answers(&python, &["-c", "import helm_python, kubernetes_validate"]),
@@ -25,7 +26,7 @@ fn rendered(version: &str) -> Objects {
          in {PYTHON}"
     );
     let script: PathBuf = at_root("tests/deployment/chart.py");
-    let output = run(command(python, [script, at_root("deploy/helm/evenkeel")]).arg(version));
+    let output = run(command(python, [script, at_root("deploy/helm/evenkeel")]).args(versions));
     let cases: Objects = serde_json::from_str(&output).unwrap();
     assert!(!cases.is_empty(), "nothing was rendered");
     cases
@@ -47,24 +48,20 @@ fn settings(objects: &[Value]) -> &Value {
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_chart_is_valid_for_supported_kubernetes_versions() {
-    for version in KUBERNETES_VERSIONS {
-        let cases = rendered(version);
-        assert_eq!(cases.len(), 5);
-        assert!(cases["everything"].len() > 10, "{}", cases["everything"].len());
-    }
+    let cases = rendered(&KUBERNETES_VERSIONS);
+    assert_eq!(cases.len(), 5);
+    assert!(cases["everything"].len() > 10, "{}", cases["everything"].len());
 }
 
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn processes_accept_the_charts_configuration() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
+    let cases = rendered(&[]);
     for (name, objects) in &cases {
         let files = settings(objects);
         let set = find(objects, "StatefulSet", "test-evenkeel-broker");
-        let brokers = container(set)["env"].as_array().unwrap().iter();
-        let brokers =
-            brokers.clone().find(|variable| variable["name"] == "EVENKEEL_CLUSTER_BROKERS").unwrap();
-        let brokers: Vec<String> = brokers["value"].as_str().unwrap().split(',').map(str::to_owned).collect();
+        let brokers = &find(objects, "ConfigMap", "test-evenkeel-broker")["data"]["brokers"];
+        let brokers: Vec<String> = brokers.as_str().unwrap().split(',').map(str::to_owned).collect();
         let mut broker: evenkeel_broker::Options =
             toml::from_str(files["broker.toml"].as_str().unwrap()).unwrap();
         let mut gateway: evenkeel_gateway::Options =
@@ -94,8 +91,8 @@ fn container(set: &Value) -> &Value {
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn brokers_start_in_parallel_spread_and_stop_gracefully() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
-    for objects in cases.values() {
+    let cases = rendered(&[]);
+    for (name, objects) in &cases {
         let set = find(objects, "StatefulSet", "test-evenkeel-broker");
         let pod = &set["spec"]["template"]["spec"];
         assert_eq!(set["spec"]["podManagementPolicy"], "Parallel");
@@ -106,10 +103,7 @@ fn brokers_start_in_parallel_spread_and_stop_gracefully() {
             "metadata.labels['apps.kubernetes.io/pod-index']"
         );
         let hook = container(set)["lifecycle"]["preStop"]["exec"]["command"].as_array().unwrap();
-        assert_eq!(
-            (&hook[0], &hook[1], &hook[2]),
-            (&"/evenkeel".into(), &"pre-stop".into(), &"--for-at-most".into())
-        );
+        assert_eq!((&hook[0], &hook[1]), (&"/evenkeel".into(), &"pre-stop".into()));
         // If no gateway reports the restart risk, the pod itself is asked.
         let variables = container(set)["env"].as_array().unwrap();
         let own = variables.iter().find(|v| v["name"] == "EVENKEEL_CLI_PRE_STOP_BROKER_MONITORING").unwrap();
@@ -118,7 +112,8 @@ fn brokers_start_in_parallel_spread_and_stop_gracefully() {
         // For the commands that the notes say to run in the pod.
         let gateway = variables.iter().find(|v| v["name"] == "EVENKEEL_GATEWAY").unwrap();
         assert_eq!(gateway["value"], "test-evenkeel-gateway.store.svc.cluster.local:26500");
-        let wait = humantime::parse_duration(hook[3].as_str().unwrap()).unwrap().as_secs();
+        let timeouts = hook.iter().filter_map(|word| word.as_str()?.split_once("for-at-most="));
+        let wait: u64 = timeouts.map(|(_, text)| humantime::parse_duration(text).unwrap().as_secs()).sum();
         let grace = pod["terminationGracePeriodSeconds"].as_u64().unwrap();
         assert!(grace > wait + STOP_SECONDS_MAX, "{grace} s for {wait} s");
         // A broker that hangs would not use that time.
@@ -129,10 +124,12 @@ fn brokers_start_in_parallel_spread_and_stop_gracefully() {
         };
         assert_eq!(zones["topologyKey"], "topology.kubernetes.io/zone");
         assert_eq!(nodes["topologyKey"], "kubernetes.io/hostname");
-        // As many nodes as brokers, or some brokers have to wait. Kubernetes accepts that only if brokers may
-        // not share a node.
-        let apart = nodes["whenUnsatisfiable"] == "DoNotSchedule";
-        assert_eq!(nodes.get("minDomains"), apart.then_some(&set["spec"]["replicas"]));
+        let apart = &pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+        let apart = apart.as_array().and_then(|terms| terms.last());
+        assert_eq!(
+            apart.map(|term| &term["labelSelector"]),
+            (name != "open").then_some(&set["spec"]["selector"])
+        );
         // Brokers that are not ready need each other to become ready.
         let headless = &find(objects, "Service", "test-evenkeel-broker")["spec"];
         assert_eq!(
@@ -150,8 +147,8 @@ fn brokers_start_in_parallel_spread_and_stop_gracefully() {
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn commands_in_broker_pods_reach_the_gateways() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
-    let installed = std::fs::read_to_string(at_root("deploy/README.md")).unwrap();
+    let cases = rendered(&[]);
+    let installed = std::fs::read_to_string(at_root("docs/operations/kubernetes.md")).unwrap();
     for (name, objects) in &cases {
         let set = find(objects, "StatefulSet", "test-evenkeel-broker");
         let variables = container(set)["env"].as_array().unwrap();
@@ -168,35 +165,81 @@ fn commands_in_broker_pods_reach_the_gateways() {
         assert!(installed.contains(&certified), "{name}: no certificate is for {host}");
     }
     let policy = find(&cases["everything"], "NetworkPolicy", "test-evenkeel-gateway");
-    let brokers = &find(&cases["everything"], "StatefulSet", "test-evenkeel-broker")["spec"]["selector"];
+    let release =
+        serde_json::json!({"app.kubernetes.io/name": "evenkeel", "app.kubernetes.io/instance": "test"});
     for rule in policy["spec"]["ingress"].as_array().unwrap() {
         let mut peers = rule["from"].as_array().unwrap().iter();
-        assert!(peers.any(|peer| peer["podSelector"] == *brokers), "{rule}");
+        assert!(peers.any(|peer| peer["podSelector"]["matchLabels"] == release), "{rule}");
     }
 }
 
-/// The image has no certificates, so without this a broker would not start.
+/// The image has no files, so without these a broker would not start.
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
-fn brokers_get_an_exporters_ca() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
+fn brokers_get_an_exporters_files() {
+    let cases = rendered(&[]);
     let settings = settings(&cases["everything"])["broker.toml"].as_str().unwrap();
     let settings: toml::Value = toml::from_str(settings).unwrap();
-    let named = settings["exporters"].as_array().unwrap().iter().find_map(|exporter| exporter.get("ca_file"));
-    let (folder, file) = named.unwrap().as_str().unwrap().rsplit_once('/').unwrap();
     let set = find(&cases["everything"], "StatefulSet", "test-evenkeel-broker");
-    let mounts = container(set)["volumeMounts"].as_array().unwrap();
-    let mount = mounts.iter().find(|mount| mount["mountPath"] == folder).unwrap();
-    let volumes = set["spec"]["template"]["spec"]["volumes"].as_array().unwrap();
-    let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]).unwrap();
-    assert_eq!((&volume["configMap"]["name"], file), (&"receivers".into(), "ca.crt"));
+    let volume_of = |key: &str| {
+        let named = settings["exporters"].as_array().unwrap().iter().find_map(|exporter| exporter.get(key));
+        let (folder, _) = named.unwrap().as_str().unwrap().rsplit_once('/').unwrap();
+        let mounts = container(set)["volumeMounts"].as_array().unwrap();
+        let mount = mounts.iter().find(|mount| mount["mountPath"] == folder).unwrap();
+        let volumes = set["spec"]["template"]["spec"]["volumes"].as_array().unwrap();
+        volumes.iter().find(|volume| volume["name"] == mount["name"]).unwrap()
+    };
+    assert_eq!(volume_of("ca_file")["configMap"]["name"], "receivers");
+    // A token that everybody can read is refused.
+    let secret = serde_json::json!({"secretName": "credentials", "defaultMode": 0o440});
+    assert_eq!(volume_of("token_file")["secret"], secret);
+}
+
+/// The metadata and spec of every pod, whatever creates it.
+fn pods(objects: &[Value]) -> impl Iterator<Item = &Value> {
+    objects.iter().filter_map(|object| match object["kind"].as_str()? {
+        "Pod" => Some(object),
+        "CronJob" => Some(&object["spec"]["jobTemplate"]["spec"]["template"]),
+        _ => object["spec"].get("template"),
+    })
+}
+
+#[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
+fn values_for_all_pods_reach_each_of_them() {
+    let cases = rendered(&[]);
+    let mut components = Vec::new();
+    for pod in pods(&cases["everything"]) {
+        let (labels, spec) = (&pod["metadata"]["labels"], &pod["spec"]);
+        let component = labels["app.kubernetes.io/component"].as_str().unwrap();
+        assert_eq!(labels["team"], "store", "{component}");
+        assert_eq!(spec["priorityClassName"], if component == "broker" { "higher" } else { "high" });
+        assert_eq!(spec["securityContext"]["fsGroup"], 1000, "{component}");
+        let mut variables = spec["containers"][0]["env"].as_array().unwrap().iter();
+        assert!(variables.any(|variable| variable["name"] == "TZ"), "{component}");
+        components.push(component);
+    }
+    components.sort_unstable();
+    assert_eq!(components, ["backup", "bind", "broker", "gateway", "restore", "scale", "shrink", "test"]);
+}
+
+#[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
+fn roles_are_limited_to_the_releases_objects() {
+    let cases = rendered(&[]);
+    let roles: Vec<&Value> = cases["defaults"].iter().filter(|object| object["kind"] == "Role").collect();
+    assert_eq!(roles.len(), 4);
+    for rule in roles.iter().flat_map(|role| role["rules"].as_array().unwrap()) {
+        assert!(rule["resourceNames"][0].as_str().unwrap().starts_with("test-evenkeel-"), "{rule}");
+    }
+    assert!(!cases["defaults"].iter().any(|object| object["kind"] == "ClusterRole"));
 }
 
 /// Every broker leads every partition at some time, and keeps what it exported then.
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_sample_exporter_leaves_disk_headroom() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
+    let cases = rendered(&[]);
     let objects = &cases["example"];
     let file = settings(objects)["broker.toml"].as_str().unwrap();
     let broker: evenkeel_broker::Options = toml::from_str(file).unwrap();
@@ -214,7 +257,7 @@ fn the_sample_exporter_leaves_disk_headroom() {
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn an_exporters_password_is_in_a_secret() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
+    let cases = rendered(&[]);
     let holds = |object: &&Value| object.to_string().contains("password@");
     let kinds: Vec<&Value> = cases["everything"].iter().filter(holds).map(|object| &object["kind"]).collect();
     assert_eq!(kinds, ["Secret"]);
@@ -224,7 +267,7 @@ fn an_exporters_password_is_in_a_secret() {
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_monitoring_port_is_cluster_internal() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
+    let cases = rendered(&[]);
     let monitors =
         |spec: &&Value| spec["ports"].as_array().unwrap().iter().any(|port| port["name"] == "monitoring");
     for (name, objects) in &cases {
@@ -240,19 +283,21 @@ fn the_monitoring_port_is_cluster_internal() {
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn pods_are_restricted_read_only_and_probed() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
+    let cases = rendered(&[]);
     for objects in cases.values() {
+        for pod in pods(objects).map(|pod| &pod["spec"]) {
+            assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
+            for container in ["containers", "initContainers"].iter().filter_map(|kind| pod[kind].get(0)) {
+                let security = &container["securityContext"];
+                assert_eq!(security["readOnlyRootFilesystem"], true);
+                assert_eq!(security["allowPrivilegeEscalation"], false);
+                assert_eq!(security["capabilities"]["drop"], serde_json::json!(["ALL"]));
+                assert_eq!(security["seccompProfile"]["type"], "RuntimeDefault");
+            }
+        }
         for (kind, name) in [("StatefulSet", "test-evenkeel-broker"), ("Deployment", "test-evenkeel-gateway")]
         {
             let set = find(objects, kind, name);
-            let pod = &set["spec"]["template"]["spec"];
-            assert_eq!(pod["automountServiceAccountToken"], false);
-            assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
-            let security = &container(set)["securityContext"];
-            assert_eq!(security["readOnlyRootFilesystem"], true);
-            assert_eq!(security["allowPrivilegeEscalation"], false);
-            assert_eq!(security["capabilities"]["drop"], serde_json::json!(["ALL"]));
-            assert_eq!(security["seccompProfile"]["type"], "RuntimeDefault");
             for group in ["startup", "readiness", "liveness"] {
                 let probe = &container(set)[format!("{group}Probe")]["httpGet"];
                 assert_eq!(probe["path"], format!("/actuator/health/{group}"));
@@ -264,7 +309,7 @@ fn pods_are_restricted_read_only_and_probed() {
 #[test]
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn rules_and_dashboard_match_the_repository() {
-    let cases = rendered(KUBERNETES_VERSIONS[1]);
+    let cases = rendered(&[]);
     let objects = &cases["everything"];
     for (name, wanted) in [("alerts", 10), ("recording", 3)] {
         let text = std::fs::read_to_string(at_root(&format!("dashboards/rules/{name}.yml"))).unwrap();

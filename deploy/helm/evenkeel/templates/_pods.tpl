@@ -150,7 +150,7 @@ spec:
     rules:
       - { action: Ignore, onPodConditions: [{ type: DisruptionTarget, status: "True" }] }
       # Somebody has cancelled the Job's change.
-      - { action: FailJob, onExitCodes: { operator: In, values: [6] } }
+      - { action: FailJob, onExitCodes: { operator: In, values: [6] }, onPodConditions: [] }
   template: {{- $template | nindent 4 }}
 {{- end }}
 
