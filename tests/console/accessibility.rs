@@ -4,17 +4,19 @@ use serde_json::Value;
 
 use crate::chromium::Page;
 use crate::harness::{Cluster, Spec};
-use crate::rebalancing::{rebalance, relaxed, until_planned};
+use crate::rebalancing::{rebalance, relaxed, steady, until_planned};
 use crate::{assert_clean, is_retried};
 
 /// More tab stops than there are on a small cluster's pages.
 const TABS_MAX: usize = 80;
 
 /// What somebody can act on or jump to. Each has to say what it is.
-const NAMED_ROLES: [&str; 12] = [
+const NAMED_ROLES: [&str; 15] = [
     "button",
     "link",
     "textbox",
+    "searchbox",
+    "slider",
     "spinbutton",
     "combobox",
     "checkbox",
@@ -24,6 +26,7 @@ const NAMED_ROLES: [&str; 12] = [
     "table",
     "navigation",
     "img",
+    "image",
 ];
 
 /// Finds text whose contrast with its background is below WCAG's 4.5, except disabled or hidden text.
@@ -82,6 +85,7 @@ pub async fn assert_accessible(page: &Page, place: &str) {
     }
     // On a page as wide as a phone the tables scroll, not the page as a whole.
     page.size(360, 740).await;
+    page.until_true("innerWidth === 360").await;
     let wider =
         page.value("document.documentElement.scrollWidth - document.documentElement.clientWidth").await;
     assert_eq!(wider, 0, "{place}: wider than a phone");
@@ -90,6 +94,7 @@ pub async fn assert_accessible(page: &Page, place: &str) {
         page.picture(&format!("console-phone-{place}")).await;
     }
     page.size(1280, 860).await;
+    page.until_true("innerWidth === 1280").await;
     page.scheme("light").await;
 }
 
@@ -108,19 +113,22 @@ async fn pages_have_labels_contrast_and_fit_a_phone() {
         ("overview", "#/", "Broker 2 is down"),
         ("partitions", "#/partitions", "leads"),
         ("partition", "#/partitions/3", "Leader history"),
+        ("records", "#/records", "There are no records."),
         ("broker", "#/brokers/2", "Drain"),
         ("run", "#/runs/1", "Partitions of this run"),
         ("history", "#/history", "moved"),
         ("audit", "#/audit", "rebalance"),
         ("nothing", "#/nothing", "no such page"),
     ];
+    page.go(&origin).await;
+    page.until_contains("#marks", "Rebalance").await;
     for (place, hash, expected) in pages {
-        page.go(&format!("{origin}{hash}")).await;
+        page.show(hash).await;
         page.until_contains("main", expected).await;
         assert_accessible(&page, place).await;
     }
     page.click("#rebalance").await;
-    page.until_contains("#plan-sentence", "stay").await;
+    page.until_contains("#plan-sentence", "move").await;
     assert_accessible(&page, "dialog").await;
     assert_clean(&page, &origin, is_retried);
 }
@@ -148,7 +156,7 @@ async fn tab_to(page: &Page, selector: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
 async fn a_rebalance_needs_no_mouse() {
-    let cluster = Cluster::start_balanced(relaxed(Spec::new(3, 3))).await;
+    let cluster = Cluster::start_balanced(steady(Spec::new(3, 3))).await;
     cluster.give(1, 1).await;
     let page = Page::open().await;
     let origin = cluster.api("/");

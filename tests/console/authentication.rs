@@ -31,11 +31,14 @@ async fn a_token_is_kept_per_tab_and_sent_only_to_the_gateway() {
     page.until_contains("#matrix", "leads").await;
     page.click("header .brand").await;
     page.until_contains("#verdict", "Healthy").await;
-    page.click("#rebalance").await;
-    page.until_contains("dialog [role=alert]", "operate").await;
-    page.press("Escape").await;
-    page.until_true("!document.querySelector('dialog')").await;
-    page.click("#pages a[href='#/audit']").await;
+    page.until_contains("#caller", "view only").await;
+    page.until_true("compare.disabled && rebalance.disabled && rebalance.title.includes('operate')").await;
+    page.until_true("document.querySelector('[href=\"#/audit\"]').hidden").await;
+    for (hash, button) in [("#/brokers/0", "#drain"), ("#/cluster", "#decommission-0")] {
+        page.show(hash).await;
+        page.until_true(&format!("document.querySelector('{button}').disabled")).await;
+    }
+    page.show("#/audit").await;
     page.until_contains("main [role=alert]", "operate").await;
 
     page.click("#sign-out").await;
@@ -44,6 +47,8 @@ async fn a_token_is_kept_per_tab_and_sent_only_to_the_gateway() {
     page.until_true("!document.querySelector('main [role=alert]')").await;
     page.go(&cluster.api("/#/brokers/0")).await;
     page.until_contains("main", "expires in").await;
+    page.until("#caller", "their name alone", |text| text == ADMIN).await;
+    assert_eq!(page.value("drain.disabled || rebalance.disabled").await, false);
     let kept = page.value("[sessionStorage.length, localStorage.length, document.cookie]").await;
     assert_eq!(kept, serde_json::json!([1, 0, ""]));
     // Refusals are expected: this test is about them.

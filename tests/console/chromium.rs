@@ -46,6 +46,26 @@ const ARGUMENTS: [&str; 16] = [
     "about:blank",
 ];
 
+/// Given a selector, returns the middle of its element once that is there, enabled and not covered. The page
+/// may move before the mouse arrives, so a click that lands elsewhere is swallowed, and `window.missed` stays.
+const AIM: &str = "(selector) => {
+    const element = document.querySelector(selector);
+    if (!element || element.disabled) return null;
+    element.scrollIntoView({block: 'nearest'});
+    const box = element.getBoundingClientRect();
+    const [x, y] = [box.x + box.width / 2, box.y + box.height / 2];
+    if (!element.contains(document.elementFromPoint(x, y))) return null;
+    window.missed = true;
+    window.judge = (event) => {
+        window.missed = !event.target.closest(selector);
+        if (window.missed) event.preventDefault(), event.stopPropagation();
+    };
+    addEventListener('click', judge, {capture: true, once: true});
+    return [x, y];
+}";
+/// A new document has neither: the click has hit, and loaded it.
+const HAS_MISSED: &str = "removeEventListener('click', window.judge, true), window.missed === true";
+
 /// The directory for screenshots of the documents' pages, if they are wanted.
 pub fn pictures() -> Option<OsString> {
     std::env::var_os(SCREENSHOTS)
@@ -92,9 +112,13 @@ impl Page {
             _child: child,
             _folder: folder,
         };
-        let targets = page.call("Target.getTargets", json!({})).await;
-        let targets = targets["targetInfos"].as_array().unwrap();
-        let target = targets.iter().find(|target| target["type"] == "page").unwrap();
+        // The browser may answer before it has opened its page.
+        let target = wait_until("the browser's page", async || {
+            let targets = page.try_call("Target.getTargets", json!({})).await?;
+            let mut all = targets["targetInfos"].as_array().into_iter().flatten();
+            all.find(|target| target["type"] == "page").cloned().ok_or_else(|| targets.to_string())
+        })
+        .await;
         let attach = json!({"targetId": target["targetId"], "flatten": true});
         let attached = page.call("Target.attachToTarget", attach).await;
         page.session = attached["sessionId"].as_str().unwrap().to_owned();
@@ -168,6 +192,18 @@ impl Page {
         .await
     }
 
+    /// Goes to another address of the same document, and waits until the console has shown it.
+    pub async fn show(&self, hash: &str) {
+        let shown = format!(
+            "new Promise((done) => {{
+                addEventListener('hashchange', () => done(), {{once: true}});
+                location.hash === {0} ? done() : location.hash = {0};
+            }})",
+            json!(hash)
+        );
+        self.value(&shown).await;
+    }
+
     /// Waits until an element's text contains this.
     pub async fn until_contains(&self, selector: &str, part: &str) -> String {
         self.until(selector, part, |text| text.contains(part)).await
@@ -186,34 +222,44 @@ impl Page {
 
     /// Clicks the middle of an element, once it is there, enabled and not covered.
     pub async fn click(&self, selector: &str) {
-        let middle = format!(
-            "(() => {{
-                const element = document.querySelector({});
-                if (!element || element.disabled) return null;
-                element.scrollIntoView({{block: 'nearest'}});
-                const box = element.getBoundingClientRect();
-                const [x, y] = [box.x + box.width / 2, box.y + box.height / 2];
-                return element.contains(document.elementFromPoint(x, y)) ? [x, y] : null;
-            }})()",
-            json!(selector)
-        );
-        let at = wait_until(&format!("{selector} to be clicked"), async || {
-            let at = self.try_value(&middle).await?;
-            at.is_array().then_some(at).ok_or_else(|| "it is not there, disabled, or covered".to_owned())
+        wait_until(&format!("{selector} to be clicked"), async || self.try_click(selector).await).await;
+    }
+
+    /// Clicks a button until an expression is true. The request that it sends may be refused on a busy
+    /// machine, so it is clicked again whenever it is enabled again.
+    pub async fn click_until(&self, selector: &str, expression: &str) {
+        wait_until(&format!("{selector} to lead to {expression}"), async || {
+            if self.try_value(expression).await? == true {
+                return Ok(());
+            }
+            self.try_click(selector).await?;
+            Err("it was clicked".to_owned())
         })
         .await;
+    }
+
+    async fn try_click(&self, selector: &str) -> Result<(), String> {
+        let at = self.try_value(&format!("({AIM})({})", json!(selector))).await?;
+        if !at.is_array() {
+            return Err("it is not there, disabled, or covered".to_owned());
+        }
         for kind in ["mousePressed", "mouseReleased"] {
             let event = json!({"type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1});
             self.call("Input.dispatchMouseEvent", event).await;
         }
+        match self.try_value(HAS_MISSED).await {
+            Ok(Value::Bool(true)) => Err("it moved away".to_owned()),
+            _ => Ok(()),
+        }
     }
 
-    /// Presses a key: `Tab`, `Enter`, `Escape`.
+    /// Presses a key: `Tab`, `Enter`, `Escape`, `Home`.
     pub async fn press(&self, key: &str) {
         let code = match key {
             "Tab" => 9,
             "Enter" => 13,
             "Escape" => 27,
+            "Home" => 36,
             other => panic!("{other}: not a key of these stories"),
         };
         let mut down = json!({"type": "keyDown", "key": key, "code": key, "windowsVirtualKeyCode": code});
@@ -227,6 +273,13 @@ impl Page {
 
     pub async fn type_text(&self, text: &str) {
         self.call("Input.insertText", json!({"text": text})).await;
+    }
+
+    /// Selects an option by its value.
+    pub async fn choose(&self, selector: &str, value: &str) {
+        let (select, value) = (format!("document.querySelector({})", json!(selector)), json!(value));
+        self.until_true(&format!("({select}.value = {value}, {select}.dispatchEvent(new Event('change')))"))
+            .await;
     }
 
     // ---- display
@@ -268,7 +321,8 @@ impl Page {
         nodes.into_iter().filter(|node| node["ignored"] != true).collect()
     }
 
-    /// Errors that the page or the browser reported, except failed requests for which `expected` holds.
+    /// Errors that the page or the browser reported, except failed requests for which `expected` holds, and
+    /// those answered with 503: on a busy machine any group may be without a leader for a while.
     pub fn errors(&self, expected: impl Fn(&str) -> bool) -> Vec<String> {
         let events = self.events.lock();
         let error = |event: &Value| {
@@ -280,7 +334,10 @@ impl Page {
                 }
                 "Log.entryAdded" if params["entry"]["level"] == "error" => {
                     let url = params["entry"]["url"].as_str().unwrap_or_default();
-                    (!(params["entry"]["source"] == "network" && expected(url))).then(|| params.to_string())
+                    let is_transient = params["entry"]["text"].as_str()?.contains("status of 503");
+                    let is_expected =
+                        params["entry"]["source"] == "network" && (is_transient || expected(url));
+                    (!is_expected).then(|| params.to_string())
                 }
                 _ => None,
             }

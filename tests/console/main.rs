@@ -5,7 +5,9 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod accessibility;
+mod activity;
 mod authentication;
+mod busy;
 mod chromium;
 mod event_source;
 #[path = "../cluster/harness/mod.rs"]
@@ -14,13 +16,13 @@ mod harness;
 mod membership;
 mod pools;
 mod rebalancing;
+mod records;
 mod scale;
 mod stalls;
 
 use chromium::Page;
 
-/// Requests that are repeated if they fail, by the page itself or by its user: while the system group has no
-/// leader, and when a plan is out of date.
+/// Requests that are repeated if they fail, by the page itself or by its user, as when a plan is out of date.
 fn is_retried(url: &str) -> bool {
     let path = url.split('?').next().unwrap_or(url);
     let repeated = ["/cluster/v2/rebalance", "/ESCManager/internal/ownership", "/events"];

@@ -24,7 +24,7 @@ async fn choose(page: &Page, index: usize) {
         .await;
 }
 
-async fn set_ownership(cluster: &Cluster, verb: &str) {
+pub async fn set_ownership(cluster: &Cluster, verb: &str) {
     wait_until(verb, async || {
         let response =
             http(Method::PUT, &cluster.api(&format!("/ESCManager/internal/ownership/{verb}"))).await?;
@@ -64,9 +64,10 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     page.click("#add-3").await;
     until_planned(&page).await;
     page.until_contains("dialog .command", "evenkeel cluster add 3").await;
-    assert_eq!(cluster.changes_api(0).history().await, Ok(Vec::new()), "a dry run starts nothing");
+    let history = wait_until("the changes", async || cluster.changes_api(0).history().await).await;
+    assert_eq!(history, [], "a dry run starts nothing");
     assert_accessible(&page, "plan of a change").await;
-    page.click("#start").await;
+    page.click_until("#start", "location.hash === '#/changes/1'").await;
     page.until_contains("#change", "Change 1 is stalled").await;
     page.until_contains("#stalled", "paused").await;
     assert_accessible(&page, "change").await;
@@ -75,7 +76,7 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     page.until_true("document.querySelector('#add-4')?.disabled").await;
     assert_accessible(&page, "cluster").await;
     page.picture("console-cluster").await;
-    page.click("#cancel-change").await;
+    page.click_until("#cancel-change", "changes.innerText.includes('cancel')").await;
     page.until_contains("#changes", "cancelled").await;
     set_ownership(&cluster, "resume").await;
 
@@ -88,7 +89,7 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     choose(&page, 0).await;
     until_planned(&page).await;
     page.until_contains("dialog .command", "evenkeel cluster replace 1 --with 4").await;
-    page.click("#start").await;
+    page.click_until("#start", "location.hash === '#/changes/2'").await;
     page.until_contains("#change", "Change 2 is completed").await;
     page.until_contains("main table", "done").await;
     page.click(".crumb a").await;

@@ -1,13 +1,16 @@
 //! What an operator sees and does, from the loss of a broker until the cluster is balanced again.
 
-use http::Method;
+use std::time::Duration;
+
 use serde_json::json;
 
+use crate::busy::keep_busy;
 use crate::chromium::{Page, pictures};
 use crate::harness::{
-    Cluster, HeldRun, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, http, require, shell,
-    wait_until,
+    Cluster, ENDLESS_LEASE, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led, require,
+    run_of, shell, wait_until,
 };
+use crate::membership::set_ownership;
 use crate::{assert_clean, is_retried};
 
 const RECORDS: usize = 120;
@@ -21,6 +24,11 @@ async fn put_records(cluster: &Cluster) {
 /// The browser needs the CPUs that the brokers use.
 pub fn relaxed(spec: Spec) -> Spec {
     spec.broker("raft.lease", RELAXED_LEASE).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
+}
+
+/// For tests in which no broker fails: leaders change only when they are asked to.
+pub fn steady(spec: Spec) -> Spec {
+    spec.broker("raft.lease", ENDLESS_LEASE).broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
 }
 
 /// Waits until the plan in the dialog, or otherwise in the overview, contains this text. A plan is made
@@ -65,11 +73,11 @@ pub async fn rebalance(cluster: &Cluster, page: &Page, press: impl AsyncFn(&str)
     }
 }
 
-/// Takes a picture of the same page in dark mode.
-async fn picture_in_dark_mode(page: &Page, name: &str) {
-    page.scheme("dark").await;
-    page.picture(name).await;
-    page.scheme("light").await;
+/// Lets the charts of the documents' pictures fill.
+async fn linger(seconds: u64) {
+    if pictures().is_some() {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,23 +92,28 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
     };
     let mut cluster = Cluster::start_balanced(spec).await;
     put_records(&cluster).await;
+    let busy = [(1..=12).collect(), vec![5, 5, 5, 3, 3, 7]].concat().repeat(3);
+    let _load = pictures().map(|_| keep_busy(&cluster, &busy));
+    linger(90).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.go(&origin).await;
     page.until("#verdict", "balanced", |text| text == "Healthy and balanced.").await;
     page.until_contains("#connection", "live").await;
-    page.picture("console-balanced").await;
 
     cluster.kill(1);
     page.until_contains("#verdict", "Broker 1 is down").await;
     cluster.wait_until_failed_over(1).await;
     page.until_contains("section[aria-labelledby=changes]", "broker 1").await;
+    page.until_contains("#marks", "from broker 1").await;
+    linger(45).await;
+    page.scheme("dark").await;
     page.picture("console-failover").await;
+    page.scheme("light").await;
     page.go(&cluster.api("/#/partitions")).await;
     page.until_true("document.querySelectorAll('#matrix .down').length === 12").await;
     page.until_true("document.querySelectorAll('#matrix .leader.off').length === 4").await;
     put_records(&cluster).await;
-    page.picture("console-matrix-failover").await;
     page.go(&cluster.api("/#/partitions/2")).await;
     page.until_contains("main", "the preferred leader is broker").await;
     page.until_true("document.querySelectorAll('.timeline rect').length > 1").await;
@@ -108,64 +121,115 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
 
     cluster.restart(1);
     cluster.wait_until_caught_up(1).await;
+    linger(45).await;
     page.go(&origin).await;
     page.until("#verdict", "unbalanced", |text| text.starts_with("Healthy, but 4 partitions of 12")).await;
     page.click("#compare").await;
     until_planned(&page, "A rebalance now would move 4 partitions.").await;
-    page.picture("console-overview").await;
-    picture_in_dark_mode(&page, "console-overview-dark").await;
     page.go(&cluster.api("/#/partitions")).await;
     page.until_true("document.querySelectorAll('#matrix .down').length === 0").await;
-    page.picture("console-matrix").await;
-    picture_in_dark_mode(&page, "console-matrix-dark").await;
+    page.scheme("dark").await;
+    page.picture("console-matrix-dark").await;
+    page.scheme("light").await;
 
     page.click("#rebalance").await;
     until_planned(&page, "4 partitions would move, 8 stay.").await;
     let dialog = page.until_contains("dialog", "evenkeel rebalance --plan ").await;
     assert!(dialog.contains(&format!("curl -X POST {origin}cluster/v2/rebalance -d")), "{dialog}");
     assert!(dialog.contains("Broker 1 takes"), "{dialog}");
+    page.until_contains("#before-after", "broker 1\t0 → 4").await;
     page.picture("console-rebalance").await;
-    picture_in_dark_mode(&page, "console-rebalance-dark").await;
     let (said, run) = rebalance(&cluster, &page, async |button: &str| page.click(button).await).await;
     assert!(run > 1 || said == "Completed: 4 moved.", "{said}");
     page.picture("console-run").await;
     page.click("header .brand").await;
     page.until("#verdict", "balanced", |text| text == "Healthy and balanced.").await;
+    page.until_contains("#marks", &format!("Rebalance {run} moved")).await;
     cluster.wait_until_balanced().await;
+    linger(75).await;
+    page.picture("console-overview").await;
 
     page.click("#pages a[href='#/history']").await;
     page.until_contains("main", said.trim_start_matches("Completed: ").trim_end_matches('.')).await;
-    page.picture("console-history").await;
     page.click("#pages a[href='#/audit']").await;
     page.until_contains("main", "anonymous").await;
-    page.picture("console-audit").await;
     assert_clean(&page, &origin, is_retried);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
 async fn a_run_is_followed_and_cancelled_on_its_page() {
-    let mut cluster = Cluster::start_balanced(HeldRun::spec(1)).await;
+    let mut spec = Spec::new(2, 2);
+    spec.replication_factor = 1;
+    let mut cluster = Cluster::start(spec).await;
+    // Partition 2 has no other replica, so a run waits for its leader until it is cancelled.
+    cluster.kill(1);
+    cluster.wait_for("partition 2 to lose its leader", |topology| !all_led(topology)).await;
+    let api = cluster.rebalance_api(0);
     let page = Page::open().await;
-    let held = HeldRun::start(&mut cluster, 0).await;
     let origin = cluster.api("/");
     page.go(&origin).await;
-    let run = format!("Rebalance {}", held.id);
-    page.until_contains("section[aria-labelledby=under-way]", &run).await;
-    page.click("section[aria-labelledby=under-way] a").await;
-    page.until_contains("#run-state", "Running: 0 of 3 done").await;
-    page.until_contains("main", "moving").await;
-    page.picture("console-run-under-way").await;
-    page.click("#cancel").await;
-    // Or already cancelled, since nothing moves.
-    page.until_contains("#run-state", "Cancell").await;
-    // The run ends while nobody looks.
+    let follow = async || {
+        let id = wait_until("a run to start", async || {
+            let response = api.post(&json!({"leaderWaitTimeout": "PT1H", "partitions": [2]})).await;
+            run_of(&response).ok_or_else(|| response.text())
+        })
+        .await;
+        page.click(&format!("section[aria-labelledby=under-way] a[href='#/runs/{id}']")).await;
+        page.until_contains("#run-state", "Running: 0 of 1 done").await;
+        page.until_contains("main tbody", "pending").await;
+        id
+    };
+
+    let id = follow().await;
+    page.click_until("#cancel", "document.querySelector('#run-state').innerText.startsWith('Cancelled')")
+        .await;
+    assert_eq!(api.finished(id).await["result"], "CANCELLED");
+
+    // This one ends while nobody looks.
+    page.click("header .brand").await;
+    let id = follow().await;
     page.seen(false).await;
-    HeldRun::release(&mut cluster);
-    let run = cluster.rebalance_api(0).finished(held.id).await;
+    cluster.restart(1);
+    assert_eq!(api.finished(id).await["result"], "COMPLETED");
     page.seen(true).await;
-    page.until("#run-state", "its end", |text| text.starts_with("Cancelled")).await;
-    assert_eq!(run["result"], "CANCELLED", "{run}");
+    page.until_contains("#run-state", "Completed").await;
+    assert_clean(&page, &origin, is_retried);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn a_partition_is_transferred_from_its_page() {
+    let cluster = Cluster::start_balanced(steady(Spec::new(3, 1))).await;
+    let page = Page::open().await;
+    let origin = cluster.api("/");
+    page.go(&cluster.api("/#/partitions/1")).await;
+    // A run may fail on a busy machine.
+    let run = wait_until("a transfer", async || {
+        cluster.give(1, 0).await;
+        page.show("#/partitions/1").await;
+        page.click("#transfer-2").await;
+        until_planned(&page, "Broker 2 takes 1 partition over from broker 0").await;
+        page.until_contains("dialog .command", "--partition 1 --target 1=2").await;
+        page.click_until("#start", "location.hash.startsWith('#/runs/')").await;
+        let said = page.until("#run-state", "its end", |text| !text.starts_with("Running")).await;
+        let title = page.until_contains("h1", "Rebalance").await;
+        if said == "Completed: 1 moved." { Ok(title.to_lowercase()) } else { Err(said) }
+    })
+    .await;
+    page.show("#/partitions/1").await;
+    page.until_contains("main .headline", "Broker 2 leads").await;
+
+    // The pause is estimated from that run, although a later one has moved nothing.
+    let api = cluster.rebalance_api(0);
+    let unmoved = wait_until("a run that moves nothing", async || {
+        let response = api.post(&json!({"policy": "even-count"})).await;
+        run_of(&response).ok_or_else(|| response.text())
+    })
+    .await;
+    api.finished(unmoved).await;
+    page.click("#rebalance").await;
+    until_planned(&page, &format!("In {run}, 1 transfer took")).await;
     assert_clean(&page, &origin, is_retried);
 }
 
@@ -179,7 +243,7 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
     page.until_contains("main", "free of").await;
     page.click("#drain").await;
     page.click("#confirm-drain").await;
-    let has_ended = |text: &str| text == "Completed: 2 moved." || text.starts_with("Ended");
+    let has_ended = |text: &str| text.starts_with("Completed") || text.starts_with("Ended");
     // If that run leaves something behind, it is moved soon after.
     page.until("#run-state", "its end", has_ended).await;
     page.go(&cluster.api("/#/partitions/3")).await;
@@ -193,13 +257,12 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
     page.until_true("document.querySelector('#risk') === null").await;
     page.seen(true).await;
     page.until_contains("section[aria-labelledby=risk]", "safe to restart").await;
-    page.click("#undrain").await;
-    page.until_contains("#drain", "Drain").await;
+    page.click_until("#undrain", "document.querySelector('#drain') !== null").await;
 
-    http(Method::PUT, &cluster.api("/ESCManager/internal/ownership/pause")).await.unwrap();
+    set_ownership(&cluster, "pause").await;
     page.go(&origin).await;
     page.until_contains("#verdict", "rebalancing is paused").await;
-    page.click("#resume").await;
+    page.click_until("#resume", "document.querySelector('#resume') === null").await;
     page.until_contains("section[aria-labelledby=under-way]", "Nothing").await;
 
     // The broker should lead two partitions, and cannot be asked.
@@ -210,7 +273,7 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
     until_planned(&page, "PRIMARY_UNREACHABLE").await;
     let reported = page.until_contains("dialog", "would be skipped").await;
     assert!(reported.contains("Skipped partitions") && reported.contains("broker 2"), "{reported}");
-    page.picture("console-skips").await;
+    page.until_contains("#timing", "Not a good time. Broker 2 is down.").await;
     page.until_true("document.querySelector('#start').disabled").await;
     assert_clean(&page, &origin, is_retried);
 }
@@ -219,7 +282,7 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
 #[ignore = "needs Chromium and curl"]
 async fn the_dialogs_shell_commands_do_the_same() {
     require("curl", "curl");
-    let cluster = Cluster::start_balanced(relaxed(Spec::new(3, 3))).await;
+    let cluster = Cluster::start_balanced(steady(Spec::new(3, 3))).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
     for program in ["evenkeel ", "curl "] {

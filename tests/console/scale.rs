@@ -1,5 +1,6 @@
 //! A large cluster: a thousand partitions on five brokers, as the gateway would stream them.
 
+use crate::accessibility::assert_accessible;
 use crate::assert_clean;
 use crate::chromium::Page;
 use crate::harness::{Cluster, Spec};
@@ -14,6 +15,7 @@ use crate::harness::{Cluster, Spec};
 pub const LARGE: &str = r#"(() => {
     const partition = (id, leader, term) => ({
         partitionId: id, leader, primary: (id - 1) % 5, term, records: id, balanced: leader === (id - 1) % 5, quorumMargin: 1,
+        sizeBytes: 1000 - id, load: { work: id === 500 ? 900 : id === 12 ? 800 : 0, writesPerSecond: 0, readsPerSecond: 0 },
         replicas: [0, 1, 2].map((j) => (id - 1 + j) % 5).map((nodeId, j) => ({
             nodeId, role: nodeId === leader ? "leader" : "follower", health: "healthy", priority: 3 - j, lagEntries: 0, lagBytes: 0 })),
     });
@@ -52,17 +54,43 @@ pub const LARGE: &str = r#"(() => {
     };
 })()"#;
 
+/// Waits until the matrix has so many rows, and begins with these partitions.
+async fn until_listed(page: &Page, rows: usize, first: &[u32]) {
+    let ids = "[...document.querySelectorAll('#matrix tbody th')].map((cell) => Number(cell.innerText))";
+    let shown = format!("{ids}.length === {rows} && {first:?}.every((id, at) => {ids}[at] === id)");
+    page.until_true(&shown).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn a_thousand_partitions_redraw_only_what_changed() {
+async fn a_thousand_partitions_are_paged_and_redraw_only_what_changed() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.prepare(LARGE).await;
     page.go(&cluster.api("/#/partitions")).await;
-    page.until_true("document.querySelectorAll('#matrix tbody tr').length === 1000").await;
+    until_listed(&page, 25, &[500, 12, 1, 2]).await;
     page.until_contains("#shown", "1,000 partitions").await;
-    page.picture("console-large").await;
+    assert_accessible(&page, "a thousand partitions").await;
+    page.click("#next").await;
+    until_listed(&page, 25, &[25, 26]).await;
+    page.until_contains(".pager", "Page 2 of 40").await;
+    page.choose("#sort", "records").await;
+    until_listed(&page, 25, &[1000, 999]).await;
+    page.click("#search").await;
+    page.type_text("3, 10-20 leader 2").await;
+    until_listed(&page, 3, &[18, 13, 3]).await;
+    // The address has kept the choices.
+    let address = page.value("location.href").await;
+    page.go("about:blank").await;
+    page.go(address.as_str().unwrap()).await;
+    until_listed(&page, 3, &[18, 13, 3]).await;
+    page.click("#search").await;
+    page.type_text("?").await;
+    page.until_contains("#shown", "Search for numbers").await;
+    page.click("#pages a[href='#/partitions']").await;
+    until_listed(&page, 25, &[500, 12]).await;
+
     // Marked cells were drawn once and not again.
     page.value("document.querySelectorAll('#matrix td').forEach((cell) => { cell.marked = true; cell.text = cell.innerText; })").await;
     page.value("change(500, 1)").await;
@@ -73,7 +101,7 @@ async fn a_thousand_partitions_redraw_only_what_changed() {
     page.until_true("document.querySelectorAll('#matrix .inactive').length === 1").await;
     assert_eq!(page.value("document.querySelectorAll('#matrix .down').length").await, 0, "its broker runs");
     page.value("replica(12, 2, {})").await;
-    page.value("(() => { const select = document.querySelector('#filter'); select.value = 'off'; select.onchange({target: select}); })()").await;
+    page.choose("#filter", "off").await;
     page.until_contains("#shown", "1 of 1,000 partitions").await;
     page.value("change(7, 3)").await;
     page.until_contains("#shown", "2 of 1,000 partitions").await;

@@ -95,7 +95,8 @@ function chartsOf(samples, lowLoad) {
     {
       id: "chart-latency",
       title: "p99 latency",
-      scope: "this gateway",
+      scope: "this gateway, log scale",
+      logarithmic: true,
       format: millis,
       series: [series("writes", "writeP99Ms"), series("reads", "readP99Ms", 1)],
     },
@@ -105,7 +106,7 @@ function chartsOf(samples, lowLoad) {
       scope: "cluster",
       format: (value) => (value === null ? "–" : `${bytes(value)}/s`),
       unit: 1024,
-      series: [series("to followers", "appendBytesPerSecond")],
+      series: [series("sent", "appendBytesPerSecond")],
       threshold: { name: "low load", value: lowLoad },
     },
     {

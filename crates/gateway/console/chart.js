@@ -17,6 +17,7 @@ import { clock } from "./words.js";
  * @property {(value: number | null) => string} format
  * @property {Series[]} series
  * @property {boolean} [stacked]
+ * @property {boolean} [logarithmic] so that one peak does not flatten the rest
  * @property {number} [unit] the factor between units on the axis, if it is not 1,000
  * @property {{name: string, value: number}} [threshold]
  *
@@ -54,6 +55,24 @@ function axisMax(value, unit) {
 }
 
 /**
+ * The values at the top, the middle and the bottom of the axis, and a value's height from 0 to 1.
+ * @param {Chart} chart
+ * @param {number[]} values
+ * @returns {{ticks: number[], height: (value: number) => number}}
+ */
+function axisOf({ logarithmic, unit = 1000 }, values) {
+  const highest = values.reduce((a, b) => Math.max(a, b), 0);
+  if (!logarithmic) {
+    const most = axisMax(highest, unit);
+    return { ticks: [most, most / 2, 0], height: (value) => value / most };
+  }
+  const top = Math.max(1, Math.ceil(Math.log10(highest)));
+  const decades = top > 2 && values.some((value) => value > 0 && value < 10 ** (top - 2)) ? 4 : 2;
+  const ticks = [top, top - decades / 2, top - decades].map((power) => 10 ** power);
+  return { ticks, height: (value) => Math.max(0, 1 + (Math.log10(value) - top) / decades) };
+}
+
+/**
  * The indices of known values, in stretches without a gap.
  * @param {(number | null)[]} values
  * @param {Frame} frame
@@ -87,14 +106,13 @@ function bands({ series, stacked }, length) {
 /**
  * @param {Chart} chart
  * @param {Frame} frame
- * @returns {{drawn: SVGElement, most: number}}
+ * @returns {{drawn: SVGElement, ticks: number[]}}
  */
 function plot(chart, frame) {
   const edges = bands(chart, frame.times.length);
-  const highest = Math.max(chart.threshold?.value ?? 0, ...edges.map(({ high }) => Math.max(0, ...high)));
-  const most = axisMax(highest, chart.unit ?? 1000);
+  const { ticks, height } = axisOf(chart, [chart.threshold?.value ?? 0, ...edges.flatMap(({ high }) => high)]);
   const x = (i) => ((WIDTH * (frame.times[i] - frame.from)) / (frame.to - frame.from)).toFixed(1);
-  const y = (value) => (HEIGHT * (1 - value / most)).toFixed(1);
+  const y = (value) => (HEIGHT * (1 - height(value))).toFixed(1);
   const along = (edge, indices) => indices.map((i) => `${x(i)} ${y(edge[i])}`).join("L");
   const paths = chart.series.map(({ values, tone, dashed }, at) => {
     const { low, high } = edges[at];
@@ -109,11 +127,11 @@ function plot(chart, frame) {
   const drawn = svg(
     "svg",
     { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" },
-    ...[0, most / 2, most].map((value) => rule("grid", value)),
+    ...ticks.map((value) => rule("grid", value)),
     ...paths,
     ...(chart.threshold ? [rule("threshold", chart.threshold.value)] : []),
   );
-  return { drawn, most };
+  return { drawn, ticks };
 }
 
 /**
@@ -136,7 +154,7 @@ function overlay({ from, to, marks, times, cursor }) {
  */
 function legend({ series, stacked, threshold, format }, { cursor, times }) {
   const entry = (swatch, name, value) =>
-    h("li", null, h("span", { class: `sample ${swatch}` }), `${name} `, h("strong", null, format(value)));
+    h("li", null, h("span", { class: `sample ${swatch}` }), `${name}: `, h("strong", null, format(value)));
   const shown = series.slice(0, LEGEND_MAX).map(({ name, tone, values, dashed }) => {
     const kind = stacked ? "area" : dashed ? "dashed" : "";
     return entry(`${kind} series-${tone % TONES}`, name, values[cursor ?? times.length - 1] ?? null);
@@ -156,7 +174,7 @@ function legend({ series, stacked, threshold, format }, { cursor, times }) {
  * @returns {HTMLElement}
  */
 export function drawChart(chart, frame) {
-  const { drawn, most } = plot(chart, frame);
+  const { drawn, ticks } = plot(chart, frame);
   const { from, to, point } = frame;
   const peak = ({ name, values }) => `${name} up to ${chart.format(Math.max(0, ...values))}`;
   const label = `${chart.title}: ${chart.series.slice(0, LEGEND_MAX).map(peak).join(", ")}`;
@@ -176,7 +194,7 @@ export function drawChart(chart, frame) {
     "figure",
     { class: "chart", id: chart.id },
     h("figcaption", null, h("strong", null, chart.title), " ", h("span", null, chart.scope)),
-    axis("y-axis", [chart.format(most), chart.format(most / 2), "0"]),
+    axis("y-axis", ticks.map(chart.format)),
     canvas,
     axis(
       "x-axis",

@@ -1,0 +1,72 @@
+//! The charts, and balancing by load.
+
+use http::Method;
+
+use crate::busy::keep_busy;
+use crate::chromium::Page;
+use crate::harness::{Cluster, Spec, http};
+use crate::rebalancing::{steady, until_planned};
+use crate::{assert_clean, is_retried};
+
+/// Waits until every value in a chart's legend is known, and above zero.
+async fn until_measured(page: &Page, chart: &str) {
+    let values = format!("[...document.querySelectorAll('#chart-{chart} .values strong')]");
+    page.until_true(&format!("{values}.length > 0 && {values}.every((e) => parseFloat(e.innerText) > 0)"))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn load_is_charted_and_the_charts_survive_a_reload() {
+    let cluster = Cluster::start(steady(Spec::new(2, 2)).gateway("rebalance.idle_bytes_per_s", 1)).await;
+    let page = Page::open().await;
+    let origin = cluster.api("/");
+    let load = keep_busy(&cluster, &[2; 4]);
+    page.go(&origin).await;
+    for chart in ["rates", "latency", "appends"] {
+        until_measured(&page, chart).await;
+    }
+    page.until_contains("#chart-appends", "low load: 1 B/s").await;
+    page.until_contains("#chart-latency", "this gateway").await;
+    page.click("#rebalance").await;
+    until_planned(&page, "Safe now, but a quieter time is better.").await;
+    page.go(&cluster.api("/#/partitions")).await;
+    page.until("#matrix tbody th", "the hottest", |text| text == "2").await;
+    drop(load);
+
+    // The first sample is older than the page.
+    let activity = http(Method::GET, &cluster.api("/cluster/v2/activity")).await.unwrap().json();
+    let first = format!("new Date({}).toTimeString().slice(0, 8)", activity["samples"][0]["at"]);
+    page.go("about:blank").await;
+    page.go(&origin).await;
+    page.click("#span-60").await;
+    page.until_true("moment.focus(), document.activeElement === moment").await;
+    page.press("Home").await;
+    page.until_true(&format!("moment.getAttribute('aria-valuetext') === {first}")).await;
+    let refused = http(Method::GET, &cluster.api("/cluster/v2/activity?seconds=soon")).await.unwrap();
+    assert_eq!(refused.status, 400, "{}", refused.text());
+    assert_clean(&page, &origin, is_retried);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn the_dialog_balances_by_load() {
+    let cluster = Cluster::start_balanced(steady(Spec::new(3, 6))).await;
+    let page = Page::open().await;
+    let origin = cluster.api("/");
+    // Broker 0 leads both.
+    let _load = keep_busy(&cluster, &[1, 4].repeat(40));
+    page.go(&origin).await;
+    page.click("#rebalance").await;
+    page.choose("#policy", "load").await;
+    until_planned(&page, "--policy load --partition").await;
+    // The load of the busiest broker falls.
+    let most = |column: u32| {
+        let cells = format!("[...document.querySelectorAll('#before-after td:nth-child({column})')]");
+        format!("Math.max(...{cells}.map((cell) => Number(cell.innerText.replaceAll(',', ''))))")
+    };
+    assert_eq!(page.value(&format!("{} < {}", most(4), most(3))).await, true);
+    page.click_until("#start", "location.hash.startsWith('#/runs/')").await;
+    page.until_contains("main .facts", "Policy\nload").await;
+    assert_clean(&page, &origin, is_retried);
+}
