@@ -5,6 +5,7 @@
 
 pub(crate) mod files;
 pub(crate) mod gradual_release;
+mod journal;
 mod space;
 
 use std::fmt::Debug;
@@ -42,6 +43,10 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes every creation, renaming and removal in the directory durable.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
+    /// Whether a sync that extends a file in the directory may have to commit a journal. Affects only speed.
+    fn has_journal(&self, _directory: &Path) -> bool {
+        true
+    }
     /// Extra time that the next file sync takes beyond the call itself. Only a committer that runs as a task
     /// waits for it: a sync cannot block in a simulation, yet other things must be able to happen during it.
     fn sync_takes(&self) -> Duration {
@@ -138,6 +143,10 @@ impl Disk for RealDisk {
 
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         wait_for_fd(|| File::open(directory))?.sync_all()
+    }
+
+    fn has_journal(&self, directory: &Path) -> bool {
+        !journal::is_absent(directory)
     }
 }
 

@@ -17,6 +17,7 @@ use metrics::{counter, gauge, histogram};
 use super::batches;
 use super::error::WalFailure;
 use super::handle::WalShared;
+use super::preallocation::{BatchSizes, PAGE_BYTES};
 use super::segment;
 use super::wal_core::{Batch, Deletable, Rotation, Waiter};
 use crate::disk::{DiskFile, is_full};
@@ -24,10 +25,6 @@ use crate::metric_definitions as names;
 
 /// Pause before retrying a batch that found no space.
 const FULL_RETRY_MS: u64 = 50;
-const PAGE_BYTES: u64 = 4096;
-/// Batches of this size extend the file by themselves: allocating their blocks costs less than writing each
-/// of them twice.
-const LARGE_BATCH_BYTES: usize = 16 << 10;
 
 /// Outcome of a round.
 enum Round {
@@ -45,18 +42,24 @@ struct InFlight {
 }
 
 /// What the committer remembers from round to round.
-#[derive(Default)]
 struct Progress {
     /// The batch that waits for disk space.
     in_flight: Option<InFlight>,
     preallocation: Preallocation,
 }
 
+impl Progress {
+    fn new(wal: &WalShared) -> Self {
+        let batches = BatchSizes::new(wal.disk.has_journal(&wal.options.directory));
+        Self { in_flight: None, preallocation: Preallocation { segment: 0, end: 0, batches } }
+    }
+}
+
 /// How far space has been allocated in the segment being written.
-#[derive(Default)]
 struct Preallocation {
     segment: u64,
     end: u64,
+    batches: BatchSizes,
 }
 
 /// A WAL whose committer has yet to run. Dropping it stops the WAL, so that waiters are notified even if the
@@ -72,7 +75,7 @@ impl Drop for Committer {
 /// Runs rounds on the calling thread until the WAL is closed or has failed.
 pub fn run_on_thread(committer: Committer) {
     let wal = &*committer.0;
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(wal);
     loop {
         match run_round(wal, &mut progress) {
             Round::Worked => continue,
@@ -95,7 +98,7 @@ pub fn run_on_thread(committer: Committer) {
 /// Runs rounds on the current task until the WAL is closed or has failed.
 pub async fn run_on_task(committer: Committer) {
     let wal = &*committer.0;
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(wal);
     loop {
         let outcome = match next(wal, &mut progress.in_flight) {
             Some(next) => {
@@ -285,7 +288,7 @@ fn write(
     match file.write_all_at(&batch.bytes, batch.offset) {
         Ok(()) => preallocation.extend_past(wal, file, batch).map(|()| true),
         Err(error) if is_full(&error) && may_wait(wal) => {
-            *preallocation = Preallocation::default();
+            (preallocation.segment, preallocation.end) = (0, 0);
             let cut = file.set_length(batch.offset);
             cut.map(|()| false).map_err(|e| failure_of("truncate", path_of(wal, batch), &e))
         }
@@ -305,11 +308,11 @@ impl Preallocation {
         let failed = |e: std::io::Error| failure_of("preallocate", path_of(wal, batch), &e);
         let step = wal.options.preallocate_bytes;
         let end = batch.offset + batch.bytes.len() as u64;
-        if step == 0 || batch.bytes.len() >= LARGE_BATCH_BYTES {
+        if step == 0 || !self.batches.add(batch.bytes.len() as u64) {
             return Ok(());
         }
         if self.segment != batch.segment {
-            *self = Self { segment: batch.segment, end: file.length().map_err(failed)? };
+            (self.segment, self.end) = (batch.segment, file.length().map_err(failed)?);
         }
         // The batch that reaches the segment's end is the last one written there.
         let wanted = ((end / step + 1) * step).min(wal.options.segment_bytes_max);

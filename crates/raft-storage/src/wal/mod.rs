@@ -73,6 +73,7 @@ pub(crate) mod frame;
 mod group_index;
 mod group_log;
 mod handle;
+mod preallocation;
 pub(crate) mod recovery;
 mod rewrite;
 pub(crate) mod segment;

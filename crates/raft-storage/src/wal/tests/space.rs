@@ -111,6 +111,11 @@ async fn only_small_batches_preallocate() {
     assert_eq!(length(), log.handle.wal.core.lock().segments[&1].bytes);
     append(&mut log.group(0), vec![entry(1, 1, "grows the end")]).await;
     assert_eq!(length(), 64 << 10);
+    // A small one among large ones.
+    for (index, bytes) in [(2, 100_000), (3, 100_000), (4, 10)] {
+        append(&mut log.group(0), vec![entry(1, index, vec![b'x'; bytes])]).await;
+    }
+    assert_eq!(length(), log.handle.wal.core.lock().segments[&1].bytes);
 }
 
 #[tokio::test]
