@@ -38,12 +38,18 @@ pub(crate) fn lower_this_thread() {
     }
 }
 
-/// Takes a break if one is due. Does nothing on a thread that was not lowered.
-pub(crate) fn yield_if_due() {
-    if NEXT_BREAK.get().is_some_and(|due| Instant::now() >= due) {
-        std::thread::sleep(BREAK);
-        NEXT_BREAK.set(Some(Instant::now() + TIME_SLICE));
+/// Takes a break if one is due, and returns how long it lasted: milliseconds on a busy machine. Does nothing
+/// on a thread that was not lowered.
+pub(crate) fn yield_if_due() -> Duration {
+    let Some(due) = NEXT_BREAK.get() else { return Duration::ZERO };
+    let began = Instant::now();
+    if began < due {
+        return Duration::ZERO;
     }
+    std::thread::sleep(BREAK);
+    let ended = Instant::now();
+    NEXT_BREAK.set(Some(ended + TIME_SLICE));
+    ended - began
 }
 
 /// Sleeps after a step of work, so that the calling thread takes a quarter of a core.

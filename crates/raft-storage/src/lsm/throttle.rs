@@ -217,7 +217,9 @@ struct ThrottleFilter {
 impl ThrottleFilter {
     /// Called after each step. Fails if the compaction is to be abandoned.
     fn pause(&mut self) -> io::Result<()> {
-        yield_if_due();
+        // A break is no work. One is due after each pause, and on a busy machine it is as long as a step: if it
+        // counted, a compaction would pause after every few items.
+        self.step_began += yield_if_due();
         let worked = self.step_began.elapsed();
         if worked >= STEP {
             self.incremental_sync.sync_if_due()?;
