@@ -110,7 +110,7 @@ impl Explanation<'_, '_> {
                 format!("owns {records} records, where {} are optimal", evaluator.records_optimal)
             }
             Policy::Load => format!(
-                "has a load of {}, where the mean is {}",
+                "leads a load of {}, where the mean is {}",
                 shown(evaluator.after.work[leader]),
                 shown(evaluator.share.mean)
             ),

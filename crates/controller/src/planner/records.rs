@@ -49,6 +49,8 @@ pub(super) struct Problem {
     pub(super) leaders: Vec<Option<usize>>,
     /// Most leaders per broker.
     pub(super) cap: u64,
+    /// Whether a slightly lighter partition is moved instead, if it goes to its best replica.
+    pub(super) favours_priorities: bool,
 }
 
 impl Problem {
@@ -66,6 +68,7 @@ impl Problem {
             candidates: all.iter().map(candidates).collect(),
             leaders: all.iter().map(|constraints| constraints.leader).collect(),
             cap,
+            favours_priorities: true,
         }
     }
 
@@ -122,6 +125,7 @@ struct Search {
     optimal: u64,
     tolerance: u64,
     cap: u64,
+    favours_priorities: bool,
 }
 
 /// A partition and where it goes.
@@ -129,7 +133,7 @@ type Move = (usize, usize);
 
 impl Search {
     fn new(problem: Problem, goal: &[Option<usize>], optimal: u64) -> Self {
-        let Problem { brokers, weights, candidates, leaders, cap } = problem;
+        let Problem { brokers, weights, candidates, leaders, cap, favours_priorities } = problem;
         let mut search = Self {
             brokers,
             weights,
@@ -143,6 +147,7 @@ impl Search {
             optimal,
             tolerance: tolerance(optimal),
             cap,
+            favours_priorities,
         };
         for (i, broker) in goal.iter().enumerate() {
             if let Some(broker) = broker {
@@ -324,7 +329,7 @@ impl Search {
         for (rank, to) in self.candidates[partition].iter().enumerate().filter(|(_, to)| **to != broker) {
             let arc = broker * self.brokers + to;
             self.arcs[arc].insert((weight, moves, partition));
-            if rank == 0 {
+            if rank == 0 && self.favours_priorities {
                 self.to_preferred[arc].insert((weight, partition));
             }
         }

@@ -55,7 +55,8 @@ impl Packing {
     pub(super) fn lowest_peak(&self, goal: &[Option<usize>], floor: u64, wanted: u64) -> Vec<Option<usize>> {
         let mut best = goal.to_vec();
         // The result must not depend on who led before this plan, or the next plan could find a better one.
-        records::even_out(Problem { leaders: best.clone(), ..self.problem.clone() }, &mut best, floor);
+        let problem = Problem { leaders: best.clone(), favours_priorities: false, ..self.problem.clone() };
+        records::even_out(problem, &mut best, floor);
         loop {
             let peak = self.busiest(&best).map_or(0, |(_, peak)| peak);
             let limit = (peak - peak / PRECISION_DIVISOR).saturating_sub(1).min(wanted);
