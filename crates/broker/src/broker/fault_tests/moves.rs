@@ -235,7 +235,7 @@ async fn only_a_planned_move_beside_clients_begins_slowly() {
             mover.cluster.keep_busy(0, 1, &put());
         }
         if has_lost_voter {
-            mover.cluster.cut_off(2);
+            mover.cluster.cut(|from, to| [from, to] == [0, 2]);
         }
         mover.set_target(2, 3).await;
         mover.take(Step::AddLearner(3)).await;
