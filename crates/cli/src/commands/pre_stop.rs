@@ -42,7 +42,7 @@ pub struct PreStopArgs {
     )]
     broker_monitoring: String,
     /// In Kubernetes, the StatefulSet of this pod. If it is scaled below this broker, wait until the broker has
-    /// been decommissioned; if it is scaled to zero, do not wait
+    /// been decommissioned; if it is deleted or scaled to zero, do not wait
     #[arg(long, value_name = "NAME")]
     stateful_set: Option<String>,
     /// Timeout of the wait for a decommission
@@ -51,23 +51,31 @@ pub struct PreStopArgs {
 }
 
 pub async fn run(args: PreStopArgs, connection: &Connection) -> Result<(), Failure> {
-    if let Some(set) = &args.stateful_set
-        && !Box::pin(removal::is_restart(set, args.broker, args.decommission_for_at_most, connection)).await
-    {
-        return Ok(());
+    match &args.stateful_set {
+        None => wait_for_safety(&args, connection).await,
+        Some(set) => Box::pin(wait_in_pod(&args, set, connection)).await,
     }
-    let asked = async { until_safe(&args, &connection.cluster_api()?).await };
-    let problem = match tokio::time::timeout(args.for_at_most, asked).await {
-        Ok(Ok(risk)) if risk.safe => {
-            note(risk.verdict);
-            return Ok(());
+    Ok(())
+}
+
+async fn wait_in_pod(args: &PreStopArgs, set: &str, connection: &Connection) {
+    if removal::is_restart(set, args.broker, args.decommission_for_at_most, connection).await {
+        tokio::select! {
+            () = wait_for_safety(args, connection) => {}
+            () = removal::all_stop(set, args.broker) => note("all brokers are being stopped"),
         }
+    }
+}
+
+async fn wait_for_safety(args: &PreStopArgs, connection: &Connection) {
+    let asked = async { until_safe(args, &connection.cluster_api()?).await };
+    let problem = match tokio::time::timeout(args.for_at_most, asked).await {
+        Ok(Ok(risk)) if risk.safe => return note(risk.verdict),
         Ok(Ok(risk)) => risk.verdict,
         Ok(Err(failure)) => failure.message,
         Err(_) => format!("not known to be safe after {}", humantime::format_duration(args.for_at_most)),
     };
     note(format_args!("{problem}; the broker may be stopped anyway"));
-    Ok(())
 }
 
 /// Polls until a restart costs neither availability nor durability, or waiting cannot help.

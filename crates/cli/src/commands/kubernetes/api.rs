@@ -63,6 +63,15 @@ impl Kubernetes {
         accepted(object, &response).map(Some)
     }
 
+    /// Like [`Self::find`], but also `None` if the service account has been deleted, as by `helm uninstall`.
+    pub async fn find_unless_uninstalled(&self, object: Object<'_>) -> Result<Option<Value>, Failure> {
+        let response = self.send(&Method::GET, object, None).await?;
+        match response.status {
+            StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED => Ok(None),
+            _ => accepted(object, &response).map(Some),
+        }
+    }
+
     /// An object that must exist. Its absence is transient, since a release's objects are created one by one.
     pub async fn get(&self, object: Object<'_>) -> Result<Value, Failure> {
         self.find(object).await?.ok_or_else(|| Failure::unreachable(format!("{object:?} does not exist")))

@@ -1,6 +1,7 @@
-//! Keeps the broker of a pod that is being scaled away running until it has been decommissioned.
+//! What `evenkeel pre-stop` does in a pod, depending on why the pod stops.
 //!
-//! The chart's hook decommissions first. This covers upgrades that run no hooks.
+//! A pod that is being scaled away keeps running until its broker has been decommissioned. The chart's hook
+//! decommissions first, so this covers upgrades that run no hooks. If all pods stop, none waits for the others.
 
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use super::api::{Kubernetes, Object};
 use super::plan;
 use crate::commands::polling::{poll_until, with_timeout};
 
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Why a pod stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
@@ -23,8 +26,7 @@ enum Cause {
 }
 
 fn cause(set: Option<&Value>, broker: u64) -> Cause {
-    // The pods of a StatefulSet that was deleted without them still form a cluster.
-    let Some(set) = set else { return Cause::Restart };
+    let Some(set) = set else { return Cause::AllStop };
     match set["spec"]["replicas"].as_u64() {
         _ if set["metadata"]["deletionTimestamp"].is_string() => Cause::AllStop,
         Some(0) => Cause::AllStop,
@@ -45,6 +47,19 @@ pub async fn is_restart(set: &str, broker: u64, timeout: Duration, connection: &
         .is_none_or(|cause| cause == Cause::Restart)
 }
 
+/// Resolves once all pods are being stopped. An uninstall may show only after a while: it first revokes this
+/// pod's access.
+pub async fn all_stop(set: &str, broker: u64) {
+    let Ok(kubernetes) = Kubernetes::of_this_pod() else { return std::future::pending().await };
+    while !matches!(look(&kubernetes, set, broker).await, Ok(Cause::AllStop)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn look(kubernetes: &Kubernetes, set: &str, broker: u64) -> Result<Cause, Failure> {
+    Ok(cause(kubernetes.find_unless_uninstalled(Object::StatefulSet(set)).await?.as_ref(), broker))
+}
+
 async fn wait(
     kubernetes: &Kubernetes,
     api: &ClusterApi,
@@ -52,16 +67,14 @@ async fn wait(
     broker: u64,
     timeout: Duration,
 ) -> Result<Cause, Failure> {
-    let look =
-        async || Ok::<_, Failure>(cause(kubernetes.find(Object::StatefulSet(set)).await?.as_ref(), broker));
     // Not retried: a restart must not wait for the API server.
-    match look().await? {
+    match look(kubernetes, set, broker).await? {
         Cause::Removal => {}
         other => return Ok(other),
     }
     // The StatefulSet may grow again meanwhile.
     let ask = async || {
-        let cause = look().await?;
+        let cause = look(kubernetes, set, broker).await?;
         Ok((cause, cause == Cause::Removal && plan::is_member(&api.map().await?, broker)))
     };
     let awaited =
@@ -93,7 +106,7 @@ mod tests {
             (Some(of(3)), Cause::Removal),
             (Some(of(0)), Cause::AllStop),
             (Some(deleted), Cause::AllStop),
-            (None, Cause::Restart),
+            (None, Cause::AllStop),
         ];
         for (set, expected) in table {
             assert_eq!(cause(set.as_ref(), 3), expected, "{set:?}");
