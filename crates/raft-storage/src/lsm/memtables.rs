@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use lsm_tree::{AbstractTree, Memtable};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, RwLock};
 
 use super::database::Rows;
 use super::deferred_drop::DeferredDrop;
+use super::key_filter::{KeyFilter, KeyHash};
 use super::tree::StateTree;
 use crate::background_priority::yield_if_due;
 
@@ -23,9 +24,13 @@ const SMALL_SHARE: u64 = 8;
 pub(crate) struct Memtables {
     tree: Arc<StateTree>,
     deferred: DeferredDrop,
-    /// Held while writing to the active memtable or sealing it, so that no commit spans two.
-    newest: Mutex<()>,
+    /// The active memtable's filter. Held while writing to that memtable or sealing it, so that no commit
+    /// spans two.
+    newest: Mutex<Arc<KeyFilter>>,
     sealed: Mutex<Sealed>,
+    /// One for each memtable that is not a table yet; the active one's is last. A filter has a key before its
+    /// memtable does, and goes after the table is in the tree.
+    filters: RwLock<VecDeque<Arc<KeyFilter>>>,
     /// Notified when a memtable is sealed, or has become a table.
     changed: Condvar,
     /// Bytes in the active memtable.
@@ -49,18 +54,21 @@ struct Sealed {
 
 impl Memtables {
     pub(crate) fn new(tree: Arc<StateTree>, bytes_max: u64) -> Self {
-        let (deferred, newest, sealed, changed) = Default::default();
+        let filter = Arc::new(KeyFilter::new(bytes_max));
+        let (newest, filters) = (Mutex::new(filter.clone()), RwLock::new(VecDeque::from([filter])));
+        let (deferred, sealed, changed) = Default::default();
         let (bytes, deletes, small_tables) = Default::default();
-        Self { tree, deferred, newest, sealed, changed, bytes, deletes, bytes_max, small_tables }
+        Self { tree, deferred, newest, sealed, filters, changed, bytes, deletes, bytes_max, small_tables }
     }
 
     /// Adds a commit to the active memtable; it is visible when this returns.
     pub(crate) fn write(&self, rows: Rows) {
-        let _one_at_a_time = self.newest.lock();
+        let filter = self.newest.lock();
         let number = self.tree.next_seqno();
         let (mut bytes, mut deletes) = (ROW_OVERHEAD_BYTES * rows.0.len(), 0);
         for (key, value) in rows.0 {
             yield_if_due();
+            filter.insert(KeyHash::of(&key));
             bytes += key.len();
             match value {
                 Some(value) => {
@@ -76,6 +84,11 @@ impl Memtables {
         self.tree.publish();
         self.bytes.fetch_add(bytes as u64, Relaxed);
         self.deletes.fetch_add(deletes, Relaxed);
+    }
+
+    /// If not, the tables that the tree has from now on hold the key's last committed row, if it has one.
+    pub(crate) fn may_contain(&self, key: KeyHash) -> bool {
+        self.filters.read().iter().any(|filter| filter.may_contain(key))
     }
 
     /// Bytes in the active memtable.
@@ -95,10 +108,12 @@ impl Memtables {
 
     /// Seals the active memtable, unless it is empty. It soon becomes a table.
     pub(crate) fn seal_active(&self) {
-        let _one_at_a_time = self.newest.lock();
+        let mut filter = self.newest.lock();
         let mut sealed = self.sealed.lock();
         let version = self.tree.current_version();
         let Some(newest) = self.tree.rotate_memtable() else { return };
+        *filter = Arc::new(KeyFilter::new(self.bytes_max));
+        self.filters.write().push_back(Arc::clone(&filter));
         self.deferred.hold(newest.clone(), version);
         self.small_tables.fetch_add(usize::from(self.active_is_small()), Relaxed);
         sealed.unwritten.push_back((newest, self.bytes.swap(0, Relaxed)));
@@ -121,6 +136,7 @@ impl Memtables {
     pub(crate) fn oldest_is_written(&self) {
         let written = self.sealed.lock().unwritten.pop_front();
         assert!(written.is_some(), "only a sealed memtable becomes a table");
+        self.filters.write().pop_front();
         // Dropped first, so that the sweep can free it.
         drop(written);
         self.release_obsolete();

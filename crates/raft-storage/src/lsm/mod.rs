@@ -10,6 +10,7 @@ mod deferred_drop;
 pub(crate) mod failure;
 pub(crate) mod file_check;
 mod incremental_sync;
+mod key_filter;
 mod manifest;
 mod memtables;
 mod reservation;

@@ -16,10 +16,11 @@ use lsm_tree::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry,
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, KvSeparationOptions, SeqNo, SequenceNumberCounter,
-    TableId,
+    TableId, UserValue, ValueType,
 };
 use parking_lot::Mutex;
 
+use super::key_filter::KeyHash;
 use super::manifest;
 use super::throttle::{Throttle, ThrottleFilters};
 
@@ -128,6 +129,23 @@ impl StateTree {
         if let Err(error) = self.get_version_history_lock().maintenance(self.path(), gc_watermark) {
             tracing::warn!(%error, "the state database cannot delete an old manifest; the next start will");
         }
+    }
+
+    /// The latest value of a key that is in no memtable.
+    pub(crate) fn get_from_tables(&self, key: &[u8], hash: KeyHash) -> lsm_tree::Result<Option<UserValue>> {
+        let version = self.current_version();
+        // Newest first.
+        let runs = version.iter_levels().flat_map(|level| level.iter());
+        for table in runs.filter_map(|run| run.get_for_key(key)) {
+            let Some(row) = table.get(key, SeqNo::MAX, hash.0)? else { continue };
+            return match row.key.value_type {
+                ValueType::Value => Ok(Some(row.value)),
+                ValueType::Tombstone => Ok(None),
+                // Only lsm-tree can read a blob.
+                _ => self.tree.get(key, SeqNo::MAX),
+            };
+        }
+        Ok(None)
     }
 
     pub(crate) fn file_of_table(&self, table: TableId) -> PathBuf {
