@@ -104,7 +104,7 @@ fn bytes_of(file: &OwnedFd) -> io::Result<u64> {
 }
 
 /// Bytes that this thread has written, to any file.
-fn written_by_this_thread() -> io::Result<u64> {
+pub(super) fn written_by_this_thread() -> io::Result<u64> {
     let reported = std::fs::read_to_string("/proc/thread-self/io")?;
     let written = reported.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
     written.ok_or_else(|| io::Error::other("the system does not report what a thread writes"))

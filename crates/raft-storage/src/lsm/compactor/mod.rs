@@ -23,7 +23,7 @@ mod runner;
 mod worker;
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -40,8 +40,13 @@ use super::unfinished_files::UnfinishedFiles;
 /// Tables that compactions write, and blob files, are smaller than a full memtable by this factor.
 const FILES_OF_MEMTABLE: u64 = 2;
 
-/// L0 tables are compacted once there are this many.
+/// L0 tables are compacted once there are this many…
 const L0_THRESHOLD: usize = 4;
+/// …or up to this many, if they are small or their compaction is [deferred](picker::l0_tables_under_load).
+/// Every read looks through them.
+const L0_THRESHOLD_MAX: usize = 12;
+/// Under load, L0 may hold one table for this many bytes in the levels.
+const BYTES_PER_L0_TABLE: u64 = 4 << 20;
 /// How long to wait for a memtable to be written, or for space.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Up to this size, each compaction of L0 rewrites everything: the write amplification equals that of levels.
@@ -60,18 +65,24 @@ pub(crate) const LARGE_COMPACTION_THREAD: &str = "state-merger";
 #[derive(Clone, Copy)]
 pub(crate) struct Sizes {
     /// Minimum size of a table written by a compaction of levels, and size of a blob file. Such a compaction
-    /// takes longer the larger tables are: the first level has four, and is rewritten as a whole.
+    /// takes longer the larger tables are: the first level has 4 to 12, and is rewritten as a whole.
     pub(crate) file_bytes: u64,
     /// Up to this size there is a single level.
     pub(crate) one_level_bytes_max: u64,
     pub(crate) memory_bytes_max: u64,
+    pub(crate) bytes_per_l0_table: u64,
 }
 
 impl Sizes {
     /// The limits for memtables of this many bytes.
     pub(crate) fn new(memtable_bytes: u64) -> Self {
         let file_bytes = memtable_bytes / FILES_OF_MEMTABLE;
-        Self { file_bytes, one_level_bytes_max: ONE_LEVEL_BYTES_MAX, memory_bytes_max: MEMORY_BYTES_MAX }
+        Self {
+            file_bytes,
+            one_level_bytes_max: ONE_LEVEL_BYTES_MAX,
+            memory_bytes_max: MEMORY_BYTES_MAX,
+            bytes_per_l0_table: BYTES_PER_L0_TABLE,
+        }
     }
 
     fn is_large(self, bytes: u64) -> bool {
@@ -85,6 +96,7 @@ pub(crate) struct Compactor {
     written: Arc<Mutex<Instant>>,
     failure: Arc<OnceLock<io::Error>>,
     lacks_space: Arc<AtomicBool>,
+    deferred_tables: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -103,6 +115,7 @@ impl Compactor {
         let written = Arc::new(Mutex::new(Instant::now()));
         let failure = Arc::<OnceLock<_>>::default();
         let lacks_space = Arc::<AtomicBool>::default();
+        let deferred_tables = Arc::<AtomicUsize>::default();
         let work = Worker {
             tree,
             memtables,
@@ -112,6 +125,7 @@ impl Compactor {
             damage,
             failure: failure.clone(),
             lacks_space: lacks_space.clone(),
+            deferred_tables: deferred_tables.clone(),
             written: written.clone(),
             paused_until: Instant::now(),
             deletes_left: 0,
@@ -119,7 +133,15 @@ impl Compactor {
         };
         let thread =
             std::thread::Builder::new().name("state-compactor".into()).spawn(move || work.run(&woken))?;
-        Ok(Self { wake: Some(wake), throttle, written, failure, lacks_space, thread: Some(thread) })
+        Ok(Self {
+            wake: Some(wake),
+            throttle,
+            written,
+            failure,
+            lacks_space,
+            deferred_tables,
+            thread: Some(thread),
+        })
     }
 
     /// Notes that a memtable is full. It will be a table soon, or a commit waits for that.
@@ -139,6 +161,11 @@ impl Compactor {
     /// possible.
     pub(crate) fn is_stuck(&self) -> bool {
         self.lacks_space.load(Relaxed) || self.failure.get().is_some()
+    }
+
+    /// How many more L0 tables than usual a compaction waits for. They are no sign that it lags.
+    pub(crate) fn deferred_tables(&self) -> usize {
+        self.deferred_tables.load(Relaxed)
     }
 
     #[cfg(test)]
@@ -179,6 +206,8 @@ struct Worker {
     failure: Arc<OnceLock<io::Error>>,
     /// Whether there was no space for the last compaction that was considered.
     lacks_space: Arc<AtomicBool>,
+    /// See [`Compactor::deferred_tables`].
+    deferred_tables: Arc<AtomicUsize>,
     /// When a memtable was last full.
     written: Arc<Mutex<Instant>>,
     /// No full compaction for deletes starts before then.
@@ -210,9 +239,16 @@ mod tests {
     fn full_memtable_is_noted_at_once() {
         let written = Arc::new(Mutex::new(Instant::now()));
         let throttle = Throttle::new(Arc::new(|| None), 0);
-        let (failure, lacks_space) = Default::default();
-        let compactor =
-            Compactor { wake: None, throttle, written: written.clone(), failure, lacks_space, thread: None };
+        let (failure, lacks_space, deferred_tables) = Default::default();
+        let compactor = Compactor {
+            wake: None,
+            throttle,
+            written: written.clone(),
+            failure,
+            lacks_space,
+            deferred_tables,
+            thread: None,
+        };
         let before = *written.lock();
         std::thread::sleep(Duration::from_millis(1));
         compactor.memtable_is_full();

@@ -11,8 +11,8 @@
 
 use std::io;
 
-use super::Sizes;
 use super::cost::CompactionCost;
+use super::{L0_THRESHOLD, L0_THRESHOLD_MAX, Sizes};
 
 /// Fewer tombstones do no harm: a list scans a million in about a second.
 const DELETES_MIN: u64 = 100_000;
@@ -27,6 +27,13 @@ pub(super) enum Compaction {
     Down(usize, usize),
     /// Some tables, as lsm-tree chooses them.
     Levels,
+}
+
+/// How many L0 tables a compaction waits for under load. Each table spans all keys, so a compaction rewrites
+/// the whole level below, however few tables it takes. Three times as many cost a third per table. Pure.
+pub(super) fn l0_tables_under_load(levels: &[u64], sizes: Sizes) -> usize {
+    let tables = levels[1..].iter().sum::<u64>() / sizes.bytes_per_l0_table;
+    tables.clamp(L0_THRESHOLD as u64, L0_THRESHOLD_MAX as u64) as usize
 }
 
 /// What could be compacted next, best first, given the bytes in each level. Pure.
@@ -116,11 +123,23 @@ impl Deletes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lsm::compactor::{L0_THRESHOLD, ONE_LEVEL_BYTES_MAX};
+    use crate::lsm::compactor::{BYTES_PER_L0_TABLE, ONE_LEVEL_BYTES_MAX};
 
     const MB: u64 = 1 << 20;
-    const SIZES: Sizes =
-        Sizes { file_bytes: 16 * MB, one_level_bytes_max: ONE_LEVEL_BYTES_MAX, memory_bytes_max: 0 };
+    const SIZES: Sizes = Sizes {
+        file_bytes: 16 * MB,
+        one_level_bytes_max: ONE_LEVEL_BYTES_MAX,
+        memory_bytes_max: 0,
+        bytes_per_l0_table: BYTES_PER_L0_TABLE,
+    };
+
+    #[test]
+    fn l0_grows_with_the_levels() {
+        for (last_level, tables) in [(0, 4), (19 * MB, 4), (32 * MB, 8), (48 * MB, 12), (9_000 * MB, 12)] {
+            let levels = [128 * MB, 0, 0, 0, 0, 0, last_level];
+            assert_eq!(l0_tables_under_load(&levels, SIZES), tables, "{levels:?}");
+        }
+    }
 
     #[test]
     fn large_database_has_several_levels_unless_one_pays() {

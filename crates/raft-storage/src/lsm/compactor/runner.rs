@@ -13,7 +13,7 @@ use lsm_tree::{AbstractTree, TableId};
 
 use super::cost::CompactionCost;
 use super::picker::{Compaction, LAST_LEVEL, l0_compactions};
-use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, L0_THRESHOLD, LARGE_COMPACTION_THREAD, Worker};
+use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, LARGE_COMPACTION_THREAD, Worker};
 use crate::disk::files::sync_dir;
 use crate::disk::gradual_release::release;
 use crate::disk::is_full;
@@ -42,8 +42,9 @@ impl Worker {
                 let bytes: u64 = self.bytes_of_levels().iter().sum();
                 let file_bytes = (bytes / TABLES).max(self.sizes.file_bytes);
                 let threshold = self.l0_threshold();
-                // The size limit of levels is the product of the two.
-                let file_bytes = file_bytes * L0_THRESHOLD as u64 / threshold as u64;
+                // The size limit of levels is the product of the two. It follows what L0 holds under load, so
+                // that a pause in the writes does not reshape the levels.
+                let file_bytes = file_bytes * self.l0_capacity() as u64 / threshold as u64;
                 Arc::new(
                     Leveled::default().with_l0_threshold(threshold as u8).with_table_target_size(file_bytes),
                 )

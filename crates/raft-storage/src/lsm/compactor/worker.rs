@@ -5,18 +5,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use lsm_tree::AbstractTree;
+use lsm_tree::{AbstractTree, Table};
 
 use super::picker::{
-    Compaction, Deletes, LAST_LEVEL, fits_one_level, next_compactions, steps_to_one_level, towards_one_level,
-    wants_one_level,
+    Compaction, Deletes, LAST_LEVEL, fits_one_level, l0_tables_under_load, next_compactions,
+    steps_to_one_level, towards_one_level, wants_one_level,
 };
-use super::{Attempt, INTERVAL, L0_THRESHOLD, Worker};
+use super::{Attempt, INTERVAL, L0_THRESHOLD, L0_THRESHOLD_MAX, Worker};
 use crate::background_priority::lower_this_thread;
 use crate::lsm::failure::is_transient;
 
-/// If some L0 tables are small, a compaction waits for up to this many more.
-const SMALL_TABLES_MAX: usize = 8;
+/// Compactions are deferred only with space for this much: the tables that accumulate, and their compaction.
+const DEFERRAL_BYTES: u64 = 2 << 30;
+/// No compaction is deferred with this many tombstones in L0: a list scans them in about a second.
+const DEFERRED_DELETES_MAX: u64 = 1_000_000;
 /// How often to check whether deletes are worth a compaction.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The write load counts as light after this long without a full memtable.
@@ -91,9 +93,24 @@ impl Worker {
         self.tree.l0_run_count() >= self.l0_threshold()
     }
 
-    /// Small tables count only once there are many: one is written for each snapshot that is received.
+    /// Compactions are deferred under load only: afterwards reads have fewer tables to look through.
     pub(super) fn l0_threshold(&self) -> usize {
-        L0_THRESHOLD + self.memtables.small_tables().min(SMALL_TABLES_MAX)
+        let version = self.tree.current_version();
+        let tables = version.l0().iter().flat_map(|run| run.iter());
+        let deletes: u64 = tables.map(Table::tombstone_count).sum();
+        let may_defer = !self.load_is_light() && deletes < DEFERRED_DELETES_MAX;
+        let threshold = if may_defer { self.l0_capacity() } else { L0_THRESHOLD };
+        self.deferred_tables.store(threshold - L0_THRESHOLD, Relaxed);
+        // Small tables count only once there are many: one is written for each snapshot that is received.
+        (threshold + self.memtables.small_tables()).min(L0_THRESHOLD_MAX)
+    }
+
+    /// The number of L0 tables that a compaction waits for under load.
+    pub(super) fn l0_capacity(&self) -> usize {
+        let tables = l0_tables_under_load(&self.bytes_of_levels(), self.sizes);
+        let has_space =
+            || !self.throttle.is_space_low() && self.throttle.has_space_beside_writes(DEFERRAL_BYTES);
+        if tables > L0_THRESHOLD && has_space() { tables } else { L0_THRESHOLD }
     }
 
     /// Runs the compaction that is due, or with `all` the next step of a full one. Returns whether there was

@@ -19,6 +19,7 @@ use super::compactor::{Compactor, Sizes};
 use super::database::{KeyIter, RowIter, Rows, StateDatabase, StateView, UserValue};
 use super::failure::FailureReporter;
 use super::file_check;
+use super::key_filter::KeyHash;
 use super::memtables::Memtables;
 use super::table_writer::TableWriter;
 use super::throttle::{FreeBytes, Throttle};
@@ -29,7 +30,8 @@ use crate::store_options::StoreOptions;
 
 /// Sealed memtables that may wait to be written.
 const SEALED_MEMTABLES_MAX: usize = 3;
-/// Commits stall at this many L0 tables, counting the sealed memtables…
+/// Commits stall at this many L0 tables, counting the sealed memtables but not the
+/// [deferred](Compactor::deferred_tables) tables…
 const L0_TABLES_MAX: usize = 16;
 /// …or this many if there is no space to compact them. Every read looks through them, and lsm-tree cannot
 /// open a tree that has 256.
@@ -39,7 +41,7 @@ const L0_TABLES_WHEN_STUCK_MAX: usize = 24;
 const GROWN_TIMES_MAX: u64 = 8;
 /// The same if there is no space for a table: a larger one needs more.
 const GROWN_TIMES_WITHOUT_SPACE: u64 = 2;
-/// From this many L0 tables on, compactions are not throttled.
+/// From this many L0 tables on, besides the deferred ones, compactions are not throttled.
 const L0_TABLES_UNTHROTTLED: usize = 8;
 /// While waiting for a table, how often to check whether anything else has changed, such as the free space.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -159,7 +161,11 @@ impl TreeDatabase {
         let (sealed, written) = (self.memtables.unwritten(), self.tree.l0_run_count());
         let may_seal = sealed < SEALED_MEMTABLES_MAX;
         let are_compacted = !self.compactor.is_stuck();
-        let tables_max = if are_compacted { L0_TABLES_MAX } else { L0_TABLES_WHEN_STUCK_MAX };
+        let tables_max = if are_compacted {
+            L0_TABLES_MAX + self.compactor.deferred_tables()
+        } else {
+            L0_TABLES_WHEN_STUCK_MAX
+        };
         let has_space = self.writer.has_space_beside(0);
         let grown_times_max = match (has_space, may_seal && !are_compacted) {
             (false, _) => GROWN_TIMES_WITHOUT_SPACE,
@@ -214,7 +220,13 @@ impl Drop for TreeDatabase {
 
 impl StateDatabase for TreeDatabase {
     fn get(&self, key: &[u8]) -> io::Result<Option<UserValue>> {
-        self.tree.get(key, SeqNo::MAX).map_err(io_error).inspect_err(|error| self.failure.read_failed(error))
+        let hash = KeyHash::of(key);
+        let found = if self.memtables.may_contain(hash) {
+            self.tree.get(key, SeqNo::MAX)
+        } else {
+            self.tree.get_from_tables(key, hash)
+        };
+        found.map_err(io_error).inspect_err(|error| self.failure.read_failed(error))
     }
 
     fn would_stall(&self) -> bool {
@@ -227,7 +239,8 @@ impl StateDatabase for TreeDatabase {
     }
 
     fn commit(&self, rows: Rows, sync: bool) -> io::Result<()> {
-        self.throttle.expedite(self.tree.l0_run_count() >= L0_TABLES_UNTHROTTLED);
+        let unthrottled = L0_TABLES_UNTHROTTLED + self.compactor.deferred_tables();
+        self.throttle.expedite(self.tree.l0_run_count() >= unthrottled);
         self.seal_if_full()?;
         self.memtables.check()?;
         self.memtables.write(rows);

@@ -22,11 +22,6 @@ fn with_one_level(
     TreeDatabase::open_with(dir, options, free_bytes, sizes).unwrap()
 }
 
-/// Consecutive numbers never share a table, so tables have to be compacted.
-fn scattered(number: u32) -> u32 {
-    number.wrapping_mul(0x9E37_79B9)
-}
-
 /// Tables that are not compacted yet.
 fn l0_tables(database: &TreeDatabase) -> usize {
     database.tree.current_version().l0().table_count()
@@ -34,6 +29,33 @@ fn l0_tables(database: &TreeDatabase) -> usize {
 
 fn wait_for_tables(database: &TreeDatabase) {
     wait_until("memtables to be written", || database.memtables.unwritten() == 0);
+}
+
+/// Commits rows of 2,000 bytes until four tables are due for a compaction, and no more. Returns their number.
+fn fill_l0(database: &TreeDatabase) -> u32 {
+    let mut number = 0;
+    loop {
+        let mut rows = Rows::default();
+        for _ in 0..database.memtable_bytes_max / 2_100 {
+            rows.insert(scattered(number).to_be_bytes(), vec![0; 2_000]);
+            number += 1;
+        }
+        database.commit(rows, false).unwrap();
+        database.persist().unwrap();
+        if l0_tables(database) == 4 {
+            return number;
+        }
+    }
+}
+
+/// Whether the compaction of those four tables has begun to write.
+fn has_output(dir: &Path) -> bool {
+    table_files(dir) > 4
+}
+
+/// Space that a compaction has reserved for itself. Replaced tables that are still open do not count.
+fn reserved_bytes(dir: &Path) -> u64 {
+    bytes_without_name(|file| file.parent() == Some(&dir.join("tree")))
 }
 
 #[test]
@@ -56,8 +78,7 @@ fn deletes_write_no_table_without_space() {
     let looks = Arc::new(AtomicU64::new(0));
     let counted = looks.clone();
     let database = on_disk(dir.path(), &options, move || {
-        let looks = std::thread::current().name() == Some("state-compactor");
-        counted.fetch_add(looks.into(), Relaxed);
+        counted.fetch_add(is_compactor().into(), Relaxed);
         60 << 20
     });
     (0..20).for_each(|number| commit(&database, number, 1 << 20));
@@ -71,29 +92,24 @@ fn deletes_write_no_table_without_space() {
 
 #[test]
 fn close_does_not_wait_for_a_compaction() {
-    /// Enough space for a compaction to begin…
-    const ONCE: u64 = u64::MAX;
-    /// …and from then on for no more than the last table.
-    const LEFT: u64 = 40 << 20;
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions { memtable_bytes: 4 << 20, ..StoreOptions::default() };
     // Enough for a table, not for four.
     let free = Arc::new(AtomicU64::new((48 + 12) << 20));
-    let reported = free.clone();
+    let is_held = Arc::new(AtomicBool::new(false));
+    let (reported, holds, path) = (free.clone(), is_held.clone(), dir.path().to_owned());
     let database = on_disk(dir.path(), &options, move || {
-        reported.compare_exchange(ONCE, LEFT, Relaxed, Relaxed).unwrap_or_else(|free| free)
+        // Once it has begun, the compaction waits for space forever.
+        holds.fetch_or(is_compactor() && has_output(&path), Relaxed);
+        if holds.load(Relaxed) { 0 } else { reported.load(Relaxed) }
     });
-    let mut rows = 0;
-    while l0_tables(&database) < 4 {
-        (rows..rows + 1_000).for_each(|number| commit(&database, scattered(number), 1000));
-        rows += 1_000;
-    }
-    free.store(ONCE, Relaxed);
-    wait_until("a compaction", || free.load(Relaxed) == LEFT);
+    let rows = fill_l0(&database);
+    free.store(u64::MAX, Relaxed);
+    wait_until("a compaction", || is_held.load(Relaxed));
     drop(database);
     let database = on_disk(dir.path(), &options, || 0);
-    assert!(l0_tables(&database) >= 4, "the compaction was aborted");
-    assert!((0..rows).all(|number| database.get(&scattered(number).to_be_bytes()).unwrap().is_some()));
+    assert_eq!(l0_tables(&database), 4, "the compaction was aborted");
+    assert!((0..rows).all(|number| has(&database, scattered(number))));
 }
 
 /// Otherwise the largest compaction would begin while a commit waits for a smaller one.
@@ -167,9 +183,9 @@ fn l0_is_compacted_despite_many_stale_blob_files() {
     until_compacted();
 }
 
+/// Tables count by their length: ext4 miscounts the blocks of a file while it writes them back.
 fn bytes_on_disk(dir: &Path) -> u64 {
-    let named = ["tables", "blobs"].map(|name| bytes_of_files(&dir.join("tree").join(name), |_| true));
-    named.iter().sum::<u64>() + bytes_without_name(dir)
+    length_of_files(&dir.join("tree/tables")) + reserved_bytes(dir)
 }
 
 #[test]
@@ -182,27 +198,20 @@ fn compaction_finishes_though_others_fill_the_disk() {
     // Enough for a table, not for four.
     let size = Arc::new(AtomicU64::new(0));
     let (reported, path) = (size.clone(), dir.path().to_owned());
-    let (has_begun, taken) = (AtomicBool::new(false), AtomicU64::new(0));
+    let taken = AtomicU64::new(0);
     let database = on_disk(dir.path(), &options, move || match reported.load(Relaxed) {
         0 => (48 + 40) * MB,
         size => {
-            let free = size - bytes_on_disk(&path) - taken.load(Relaxed);
-            if has_begun.swap(true, Relaxed) {
+            let free = size.saturating_sub(bytes_on_disk(&path) + taken.load(Relaxed));
+            if has_output(&path) {
                 taken.fetch_add(free.saturating_sub(LEFT), Relaxed);
             }
             free
         }
     });
-    let mut number = 0;
-    while l0_tables(&database) < 4 {
-        let mut rows = Rows::default();
-        for _ in 0..1_000 {
-            rows.insert(scattered(number).to_be_bytes(), vec![0; 2_000]);
-            number += 1;
-        }
-        database.commit(rows, false).unwrap();
-        wait_for_tables(&database);
-    }
+    fill_l0(&database);
+    // Its pauses would only make this test slow.
+    database.throttle.expedite(true);
     size.store(2 * bytes_on_disk(dir.path()) + LEFT, Relaxed);
     wait_until("tables to be compacted", || l0_tables(&database) == 0);
 }
@@ -213,24 +222,18 @@ fn space_borrowed_by_a_compaction_counts_as_free() {
     let dir = tempfile::tempdir().unwrap();
     let options =
         StoreOptions { memtable_bytes: 4 << 20, free_bytes_min: 1 << 30, ..StoreOptions::default() };
-    let goes_on = Arc::new(AtomicBool::new(false));
-    let (check_can_continue, path) = (goes_on.clone(), dir.path().to_owned());
+    let [is_held, goes_on] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+    let (holds, may_go_on, path) = (is_held.clone(), goes_on.clone(), dir.path().to_owned());
     let database = on_disk(dir.path(), &options, move || {
-        let compaction = std::thread::current().name() == Some("state-compactor");
-        while compaction && bytes_without_name(&path) > 0 && !check_can_continue.load(Relaxed) {
-            std::thread::sleep(Duration::from_millis(1));
+        while is_compactor() && reserved_bytes(&path) > 0 && !may_go_on.load(Relaxed) {
+            holds.store(true, Relaxed);
+            std::thread::sleep(Duration::from_millis(10));
         }
         u64::MAX / 2
     });
-    let mut number = 0;
-    while bytes_without_name(dir.path()) == 0 {
-        (number..number + 100).for_each(|number| commit(&database, scattered(number), 1000));
-        number += 100;
-        // Otherwise the compaction would run unthrottled, and free its space before the test polls.
-        wait_for_tables(&database);
-    }
-    let (taken, borrowed) = (bytes_without_name(dir.path()), database.borrowed_bytes());
-    wait_for_tables(&database);
+    fill_l0(&database);
+    wait_until("a compaction", || is_held.load(Relaxed));
+    let (taken, borrowed) = (reserved_bytes(dir.path()), database.borrowed_bytes());
     goes_on.store(true, Relaxed);
     // Exact except for part of a block.
     assert!(borrowed.next_multiple_of(4096) >= taken && borrowed < 2 * taken, "{borrowed} {taken}");
@@ -287,7 +290,7 @@ fn compaction_reserves_no_space_for_tombstones() {
     let most = Arc::new(AtomicU64::new(0));
     let (kept, path) = (most.clone(), dir.path().to_owned());
     let database = on_disk(dir.path(), &options, move || {
-        kept.fetch_max(bytes_without_name(&path), Relaxed);
+        kept.fetch_max(reserved_bytes(&path), Relaxed);
         u64::MAX
     });
     // 15 MB of keys in all. lsm-tree moves the first table into the last level.
@@ -317,7 +320,7 @@ fn compaction_leaves_space_for_sealed_memtables() {
     let looks = Arc::new(AtomicU64::new(0));
     let (reported, counted) = (free.clone(), looks.clone());
     let database = on_disk(dir.path(), &options, move || {
-        counted.fetch_add((std::thread::current().name() == Some("state-compactor")).into(), Relaxed);
+        counted.fetch_add(is_compactor().into(), Relaxed);
         reported.load(Relaxed)
     });
     let (mut number, tables) = (0, || l0_tables(&database));
@@ -417,7 +420,8 @@ fn commits_continue_during_a_large_compaction() {
     committing.join().unwrap();
     // It yields no more than other compactions do: everybody waits for it when it ends.
     let expected = (getpriority_process(None).unwrap() + NICENESS).min(19);
-    assert_eq!(*niceness.get().expect("a large compaction"), expected);
+    wait_until("a large compaction", || niceness.get().is_some());
+    assert_eq!(niceness.get(), Some(&expected));
     let version = || database.tree.current_version();
     let compacted = version().level(5).unwrap().list_ids();
     goes_on.store(true, Relaxed);

@@ -1,6 +1,7 @@
 //! The state database while tables are written, on disks with and without free space.
 
 mod compaction;
+mod growth;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -39,6 +40,15 @@ fn try_commit(database: &TreeDatabase, number: u32, bytes: usize) -> io::Result<
 
 fn commit(database: &TreeDatabase, number: u32, bytes: usize) {
     try_commit(database, number, bytes).unwrap();
+}
+
+/// Consecutive numbers never share a table, so tables have to be compacted.
+fn scattered(number: u32) -> u32 {
+    number.wrapping_mul(0x9E37_79B9)
+}
+
+fn is_compactor() -> bool {
+    std::thread::current().name() == Some("state-compactor")
 }
 
 fn wait_until(what: &str, holds: impl Fn() -> bool) {
@@ -118,19 +128,15 @@ fn view_does_not_wait_for_a_table() {
     });
 }
 
-/// Disk space taken by those files in a directory that `counts` selects.
-fn bytes_of_files(dir: &Path, counts: impl Fn(&Path) -> bool) -> u64 {
-    let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
-    let bytes = |path: PathBuf| std::fs::metadata(path).map_or(0, |file| 512 * file.blocks());
-    files.filter(|path| counts(path)).map(bytes).sum()
-}
-
-/// Space that a compaction has reserved for itself.
-fn bytes_without_name(dir: &Path) -> u64 {
-    bytes_of_files(Path::new("/proc/self/fd"), |path| {
-        let target = std::fs::read_link(path).unwrap_or_default();
-        target.starts_with(dir) && target.to_string_lossy().ends_with(" (deleted)")
-    })
+/// Disk space of those files without a name that `counts` selects: reservations, and what was deleted while
+/// it was open.
+fn bytes_without_name(counts: impl Fn(&Path) -> bool) -> u64 {
+    let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().map(|file| file.unwrap().path());
+    let is_counted = |descriptor: &PathBuf| {
+        let target = std::fs::read_link(descriptor).unwrap_or_default();
+        counts(&target) && target.to_string_lossy().ends_with(" (deleted)")
+    };
+    descriptors.filter(is_counted).flat_map(std::fs::metadata).map(|file| 512 * file.blocks()).sum()
 }
 
 /// What another process would find after a crash.
@@ -283,7 +289,11 @@ fn memtables_are_freed_once_they_are_tables() {
 
 /// Bytes of all blob files.
 fn value_bytes(dir: &Path) -> u64 {
-    let files = std::fs::read_dir(dir.join("tree/blobs")).unwrap();
+    length_of_files(&dir.join("tree/blobs"))
+}
+
+fn length_of_files(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir).unwrap();
     files.map(|file| file.unwrap().metadata().map_or(0, |file| file.len())).sum()
 }
 
@@ -349,7 +359,7 @@ fn abandoned_table_releases_its_space() {
     database.memtables.seal_active();
     wait_until("the table to be given up", || database.writer.lacks_space());
     wait_until("its files to go", || value_bytes(dir.path()) == 0);
-    assert_eq!(bytes_without_name(dir.path()), 0);
+    assert_eq!(bytes_without_name(|file| file.starts_with(dir.path())), 0);
     assert_eq!(database.tree.table_count(), 0);
     assert!((0..7).all(|number| has(&database, number)));
 }

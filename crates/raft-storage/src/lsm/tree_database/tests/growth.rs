@@ -1,0 +1,89 @@
+//! The state database while new keys arrive: what it writes, and what reads find.
+
+use super::*;
+use crate::lsm::reservation::written_by_this_thread;
+use crate::lsm::tree::BLOB_BYTES_MIN;
+
+const ROWS_PER_TABLE: u32 = 50;
+const ROW_BYTES: u32 = 1000;
+/// Three times as many as fit into one level.
+const TABLES: u32 = 64;
+
+/// Bytes that compactions write per byte stored under new keys.
+fn write_amplification(free_bytes: u64) -> f64 {
+    let dir = tempfile::tempdir().unwrap();
+    let options = small_memtables();
+    let [written, looks] = [(); 2].map(|()| Arc::new(AtomicU64::new(0)));
+    let (counted, looked) = (written.clone(), looks.clone());
+    let free_bytes = Arc::new(move || {
+        if is_compactor() {
+            counted.store(written_by_this_thread().unwrap(), Relaxed);
+            looked.fetch_add(1, Relaxed);
+        }
+        Some(free_bytes)
+    });
+    // The defaults, for tables of 14 MiB scaled down to these.
+    let scaled = |bytes: u64| bytes * u64::from(ROWS_PER_TABLE * ROW_BYTES) / (14 << 20);
+    let defaults = Sizes::new(StoreOptions::default().memtable_bytes);
+    let sizes = Sizes {
+        file_bytes: scaled(defaults.file_bytes),
+        one_level_bytes_max: scaled(defaults.one_level_bytes_max),
+        bytes_per_l0_table: scaled(defaults.bytes_per_l0_table),
+        ..defaults
+    };
+    let database = TreeDatabase::open_with(dir.path(), &options, free_bytes, sizes).unwrap();
+    // However slow this test is, its load never counts as light.
+    let wait_under_load = |what: &str, holds: &dyn Fn() -> bool| {
+        wait_until(what, || {
+            database.compactor.memtable_is_full();
+            holds()
+        });
+    };
+    for table in 0..TABLES {
+        let numbers = table * ROWS_PER_TABLE..(table + 1) * ROWS_PER_TABLE;
+        numbers.for_each(|number| commit(&database, scattered(number), ROW_BYTES as usize));
+        database.memtables.seal_active();
+        wait_under_load("compactions", &|| {
+            database.memtables.unwritten() == 0
+                && database.tree.l0_run_count() < 4 + database.compactor.deferred_tables()
+        });
+    }
+    looks.store(0, Relaxed);
+    wait_under_load("the last count", &|| looks.load(Relaxed) >= 2);
+    assert!((0..TABLES * ROWS_PER_TABLE).all(|number| has(&database, scattered(number))));
+    written.load(Relaxed) as f64 / f64::from(TABLES * ROWS_PER_TABLE * ROW_BYTES)
+}
+
+#[test]
+fn compactions_write_less_if_space_allows_them_to_wait() {
+    let [ample, scarce] = [100 << 30, 1 << 30].map(write_amplification);
+    println!("{ample:.2} with ample space, {scarce:.2} without");
+    assert!(ample > 1.0 && 1.4 * ample < scarce, "{ample} {scarce}");
+}
+
+/// Rows move from the active memtable to sealed ones, L0 tables and levels meanwhile.
+#[test]
+fn get_finds_the_last_commit_wherever_it_is() {
+    const KEYS: u64 = 150;
+    let dir = tempfile::tempdir().unwrap();
+    let database = with_memtables_of_64_kib(dir.path());
+    // Commit `n` writes key `n % KEYS`: a delete, a blob or a small value.
+    let value = |number: u64| {
+        let bytes = [None, Some(BLOB_BYTES_MIN as usize), Some(400), Some(8)][(number % 7 % 4) as usize];
+        bytes.map(|bytes| number.to_be_bytes().repeat(bytes / 8))
+    };
+    let key = |number: u64| (number % KEYS).to_be_bytes();
+    for number in 0..10 * KEYS {
+        let mut rows = Rows::default();
+        match value(number) {
+            Some(value) => rows.insert(key(number), value),
+            None => rows.remove(key(number)),
+        }
+        database.commit(rows, false).unwrap();
+        for earlier in [0, 1, 60, 100, KEYS - 1].into_iter().filter_map(|age| number.checked_sub(age)) {
+            let found = database.get(&key(earlier)).unwrap().map(|value| value.to_vec());
+            assert_eq!(found, value(earlier), "commit {earlier} after {number}");
+        }
+    }
+    assert!(database.tree.table_count() > 0);
+}
