@@ -44,7 +44,7 @@ EVERYTHING = {
         "storage": {"size": "100Gi", "className": "fast"},
         "partitions": 2,
         "settings": {
-            "raft": {"lease": "1s", "priority_election": True},
+            "raft": {"lease": "1s", "priority_election": True, "removed": None},
             "limits": {"in_flight_writes_max": 1000},
             "auth": {
                 "client_certificates": True,

@@ -25,7 +25,10 @@
 {{- range (ternary $content (list $content) $isList) }}
 {{ ternary (printf "[[%s]]" $section) (printf "[%s]" $section) $isList }}
 {{- range $key, $value := . }}
+{{- /* `--set KEY=null` removes a setting. */}}
+{{- if not (kindIs "invalid" $value) }}
 {{ $key }} = {{ include "evenkeel.value" $value }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
