@@ -27,9 +27,12 @@ trap 'rm -rf "$scratch"' EXIT
 cd "$scratch"
 mkdir bin
 
-micromamba create --quiet --yes --root-prefix "$scratch/mamba" --prefix "$scratch/conda" --channel conda-forge \
-    'kubernetes-server=1.34' 'kubernetes-client=1.34' 'kubernetes-helm=4'
+export MAMBA_ROOT_PREFIX="$scratch/mamba"
+micromamba create --quiet --yes --prefix "$scratch/conda" --channel conda-forge \
+    'kubernetes-server=1.34' 'kubernetes-client=1.34' 'kubernetes-helm=4.2'
 cp --dereference conda/bin/{kube-{apiserver,controller-manager,scheduler,proxy},kubelet,kubectl,helm} bin/
+# Also takes it off the user's list of environments.
+micromamba env remove --quiet --yes --prefix "$scratch/conda"
 
 apt-get update -qq
 apt-get download -qq -o APT::Sandbox::User=root etcd-server containerd runc containernetworking-plugins

@@ -1,0 +1,51 @@
+"""A new user's first steps."""
+
+import json
+import re
+
+from release import KUBECTL
+from waiting import equal, eventually
+
+
+def assert_console_loads(release):
+    """Makes a browser's requests. tests/console covers what the page then does."""
+    visitor = release.gateway(None, host="localhost")
+    page = visitor.call("GET", "/")
+    files = re.findall(r'"(/console/[^"]+)"', page)
+    assert "<title>Evenkeel</title>" in page and files, page
+    for file in files:
+        assert visitor.call("GET", file), file
+    equal(visitor.request("GET", "/cluster/v2/partitions")[0], 401)
+    from_page = {"Origin": "https://localhost:8080", "Sec-Fetch-Site": "same-origin"}
+    operator = release.gateway(host="localhost")
+    equal(operator.request("POST", "/cluster/v2/rebalance?dryRun=true", headers=from_page)[0], 202)
+
+
+def install(release):
+    """Installs with one command, and uses the CLI and the console through a forwarded port."""
+    terminal = release.terminal
+    terminal.run("helm lint --strict deploy/helm/evenkeel")
+    release.install()
+    release.assert_brokers(3)
+    assert "Succeeded" in terminal.follow("helm test")
+
+    terminal.follow("for key in", "export ")
+    with terminal.background(terminal.manual.recipe("port-forward")):
+        eventually(lambda: release.gateway(host="localhost").leaders())
+        terminal.follow("evenkeel status", "evenkeel put")
+        equal(terminal.run("evenkeel get greeting").strip(), "hello")
+        status = json.loads(terminal.run("evenkeel status --output json"))
+        equal([broker["reachable"] for broker in status["brokers"]], [True] * 3)
+        terminal.run("evenkeel health --wait-healthy")
+        assert "token" in terminal.refused("env -u EVENKEEL_TOKEN_FILE evenkeel get greeting")
+        assert "role" in terminal.refused("evenkeel put greeting overwritten")
+        assert_console_loads(release)
+
+    release.write_records()
+    release.assert_intact()
+    release.assert_no_crashes()
+    terminal.run("helm uninstall evenkeel -n store --wait")
+    eventually(lambda: equal(release.pods("broker") | release.pods("gateway"), {}))
+    equal(terminal.json(f"{KUBECTL} get services,statefulsets,deployments")["items"], [])
+    equal(sorted(release.volumes()), [f"data-evenkeel-broker-{node}" for node in range(3)])
+    return f"{len(release.acknowledged)} writes"

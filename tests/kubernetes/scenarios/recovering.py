@@ -1,0 +1,135 @@
+"""Failures, from one process to all data."""
+
+import os
+import re
+import time
+from pathlib import Path
+
+from release import KUBECTL, UPGRADE
+from waiting import DEADLINE_SECONDS, equal, eventually
+
+
+def led_by(gateway, node):
+    leaders = gateway.leaders()
+    assert None not in leaders.values(), leaders
+    return [partition for partition, leader in leaders.items() if leader == node]
+
+
+def rebalance(release):
+    release.evenkeel(f"health --wait-healthy --for {DEADLINE_SECONDS}s")
+    release.evenkeel("rebalance")
+    release.evenkeel("health --wait-healthy --balanced")
+
+
+def failover(release):
+    """Freezes and kills a broker under load, and rebalances when it is back."""
+    terminal = release.terminal
+    release.install()
+    gateway = release.gateway()
+    rebalance(release)
+    partitions = led_by(gateway, 1)
+    assert partitions
+    container = release.containers("broker")["evenkeel-broker-1"]
+    with release.load() as load:
+        # Frozen first, or the kubelet could restart it before its followers notice.
+        terminal.run(f"ctr tasks kill --signal SIGSTOP {container}")
+        eventually(lambda: equal(led_by(gateway, 1), []))
+        load.progress()
+        terminal.run(f"ctr tasks kill --signal SIGKILL {container}")
+        eventually(lambda: equal(release.containers("broker").get("evenkeel-broker-1", container) == container, False))
+        rebalance(release)
+        equal(led_by(gateway, 1), partitions)
+    release.assert_intact()
+    return load
+
+
+def lost_volume(release):
+    """Replaces a broker's volume with an empty one under load."""
+    release.install()
+    claim = "data-evenkeel-broker-1"
+    lost = release.volumes()[claim]
+    with release.load() as load:
+        eventually(lambda: release.evenkeel("probe restart 1"))
+        release.terminal.follow("probe restart 1", "--recovered")
+    assert release.volumes()[claim] not in (lost, None)
+    eventually(lambda: equal(folder_of(lost).exists(), False))
+    release.assert_brokers(3)
+    release.assert_no_crashes()
+    release.assert_intact()
+    return load
+
+
+def stop_start(release):
+    """Stops everything in three ways, changes broker.replicas meanwhile, and starts as the chart advises."""
+    terminal = release.terminal
+    start = terminal.manual.recipe("stopped=false")
+
+    def await_stopped():
+        eventually(lambda: equal(release.pods("broker"), {}))
+
+    def assert_serves(brokers):
+        release.assert_brokers(brokers)
+        release.assert_no_crashes()
+        release.assert_intact()
+        release.write_records()
+
+    release.install()
+    release.write_records()
+    terminal.follow("stopped=true")
+    await_stopped()
+    eventually(lambda: equal(release.pods("gateway"), {}))
+    terminal.run(f"{start} --set broker.replicas=4")
+    assert_serves(4)
+
+    terminal.follow("stopped=true")
+    await_stopped()
+    release.run_as_advised(f"{start} --set broker.replicas=3", "only while the cluster runs")
+    assert_serves(4)
+
+    # As the manuals of 0.1.0 and 0.2.0 said.
+    terminal.run(f"{KUBECTL} delete statefulset evenkeel-broker --cascade=foreground")
+    release.run_as_advised(f"{UPGRADE} --set broker.replicas=3", "only while the cluster runs")
+    assert_serves(4)
+
+    terminal.follow("helm uninstall")
+    await_stopped()
+    release.run_as_advised(terminal.manual.recipe("helm install"), "volumes of 4 brokers")
+    assert_serves(4)
+    return f"{len(release.acknowledged)} writes"
+
+
+def folder_of(volume):
+    return Path(os.environ["EVENKEEL_NODE"], "volumes", volume)
+
+
+def last_backup(release):
+    metrics = release.gateway("prometheus", port=9600).call("GET", "/metrics")
+    found = re.search(r"^evenkeel_backup_last_success_timestamp_seconds\S* (\S+)$", metrics, re.MULTILINE)
+    return float(found[1]) if found else 0
+
+
+def backup(release):
+    """Backs up one broker by CronJob, deletes it with its volume, and restores into three."""
+    terminal = release.terminal
+    release.install("--set broker.replicas=1,broker.replicationFactor=1,broker.partitions=2")
+    release.write_records()
+    terminal.follow("--set backup.enabled=true")
+    terminal.follow("create job backup-now", "wait job/backup-now")
+    folder = folder_of(release.volumes()["evenkeel-backup"])
+    (first,) = folder.glob("*.zst")
+
+    # Only a scheduled backup can have these records.
+    release.write_records()
+    written = int(time.time())
+    terminal.run(f"{UPGRADE} --set 'backup.schedule=* * * * *' --set backup.keep=1")
+    eventually(lambda: equal(last_backup(release) >= written, True))
+    eventually(lambda: equal((first.exists(), len(list(folder.glob("*.zst")))), (False, 1)))
+
+    records = release.gateway().records()
+    lost = release.gateway().get("/cluster/v2/brokers")["clusterUuid"]
+    terminal.follow("helm uninstall", "wait job/restore")
+    assert release.gateway().get("/cluster/v2/brokers")["clusterUuid"] != lost
+    release.assert_brokers(3)
+    equal(release.gateway().records(), records)
+    release.assert_intact()
+    return f"{len(records)} records restored"
