@@ -14,6 +14,16 @@ pub struct ClusterView {
     pub paused: bool,
 }
 
+impl ClusterView {
+    /// Replaces the measured loads. Index 0 is partition 1.
+    pub(crate) fn set_loads(&mut self, loads: &[Load]) {
+        for partition in &mut self.partitions {
+            let index = (partition.id.0 as usize).checked_sub(1);
+            partition.load = index.and_then(|index| loads.get(index)).copied().unwrap_or_default();
+        }
+    }
+}
+
 /// One broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokerState {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use evenkeel_api::rebalance as api;
+use evenkeel_cluster::Load;
 use evenkeel_input::{Lenient, decode, escape, parse_duration};
 use evenkeel_protocol::{NodeId, PartitionId};
 
@@ -31,6 +32,8 @@ pub struct RebalanceRequest {
     pub idempotency_key: Option<String>,
     /// Store a run even if there is nothing to do: clients of Zeebe 8.10's API wait for its end.
     pub always_a_run: bool,
+    /// Plan from these loads, and not from the latest. Index 0 is partition 1.
+    pub loads: Option<Vec<Load>>,
 }
 
 /// What is wrong with a body, and what to write instead.

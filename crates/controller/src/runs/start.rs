@@ -18,7 +18,7 @@ use crate::jobs::{KeyUse, UnusedKey};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::leader_reports::{LeaderReports, cluster_view};
 use crate::metric_definitions;
-use crate::planner::{self, ClusterView, Plan};
+use crate::planner::{self, ClusterView, Plan, Policy};
 use crate::run_settings::RunSettings;
 use crate::steps::planned::{PlannedPartition, all_planned};
 use crate::system_store::{Batch, SystemStoreError};
@@ -149,7 +149,10 @@ impl Rebalancer {
     ) -> Result<(SharedTopology, Plan), NotStarted> {
         let reports = poll_leaders(&*self.owner.cluster, poll).await;
         let topology = self.owner.topology();
-        let view = ClusterView { paused, ..cluster_view(&topology, &reports) };
+        let mut view = ClusterView { paused, ..cluster_view(&topology, &reports) };
+        if let Some(loads) = &request.loads {
+            view.set_loads(loads);
+        }
         let plan = planner::plan(&view, &request.settings.plan_request());
         if let Some(given) = request.plan.as_ref().filter(|given| **given != plan.fingerprint) {
             return Err(NotStarted::PlanChanged { given: given.clone(), now: plan.fingerprint });
@@ -222,23 +225,18 @@ impl Rebalancer {
         self.runs().ledger.store.not_paused().await?.ok_or(NotStarted::Paused)
     }
 
-    /// The plan that a run would make now.
-    pub(crate) async fn plan_now(&self, settings: &RunSettings) -> Result<Plan, NotStarted> {
-        check_policy(&self.owner.topology(), settings.policy)?;
+    /// What a run would plan from now, if it could start.
+    pub(crate) async fn view_now(&self, policy: Policy) -> Result<ClusterView, NotStarted> {
+        check_policy(&self.owner.topology(), policy)?;
         self.check_may_start().await?;
         let reports = poll_leaders(&*self.owner.cluster, Poll::LeadersWithProbes).await;
-        Ok(planner::plan(&cluster_view(&self.owner.topology(), &reports), &settings.plan_request()))
+        Ok(cluster_view(&self.owner.topology(), &reports))
     }
 
     /// Whether a run would move anything, judging by the topology alone.
     pub(crate) fn would_move(&self, settings: &RunSettings) -> bool {
-        !self.plan_from_topology(settings).is_empty()
-    }
-
-    /// A plan for which no leader is asked.
-    pub(crate) fn plan_from_topology(&self, settings: &RunSettings) -> Plan {
         let view = cluster_view(&self.owner.topology(), &LeaderReports::default());
-        planner::plan(&view, &settings.plan_request())
+        !planner::plan(&view, &settings.plan_request()).is_empty()
     }
 
     /// Checks that the partitions and brokers that the request names exist.

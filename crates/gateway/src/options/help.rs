@@ -81,10 +81,7 @@ impl Settings for Options {
             "rebalance.idle_bytes_per_s",
             "The cluster counts as idle while all leaders together replicate less than this per second",
         ),
-        (
-            "rebalance.idle_window",
-            "How long the cluster must have been idle, or its load uneven, before leadership is moved",
-        ),
+        ("rebalance.idle_window", "How long the cluster must have been idle before leadership is moved"),
         ("rebalance.interval", "With when-idle: how often to check whether leadership should be moved"),
         ("rebalance.cool_down", "How long a partition that was moved is left alone"),
         (

@@ -2,26 +2,22 @@
 
 use std::f64::consts::TAU;
 
-use evenkeel_cluster::Load;
-use evenkeel_protocol::Priority;
+use evenkeel_protocol::{NodeId, Priority};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::planner::{
-    BrokerState, ClusterView, PartitionState, PlanRequest, Policy, ReplicaState, Transfer, plan,
-};
+use crate::planner::{BrokerState, PartitionState, Policy, ReplicaState, Transfer};
+use crate::triggers::automatic::decisions::{Activity, Round, decide};
 
 const BROKERS: u64 = 3;
 const PARTITIONS: u32 = 12;
 const HOUR_S: u64 = 3600;
 const ROUND_S: u64 = 30;
 
-#[derive(Clone, Copy)]
-struct Settings {
-    window_s: u64,
-    cool_down_s: u64,
-}
+/// The defaults of a gateway.
+const IDLE_WINDOW: Duration = Duration::from_secs(60);
+const COOL_DOWN_S: u64 = 600;
 
 struct Day {
     /// With the second of each.
@@ -80,13 +76,14 @@ fn cluster() -> ClusterView {
 }
 
 /// Zipf over partitions, each of which swings between 0.6 and 1.4 times its share in the course of the day.
-/// Every measurement is off by up to 20 %. There are bursts and lulls of one round, and the night is idle.
-fn simulate(seed: u64, settings: Settings) -> Day {
+/// Every measurement is off by up to 20 %. There are bursts and lulls of one round, and the night is idle. A
+/// naive gateway plans from the latest measurement.
+fn simulate(seed: u64, is_naive: bool) -> Day {
     let mut random = StdRng::seed_from_u64(seed);
     let phases: Vec<f64> = (0..PARTITIONS).map(|_| random.random_range(0.0..TAU)).collect();
     let mut day = Day { transfers: Vec::new(), peaks: Vec::new(), cluster: cluster() };
     let request = PlanRequest { policy: Policy::Load, ..PlanRequest::default() };
-    let (start, mut persistence) = (Instant::now(), Persistence::new(Duration::from_secs(settings.window_s)));
+    let (start, mut history) = (Instant::now(), LoadHistory::new(IDLE_WINDOW));
     for second in (0..24 * HOUR_S).step_by(ROUND_S as usize) {
         let angle = TAU * second as f64 / (24 * HOUR_S) as f64;
         let is_busy = second < 20 * HOUR_S;
@@ -98,20 +95,37 @@ fn simulate(seed: u64, settings: Settings) -> Day {
             let burst = if random.random_ratio(1, 2000) { 5.0 } else { 1.0 };
             let measured = rate * burst * random.random_range(0.8..1.2);
             partition.load = Load::per_second(if is_busy && !is_lull { measured as u64 } else { 0 }, 0, 0);
-            let lag_entries = if is_busy { 10 * CAUGHT_UP_ENTRIES_MAX } else { 0 };
+            let lag_entries = if is_busy { 1000 } else { 0 };
             partition.replicas.iter_mut().for_each(|replica| replica.lag_entries = Some(lag_entries));
         }
         let mean = true_loads.iter().sum::<f64>() / BROKERS as f64;
         day.peaks.extend(is_busy.then(|| true_loads.into_iter().fold(0.0, f64::max) / mean));
-        let planned = plan(&day.cluster, &request);
+        let measured: Vec<Load> = day.cluster.partitions.iter().map(|partition| partition.load).collect();
+        history.observe(measured.iter().copied(), start + Duration::from_secs(second));
+        let moved_within = |seconds: u64| -> BTreeSet<PartitionId> {
+            let recent = day.transfers.iter().filter(|(at, _)| second - at < seconds);
+            recent.map(|(_, transfer)| transfer.partition).collect()
+        };
+        let proposal = if is_naive {
+            let tolerance_percent = request.load_tolerance_percent;
+            Ok(Proposal { plan: plan(&day.cluster, &request), loads: measured, tolerance_percent })
+        } else {
+            history.propose(
+                day.cluster.clone(),
+                &request,
+                &moved_within(COOL_DOWN_S * u64::from(RECENT_COOL_DOWNS)),
+            )
+        };
+        let Ok(Proposal { plan: planned, loads, tolerance_percent }) = proposal else { continue };
         let activity = if is_busy { Activity::Busy { bytes_per_s: 1e9 } } else { Activity::Idle };
-        let activity = persistence.observe(&planned, start + Duration::from_secs(second)).unwrap_or(activity);
-        let recent = day.transfers.iter().rev().take_while(|(at, _)| second - at < settings.cool_down_s);
-        let cooling = recent.map(|(_, transfer)| transfer.partition).collect();
-        let Round::Start(ready) = decide(&planned, activity, &cooling) else { continue };
-        for transfer in
-            plan(&day.cluster, &PlanRequest { partitions: Some(ready), ..request.clone() }).transfers
-        {
+        let Round::Start(ready) = decide(&planned, activity, &moved_within(COOL_DOWN_S)) else { continue };
+        day.cluster.set_loads(&loads);
+        let run = PlanRequest {
+            partitions: Some(ready),
+            load_tolerance_percent: tolerance_percent,
+            ..request.clone()
+        };
+        for transfer in plan(&day.cluster, &run).transfers {
             day.cluster.partitions[transfer.partition.0 as usize - 1].leader = Some(transfer.to);
             day.transfers.push((second, transfer));
         }
@@ -122,7 +136,7 @@ fn simulate(seed: u64, settings: Settings) -> Day {
 #[test]
 fn a_noisy_drifting_day_has_no_ping_pong() {
     for seed in 0..3 {
-        let day = simulate(seed, Settings { window_s: 60, cool_down_s: 600 });
+        let day = simulate(seed, false);
         let (transfers, peak) = (day.transfers.len(), day.median_peak());
         println!("seed {seed}: {transfers} transfers, {} undone, median peak {peak:.3}", day.ping_pongs());
         let by_day = Day {
@@ -130,15 +144,15 @@ fn a_noisy_drifting_day_has_no_ping_pong() {
             ..day
         };
         assert_eq!(by_day.ping_pongs(), 0, "seed {seed}: {:?}", by_day.transfers);
-        assert!(transfers <= 30 && peak <= 1.1, "seed {seed}: {transfers} transfers, a peak of {peak}");
+        assert!(transfers <= 72 && peak <= 1.1, "seed {seed}: {transfers} transfers, a peak of {peak}");
         let leaders = |cluster: &ClusterView| cluster.partitions.iter().map(|p| p.leader).collect::<Vec<_>>();
         assert_eq!(leaders(&by_day.cluster), leaders(&cluster()), "seed {seed}: priorities hold at night");
     }
 }
 
 #[test]
-fn the_same_day_has_ping_pong_without_window_and_cool_down() {
-    let day = simulate(0, Settings { window_s: 0, cool_down_s: 0 });
+fn the_same_day_has_ping_pong_if_rounds_trust_the_latest_measurement() {
+    let day = simulate(0, true);
     println!("{} transfers, {} undone", day.transfers.len(), day.ping_pongs());
     assert!(day.ping_pongs() > 10, "{}", day.ping_pongs());
 }

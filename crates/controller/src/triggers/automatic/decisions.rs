@@ -4,7 +4,7 @@
 //! partitions that were recently moved, or failed to move. Every reason to skip a round has a name, for the
 //! log and the metric.
 //!
-//! The policy `load` exists for busy clusters. It waits instead until the imbalance has lasted: [`Persistence`].
+//! The policy `load` exists for busy clusters. A plan by load needs no idleness.
 //!
 //! ```text
 //! busy ─── below the limit ───► quieting ─── for a whole window ───► idle
@@ -88,32 +88,6 @@ pub(crate) enum Activity {
         remaining: Duration,
     },
     Idle,
-    /// The policy `load` has not wanted moves for a whole window yet.
-    Unsettled {
-        remaining: Duration,
-    },
-}
-
-/// For how long the policy `load` has wanted moves, so that neither a burst nor a lull causes any.
-#[derive(Debug)]
-pub(crate) struct Persistence {
-    window: Duration,
-    /// Whether the moves are by load, and since when plans have had such moves.
-    since: Option<(bool, Instant)>,
-}
-
-impl Persistence {
-    pub(crate) fn new(window: Duration) -> Self {
-        Self { window, since: None }
-    }
-
-    /// Records a plan. Returns [`Activity::Unsettled`] if its moves have to wait.
-    pub(crate) fn observe(&mut self, plan: &Plan, now: Instant) -> Option<Activity> {
-        let lasting = self.since.filter(|(by_load, _)| *by_load == plan.by_load);
-        self.since = (!plan.is_empty()).then(|| lasting.unwrap_or((plan.by_load, now)));
-        let remaining = self.window.saturating_sub(now.saturating_duration_since(self.since?.1));
-        (!remaining.is_zero()).then_some(Activity::Unsettled { remaining })
-    }
 }
 
 /// Distinguishes idle from busy, with hysteresis.
@@ -184,8 +158,10 @@ pub(crate) enum Skipped {
     #[error("the cluster has not been idle for long enough; {} s more are needed", remaining.as_secs_f64().ceil())]
     #[strum(serialize = "settling")]
     Quieting { remaining: Duration },
-    #[error("the load has not called for moves for long enough; {} s more are needed", remaining.as_secs_f64().ceil())]
-    LoadSettling { remaining: Duration },
+    #[error("the load has not been measured for long enough")]
+    LoadUnknown,
+    #[error("the cluster is idle, but was loaded too recently for leaders to return to their priorities")]
+    RecentlyLoaded,
     #[error("partition {partition}: its desired leader is not caught up")]
     Lagging { partition: PartitionId },
     #[error("partition {partition} has no leader")]
@@ -238,7 +214,6 @@ pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<Partiti
         return skip(Skipped::Balanced);
     }
     match activity {
-        Activity::Unsettled { remaining } => return skip(Skipped::LoadSettling { remaining }),
         _ if plan.by_load => {}
         Activity::Idle => {}
         Activity::Unknown => return skip(Skipped::ActivityUnknown),
@@ -253,9 +228,6 @@ pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<Partiti
     Round::Start(ready)
 }
 
-#[cfg(test)]
-#[path = "day_tests.rs"]
-mod day_tests;
 #[cfg(test)]
 #[path = "decisions_tests.rs"]
 mod tests;

@@ -4,29 +4,30 @@
 //! Every gateway with the option does this. Runs exclude each other, and the cool-down is read from the
 //! system group, so it applies to all gateways.
 
+mod by_load;
 pub(crate) mod decisions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use chrono::{DateTime, Utc};
 use croner::Cron;
 use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_protocol::PartitionId;
 use tokio_util::sync::CancellationToken;
 
-use self::decisions::{Activity, IdleGate, Persistence, Round, Skipped, decide};
+use self::by_load::{LoadHistory, RECENT_COOL_DOWNS};
+use self::decisions::{Activity, IdleGate, Round, Skipped, decide};
 pub use self::decisions::{AppendRate, Rate};
 use crate::audit::{Audit, Entry, STORED_WAIT};
 use crate::clock::ticker;
 use crate::metric_definitions;
-use crate::planner::Policy;
+use crate::planner::{self, Policy};
 use crate::runs::{Accepted, NotStarted, RebalanceRequest, Rebalancer, RunSettings};
 use crate::system_store::SystemStoreError;
 
 /// How often to sample the brokers' totals.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the policy `load` plans between rounds, to see whether an imbalance lasts.
-const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A scheduled round that would be later than this counts as missed: the machine slept, or its clock was set.
 const LATE_MAX: Duration = Duration::from_secs(60);
 
@@ -41,7 +42,7 @@ pub struct Config {
     pub load_tolerance_percent: u32,
     /// The cluster is idle while all leaders together replicate less than this for `idle_window`.
     pub idle_bytes_per_s: f64,
-    /// See `idle_bytes_per_s`. Also how long an imbalance of load must last.
+    /// See `idle_bytes_per_s`. The policy `load` judges by ten such windows.
     pub idle_window: Duration,
     /// How long a partition is left alone after a run moved it, or failed to.
     pub cool_down: Duration,
@@ -63,7 +64,7 @@ pub(crate) struct AutomaticRebalancer {
     audit: Audit,
     topology: tokio::sync::watch::Receiver<SharedTopology>,
     stopping: CancellationToken,
-    persistence: Persistence,
+    loads: LoadHistory,
     /// The last round's outcome.
     last_outcome: Option<&'static str>,
 }
@@ -117,8 +118,8 @@ impl AutomaticRebalancer {
         topology: tokio::sync::watch::Receiver<SharedTopology>,
         stopping: CancellationToken,
     ) -> Self {
-        let persistence = Persistence::new(config.idle_window);
-        Self { config, rebalancer, audit, topology, stopping, persistence, last_outcome: None }
+        let loads = LoadHistory::new(config.idle_window);
+        Self { config, rebalancer, audit, topology, stopping, loads, last_outcome: None }
     }
 
     /// Runs until the gateway stops.
@@ -128,7 +129,6 @@ impl AutomaticRebalancer {
         let mut rate = AppendRate::default();
         let mut gate = IdleGate::new(self.config.idle_bytes_per_s, self.config.idle_window);
         let mut poll = ticker(POLL_INTERVAL);
-        let mut next_sample = tokio::time::Instant::now().into_std();
         loop {
             tokio::select! {
                 () = self.stopping.cancelled() => return,
@@ -152,13 +152,14 @@ impl AutomaticRebalancer {
                     metric_definitions::append_rate().set(bytes_per_s);
                 }
             }
-            if self.config.policy == Policy::Load && now >= next_sample {
-                next_sample = now + LOAD_SAMPLE_INTERVAL;
-                self.persistence.observe(&self.rebalancer.plan_from_topology(&self.settings()), now);
+            if !topology.is_reachable() {
+                self.loads.reset();
+            } else if self.config.policy == Policy::Load {
+                self.loads.observe(topology.partitions.iter().map(|p| p.load.unwrap_or_default()), now);
             }
             if let Some(due) = rounds.due(now, SystemTime::now().into()) {
                 let outcome = match due {
-                    Ok(()) => self.round(gate.activity(), now).await,
+                    Ok(()) => self.round(gate.activity()).await,
                     Err(missed) => Err(missed),
                 };
                 self.report(outcome);
@@ -166,24 +167,26 @@ impl AutomaticRebalancer {
         }
     }
 
-    fn settings(&self) -> RunSettings {
-        let load_tolerance_percent = Some(self.config.load_tolerance_percent);
-        RunSettings { policy: self.config.policy, load_tolerance_percent, ..RunSettings::default() }
-    }
-
-    async fn round(&mut self, mut activity: Activity, now: Instant) -> Result<u64, Skipped> {
-        let settings = self.settings();
-        let plan = self.rebalancer.plan_now(&settings).await.map_err(skipped)?;
-        if settings.policy == Policy::Load {
-            activity = self.persistence.observe(&plan, now).unwrap_or(activity);
-        }
-        let cooling = self.rebalancer.cooling_down(self.config.cool_down).await;
-        let cooling = cooling.map_err(|error| skipped(error.into()))?;
+    async fn round(&self, activity: Activity) -> Result<u64, Skipped> {
+        let Config { policy, load_tolerance_percent, cool_down, .. } = self.config;
+        let load_tolerance_percent = Some(load_tolerance_percent);
+        let mut settings = RunSettings { policy, load_tolerance_percent, ..RunSettings::default() };
+        let view = self.rebalancer.view_now(policy).await.map_err(skipped)?;
+        let cooling = self.moved_within(cool_down).await?;
+        let (plan, loads) = if policy == Policy::Load {
+            let recent = self.moved_within(cool_down * RECENT_COOL_DOWNS).await?;
+            let proposal = self.loads.propose(view, &settings.plan_request(), &recent)?;
+            settings.load_tolerance_percent = Some(proposal.tolerance_percent);
+            (proposal.plan, Some(proposal.loads))
+        } else {
+            (planner::plan(&view, &settings.plan_request()), None)
+        };
         let ready = match decide(&plan, activity, &cooling) {
             Round::Start(ready) => ready,
             Round::Skip(because) => return Err(because),
         };
-        let request = RebalanceRequest::from(RunSettings { partitions: Some(ready), ..settings });
+        let settings = RunSettings { partitions: Some(ready), ..settings };
+        let request = RebalanceRequest { loads, ..RebalanceRequest::from(settings) };
         match self.rebalancer.start(&request).await.map_err(skipped)? {
             Accepted::Started { id } | Accepted::StartedBefore { id } => {
                 self.audit
@@ -199,6 +202,10 @@ impl AutomaticRebalancer {
                 }
             }
         }
+    }
+
+    async fn moved_within(&self, time: Duration) -> Result<BTreeSet<PartitionId>, Skipped> {
+        self.rebalancer.cooling_down(time).await.map_err(|error| skipped(error.into()))
     }
 
     fn report(&mut self, outcome: Result<u64, Skipped>) {
