@@ -8,7 +8,7 @@ use crate::busy::keep_busy;
 use crate::chromium::{Page, pictures};
 use crate::harness::{
     Cluster, ENDLESS_LEASE, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led, require,
-    run_of, shell, wait_until,
+    retry_scenario, run_of, shell, wait_until,
 };
 use crate::membership::set_ownership;
 use crate::{assert_clean, is_retried};
@@ -205,7 +205,7 @@ async fn a_partition_is_transferred_from_its_page() {
     let origin = cluster.api("/");
     page.go(&cluster.api("/#/partitions/1")).await;
     // A run may fail on a busy machine.
-    let run = wait_until("a transfer", async || {
+    let run = retry_scenario(async || {
         cluster.give(1, 0).await;
         page.show("#/partitions/1").await;
         page.click("#transfer-2").await;
