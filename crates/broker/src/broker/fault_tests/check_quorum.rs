@@ -59,7 +59,7 @@ async fn a_leader_without_a_quorum_of_disks_serves_only_reads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_leader_does_not_pause_deletes_for_a_slow_target() {
+async fn a_full_leader_transfers_to_a_target_as_slow_as_its_writes() {
     let cluster = Cluster::with(3, |options| options.data.free_bytes_min = 1 << 20).await;
     let before = cluster.leader_of(|_| true).await;
     cluster.slow_disks([1, 2], Duration::from_millis(60));
@@ -68,7 +68,7 @@ async fn a_full_leader_does_not_pause_deletes_for_a_slow_target() {
     sleep(Duration::from_millis(200)).await;
     cluster.brokers[0].space.send_modify(|space| space.free_bytes = 1 << 19);
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(cluster.leader_of(|_| true).await, before, "it applies deletes and keeps leading");
+    assert_eq!(cluster.leader_of(|_| true).await, Epoch { term: before.term + 1, node: NodeId(1) });
 }
 
 #[tokio::test(start_paused = true)]
