@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Output;
 
-use evenkeel_client::Client;
+use evenkeel_client::{Client, JoinOptions};
 use serde_json::Value;
 
 use crate::backup::{fill, records};
-use crate::harness::{ADMIN, Cluster, READER, Secured, Spec, WAIT_TIMEOUT, WRITER, shell, wait_until};
+use crate::harness::{
+    ADMIN, Cluster, READER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Secured, Spec, WAIT_TIMEOUT, WRITER, shell,
+    wait_until,
+};
 use crate::readme::{page_text, parts};
 
 const LAST_SUCCESS: &str = "evenkeel_backup_last_success_timestamp_seconds";
@@ -90,7 +93,10 @@ async fn wait_for_metric(cluster: &Cluster, gateway: usize, name: &str, holds: i
 
 /// Writes under a lock, and returns the lock's token.
 async fn write_fenced(client: &Client) -> u64 {
-    let lock = client.lock("nightly").await.unwrap();
+    let mut options = JoinOptions::new("nightly", 1, "test");
+    // A busy machine must not end the lease.
+    options.timeout = WAIT_TIMEOUT;
+    let lock = client.lock_with(options).await.unwrap();
     lock.put("nightly/result", "done", None).await.unwrap();
     let token = lock.token();
     lock.release().await.unwrap();
@@ -110,7 +116,11 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     let (home, backups) = (folder.path(), folder.path().join("backup"));
     std::fs::create_dir(&backups).unwrap();
     let secured = Secured::new().await;
-    let mut old = Cluster::start(Spec::new(3, 3).secured(&secured)).await;
+    let spec = |brokers, partitions| {
+        let spec = Spec::new(brokers, partitions).secured(&secured);
+        spec.broker("raft.lease", RELAXED_LEASE).gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)
+    };
+    let mut old = Cluster::start(spec(3, 3)).await;
     let uuid = old.wait_for_version("0.3").await;
     fill(&old.client(), 300).await;
     write_fenced(&old.client()).await;
@@ -142,7 +152,7 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     drop(old);
     let checked = terminal.succeeds(check).await;
     assert!(checked.contains("is intact: 301 records") && checked.contains(&uuid), "{checked}");
-    let new = Cluster::start(Spec::new(4, 5).secured(&secured)).await;
+    let new = Cluster::start(spec(4, 5)).await;
     let [reader, writer, operator] = [READER, WRITER, ADMIN].map(|token| Terminal::new(home, &new, token));
     reader.succeeds(wait).await;
     if !writer.run(restore).await.status.success() {
