@@ -38,13 +38,13 @@ pub struct BackupArgs {
     command: Option<BackupCommand>,
     /// File to write atomically, compressed if it ends in .gz or .zst; - writes to standard output, which must
     /// not be a terminal
-    #[arg(required_unless_present = "directory")]
+    #[arg(required_unless_present_any = ["directory", "keep"])]
     file: Option<PathBuf>,
     /// Add a file to this directory instead, named after the time and the cluster
     #[arg(long, conflicts_with = "file")]
     directory: Option<PathBuf>,
     /// After a success, delete all but this many of the cluster's backups in the directory [default: keep all]
-    #[arg(long, value_name = "COUNT", conflicts_with = "file", value_parser = parse_keep)]
+    #[arg(long, value_name = "COUNT", requires = "directory", conflicts_with = "file", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
     /// How to compress [default: by the file's extension; zstd in a directory]
     #[arg(long, value_enum)]
