@@ -32,7 +32,11 @@ use self::save::{Save, delete_expired};
 use self::source::shown;
 
 #[derive(Args, Debug)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
 pub struct BackupArgs {
     #[command(subcommand)]
     command: Option<BackupCommand>,
