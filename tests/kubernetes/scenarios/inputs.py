@@ -32,6 +32,6 @@ def load_image(program):
 
 def check_out_0_1_0(folder):
     folder.mkdir()
-    archive = subprocess.check_output(["git", "-C", CHECKOUT, "archive", RELEASE_0_1_0, "deploy"])
+    archive = subprocess.check_output(["git", "-C", CHECKOUT, "archive", RELEASE_0_1_0, "deploy", "dashboards"])
     subprocess.run(["tar", "--extract", "--directory", folder], input=archive, check=True)
     return folder

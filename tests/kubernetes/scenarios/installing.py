@@ -21,15 +21,8 @@ def assert_console_loads(release):
     equal(operator.request("POST", "/cluster/v2/rebalance?dryRun=true", headers=from_page)[0], 202)
 
 
-def install(release):
-    """Installs with one command, and uses the CLI and the console through a forwarded port."""
+def assert_usable_through_port_forward(release):
     terminal = release.terminal
-    terminal.run("helm lint --strict deploy/helm/evenkeel")
-    release.install()
-    release.assert_brokers(3)
-    assert "Succeeded" in terminal.follow("helm test")
-
-    terminal.follow("for key in", "export ")
     with terminal.background(terminal.manual.recipe("port-forward")):
         eventually(lambda: release.gateway(host="localhost").leaders())
         terminal.follow("evenkeel status", "evenkeel put")
@@ -41,6 +34,16 @@ def install(release):
         assert "role" in terminal.refused("evenkeel put greeting overwritten")
         assert_console_loads(release)
 
+
+def install(release):
+    """Installs with one command, and uses the CLI and the console through a forwarded port."""
+    terminal = release.terminal
+    terminal.run("helm lint --strict deploy/helm/evenkeel")
+    release.install()
+    release.assert_brokers(3)
+    assert "Succeeded" in terminal.follow("helm test")
+    terminal.follow("for key in", "export ")
+    assert_usable_through_port_forward(release)
     release.write_records()
     release.assert_intact()
     release.assert_no_crashes()
@@ -48,4 +51,19 @@ def install(release):
     eventually(lambda: equal(release.pods("broker") | release.pods("gateway"), {}))
     equal(terminal.json(f"{KUBECTL} get services,statefulsets,deployments")["items"], [])
     equal(sorted(release.volumes()), [f"data-evenkeel-broker-{node}" for node in range(3)])
+    return f"{len(release.acknowledged)} writes"
+
+
+def own_ca(release):
+    """Installs with the certificates and tokens that the manual creates, and uses them through a forwarded port."""
+    terminal = release.terminal
+    terminal.run("kubectl create namespace store")
+    terminal.follow("b=evenkeel-broker", "--from-file=tokens")
+    release.secret = "evenkeel"
+    release.install("--set security.existingSecret=evenkeel")
+    terminal.run("cp ca/ca.crt .")
+    terminal.follow("export EVENKEEL_CA")
+    assert_usable_through_port_forward(release)
+    release.write_records()
+    release.assert_intact()
     return f"{len(release.acknowledged)} writes"

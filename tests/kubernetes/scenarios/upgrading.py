@@ -1,26 +1,39 @@
 """A rolling upgrade from the first release."""
 
 import inputs
+from release import UPGRADE
 from waiting import equal, eventually
 
 
 def install_0_1_0(release):
-    """Follows that release's manual, and adds the token for writing that it lacks."""
+    """Follows that release's manual, and adds a token for writing. Returns the command that made the Secret."""
     terminal = release.terminal
     terminal.run("evenkeel token app --role write --out app.token >> tokens")
-    terminal.run(terminal.manual.recipe("b=evenkeel-broker", "--from-file=tokens") + " --from-file=app.token")
+    terminal.follow("b=evenkeel-broker", "kubectl create namespace")
+    create_secret = f"{terminal.manual.recipe('create secret')} --from-file=app.token"
+    terminal.run(create_secret)
     release.secret = "evenkeel"
     release.install("--wait")
+    return create_secret
+
+
+def renew_for_any_broker(terminal, create_secret):
+    """The certificate of 0.1.0 names only the first three."""
+    service = "evenkeel-broker.store.svc.cluster.local"
+    hosts = [service, f"*.{service}", *(f"evenkeel-broker-{node}.{service}" for node in range(3))]
+    flags = " ".join(f"--host '{host}'" for host in hosts)
+    terminal.run(f"evenkeel tls issue ca broker-0 --role broker --replace {flags}")
+    terminal.run(f"{create_secret} --dry-run=client -o yaml | kubectl replace -f -")
 
 
 def upgrade(release):
-    """Upgrades from the chart and binary of 0.1.0 under load."""
+    """Upgrades from the chart and binary of 0.1.0 under load, and then grows the cluster."""
     terminal = release.terminal
     old, new = inputs.binary("EVENKEEL_OLD_BINARY"), inputs.binary("EVENKEEL_STATIC_BINARY")
     equal(inputs.version(old), "0.1.0")
     inputs.load_image(old)
     terminal.use(inputs.check_out_0_1_0(terminal.folder / "0.1.0"), old, "deploy/README.md")
-    install_0_1_0(release)
+    create_secret = install_0_1_0(release)
     gateway = release.gateway()
 
     def assert_all_run(version):
@@ -37,7 +50,10 @@ def upgrade(release):
         cluster_version = inputs.version(new).rpartition(".")[0]
         eventually(lambda: equal(gateway.get("/cluster/v2/brokers")["clusterVersion"], cluster_version))
         eventually(lambda: release.assert_brokers(3))
-    equal(release.volumes(), volumes)
+        equal(release.volumes(), volumes)
+        renew_for_any_broker(terminal, create_secret)
+        terminal.run(f"{UPGRADE} --set broker.replicas=4")
+        release.assert_brokers(4)
     release.assert_no_crashes()
     release.assert_intact()
     terminal.follow("helm test")
