@@ -30,6 +30,10 @@ async fn load_is_charted_and_the_charts_survive_a_reload() {
     page.until_contains("#chart-latency", "this gateway").await;
     page.click("#rebalance").await;
     until_planned(&page, "Safe now, but a quieter time is better.").await;
+    page.until_true(
+        "[...document.querySelectorAll('#before-after .gauge')].some((e) => parseFloat(e.innerText) > 0)",
+    )
+    .await;
     page.go(&cluster.api("/#/partitions")).await;
     page.until("#matrix tbody th", "the hottest", |text| text == "2").await;
     drop(load);
@@ -50,22 +54,16 @@ async fn load_is_charted_and_the_charts_survive_a_reload() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn the_dialog_balances_by_load() {
-    let cluster = Cluster::start_balanced(steady(Spec::new(3, 6))).await;
+async fn the_policy_load_runs_the_moves_that_were_shown() {
+    let cluster = Cluster::start_balanced(steady(Spec::new(2, 2))).await;
+    cluster.give(1, 1).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
-    // Broker 0 leads both.
-    let _load = keep_busy(&cluster, &[1, 4].repeat(40));
     page.go(&origin).await;
     page.click("#rebalance").await;
     page.choose("#policy", "load").await;
-    until_planned(&page, "--policy load --partition").await;
-    // The load of the busiest broker falls.
-    let most = |column: u32| {
-        let cells = format!("[...document.querySelectorAll('#before-after td:nth-child({column})')]");
-        format!("Math.max(...{cells}.map((cell) => Number(cell.innerText.replaceAll(',', ''))))")
-    };
-    assert_eq!(page.value(&format!("{} < {}", most(4), most(3))).await, true);
+    until_planned(&page, "--policy load --partition 1 --target 1=0").await;
+    page.until_contains("#plan-note", "The cluster is idle").await;
     page.click_until("#start", "location.hash.startsWith('#/runs/')").await;
     page.until_contains("main .facts", "Policy\nload").await;
     assert_clean(&page, &origin, is_retried);

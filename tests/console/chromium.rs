@@ -26,13 +26,17 @@ const PROGRAM: &str = "chromium";
 const SCREENSHOTS: &str = "EVENKEEL_SCREENSHOTS";
 /// `--remote-debugging-pipe` reads from descriptor 3 and writes to 4.
 const ON_PIPES: &str = r#"exec "$0" "$@" 3<&0 4>&1 0</dev/null 1>/dev/null"#;
-const ARGUMENTS: [&str; 16] = [
+const ARGUMENTS: [&str; 19] = [
     "--headless=new",
     "--remote-debugging-pipe",
     "--disable-gpu",
     "--disable-dev-shm-usage",
     "--disable-extensions",
     "--disable-background-networking",
+    // On a busy machine, a page that counts as in the background hardly runs.
+    "--disable-background-timer-throttling",
+    "--disable-backgrounding-occluded-windows",
+    "--disable-renderer-backgrounding",
     "--disable-component-update",
     "--disable-sync",
     "--no-first-run",

@@ -128,7 +128,7 @@ function sentence(plan) {
   const { moves, stays, skips } = split(plan);
   if (moves.length === 0 && skips.length === 0) return stays.length === 1 || plan.note ? "Nothing has to move." : `Nothing has to move: all ${plural(stays.length, "partition")} are balanced.`;
   const parts = [`${moves.length ? plural(moves.length, "partition") : "No partition"} would move`];
-  if (stays.length) parts.push(`${count(stays.length)} stay`);
+  if (stays.length) parts.push(plural(stays.length, "stays", "stay"));
   if (skips.length) parts.push(`${count(skips.length)} would be skipped`);
   return `${parts.join(", ")}.`;
 }
