@@ -228,7 +228,12 @@ async fn a_write_sent_again_on_another_stream_is_applied_once() {
 #[tokio::test]
 async fn a_full_stream_is_not_read() {
     const WRITES: usize = 3 * STREAM_WRITES_MAX;
-    let harness = Harness::with_options(1, |o| o.routing.in_flight_max = 100_000).await;
+    let harness = Harness::with_options(1, |o| {
+        o.routing.in_flight_max = 100_000;
+        // A write that timed out would make room for the next.
+        o.routing.park_timeout = 3 * PATIENCE;
+    })
+    .await;
     harness.cluster.set_manner(0, Manner::Silent);
     let writes = Writes::open(&harness).await;
     let Writes { messages, results } = writes;

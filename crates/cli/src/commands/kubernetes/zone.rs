@@ -19,7 +19,7 @@ const SECTION: &str = "[cluster]\n";
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("source").required(true).args(["zones", "label"])))]
 pub struct ZoneArgs {
-    /// The broker's settings, with a section [cluster] that has no zone
+    /// The broker's settings, with a section `cluster` that has no zone
     from: PathBuf,
     /// Where to write the copy
     to: PathBuf,
