@@ -50,7 +50,11 @@ impl Debouncer {
             *seen = History { returned: seen.term == term, changing_since, ..first };
         }
         let has_lasted = |since: Option<Instant>, time| since.is_some_and(|since| now - since >= time);
-        let is_transient = seen.returned || planned.result.is_some_and(PartitionResult::is_transient);
+        // A move to the next best replica would be wasted if the primary is about to respond.
+        let skips_primary = !planned.candidates.is_empty()
+            && matches!(planned.reason, Reason::PrimaryUnreachable | Reason::NotReplicating);
+        let is_transient =
+            seen.returned || skips_primary || planned.result.is_some_and(PartitionResult::is_transient);
         !is_transient
             || has_lasted(seen.led_since, STABLE_AFTER)
             || has_lasted(seen.changing_since, DEBOUNCE_MAX)
@@ -120,6 +124,16 @@ mod tests {
         // It has to hear from the next leader first.
         for changed in [1_000, 6_000] {
             assert_eq!(stable(&[(0, unreachable(4)), (changed, unreachable(5))]), [false, false]);
+        }
+    }
+
+    #[test]
+    fn the_next_best_waits_a_second_for_the_primary() {
+        for reason in [Reason::NotReplicating, Reason::PrimaryUnreachable] {
+            let next_best = || PlannedPartition { reason, candidates: vec![NodeId(1)], ..movable(5) };
+            let silent = [(0, leaderless(4)), (300, next_best()), (1_299, next_best()), (1_300, next_best())];
+            assert_eq!(stable(&silent), [false, false, false, true]);
+            assert_eq!(stable(&[(300, next_best()), (350, movable(5))]), [false, true]);
         }
     }
 
