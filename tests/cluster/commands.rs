@@ -308,6 +308,21 @@ async fn bench_catch_up_reports_the_recovery_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn bench_growth_reports_each_size_in_order() {
+    let words = "bench growth --records 300,100 --seconds 1 --clients 2 --partitions 3 --output json";
+    let (report, reported) = measured(words).await;
+    let steps = report["steps"].as_array().unwrap();
+    assert_eq!(steps.iter().map(|step| &step["records"]).collect::<Vec<_>>(), [100, 300], "{report}");
+    for step in steps {
+        assert!(step["reads"]["p99_ms"].is_f64() && step["overwrites"]["p99_ms"].is_f64(), "{step}");
+        for size in ["resident_bytes", "wal_bytes", "state_bytes"] {
+            assert!(step[size].as_u64() > Some(0), "{size}: {step}");
+        }
+    }
+    assert!(!reported.contains("is missing"), "{reported}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn bench_catch_up_reports_a_failed_restart() {
     let _slot = slot().await;
     let folder = tempfile::tempdir().unwrap();
