@@ -214,12 +214,18 @@ impl NetStreamAppend<C> for Box<Client> {
             });
         }
         Box::pin(async move {
-            let peer = self.peer()?;
+            // openraft backs off inside `requests`, after it has read the entries, so wait here before each
+            // error instead. The error lets it purge what the follower needs.
+            let peer = match self.peer() {
+                Ok(peer) => peer,
+                Err(error) => {
+                    tokio::time::sleep(RETRY_MAX).await;
+                    return Err(error.into());
+                }
+            };
             let stream = match peer.open_stream(IN_FLIGHT_REQUESTS_MAX + 1) {
                 Ok(stream) => stream,
                 Err(error) => {
-                    // openraft backs off inside `requests`, after it has read the entries, so wait here
-                    // instead. The error lets it purge what the follower needs.
                     let mut connected = peer.connected();
                     let _ = timeout(RETRY_MAX, connected.wait_for(|connected| *connected)).await;
                     return Err(Unreachable::new(&error).into());

@@ -74,6 +74,18 @@ async fn no_entries_are_read_for_a_peer_that_is_down() {
     assert!(polled.load(Ordering::Relaxed) > 0);
 }
 
+/// A leader that was deposed unawares may have a map from which its follower's broker was removed.
+#[tokio::test(start_paused = true)]
+async fn a_follower_outside_the_map_is_retried_after_a_pause() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut client = network(folder.path()).client(2, false);
+    let started = Instant::now();
+    let opened =
+        client.stream_append(futures::stream::pending(), RPCOption::new(Duration::from_secs(1))).await;
+    assert!(matches!(opened, Err(RPCError::Unreachable(_))));
+    assert_eq!(started.elapsed(), RETRY_MAX);
+}
+
 #[tokio::test]
 async fn a_snapshot_is_taken_once_the_peer_is_connected() {
     let folder = tempfile::tempdir().unwrap();
