@@ -162,7 +162,9 @@ fn place_system_group(map: &ClusterMap, goal: &Goal, facts: &Facts) -> Result<Dr
         Ok::<_, Refusal>(draft)
     };
     let survives_a_zone = |draft: &Draft| critical_zone(map, nodes(draft, &draft.groups[0].now)).is_none();
-    let largest = with_size((most - 1) | 1)?;
+    let odd = |size: usize| (size - 1) | 1;
+    // An even group that cannot grow because a broker is down stays as it is.
+    let largest = with_size(odd(most).max(most.min(voters.len()).min(odd(goal.members.len()))))?;
     if most < SYSTEM_REPLICAS_MAX || survives_a_zone(&largest) {
         return Ok(largest);
     }

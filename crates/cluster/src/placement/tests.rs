@@ -220,6 +220,18 @@ fn force_copies_nothing_and_a_later_change_restores_the_replicas() {
 }
 
 #[test]
+fn an_even_system_group_does_not_shrink_while_a_broker_is_down() {
+    let map = ring(3, 1, 3, 3);
+    let (_, map) = change(&map, &ChangeRequest { keep_replicas: true, ..scale([3], []) });
+    let map = plan(&map, &forced(&[1]), &down(&map, &[1])).unwrap().applied_to(&map);
+    let request = ChangeRequest { replication_factor: Some(1), ..scale([], []) };
+    for (are_down, voters) in [(&[3][..], 2), (&[], 3)] {
+        let after = plan(&map, &request, &down(&map, are_down)).unwrap().applied_to(&map);
+        assert_eq!(ranked(&after, 0).len(), voters, "{are_down:?} down");
+    }
+}
+
+#[test]
 fn single_moves_and_priorities_change_nothing_else() {
     let keeping = ChangeRequest { keep_replicas: true, ..scale([3], []) };
     let (admission, map) = change(&ring(3, 1, 3, 3), &keeping);
