@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{BROKERS, Cluster, GATEWAYS, broker_host, gateway_host};
-use crate::harness::{WAIT_TIMEOUT, evenkeel};
+use crate::harness::{WAIT_TIMEOUT, evenkeel, wait_until};
 use crate::nemesis::{Direction, Event, Fault, SegmentChoice};
 use crate::network::End;
 
@@ -258,10 +258,19 @@ async fn flip_bit(cluster: &mut Cluster, broker: usize, choice: SegmentChoice, r
     match advice(reported) {
         Some(command) if random.random_bool(0.5) => {
             let file = cluster.config_file(broker).display().to_string();
-            let words =
-                command.split(' ').map(|word| if word == "FILE" { file.clone() } else { word.to_owned() });
-            let output = evenkeel(words).await;
-            assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
+            let words: Vec<&str> =
+                command.split(' ').map(|word| if word == "FILE" { &file } else { word }).collect();
+            // It refuses while another replica, such as one that is being moved, has yet to catch up.
+            wait_until(command, async || {
+                let output = evenkeel(words.iter().copied()).await;
+                let reported = String::from_utf8_lossy(&output.stderr).into_owned();
+                assert!(
+                    output.status.success() || reported.contains("recovered now"),
+                    "{command}: {reported}"
+                );
+                if output.status.success() { Ok(()) } else { Err(reported) }
+            })
+            .await;
             println!("          after `{command}`");
         }
         _ => std::fs::write(segment, &intact).unwrap(),

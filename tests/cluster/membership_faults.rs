@@ -8,7 +8,7 @@ use evenkeel_protocol::partition_of;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    ChangesApi, Cluster, Load, Spec, holders, leaders, replicas_per_broker, state_of, wait_until,
+    ChangesApi, Cluster, Load, Spec, evenkeel, holders, leaders, replicas_per_broker, state_of, wait_until,
 };
 use crate::membership::{relaxed, settled};
 
@@ -127,6 +127,33 @@ async fn a_move_keeps_its_quorum_whichever_zone_is_cut_off() {
         (from, to) = (to, from);
     }
     conclude(&cluster, load).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_is_rebuilt_although_others_moved_while_it_was_down() {
+    let mut cluster = Cluster::start(relaxed(3, 1)).await;
+    let api = cluster.changes_api(0);
+    cluster.client().put("key", "value", None).await.unwrap();
+    let version = cluster.wait_for_map("the first map", |map| map.version > 0).await.version;
+    wait_until("broker 2 to cache the map", async || {
+        let cached = cluster.status_of(2).await?.map_version;
+        if cached >= version { Ok(()) } else { Err(format!("it has version {cached}")) }
+    })
+    .await;
+    cluster.kill(2);
+    cluster.join(1).await;
+    api.apply(&json!({"add": [3], "keepReplicas": true})).await;
+    api.apply(&moving(1, 3)).await;
+
+    // Its cached map knows neither broker 3 nor the move.
+    let file = cluster.config_file(2).display().to_string();
+    let output = evenkeel(["broker", "rebuild", "--config", &file, "--partition", "1"]).await;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    cluster.restart(2);
+    cluster.wait_for_map("broker 2 to return", |map| map.brokers.iter().all(|broker| broker.reachable)).await;
+    let mut holders = holders(&settled(&cluster).await, 1);
+    holders.sort_unstable();
+    assert_eq!(holders, [0, 2, 3]);
 }
 
 /// As in tikv/pd 6559.

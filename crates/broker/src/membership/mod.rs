@@ -5,7 +5,7 @@
 //!
 //! [`hosted`] starts replicas. [`bootstrap`] asks for the [`origin`] of an empty one, which is new or has lost its
 //! data, and [`recovery`] makes the latter a voter again.
-//! [`rebuild`] is the offline command that empties damaged replicas.
+//! [`rebuild`] is the offline command that empties damaged replicas, after a [`peer_survey`].
 //!
 //! A move changes a group's members by [`steps`], and [`joint`] finishes it. [`removal`] says when the replica that
 //! left may be deleted. Recovery, steps and removal all ask other replicas for their [`hard_state`].
@@ -18,6 +18,7 @@ pub mod hosted;
 pub mod join;
 pub mod joint;
 pub mod origin;
+pub mod peer_survey;
 pub mod peering;
 pub mod rebuild;
 pub mod reconcile;

@@ -1,30 +1,20 @@
 //! `evenkeel broker rebuild`: empties damaged replicas of a stopped broker, which then recovers them from peers.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use evenkeel_cluster::advice::{Brokers, Goal, Rebuild as Rebuilding, advise};
-use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::{GroupHealth, LagVerdict, Quorum, ReplicaHealth, ReplicaSet};
-use evenkeel_protocol::v1::Role;
-use evenkeel_protocol::{Dialer, NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::{Affected, DataDirectory, Rebuild, Wiped};
-use evenkeel_transport::{ClusterRole, Security};
 
-use super::peering::Peering;
-use crate::config::{Options, OptionsError, Validated};
+use super::peer_survey::{IntactReplicas, PeerSurvey};
+use crate::config::Options;
 use crate::disk::inventory::Inventory;
 use crate::disk::layout::nodes;
 use crate::disk::map_cache::known_map;
 use crate::disk::open::{hosted, only_replica, storage_options};
 use crate::error::BrokerError;
-use crate::identity::agent_prefix;
 use crate::replica::participation::can_recover;
-use crate::replication::peer::Peers;
-use crate::restart_risk;
-
-/// How long the other brokers may take to report their replicas.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is known about the other replicas of the partitions to rebuild.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,39 +61,21 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
     if let Some(partition) = only_replica(&plan, &hosted) {
         return Err(BrokerError::OnlyReplica { partition: partition.0 });
     }
-    let forgetting: Vec<_> = hosted.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
-    if others != Others::Whole && !forgetting.is_empty() {
-        check_others(&forgetting, validated.node, &others, &intact_replicas(&map, &validated, &data).await?)?;
+    if others != Others::Whole && hosted.iter().any(|(partition, _)| plan.contains(partition.0)) {
+        let survey = PeerSurvey::take(map, &validated, &data).await?;
+        let hosted_now = survey.hosted(validated.node);
+        if let Some(partition) = only_replica(&plan, &hosted_now) {
+            return Err(BrokerError::OnlyReplica { partition: partition.0 });
+        }
+        let forgetting: Vec<_> =
+            hosted_now.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
+        check_others(&forgetting, validated.node, &others, &survey.intact_replicas())?;
     }
     let relies_on: Vec<u64> = match others {
         Others::LostBut(left) => left.into_iter().map(|node| node.0).collect(),
         Others::Asked | Others::Whole => Vec::new(),
     };
     Ok(rebuild.wipe(&plan, &relies_on).await?)
-}
-
-/// For each broker that responds, the groups whose replicas are intact.
-type IntactReplicas = BTreeMap<NodeId, BTreeSet<u32>>;
-
-async fn intact_replicas(
-    map: &ClusterMap,
-    validated: &Validated,
-    data: &DataDirectory,
-) -> Result<IntactReplicas, BrokerError> {
-    let security =
-        Security::load(validated.security.clone(), ClusterRole::Broker).map_err(OptionsError::from)?;
-    let secured = security.dialer();
-    let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint));
-    let peers = Peering::new(validated, map, agent_prefix(data), dialer).sync(&Peers::default(), map, &[]);
-    let peers = peers.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let asked = peers.iter().map(|peer| async {
-        let status = restart_risk::ask(peer, STATUS_TIMEOUT).await.ok()??;
-        let is_meant = status.cluster_id == map.head.cluster_id && status.node_id == peer.node.0;
-        let counting = status.replicas.iter().filter(|replica| is_meant && replica.role() != Role::Inactive);
-        let groups: BTreeSet<u32> = counting.map(|replica| replica.partition_id).collect();
-        Some((peer.node, groups))
-    });
-    Ok(futures::future::join_all(asked).await.into_iter().flatten().collect())
 }
 
 /// A wiped replica becomes a voter again only with the help of intact ones. With too few of those, the
