@@ -160,8 +160,11 @@ async fn obstacle(replica: &Replica, transfers: &Transfers, node: NodeId) -> Opt
     if !peer.is_writable() {
         return Some("has a full or hung disk");
     }
-    let (entries, bytes) = replica.lag_of(&replica.raft_metrics(), node).unzip();
-    let is_lagging_learner = !replica.replica_set().contains(node) && entries > Some(LEARNER_LAG_ENTRIES_MAX);
+    let metrics = replica.raft_metrics();
+    let (entries, bytes) = replica.lag_of(&metrics, node).unzip();
+    let members_index = replica.logged_members().and_then(|members| members.id).map_or(0, |id| id.index);
+    let lag_max = learner_lag_max(metrics.last_log_index.unwrap_or(0), members_index);
+    let is_lagging_learner = !replica.replica_set().contains(node) && entries > Some(lag_max);
     if is_lagging_learner
         || judge_lag(entries, bytes.flatten(), transfers.limits().lag_bytes_max) != LagVerdict::WithinLimit
     {
@@ -172,6 +175,12 @@ async fn obstacle(replica: &Replica, transfers: &Transfers, node: NodeId) -> Opt
         .await
         .is_none()
         .then_some("is catching up, or does not respond")
+}
+
+/// A learner must hold the newest membership. It may have recovered from an earlier leader, whose entry that added
+/// it was overwritten.
+fn learner_lag_max(last_index: u64, members_index: u64) -> u64 {
+    last_index.saturating_sub(members_index).min(LEARNER_LAG_ENTRIES_MAX)
 }
 
 /// Appends `next` after the membership with its id, and waits until it is committed.
@@ -249,5 +258,10 @@ mod tests {
             let next = next_members(present, Some(&step), &placement).map_err(|(code, _)| code);
             assert_eq!(next, expected, "{present:?} {step:?}");
         }
+    }
+
+    #[test]
+    fn a_learner_holds_its_membership_and_all_but_the_last_entries() {
+        assert_eq!([249, 260, 100_000].map(|last| learner_lag_max(last, 249)), [0, 11, 4_096]);
     }
 }
