@@ -33,6 +33,8 @@ impl DurableState {
 
 #[derive(Default)]
 struct Member {
+    /// It has the replica with which it founded the group, even if it was removed before it received an entry.
+    has_founding_replica: bool,
     /// As last seen. Kept while the broker is down.
     durable: DurableState,
     /// Its durable state when its disk was last emptied or reverted.
@@ -65,8 +67,8 @@ pub struct GroupSafety {
 
 impl GroupSafety {
     pub fn new(founders: &[usize], brokers: usize) -> Self {
-        let (memberships, members) =
-            (Memberships::new(founders), (0..brokers).map(|_| Member::default()).collect());
+        let member = |node| Member { has_founding_replica: founders.contains(&node), ..Member::default() };
+        let (memberships, members) = (Memberships::new(founders), (0..brokers).map(member).collect());
         Self { memberships, members, epochs: BTreeMap::new(), applied: BTreeMap::new(), committed: None }
     }
 
@@ -84,7 +86,8 @@ impl GroupSafety {
                  {appended} does not hold"
             ));
         }
-        if !seen.recovering && appended == 0 && !self.memberships.is_founder(node) {
+        let is_founder = self.memberships.is_founder(node) || self.members[node].has_founding_replica;
+        if !seen.recovering && appended == 0 && !is_founder {
             return Err("it votes, though its log is empty and it is no founder".into());
         }
         let member = &mut self.members[node];
@@ -222,6 +225,7 @@ impl GroupSafety {
     /// The broker's disk was emptied or reverted.
     pub fn lose_disk(&mut self, node: usize) {
         let member = &mut self.members[node];
+        member.has_founding_replica = false;
         member.forgotten = std::mem::take(&mut member.durable);
         member.flushed_on_lost_disks = member.flushed_on_lost_disks.max(member.forgotten.flushed);
     }
