@@ -197,11 +197,8 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
     });
     let value = Bytes::from(vec![b'x'; args.value_bytes]);
     let mut writers: JoinSet<anyhow::Result<Recorder>> = JoinSet::new();
-    if matches!(args.peer, Peer::Nats | Peer::NatsSynced) {
-        if args.connections == Connections::Shared {
-            bail!("NATS's clients have connections of their own here: leave --connections out");
-        }
-        nats::create_streams(&args.endpoints, args.streams).await?;
+    if matches!(args.peer, Peer::Nats | Peer::NatsSynced) && args.connections == Connections::Shared {
+        bail!("NATS's clients have connections of their own here: leave --connections out");
     }
     let connected = match args.connections {
         Connections::Own => args.clients,

@@ -26,8 +26,10 @@ struct Cli {
 enum Command {
     /// Load a cluster and print one line of JSON
     Load(load::LoadArgs),
+    /// Create the NATS streams that `load` writes to
+    NatsCreateStreams(nats::StreamsArgs),
     /// Move the leaders of NATS streams away
-    NatsStepDown(nats::StepDownArgs),
+    NatsStepDown(nats::StreamsArgs),
     /// Answer etcd's writes at once, and store nothing
     Answer { port: u16 },
     /// Print ports that nothing listens on
@@ -50,6 +52,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 async fn main() -> anyhow::Result<()> {
     match Cli::parse().what {
         Command::Load(args) => println!("{}", serde_json::to_string(&load::run(args).await?)?),
+        Command::NatsCreateStreams(args) => nats::create_streams(args).await?,
         Command::NatsStepDown(args) => nats::step_down(args).await?,
         Command::Answer { port } => answers::serve(port).await?,
         Command::FreePorts { count } => {

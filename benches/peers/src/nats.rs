@@ -21,7 +21,7 @@ const API_PAUSE: Duration = Duration::from_millis(500);
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Args, Debug)]
-pub struct StepDownArgs {
+pub struct StreamsArgs {
     #[arg(long, value_delimiter = ',', required = true)]
     endpoints: Vec<String>,
     #[arg(long, default_value_t = 12)]
@@ -121,12 +121,12 @@ async fn api(endpoints: &[String], subject: &str, payload: &Value) -> anyhow::Re
 }
 
 /// Creates the streams, each with three replicas on disk.
-pub async fn create_streams(endpoints: &[String], streams: usize) -> anyhow::Result<()> {
-    for stream in 0..streams {
+pub async fn create_streams(args: StreamsArgs) -> anyhow::Result<()> {
+    for stream in 0..args.streams {
         let configuration = json!({"name": format!("S{stream}"), "subjects": [format!("s{stream}.>")],
             "num_replicas": 3, "storage": "file", "retention": "limits", "discard": "old",
             "max_msgs_per_subject": 1});
-        api(endpoints, &format!("$JS.API.STREAM.CREATE.S{stream}"), &configuration).await?;
+        api(&args.endpoints, &format!("$JS.API.STREAM.CREATE.S{stream}"), &configuration).await?;
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ pub async fn write(
 }
 
 /// Makes the leader of every stream step down.
-pub async fn step_down(args: StepDownArgs) -> anyhow::Result<()> {
+pub async fn step_down(args: StreamsArgs) -> anyhow::Result<()> {
     for stream in 0..args.streams {
         api(&args.endpoints, &format!("$JS.API.STREAM.LEADER.STEPDOWN.S{stream}"), &json!({})).await?;
     }
