@@ -74,8 +74,15 @@ impl Fence {
             newest.members.quorum().is_blocked(|voter| voter == self.node)
                 && newest.members.contains(node)
                 && self.refusal(candidate).is_none()
-                && last_log_id >= newest.last_log_id
+                && last_log_id >= self.last_log_id_of_voters(newest)
         })
+    }
+
+    /// The end of the voters' most up-to-date log. A learner may hold more, which a leader sent and then lost in
+    /// a crash. That was never committed, and no candidate could match it.
+    fn last_log_id_of_voters(&self, newest: &Report) -> Option<LogId> {
+        let voters = self.reports.iter().filter(|(node, _)| newest.members.contains(**node));
+        voters.filter_map(|(_, report)| report.last_log_id).max()
     }
 
     /// The report with the most up-to-date log. Once it is complete, that log has every committed entry.
@@ -241,6 +248,18 @@ mod tests {
             assert!(!fence.may_elect(&Vote::new(5, 1), entry(8)), "the candidate lacks an entry");
             assert!(!fence.may_elect(&Vote::new(5, 7), entry(9)), "the candidate is no voter");
         }
+    }
+
+    #[test]
+    fn a_candidate_must_match_the_voters_logs_but_not_a_learners() {
+        let elects = |members, last| {
+            let report = Report { is_late: true, ..report(members) };
+            let mut fence = fence(&[1], &report);
+            fence.record(NodeId(2), Report { last_log_id: entry(14), ..report });
+            fence.may_elect(&Vote::new(5, 1), entry(last))
+        };
+        assert_eq!([8, 9].map(|last| elects([&[0, 1], &[], &[2]], last)), [false, true]);
+        assert_eq!([9, 14].map(|last| elects([&[0, 1], &[1, 2], &[]], last)), [false, true]);
     }
 
     #[test]
