@@ -104,18 +104,21 @@ pub async fn scale(
     connection: &Connection,
 ) -> Result<(), Failure> {
     let (name, api) = (args.name.as_str(), connection.cluster_api()?);
-    // The size is read anew each time, so the Job of an earlier revision cannot work against a later one.
-    let resize = async || {
-        let map = stored_map(&api).await?;
-        let config = record(kubernetes, name, "join", &plan::seeds(&map)).await?;
-        let (brokers, replication_factor) =
-            (number(&config, "replicas")?, number(&config, "replicationFactor")?);
-        next_change(&api, &map, Size { brokers, replication_factor }, name).await
-    };
-    converge(&api, WAIT_MAX, resize).await?;
+    converge(&api, WAIT_MAX, async || resize(kubernetes, &api, name).await).await?;
     converge(&api, WAIT_MAX, async || spread_over_zones(kubernetes, &api, name).await).await?;
     note("the cluster's members are the StatefulSet's pods");
     Ok(())
+}
+
+/// Reads the size anew each time, so the Job of an earlier revision cannot work against a later one.
+async fn resize(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result<Option<Awaited>, Failure> {
+    // Gateways of an uninstalled release may still answer with their cached map, and the new brokers would wait
+    // for ever to join its cluster. Listing changes needs a live system group.
+    api.changes().await?;
+    let map = stored_map(api).await?;
+    let config = record(kubernetes, name, "join", &plan::seeds(&map)).await?;
+    let (brokers, replication_factor) = (number(&config, "replicas")?, number(&config, "replicationFactor")?);
+    next_change(api, &map, Size { brokers, replication_factor }, name).await
 }
 
 /// Waits for the changes that `step` returns, until it returns none. Retries it for `timeout`.
@@ -219,8 +222,13 @@ fn number<T: FromStr>(config: &Value, key: &str) -> Result<T, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+    use axum::http::StatusCode;
     use axum::routing::get;
     use axum::{Json, Router};
+    use evenkeel_admin::client::http::Http;
     use evenkeel_admin::testing::serve_http;
     use serde_json::json;
 
@@ -252,6 +260,31 @@ mod tests {
             let kubernetes = Kubernetes::at(serve_http(routes).await);
             let present = present_brokers(&kubernetes, "b", Size { brokers: 3, replication_factor: 3 }).await;
             assert_eq!(present.ok(), expected, "{case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn join_is_recorded_only_if_the_system_group_answers() {
+        for status in [StatusCode::SERVICE_UNAVAILABLE, StatusCode::OK] {
+            let is_recorded = Arc::new(AtomicBool::new(false));
+            let recorded = Arc::clone(&is_recorded);
+            let config = || async { Json(json!({"data": {"replicas": "3", "replicationFactor": "3"}})) };
+            let replace = move || {
+                recorded.store(true, Relaxed);
+                config()
+            };
+            let routes = Router::new()
+                .route("/cluster/v2/map", get(|| async { Json(plan::tests::map("AAA")) }))
+                .route(
+                    "/cluster/v2/changes",
+                    get(move || async move { (status, Json(json!({"changes": []}))) }),
+                )
+                .route("/api/v1/namespaces/store/configmaps/b", get(config).put(replace));
+            let url = serve_http(routes).await;
+            let (kubernetes, api) =
+                (Kubernetes::at(url.clone()), ClusterApi::new(Http::default(), vec![url]));
+            let is_done = resize(&kubernetes, &api, "b").await.is_ok();
+            assert_eq!([is_done, is_recorded.load(Relaxed)], [status.is_success(); 2], "{status}");
         }
     }
 }
