@@ -78,6 +78,13 @@ proptest! {
 }
 
 #[test]
+fn a_plan_of_several_steps_has_the_fewest_moves() {
+    // The first step leaves broker 0 with 5,500, and the second relieves it with a fourth move.
+    let first = by_load(&piled_up(3, &[4448, 3628, 632, 3948, 1618, 420]));
+    assert_eq!((first.transfers.len(), peak(&first)), (3, 5_246_000));
+}
+
+#[test]
 fn many_partitions_on_one_broker_come_within_a_tenth_of_the_lower_bound() {
     for (partitions, exponent) in [(12, 0.5), (12, 1.0), (24, 0.0), (100, 1.0), (100, 2.0), (1000, 0.8)] {
         let reads = zipf(partitions, exponent);

@@ -82,10 +82,23 @@ impl Share {
 
 /// Changes `goal` for free partitions until no overloaded broker can be relieved.
 pub(super) fn even_out(problem: &Problem, brokers: &Brokers, share: Share, goal: &mut Vec<Option<usize>>) {
-    for _ in 0..STEPS_MAX {
-        let open = brokers.iter().map(|broker| broker.may_lead()).collect();
-        let Some(better) = improve(Packing { problem: problem.clone(), open }, share, goal) else { return };
+    let open = || brokers.iter().map(|broker| broker.may_lead()).collect();
+    let packing = || Packing { problem: problem.clone(), open: open() };
+    let mut steps = 0;
+    while steps < STEPS_MAX
+        && let Some(better) = improve(packing(), share, goal)
+    {
         *goal = better;
+        steps += 1;
+    }
+    if steps == 0 {
+        return;
+    }
+    // Each step has the fewest moves, but their sum may not. Another assignment is safe to take only if it
+    // overloads no broker, since the next plan might otherwise improve on it.
+    let packing = packing();
+    if let Some((_, peak)) = packing.busiest(goal).filter(|(_, peak)| *peak <= share.most()) {
+        *goal = packing.fewest_moves(std::mem::take(goal), peak);
     }
 }
 
