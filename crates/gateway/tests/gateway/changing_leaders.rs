@@ -540,11 +540,18 @@ async fn a_run_ends_despite_constant_leader_changes() {
     harness.cluster.kill(0);
     harness.until_topology(|view| !view.brokers[0].reachable).await;
     let lead = async |leader| {
+        let before = harness.topology().await.partitions[0].epoch;
         harness.cluster.set_leader(1, Some(leader));
-        harness.until_leader(1, Some(leader)).await;
+        // Any new leader will do: the run may replace this one before the test has seen it.
+        let is_new = |view: &TopologyResponse| {
+            view.partitions[0].leader.is_some() && view.partitions[0].epoch != before
+        };
+        harness.until_topology(is_new).await;
     };
     lead(1).await;
-    let run = start(&harness, "").await;
+    // Every plan of the run may fall between two leaders. It then ends at this timeout, which by default is
+    // as long as the test's.
+    let run = start(&harness, r#"{"leaderWaitTimeout": "PT15S"}"#).await;
     until("the run to end", async || {
         lead(3 - harness.cluster.leader(1).unwrap()).await;
         http("GET", harness.addresses.api, &run).await.json().get("finishedAt").is_some()
