@@ -1,6 +1,8 @@
 //! Five brokers and two gateways, each on its own host. Each broker has a small disk of its own.
 
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
@@ -109,9 +111,24 @@ impl Disk {
         run(&["mount", "-t", self.kind, "-o", &self.options, &self.device, &self.path.display().to_string()])
     }
 
-    /// From now on nothing more is written to the disk, whoever asks for it.
-    fn lose_power(&self) {
-        run(&["xfs_io", "-x", "-c", "shutdown", &self.path.display().to_string()]).unwrap();
+    /// Kills the broker, and a moment later stops all writes to its disk.
+    ///
+    /// The broker must die first: a sync that overlaps ext4's shutdown may report success for data that is
+    /// lost, and the broker would acknowledge it. xfs_io is started beforehand, so that such a sync has no
+    /// time to complete.
+    fn lose_power(&self, broker: &mut Process) {
+        let mut command = Command::new("stdbuf");
+        command.args(["-oL", "xfs_io", "-x"]).arg(&self.path).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut xfs_io = command.spawn().unwrap();
+        let mut input = xfs_io.stdin.take().unwrap();
+        // The response shows that it is ready.
+        input.write_all(b"print\n").unwrap();
+        BufReader::new(xfs_io.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+        broker.signal(Signal::KILL);
+        input.write_all(b"shutdown\n").unwrap();
+        drop(input);
+        assert!(xfs_io.wait().unwrap().success(), "cannot shut {} down", self.path.display());
+        broker.kill();
     }
 
     /// Drops everything that had not been written.
@@ -337,18 +354,16 @@ impl Cluster {
     pub fn lose_power(&mut self) {
         self.check_that_all_run();
         std::thread::scope(|scope| {
-            for disk in &self.disks {
-                scope.spawn(move || disk.lose_power());
+            for (disk, broker) in self.disks.iter().zip(&mut self.brokers) {
+                scope.spawn(move || disk.lose_power(broker));
             }
         });
-        self.brokers.iter_mut().for_each(Process::kill);
         self.disks.iter().for_each(Disk::mount_again);
         self.brokers.iter_mut().for_each(Process::restart);
     }
 
     /// Fills a broker's disk completely.
     pub fn fill_disk(&self, broker: usize) {
-        use std::io::Write as _;
         let mut ballast = std::fs::File::create(self.disks[broker].path.join(BALLAST)).unwrap();
         let mut chunk = vec![0xee; 1 << 20];
         while !chunk.is_empty() {
