@@ -114,8 +114,8 @@ impl Disk {
     /// Kills the broker, and a moment later stops all writes to its disk.
     ///
     /// The broker must die first: a sync that overlaps ext4's shutdown may report success for data that is
-    /// lost, and the broker would acknowledge it. xfs_io is started beforehand, so that such a sync has no
-    /// time to complete.
+    /// lost, and the broker would acknowledge it. xfs_io is started beforehand, so that the shutdown follows
+    /// quickly enough to interrupt syncs in flight.
     fn lose_power(&self, broker: &mut Process) {
         let mut command = Command::new("stdbuf");
         command.args(["-oL", "xfs_io", "-x"]).arg(&self.path).stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -79,7 +79,7 @@ proptest! {
 
 #[test]
 fn a_plan_of_several_steps_has_the_fewest_moves() {
-    // The first step leaves broker 0 with 5,500, and the second relieves it with a fourth move.
+    // The planner's two steps make four moves, where three reach the same peak.
     let first = by_load(&piled_up(3, &[4448, 3628, 632, 3948, 1618, 420]));
     assert_eq!((first.transfers.len(), peak(&first)), (3, 5_246_000));
 }

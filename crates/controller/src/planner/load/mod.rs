@@ -82,11 +82,11 @@ impl Share {
 
 /// Changes `goal` for free partitions until no overloaded broker can be relieved.
 pub(super) fn even_out(problem: &Problem, brokers: &Brokers, share: Share, goal: &mut Vec<Option<usize>>) {
-    let open = || brokers.iter().map(|broker| broker.may_lead()).collect();
-    let packing = || Packing { problem: problem.clone(), open: open() };
+    let open = brokers.iter().map(|broker| broker.may_lead()).collect();
+    let packing = Packing { problem: problem.clone(), open };
     let mut steps = 0;
     while steps < STEPS_MAX
-        && let Some(better) = improve(packing(), share, goal)
+        && let Some(better) = improve(packing.clone(), share, goal)
     {
         *goal = better;
         steps += 1;
@@ -96,7 +96,6 @@ pub(super) fn even_out(problem: &Problem, brokers: &Brokers, share: Share, goal:
     }
     // Each step has the fewest moves, but their sum may not. Another assignment is safe to take only if it
     // overloads no broker, since the next plan might otherwise improve on it.
-    let packing = packing();
     if let Some((_, peak)) = packing.busiest(goal).filter(|(_, peak)| *peak <= share.most()) {
         *goal = packing.fewest_moves(std::mem::take(goal), peak);
     }

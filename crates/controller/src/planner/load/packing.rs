@@ -12,6 +12,7 @@ use crate::planner::records::{self, Problem};
 const PRECISION_DIVISOR: u64 = 100;
 
 /// The partitions, and the brokers among which they may still move.
+#[derive(Clone)]
 pub(super) struct Packing {
     pub(super) problem: Problem,
     /// By broker: it may lead, and has not been set aside.
