@@ -1,11 +1,11 @@
 //! Pools, locks, fences and mirrors, through the Rust client and over HTTP.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use evenkeel_client::v1::Consistency;
-use evenkeel_client::{Client, Fence, JoinOptions, Member, Unload};
+use evenkeel_client::{Client, Fence, FencedClient, JoinOptions, Member, Unload};
 use futures::{StreamExt, stream};
 use http::Method;
 use http_body_util::{BodyExt, Empty};
@@ -287,6 +287,44 @@ async fn a_lock_fences_its_last_holder_and_a_mirror_follows() {
     let third =
         tokio::time::timeout(LONG / 2, client.lock("nightly")).await.expect("a drop releases the lock");
     third.unwrap().release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loads_are_limited_and_only_begun_ones_are_unloaded() {
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    cluster.wait_for_version("0.3").await;
+    let mut options = JoinOptions::new(POOL, 10, "slow");
+    (options.timeout, options.loads_max) = (LONG, 3.try_into().unwrap());
+    let (begun, unloaded) = (Arc::new(Mutex::new(BTreeSet::new())), Arc::new(Mutex::new(BTreeSet::new())));
+    let (on_load, on_unload) = (begun.clone(), unloaded.clone());
+    let load = move |shard: FencedClient| {
+        let mut begun = on_load.lock().unwrap();
+        begun.insert(shard.shard());
+        let finishes = begun.len() <= 2;
+        async move {
+            if !finishes {
+                std::future::pending::<()>().await;
+            }
+        }
+    };
+    let unload = move |shard: FencedClient, _| {
+        on_unload.lock().unwrap().insert(shard.shard());
+        async { true }
+    };
+    let member = cluster.client().join(options, load, unload).await.unwrap();
+    let count = || begun.lock().unwrap().len();
+    wait_until("five loads", async || if count() >= 5 { Ok(()) } else { Err(count().to_string()) }).await;
+
+    let queued =
+        member.owned().into_iter().find(|grant| !begun.lock().unwrap().contains(&grant.shard)).unwrap();
+    member.release(queued);
+    wait_until("the release", async || {
+        if member.owned().contains(&queued) { Err(format!("{:?}", member.owned())) } else { Ok(()) }
+    })
+    .await;
+    assert_eq!((count(), unloaded.lock().unwrap().len()), (5, 0));
+    member.leave().await.unwrap();
+    assert_eq!(*unloaded.lock().unwrap(), *begun.lock().unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]

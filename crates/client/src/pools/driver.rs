@@ -11,7 +11,7 @@ use evenkeel_protocol::v1::{
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
@@ -27,6 +27,7 @@ use crate::rpc::{pools, without_deadline};
 
 /// How long one request waits for a new assignment.
 const AWAIT_FOR: Duration = Duration::from_secs(30);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) type Load = Box<dyn Fn(FencedClient) -> BoxFuture<'static, ()> + Send + Sync>;
 pub(super) type Unloader = Box<dyn Fn(FencedClient, Unload) -> BoxFuture<'static, bool> + Send + Sync>;
@@ -53,6 +54,10 @@ pub(super) struct State {
 }
 
 impl Shared {
+    fn has_lease(&self) -> bool {
+        self.state.lock().membership.has_lease(self.began.elapsed())
+    }
+
     pub(super) fn leave(&self) {
         let mut state = self.state.lock();
         state.is_leaving = true;
@@ -64,6 +69,8 @@ impl Shared {
 pub(super) struct Callbacks {
     pub(super) load: Load,
     pub(super) unload: Unloader,
+    /// Each running load holds one. Unloads need none: the lease leaves them little time.
+    pub(super) load_permits: Semaphore,
 }
 
 /// A callback that has returned.
@@ -75,8 +82,8 @@ enum Called {
 /// A shard that is held.
 struct Shard {
     client: FencedClient,
-    /// Dropping the sender stops the load. The receiver ends once the load has been dropped.
-    loading: Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>,
+    /// Dropping the sender stops the load. The receiver learns whether it had begun, once it has been dropped.
+    loading: Option<(oneshot::Sender<()>, oneshot::Receiver<bool>)>,
 }
 
 pub(super) struct Driver {
@@ -223,17 +230,26 @@ impl Driver {
     fn load(&mut self, grant: Grant) {
         let fence = Fence { pool: self.request.pool.clone(), shard: grant.shard, token: grant.token };
         let client = self.client.fenced(fence);
-        let ((stop, stopped), (running, dropped)) = (oneshot::channel::<()>(), oneshot::channel::<()>());
+        let ((stop, stopped), (report, dropped)) = (oneshot::channel::<()>(), oneshot::channel());
         self.shards.insert(grant.shard, Shard { client: client.clone(), loading: Some((stop, dropped)) });
-        let callbacks = Arc::clone(&self.callbacks);
+        let (callbacks, shared) = (Arc::clone(&self.callbacks), Arc::clone(&self.shared));
         self.calls.spawn(async move {
-            let load = AssertUnwindSafe(async { (callbacks.load)(client).await }).catch_unwind();
+            let mut has_begun = false;
+            let load = async {
+                let _permit = callbacks.load_permits.acquire().await;
+                // The lease may have run out during the wait. The driver then renews it, or stops this load.
+                while !shared.has_lease() {
+                    sleep(LEASE_POLL_INTERVAL).await;
+                }
+                has_begun = true;
+                (callbacks.load)(client).await;
+            };
             let has_panicked = tokio::select! {
                 biased;
                 _ = stopped => false,
-                loaded = load => loaded.is_err(),
+                loaded = AssertUnwindSafe(load).catch_unwind() => loaded.is_err(),
             };
-            drop(running);
+            let _ = report.send(has_begun);
             (Called::Load(grant), has_panicked)
         });
     }
@@ -248,7 +264,9 @@ impl Driver {
         self.calls.spawn(async move {
             if let Some((stop, dropped)) = loading {
                 drop(stop);
-                let _ = dropped.await;
+                if dropped.await == Ok(false) {
+                    return (Called::Unload(grant, true), false);
+                }
             }
             let unload = AssertUnwindSafe(async { (callbacks.unload)(client, why).await });
             let is_accepted = unload.catch_unwind().await.ok();

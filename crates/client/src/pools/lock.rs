@@ -4,7 +4,7 @@ use std::future::ready;
 use std::ops::Deref;
 
 use futures::FutureExt;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::driver::Callbacks;
 use super::fenced::FencedClient;
@@ -55,6 +55,7 @@ impl Client {
                 ready(()).boxed()
             }),
             unload: Box::new(|_, why| ready(why != Unload::Asked).boxed()),
+            load_permits: Semaphore::new(1),
         };
         let options = JoinOptions { shards: 1, ..options };
         let contender = Contender(Member::start(self, options, callbacks, false).await?);

@@ -1,11 +1,12 @@
 //! [`Member`]: a process's place in a pool.
 
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::v1::{Grant, JoinRequest};
 use futures::FutureExt;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 use tonic::Status;
 
@@ -14,6 +15,8 @@ use super::fenced::FencedClient;
 use super::membership::Unload;
 use crate::client::Client;
 use crate::error::ClientError;
+
+const LOADS_MAX_DEFAULT: NonZeroU16 = NonZeroU16::new(64).unwrap();
 
 /// Which pool to join, and how.
 #[derive(Clone, Debug)]
@@ -34,6 +37,9 @@ pub struct JoinOptions {
     pub unload_time: Option<Duration>,
     /// Whether the pool is rebalanced automatically while this member is in it.
     pub automatic: bool,
+    /// How many `load` callbacks may run at once, by default 64. Their calls share the client's connections with
+    /// the heartbeats, and thousands at once can delay those until the lease ends.
+    pub loads_max: NonZeroU16,
 }
 
 impl JoinOptions {
@@ -47,12 +53,13 @@ impl JoinOptions {
             timeout: Duration::from_secs(10),
             unload_time: None,
             automatic: false,
+            loads_max: LOADS_MAX_DEFAULT,
         }
     }
 
     /// The request, without a member id, and the length of the lease.
     fn into_request(self) -> Result<(JoinRequest, Duration), ClientError> {
-        let Self { pool, shards, name, info, timeout, unload_time, automatic } = self;
+        let Self { pool, shards, name, info, timeout, unload_time, automatic, loads_max: _ } = self;
         let unload_time = unload_time.unwrap_or(timeout / 10);
         if unload_time > timeout / 2 {
             let problem = format!(
@@ -85,8 +92,9 @@ impl Client {
     ///
     /// `load` is called for each shard that the member gets, and `unload` before the shard passes on. If the
     /// shard was only [asked for](Unload::Asked), `unload` may return `false` to keep it. The callbacks of
-    /// different shards run concurrently, and must not block their thread. A load that is still running when
-    /// the shard has to go is dropped, and `unload` is called.
+    /// different shards run concurrently, and must not block their thread. Only [so many](JoinOptions::loads_max)
+    /// loads run at once, so a load should spawn any lasting work and return. A load that is still running when
+    /// the shard has to go is dropped, and `unload` is called. If the load has not begun, neither is called.
     ///
     /// If the lease ends, the member unloads everything and joins again with a new id.
     ///
@@ -119,6 +127,7 @@ impl Client {
         let callbacks = Callbacks {
             load: Box::new(move |shard| load(shard).boxed()),
             unload: Box::new(move |shard, why| unload(shard, why).boxed()),
+            load_permits: Semaphore::new(options.loads_max.get().into()),
         };
         Member::start(self, options, callbacks, true).await
     }
