@@ -19,7 +19,11 @@ def log(event: str, grant: evenkeel.Grant) -> None:
 def load(grant: evenkeel.Grant) -> None:
     log("load", grant)
     # Reading the last status also shuts the previous owner out.
-    grant.get(f"deployments/{grant.shard}/status")
+    try:
+        grant.get(f"deployments/{grant.shard}/status")
+    except evenkeel.EvenkeelError as error:
+        # An exception in a callback would stop the member.
+        print(error, file=sys.stderr)
 
 
 def unload(grant: evenkeel.Grant) -> None:

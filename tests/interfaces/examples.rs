@@ -80,6 +80,13 @@ fn ownerships(monitor: &Process) -> Vec<Ownership> {
     by_token.into_values().collect()
 }
 
+/// The last line of a monitor's log that is not an event.
+fn last_error(monitor: &Process) -> Option<String> {
+    let log = monitor.log();
+    let line = log.lines().rfind(|line| !line.starts_with(|first: char| first.is_ascii_digit()))?;
+    Some(format!("{}: {line}", monitor.name))
+}
+
 /// Waits until the pool consists of these monitors, and they have loaded everything. Returns their shares.
 async fn wait_for_shares(cluster: &Cluster, monitors: &[Process]) -> Vec<usize> {
     wait_until("the monitors to load their shares", async || {
@@ -95,7 +102,8 @@ async fn wait_for_shares(cluster: &Cluster, monitors: &[Process]) -> Vec<usize> 
         if owned == names.zip(loaded.clone()).collect() && loaded.iter().sum::<usize>() == DEPLOYMENTS {
             return Ok(loaded);
         }
-        Err(format!("owned {owned:?}, loaded {loaded:?}"))
+        let errors: Vec<String> = monitors.iter().filter_map(last_error).collect();
+        Err(format!("owned {owned:?}, loaded {loaded:?}, errors {errors:?}"))
     })
     .await
 }
