@@ -156,14 +156,27 @@ async fn a_disk_full_of_wal_frees_itself() {
     write_to_logs_alone(&cluster, 256, 256 << 10).await;
 }
 
-/// The WAL may take up a quarter of a disk, which is more than there is to spare here.
+/// The WAL may take up a quarter of a disk, but with so little to spare it must be truncated early. Truncation
+/// runs in the background, so each round of writes waits for it.
 async fn assert_wal_is_truncated(free_bytes_min: u64) {
+    // Compactions need 48 MiB.
+    const FREE_BYTES: u64 = 88 * MIB;
     let spec = spec().broker("data.free_bytes_min", free_bytes_min as i64);
     let cluster = Cluster::start(spec.broker("data.segment_bytes_max", MIB as i64)).await;
     for disk in &cluster.disks {
-        disk.fill(free_bytes_min + 40 * MIB);
+        disk.fill(FREE_BYTES);
     }
-    write_to_logs_alone(&cluster, 400, 128 << 10).await;
+    let wal_bytes_max = free_bytes_min / 4 + 4 * MIB;
+    for _ in 0..6 {
+        write_to_logs_alone(&cluster, 64, 128 << 10).await;
+        for disk in &cluster.disks {
+            wait_until("the WAL to be truncated", async || {
+                let used = FREE_BYTES.saturating_sub(disk.free_bytes());
+                if used <= wal_bytes_max { Ok(()) } else { Err(format!("{used} bytes are used")) }
+            })
+            .await;
+        }
+    }
     for broker in &cluster.brokers {
         let log = broker.log();
         let full = log.lines().find(|line| line.contains("the disk is f"));
