@@ -66,17 +66,22 @@ async fn a_stopping_broker_abandons_a_slow_successor() {
         };
         async move { leader.step_down(request).await.map(tonic::Response::into_inner) }
     };
-    let until_reported = async |what: &str, to: u64, expected: StepDown| {
-        wait_until(what, async || {
-            let response = step_down(to, 1).await.map_err(|status| status.to_string())?;
-            if response.result() == expected { Ok(()) } else { Err(format!("{response:?}")) }
-        })
-        .await;
+    let is_reported = async |to: u64, expected: StepDown| {
+        let response = step_down(to, 1).await.map_err(|status| status.to_string())?;
+        if response.result() == expected { Ok(()) } else { Err(format!("{response:?}")) }
     };
-    until_reported("broker 2 to be waited for", 2, StepDown::ReplicationTimedOut).await;
-    tokio::spawn(step_down(2, 60_000));
-    // To a broker that does not exist: all that matters is whether the transfer could begin.
-    until_reported("a transfer to be under way", 99, StepDown::TransferInProgress).await;
+    wait_until("broker 2 to be waited for", async || is_reported(2, StepDown::ReplicationTimedOut).await)
+        .await;
+    let mut slow = tokio::spawn(step_down(2, 60_000));
+    wait_until("a transfer to be running", async || {
+        // It is refused if it arrives while the request below is handled.
+        if slow.is_finished() {
+            slow = tokio::spawn(step_down(2, 60_000));
+        }
+        // To a broker that does not exist: all that matters is whether the transfer could begin.
+        is_reported(99, StepDown::TransferInProgress).await
+    })
+    .await;
 
     cluster.brokers[1].signal(Signal::TERM);
     assert_eq!(cluster.brokers[1].ended().await.code(), Some(0));
