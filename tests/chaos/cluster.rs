@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
+use evenkeel_harness::{ChangesApi, Process, Scrape, http, set, wait_until};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, broker_list_response};
 use evenkeel_protocol::v1::{Record, TopologyResponse};
@@ -14,8 +15,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{ChangesApi, Process, Scrape, http, set, wait_until};
-use crate::network::{End, Network, dead_owner, run};
+use super::network::{End, Network, dead_owner, run};
 
 pub const BROKERS: usize = 5;
 /// The brokers that the cluster begins with; the others join. It is also the replication factor.

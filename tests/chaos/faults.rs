@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use evenkeel_harness::{WAIT_TIMEOUT, evenkeel, wait_until};
 use rand::Rng;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{BROKERS, Cluster, GATEWAYS, broker_host, gateway_host};
-use crate::harness::{WAIT_TIMEOUT, evenkeel, wait_until};
-use crate::nemesis::{Direction, Event, Fault, SegmentChoice};
-use crate::network::End;
+use super::cluster::{BROKERS, Cluster, GATEWAYS, broker_host, gateway_host};
+use super::nemesis::{Direction, Event, Fault, SegmentChoice};
+use super::network::End;
 
 /// Once its disk has space again, a broker has this long to recover by itself. After that its operator
 /// restarts it.
@@ -239,6 +239,7 @@ async fn flip_bit(cluster: &mut Cluster, broker: usize, choice: SegmentChoice, r
     std::fs::write(segment, &damaged).unwrap();
     let reported_before = cluster.brokers[broker].log().len();
     cluster.restart_broker(broker);
+    cluster.brokers[broker].expect_exit();
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while cluster.brokers[broker].is_running() {
         assert!(

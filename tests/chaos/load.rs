@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use evenkeel_client::{Client, ClientError, Condition, WatchQuery};
+use evenkeel_harness::wait_until;
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::watch_event::Kind;
@@ -22,8 +23,7 @@ use evenkeel_test_support::history::{
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, PARTITIONS};
-use crate::harness::wait_until;
+use super::cluster::{Cluster, PARTITIONS};
 
 /// One value in this many is large: brokers keep large values in files of their own.
 const LARGE_EVERY: u64 = 16;

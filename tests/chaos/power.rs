@@ -10,15 +10,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use evenkeel_harness::preloaded;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
-use crate::cluster::{BROKERS, Cluster};
-use crate::harness::preloaded;
-use crate::load::Load;
-use crate::round::{Findings, conclude, settle};
-use crate::scaling::Scaling;
+use super::cluster::{BROKERS, Cluster};
+use super::load::Load;
+use super::round::{Findings, conclude, settle};
+use super::scaling::Scaling;
 
 /// At least this many power losses, however long they take.
 const LOSSES_MIN: u32 = 4;

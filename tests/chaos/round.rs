@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use evenkeel_harness::{holders, http, wait_until};
 use http::Method;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
-use crate::cluster::{BROKERS, Cluster, FOUNDERS, GATEWAYS, PARTITIONS};
-use crate::faults::{Category, carry_out};
-use crate::harness::{holders, http, wait_until};
-use crate::load::{Load, Recorded};
-use crate::nemesis::{Fault, Schedule};
-use crate::scaling::Scaling;
+use super::cluster::{BROKERS, Cluster, FOUNDERS, GATEWAYS, PARTITIONS};
+use super::faults::{Category, carry_out};
+use super::load::{Load, Recorded};
+use super::nemesis::{Fault, Schedule};
+use super::scaling::Scaling;
 
 /// Pause between two of the operator's requests, which never stop.
 const OPERATOR_PAUSE_MS: std::ops::Range<u64> = 300..1_500;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use evenkeel_api::changes::ChangeStatus;
+use evenkeel_harness::{ChangesApi, http, wait_until};
 use http::Method;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -13,8 +14,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::cluster::{BROKERS, Cluster, FOUNDERS, GATEWAYS};
-use crate::harness::{ChangesApi, http, wait_until};
+use super::cluster::{BROKERS, Cluster, FOUNDERS, GATEWAYS};
 
 /// Pause between two requests, and between two changes.
 const PAUSE_MS: std::ops::Range<u64> = 100..600;

@@ -1,9 +1,8 @@
 //! An operator does what the commands print, word for word, and the cluster gets well.
 
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, evenkeel, wait_until};
 use evenkeel_protocol::v1::Broker;
 use serde_json::Value;
-
-use crate::harness::{Cluster, RELAXED_LEASE, Spec, evenkeel, wait_until};
 
 /// Runs a command, and returns its exit code, its standard output and its standard error.
 async fn run(cluster: &Cluster, command: &str) -> (i32, String, String) {

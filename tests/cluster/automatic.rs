@@ -1,6 +1,6 @@
 //! Automatic rebalancing.
 
-use crate::harness::{Cluster, Load, Spec, leads_per_broker, wait_until};
+use evenkeel_harness::{Cluster, Load, Spec, leads_per_broker, wait_until};
 
 const ROUNDS: &str = "evenkeel_rebalance_automatic_rounds_total";
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use evenkeel_client::{Client, ListQuery};
+use evenkeel_harness::{Cluster, Load, Process, Spec, evenkeel, wait_until};
 use rustix::process::{Signal, kill_process};
-
-use crate::harness::{Cluster, Load, Process, Spec, evenkeel, wait_until};
 
 /// Together these are more than the backup writes at once, so that it can be stopped half-way.
 const RECORDS: usize = 3000;

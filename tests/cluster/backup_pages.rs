@@ -5,14 +5,14 @@ use std::path::Path;
 use std::process::Output;
 
 use evenkeel_client::{Client, JoinOptions};
-use serde_json::Value;
-
-use crate::backup::{fill, records};
-use crate::harness::{
+use evenkeel_harness::{
     ADMIN, Cluster, READER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Secured, Spec, WAIT_TIMEOUT, WRITER, shell,
     wait_until,
 };
-use crate::readme::{page_text, parts};
+use serde_json::Value;
+
+use super::backup::{fill, records};
+use super::readme::{page_text, parts};
 
 const LAST_SUCCESS: &str = "evenkeel_backup_last_success_timestamp_seconds";
 const LAST_RECORDS: &str = "evenkeel_backup_last_success_records";

@@ -4,13 +4,12 @@
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-use evenkeel_protocol::v1::Consistency;
-use toml::{Table, Value};
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, ClusterPorts, Process, RELAXED_STAGGER, Secured, Spec, evenkeel, fixed_partitions,
     reserve_ports, set, wait_until,
 };
+use evenkeel_protocol::v1::Consistency;
+use toml::{Table, Value};
 
 /// A broker's configuration that works.
 fn broker_config(folder: &Path) -> Table {

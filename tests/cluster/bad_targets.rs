@@ -1,11 +1,10 @@
 //! A leader is asked to transfer leadership to brokers that cannot lead. It carries on, and its clients
 //! notice nothing.
 
+use evenkeel_harness::{Cluster, ENDLESS_LEASE, Load, PARTITIONS, RELAXED_LEASE, Spec, wait_until};
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::internal::v1::{StepDownRequest, StepDownResponse};
 use evenkeel_protocol::v1::Partition;
-
-use crate::harness::{Cluster, ENDLESS_LEASE, Load, PARTITIONS, RELAXED_LEASE, Spec, wait_until};
 
 /// Five replicas of one partition, led by broker 0. Two of them may be bad, and the others are still a
 /// majority.

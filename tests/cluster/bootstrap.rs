@@ -2,29 +2,23 @@
 
 use std::collections::BTreeMap;
 
+use evenkeel_harness::{
+    Cluster, Process, RELAXED_LEASE, Spec, all_led, http, leaders, reserve_ports, set, wait_until,
+};
 use evenkeel_protocol::gateway_protocol as zeebe;
 use evenkeel_protocol::gateway_protocol::gateway_client::GatewayClient;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
 
-use crate::harness::{
-    Cluster, Process, RELAXED_LEASE, Spec, all_led, http, leaders, reserve_ports, retry_scenario, set,
-    wait_until,
-};
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_starts_balanced() {
     let primaries: BTreeMap<u32, u64> = (0..12).map(|at| (at + 1, u64::from(at) % 3)).collect();
-    retry_scenario(async || {
-        let cluster = Cluster::start(Spec::new(3, 12).broker("raft.lease", RELAXED_LEASE)).await;
-        let topology = cluster.topology().await;
-        let sizes = (topology.cluster_size, topology.partitions_count, topology.replication_factor);
-        assert_eq!(sizes, (3, 12, 3));
-        // A preferred leader whose process started late was not the first to campaign.
-        let leaders = leaders(&topology);
-        if leaders == primaries { Ok(()) } else { Err(format!("others lead: {leaders:?}")) }
-    })
-    .await;
+
+    let cluster = Cluster::start(Spec::new(3, 12).broker("raft.lease", RELAXED_LEASE)).await;
+    let topology = cluster.topology().await;
+    let sizes = (topology.cluster_size, topology.partitions_count, topology.replication_factor);
+    assert_eq!(sizes, (3, 12, 3));
+    assert_eq!(leaders(&topology), primaries);
 }
 
 #[tokio::test(flavor = "multi_thread")]

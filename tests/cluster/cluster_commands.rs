@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
+use evenkeel_harness::{Cluster, Process, RELAXED_LEASE, Spec, announcement, evenkeel, slot, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-
-use crate::harness::{Cluster, Process, RELAXED_LEASE, Spec, announcement, evenkeel, slot, wait_until};
 
 /// Runs a command that must exit with `code`. Returns its standard output, and then its standard error.
 async fn exits(code: i32, line: &str, place: &[&str]) -> String {
@@ -105,6 +104,7 @@ async fn progress_outlasts_the_gateway_and_a_cancel_exits_with_6() {
 
     let mut cancelled = follow("cancelled", &start_stalled(&mut cluster).await);
     until_logged(&cancelled, "stalled: ").await;
+    cancelled.expect_exit();
     assert!(exits(7, "cluster set-replication-factor 2", at).await.contains("`evenkeel cluster cancel"));
     exits(5, "cluster status --watch --for 100ms", at).await;
     assert!(exits(0, "cluster cancel", at).await.contains(" is cancelled: "));

@@ -3,15 +3,15 @@
 use std::process::Output;
 
 use evenkeel_client::ListQuery;
+use evenkeel_harness::{
+    Cluster, Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, evenkeel_unread,
+    evenkeel_with, http, reserve_ports, slot, wait_until,
+};
 use http::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::graceful_shutdown::{open_terminal, with_errors_in};
-use crate::harness::{
-    Cluster, Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, evenkeel_unread,
-    evenkeel_with, http, reserve_ports, slot, wait_until,
-};
+use super::graceful_shutdown::{open_terminal, with_errors_in};
 
 /// How often a benchmark is run at most: a transfer may fail, or somebody else may be elected meanwhile.
 const BENCHES_MAX: u32 = 3;

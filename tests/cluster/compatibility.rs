@@ -11,6 +11,10 @@ use std::path::{Path, PathBuf};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use evenkeel_client::{Client, ListQuery, WatchQuery};
+use evenkeel_harness::{
+    Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, holders, http, send, unpack,
+    wait_until,
+};
 use evenkeel_protocol::Position;
 use evenkeel_protocol::internal::v1::Command;
 use evenkeel_protocol::v1::batch_operation::Operation;
@@ -26,11 +30,7 @@ use prost::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::harness::{
-    Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, holders, http, send, unpack,
-    wait_until,
-};
-use crate::identity::command;
+use super::identity::command;
 
 /// The directories in `tests/fixtures`.
 const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];

@@ -1,7 +1,8 @@
 //! Brokers whose shared settings differ are reported.
 
-use crate::harness::{Cluster, RELAXED_LEASE, Spec, all_led, fixed_partitions, leaders, wait_until};
-use crate::identity::{command, configure, until_printed};
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, all_led, fixed_partitions, leaders, wait_until};
+
+use super::identity::{command, configure, until_printed};
 
 #[tokio::test]
 async fn rebalances_converge_while_priorities_differ() {

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use evenkeel_harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, raw_http2};
 use evenkeel_protocol::v1::PutRequest;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -10,8 +11,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-
-use crate::harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, raw_http2};
 
 const IDLE: usize = 10_000;
 const ACTIVE: usize = 1_000;

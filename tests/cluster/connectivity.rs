@@ -2,8 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use evenkeel_protocol::internal::v1::StepDownRequest;
-use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
+use evenkeel_harness::{
+    Cluster, Load, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, terms, wait_until,
+};
 use evenkeel_protocol::v1::TopologyResponse;
 use http::Method;
 use rustix::process::Signal;
@@ -11,10 +12,7 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::harness::{
-    Cluster, Load, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, retry_scenario, wait_until,
-};
-use crate::high_latency::{BROKER_DELAY, far_brokers, reroute};
+use super::high_latency::{BROKER_DELAY, far_brokers, reroute};
 
 pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
     let ports = cluster.ports.brokers.iter().enumerate();
@@ -53,26 +51,11 @@ async fn a_distant_leader_keeps_its_leadership() {
         .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start(spec).await;
     move_last_away(&mut cluster).await;
-    retry_scenario(async || {
-        cluster.give(1, 0).await;
-        let response = wait_until("broker 2 to have answered the leader", async || {
-            let ask = StepDownRequest { partition_id: 1, candidates: vec![2], ..Default::default() };
-            let response = cluster.broker_service(0).step_down(ask).await.unwrap().into_inner();
-            if response.result() == Code::NotReplicating {
-                Err(format!("{response:?}"))
-            } else {
-                Ok(response)
-            }
-        })
-        .await;
-        if response.result() != Code::Transferred {
-            return Err(format!("{response:?}"));
-        }
-        cluster.client().put("k", "v", None).await.unwrap();
-        let leaders = leaders(&cluster.topology().await);
-        if leaders.get(&1) == Some(&2) { Ok(()) } else { Err(format!("{leaders:?}")) }
-    })
-    .await;
+    cluster.give(1, 0).await;
+    cluster.give(1, 2).await;
+    let elected = terms(&cluster.topology().await);
+    cluster.client().put("k", "v", None).await.unwrap();
+    assert_eq!((terms(&cluster.topology().await)[&1], elected[&1].0), (elected[&1], Some(2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,29 +63,21 @@ async fn a_stopping_broker_prefers_a_nearby_successor() {
     let spec = Spec::new(3, 1).fixed(&[&["0=3", "2=2", "1=1"]]).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start(spec).await;
     move_last_away(&mut cluster).await;
-    retry_scenario(async || {
-        cluster.give(1, 0).await;
-        let load = Load::with_retries(&cluster.client(), 1);
-        load.progress(50).await;
-        let logged = cluster.brokers[0].log().len();
-        cluster.brokers[0].signal(Signal::TERM);
-        cluster.brokers[0].ended().await;
-        let log = cluster.brokers[0].log().split_off(logged);
-        assert!(log.contains("handed over") && !log.contains("not handed over"), "{log}");
-        let is_led = |view: &TopologyResponse| leaders(view).get(&1).is_some_and(|leader| *leader != 0);
-        let leader = leaders(&cluster.wait_for("another broker to lead", is_led).await)[&1];
-        load.progress(50).await;
-        load.stop().await.assert_no_failures();
-        if leader == 1 {
-            return Ok(());
-        }
-        // If the writer gets no CPU for long enough, there is no load, and the best broker is not too far
-        // away.
-        cluster.restart(0);
-        cluster.wait_until_caught_up(0).await;
-        Err(format!("broker {leader} leads"))
-    })
-    .await;
+    cluster.give(1, 0).await;
+    cluster.wait_until_caught_up(1).await;
+    // With one writer the partition is idle now and then, and the best broker not too far away.
+    let load = Load::with_retries(&cluster.client(), 4);
+    load.progress(50).await;
+    let logged = cluster.brokers[0].log().len();
+    cluster.brokers[0].signal(Signal::TERM);
+    cluster.brokers[0].ended().await;
+    let log = cluster.brokers[0].log().split_off(logged);
+    assert!(log.contains("handed over") && !log.contains("not handed over"), "{log}");
+    let is_led = |view: &TopologyResponse| leaders(view).get(&1).is_some_and(|leader| *leader != 0);
+    let leader = leaders(&cluster.wait_for("another broker to lead", is_led).await)[&1];
+    load.progress(50).await;
+    load.stop().await.assert_no_failures();
+    assert_eq!(leader, 1, "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use evenkeel_client::{Client, Options};
+use evenkeel_harness::{Process, announcement, evenkeel, slot, wait_until};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
-
-use crate::harness::{Process, announcement, evenkeel, slot, wait_until};
 
 fn pid(member: &Value) -> Pid {
     Pid::from_raw(i32::try_from(member["pid"].as_i64().unwrap()).unwrap()).unwrap()

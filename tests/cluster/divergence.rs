@@ -1,13 +1,13 @@
 //! Replicas that hold different records are found and taken out of service.
 
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, all_led, leaders, terms, wait_until};
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::{Command, Write, WriteFrame};
 use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use futures::StreamExt;
 use tonic_prost::prost::Message;
 
-use crate::harness::{Cluster, RELAXED_LEASE, Spec, all_led, leaders, retry_scenario, terms, wait_until};
-use crate::identity::{command, copy_over, identified, until_printed};
+use super::identity::{command, copy_over, identified, until_printed};
 
 async fn write(cluster: &Cluster, value: &str, times: usize) {
     for _ in 0..times {
@@ -122,24 +122,20 @@ async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Clust
 /// The last broker's replica gets another value under the same log id.
 async fn with_twin_history(brokers: u64, restart_checksum: bool) -> Cluster {
     let last = brokers as usize - 1;
-    retry_scenario(async || {
-        let (mut twin, forged) = with_value(brokers, "wrong", restart_checksum).await;
-        twin.stop(last).await;
-        let volume = tempfile::tempdir().unwrap();
-        copy_over(&twin.data_directory(last), volume.path());
-        drop(twin);
-        let (mut cluster, real) = with_value(brokers, "right", restart_checksum).await;
-        if real != forged {
-            return Err(format!("the log ids differ: {real:?} and {forged:?}"));
-        }
-        cluster.stop(last).await;
-        for folder in ["log", "state"] {
-            copy_over(&volume.path().join(folder), &cluster.data_directory(last).join(folder));
-        }
-        cluster.restart(last);
-        Ok(cluster)
-    })
-    .await
+
+    let (mut twin, forged) = with_value(brokers, "wrong", restart_checksum).await;
+    twin.stop(last).await;
+    let volume = tempfile::tempdir().unwrap();
+    copy_over(&twin.data_directory(last), volume.path());
+    drop(twin);
+    let (mut cluster, real) = with_value(brokers, "right", restart_checksum).await;
+    assert_eq!(real, forged, "the two clusters have other log ids");
+    cluster.stop(last).await;
+    for folder in ["log", "state"] {
+        copy_over(&volume.path().join(folder), &cluster.data_directory(last).join(folder));
+    }
+    cluster.restart(last);
+    cluster
 }
 
 #[tokio::test]

@@ -10,15 +10,14 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
+use evenkeel_harness::{
+    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, require, shell, slot, wait_until,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 
-use crate::harness::{
-    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, require, retry_scenario, shell,
-    slot, wait_until,
-};
-use crate::readme::{manual_paths, page_paths, page_text, parts};
+use super::readme::{manual_paths, page_paths, page_text, parts};
 
 /// How long a read-only command is retried until its output matches.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -130,8 +129,7 @@ impl DevCluster {
         self.prepare("evenkeel drain 1 --wait && evenkeel undrain 1").await
     }
 
-    /// Kills broker 1, which leads some partitions, and waits until others lead them. If these are not the
-    /// brokers that the page expects, its next command fails and the scenario is retried.
+    /// Kills broker 1, which leads some partitions, and waits until others lead them.
     async fn lose_broker_1(&self) -> Result<(), String> {
         self.prepare("kill -9 $(cat broker-1.pid)").await?;
         wait_until("others to lead what broker 1 led", async || {
@@ -176,13 +174,10 @@ impl DevCluster {
     }
 }
 
-/// Runs a scenario on its own cluster, and retries it on a new one if it fails.
+/// Runs a scenario on its own cluster.
 async fn run_scenario(scenario: impl AsyncFn(&DevCluster) -> Result<(), String>) {
-    retry_scenario(async || {
-        let cluster = DevCluster::start().await;
-        scenario(&cluster).await
-    })
-    .await;
+    let cluster = DevCluster::start().await;
+    scenario(&cluster).await.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 impl Drop for DevCluster {

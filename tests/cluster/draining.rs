@@ -1,12 +1,11 @@
 //! An operator drains a broker, which should then lead nothing until told otherwise.
 
-use http::Method;
-use serde_json::Value;
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, HttpResponse, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER,
     Spec, http, leads_per_broker, wait_until,
 };
+use http::Method;
+use serde_json::Value;
 
 async fn drain(cluster: &Cluster, method: Method, node: u64) -> HttpResponse {
     http(method, &cluster.api(&format!("/cluster/v2/brokers/{node}/drain"))).await.unwrap()

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use evenkeel_harness::{
+    Cluster, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RebalanceApi, Spec, partition_of as reported_for, pending,
+    wait_until,
+};
 use evenkeel_protocol::partition_of;
 use serde_json::{Value, json};
-
-use crate::harness::{
-    Cluster, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RebalanceApi, Spec, partition_of as reported_for, pending,
-    retry_scenario, wait_until,
-};
 
 /// Results that a busy machine alone may cause: a leader that is silent for a moment, or a transfer that
 /// takes longer than writes may wait.
@@ -34,13 +33,11 @@ fn reported(shown: &Value, run: &Value) -> Report {
     partitions.map(reported).collect()
 }
 
-/// Makes a dry run and then a run of the same request, and returns what both report. Transfers are attempted
-/// only once. Returns an error if either had a spurious result.
+/// Makes a dry run and then a run of the same request, and returns what both report.
+/// Returns an error if either had a spurious result.
 async fn planned_and_run(api: &RebalanceApi, body: &Value) -> Result<(Report, Report, Value), String> {
-    let mut body = body.clone();
-    body["maxTransferAttempts"] = json!(1);
-    let planned = api.dry_run(&body).await;
-    let run = api.run_to_the_end(&body).await;
+    let planned = api.dry_run(body).await;
+    let run = api.run_to_the_end(body).await;
     let (planned, done) = (reported(&planned, &run), reported(&run, &run));
     let spurious = |reported: &[Value; 7]| SPURIOUS_RESULTS.iter().any(|result| reported[0] == *result);
     if planned.values().chain(done.values()).any(spurious) {
@@ -80,29 +77,26 @@ async fn a_dry_run_matches_the_run_with_a_broker_down() {
     let api = cluster.rebalance_api(0);
     cluster.stop(3).await;
     cluster.wait_until_failed_over(3).await;
-    let (planned, done, run) = retry_scenario(async || {
-        // Partition 4 ranks brokers 3, 0, 1, and partition 8 ranks brokers 3, 1, 0. One is led by the best
-        // broker that is left, the other by the worst.
-        for (partition, to) in [(1, 1), (4, 0), (5, 0), (8, 0)] {
-            cluster.give(partition, to).await;
-        }
-        let plan = wait_until("every follower that is left to be known as caught up", async || {
-            let planned = api.dry_run(&json!({})).await;
-            if pending(&planned) == [1, 8] { Ok(planned["plan"].clone()) } else { Err(planned.to_string()) }
-        })
-        .await;
-        let (planned, done, run) = planned_and_run(&api, &json!({})).await?;
-        // A leader that is silent just as the run begins changes the plan.
-        if run["plan"] == plan { Ok((planned, done, run)) } else { Err(run.to_string()) }
+
+    // Partition 4 ranks brokers 3, 0, 1, and partition 8 ranks brokers 3, 1, 0. One is led by the best
+    // broker that is left, the other by the worst.
+    for (partition, to) in [(1, 1), (4, 0), (5, 0), (8, 0)] {
+        cluster.give(partition, to).await;
+    }
+    let plan = wait_until("every follower that is left to be known as caught up", async || {
+        let planned = api.dry_run(&json!({})).await;
+        if pending(&planned) == [1, 8] { Ok(planned["plan"].clone()) } else { Err(planned.to_string()) }
     })
     .await;
+    let (planned, done, run) = planned_and_run(&api, &json!({})).await.unwrap();
+    assert_eq!(run["plan"], plan, "{run}");
     assert_eq!(planned, done, "{run}");
     let expected = [(1, "TRANSFERRED"), (4, "UNREACHABLE"), (8, "TRANSFERRED")];
     assert_eq!((done.len(), results(&done)), (8, expected.to_vec()), "{run}");
     assert_eq!(reported_for(&run, 8)["to"], "1", "the next best: {run}");
 
     // Once more: only what cannot be done is left.
-    let again = async |body: Value| retry_scenario(async || planned_and_run(&api, &body).await).await;
+    let again = async |body: Value| planned_and_run(&api, &body).await.unwrap();
     let (planned, done, run) = again(json!({})).await;
     assert_eq!(planned, done, "{run}");
     assert_eq!(results(&done), [(4, "UNREACHABLE"), (8, "UNREACHABLE")], "{run}");

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_protocol::internal::v1::raft_client::RaftClient;
-use evenkeel_protocol::internal::v1::{LogId, RaftVote, VoteRequest};
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, ENDLESS_LEASE, LONG_STAGGER, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec,
     leaders, leads_per_broker, wait_until,
 };
+use evenkeel_protocol::internal::v1::raft_client::RaftClient;
+use evenkeel_protocol::internal::v1::{LogId, RaftVote, VoteRequest};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failover_spreads_leaders_and_loses_no_write() {

@@ -1,6 +1,6 @@
 //! An operator places the replicas by hand.
 
-use crate::harness::{Cluster, LONG_STAGGER, RELAXED_LEASE, Spec, leaders};
+use evenkeel_harness::{Cluster, LONG_STAGGER, RELAXED_LEASE, Spec, leaders};
 
 fn spec(layout: &[&[&str]]) -> Spec {
     Spec::new(3, u32::try_from(layout.len()).unwrap()).fixed(layout).broker("raft.lease", RELAXED_LEASE)

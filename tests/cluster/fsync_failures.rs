@@ -5,9 +5,8 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use evenkeel_harness::{Cluster, Load, Process, Spec, leaders, preloaded, wait_until};
 use evenkeel_protocol::v1::{Consistency, PutRequest};
-
-use crate::harness::{Cluster, Load, Process, Spec, leaders, preloaded, wait_until};
 
 const SHIM: &str = r#"
 #define _GNU_SOURCE
@@ -88,6 +87,7 @@ async fn a_failed_fsync_stops_the_broker() {
     let spec = Spec::new(1, 1).gateway("routing.park_timeout", "1s");
     let mut cluster = Cluster::start(spec).await;
     let flag = with_failing_syncs(&mut cluster, folder.path()).await;
+    cluster.brokers.iter().for_each(Process::expect_exit);
     let client = cluster.client();
     client.put("acknowledged", "1", None).await.unwrap();
     std::fs::write(&flag, "").unwrap();
@@ -108,6 +108,7 @@ async fn failed_fsyncs_on_all_brokers_lose_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;
     let flag = with_failing_syncs(&mut cluster, folder.path()).await;
+    cluster.brokers.iter().for_each(Process::expect_exit);
     let client = cluster.client();
     let load = Load::with_retries(&client, 4);
     load.progress(200).await;

@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
+use evenkeel_harness::{
+    Cluster, Load, Process, RELAXED_PARK_TIMEOUT, Spec, evenkeel, http, leaders, wait_until,
+};
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::{Consistency, Precondition, PutRequest};
 use http::Method;
 use tonic::Code;
 use tonic_types::StatusExt;
-
-use crate::harness::{
-    Cluster, Load, Process, RELAXED_PARK_TIMEOUT, Spec, evenkeel, http, leaders, wait_until,
-};
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 192 * MIB;

@@ -4,17 +4,17 @@ use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use evenkeel_harness::{
+    Cluster, ClusterPorts, ENDLESS_LEASE, Load, Process, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, Spec,
+    http, leaders, reserve_ports, wait_until,
+};
 use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use http::Method;
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 
-use crate::harness::{
-    Cluster, ClusterPorts, ENDLESS_LEASE, Load, Process, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, Spec,
-    http, leaders, reserve_ports, wait_until,
-};
-use crate::rare_outcomes::VotesOnly;
+use super::rare_outcomes::VotesOnly;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_broker_transfers_its_leaders_first() {

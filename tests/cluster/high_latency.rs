@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
+use evenkeel_harness::{Cluster, HeldRun, Spec, all_led, set, wait_until};
 use evenkeel_protocol::v1::Consistency;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
@@ -13,10 +14,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::connectivity::near_brokers;
-use crate::harness::{Cluster, HeldRun, Spec, all_led, retry_scenario, set, wait_until};
-use crate::quiescence::{appends, wait_until_quiesced};
-use crate::run_takeover::wait_for_takeover;
+use super::connectivity::near_brokers;
+use super::quiescence::{appends, wait_until_quiesced};
+use super::run_takeover::wait_for_takeover;
 
 /// Delay from one broker to another.
 pub const BROKER_DELAY: Duration = Duration::from_millis(60);
@@ -161,14 +161,11 @@ async fn a_distant_gateway_runs_cancels_and_takes_over() {
     cluster.wait_for_gateway(FAR, "all brokers and all leaders", all_led).await;
     let api = cluster.rebalance_api(FAR);
 
-    retry_scenario(async || {
-        cluster.give(1, 1).await;
-        // A new leader that has not heard from its followers yet transfers leadership to nobody.
-        cluster.wait_until_caught_up(0).await;
-        let run = api.run_to_the_end(&json!({})).await;
-        if run["result"] == "COMPLETED" { Ok(()) } else { Err(run.to_string()) }
-    })
-    .await;
+    cluster.give(1, 1).await;
+    // A new leader that has not heard from its followers yet transfers leadership to nobody.
+    cluster.wait_until_caught_up(0).await;
+    let run = api.run_to_the_end(&json!({})).await;
+    assert_eq!(run["result"], "COMPLETED", "{run}");
     cluster.wait_until_balanced().await;
 
     // The record of the run in progress changes more often than this gateway can read and write it.

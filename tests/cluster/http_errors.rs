@@ -1,9 +1,8 @@
 //! Whatever goes wrong over HTTP is reported in the port's format, together with what to do about it.
 
+use evenkeel_harness::{Cluster, HttpResponse, Spec, send};
 use http::Method;
 use serde_json::json;
-
-use crate::harness::{Cluster, HttpResponse, Spec, send};
 
 /// Above the 2 MiB that a request may have.
 const TOO_LARGE_BYTES: usize = (2 << 20) + 1;

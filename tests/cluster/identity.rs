@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
+use evenkeel_harness::{Cluster, Spec, all_led, evenkeel_with, set, wait_until};
 use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use serde_json::Value;
-
-use crate::harness::{Cluster, Spec, all_led, evenkeel_with, set, wait_until};
 
 /// Waits until the cluster has a UUID and every data directory has it, at this version.
 pub async fn identified(cluster: &Cluster, version: &str) -> String {

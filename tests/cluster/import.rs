@@ -5,10 +5,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 
 use evenkeel_client::{Client, ListQuery};
+use evenkeel_harness::{Cluster, Process, Spec, WAIT_TIMEOUT, evenkeel, shell, wait_until};
 use rustix::process::Signal;
 
-use crate::graceful_shutdown::open_terminal;
-use crate::harness::{Cluster, Process, Spec, WAIT_TIMEOUT, evenkeel, shell, wait_until};
+use super::graceful_shutdown::open_terminal;
 
 const LINES: usize = 3000;
 

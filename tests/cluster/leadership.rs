@@ -1,5 +1,6 @@
 //! Leader changes: the old leader's scope ends, the new one's begins, and watchers are notified at once.
 
+use evenkeel_harness::{Cluster, PARTITIONS, RELAXED_LEASE, Spec, WAIT_TIMEOUT, wait_until};
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::internal::v1::{
     BrokerWatchRequest, BrokerWatchResponse, NotLeader, StepDownRequest, broker_watch_response,
@@ -7,8 +8,6 @@ use evenkeel_protocol::internal::v1::{
 use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{Epoch, LeaderChanged};
 use tonic::Streaming;
-
-use crate::harness::{Cluster, PARTITIONS, RELAXED_LEASE, Spec, WAIT_TIMEOUT, wait_until};
 
 /// An open watch of partition 1 at this broker itself, not through a gateway.
 async fn watch_at(cluster: &Cluster, node: usize) -> Streaming<BrokerWatchResponse> {

@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use evenkeel_harness::{Cluster, Spec, leaders, set};
 use evenkeel_protocol::internal::v1::BrokerGetRequest;
 use evenkeel_protocol::internal::v1::broker_get_response::Result as HttpResponse;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,8 +10,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::harness::{Cluster, Spec, leaders, set};
-use crate::high_latency::reroute;
+use super::high_latency::reroute;
 
 /// A link to a broker. While it is closed nothing moves on it, although no connection ends.
 async fn proxy_to(cluster: &Cluster, node: usize, open: &watch::Receiver<bool>) -> String {

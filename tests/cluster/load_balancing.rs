@@ -1,11 +1,10 @@
 //! Leaders measure their load, and the policy `load` spreads it.
 
+use evenkeel_harness::{Cluster, Spec, http, partitions_where, run_of, wait_until};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
 use serde_json::{Value, json};
-
-use crate::harness::{Cluster, Spec, http, partitions_where, run_of, wait_until};
 
 const PARTITIONS: u32 = 3;
 /// A read of this much counts as 65, so that even a slow machine makes a broker busy.

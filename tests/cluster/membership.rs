@@ -5,16 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use evenkeel_api::changes::{ChangeStatus, Map, MapBrokerState};
-use evenkeel_protocol::v1::{Consistency, PartitionPosition, WatchRequest, WatchResponse};
-use http::Method;
-use serde_json::json;
-use tonic::Status;
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT,
     exported_lines, file_exporter, holders, http, leaders, leads_per_broker, replicas_per_broker, state_of,
     wait_until,
 };
+use evenkeel_protocol::v1::{Consistency, PartitionPosition, WatchRequest, WatchResponse};
+use http::Method;
+use serde_json::json;
+use tonic::Status;
 
 /// For tests in which timing is not the subject.
 pub fn relaxed(brokers: u64, partitions: u32) -> Spec {

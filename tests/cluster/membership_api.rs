@@ -1,10 +1,10 @@
 //! Scaling through the APIs of Zeebe and Cisco ESC.
 
+use evenkeel_harness::{Cluster, HttpResponse, Load, holders, http, replicas_per_broker, send, wait_until};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, HttpResponse, Load, holders, http, replicas_per_broker, send, wait_until};
-use crate::membership::{relaxed, set_rebalancing, settled};
+use super::membership::{relaxed, set_rebalancing, settled};
 
 async fn call(cluster: &Cluster, method: Method, path: &str, body: &Value) -> Result<HttpResponse, String> {
     let body = if body.is_null() { String::new() } else { body.to_string() };

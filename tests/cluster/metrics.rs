@@ -1,11 +1,10 @@
 //! What an operator's dashboard shows.
 
-use evenkeel_protocol::v1::PutRequest;
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, ENDLESS_LEASE, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Scrape, Spec, leaders,
     wait_until,
 };
+use evenkeel_protocol::v1::PutRequest;
 
 const WRITES: u64 = 60;
 const VALUE_BYTES: u64 = 500;

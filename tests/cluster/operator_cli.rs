@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::process::Output;
 
-use http::Method;
-use serde_json::Value;
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, Process, RELAXED_LEASE, Spec, evenkeel, evenkeel_with, http, reserve_ports, wait_until,
 };
+use http::Method;
+use serde_json::Value;
 
 struct Operator {
     place: Vec<String>,

@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use evenkeel_harness::{
+    Cluster, Load, Process, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, wait_until,
+};
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::records_client::RecordsClient;
@@ -16,10 +19,6 @@ use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
-
-use crate::harness::{
-    Cluster, Load, Process, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, wait_until,
-};
 
 const MIB: f64 = 1048576.0;
 /// A write with this many large values is a change too large for a usual message.

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use evenkeel_harness::{
+    Cluster, ENDLESS_LEASE, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders,
+    wait_until,
+};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{
-    Cluster, ENDLESS_LEASE, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders,
-    retry_scenario, wait_until,
-};
-use crate::rare_outcomes::{give_system_group, last_entry, send_timeout_now};
+use super::rare_outcomes::{give_system_group, last_entry, send_timeout_now};
 
 const OWNERSHIP: &str = "/ESCManager/internal/ownership";
 const RECORDS: usize = 360;
@@ -234,14 +234,11 @@ async fn an_empty_broker_gets_an_even_share() {
     let [one, two, three] = &uuids;
     let expected = json!({one: account(300, 100), two: account(300, 100), three: account(0, 0)});
 
-    retry_scenario(async || {
-        leave_the_third_without_any(&cluster).await;
-        // A new leader that has not heard from its followers yet transfers leadership to nobody, and says so.
-        cluster.wait_until_caught_up(2).await;
-        let body = put(&cluster, "rebalance").await.json();
-        if body == expected { Ok(()) } else { Err(body.to_string()) }
-    })
-    .await;
+    leave_the_third_without_any(&cluster).await;
+    // A new leader that has not heard from its followers yet transfers leadership to nobody, and says so.
+    cluster.wait_until_caught_up(2).await;
+    let body = put(&cluster, "rebalance").await.json();
+    assert_eq!(body, expected);
     let nothing = json!({"message": "No configs found for rebalance."});
     let again = put(&cluster, "rebalance").await;
     assert_eq!((again.status.as_u16(), again.json()), (200, nothing.clone()));

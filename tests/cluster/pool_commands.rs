@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use evenkeel_harness::{Cluster, Process, RELAXED_LEASE, Spec, evenkeel, slot, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-
-use crate::harness::{Cluster, Process, RELAXED_LEASE, Spec, evenkeel, slot, wait_until};
 
 /// Holds its shard's file locked through a child of its own, and logs to the directory `$0`. A second worker of
 /// a shard finds the file locked. On SIGTERM it takes a moment, so that an early release would show.

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use evenkeel_client::v1::Consistency;
 use evenkeel_client::{Client, Fence, FencedClient, JoinOptions, Member, Unload};
+use evenkeel_harness::{Cluster, HttpResponse, Spec, http, send, wait_until};
 use futures::{StreamExt, stream};
 use http::Method;
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioExecutor;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-
-use crate::harness::{Cluster, HttpResponse, Spec, http, send, wait_until};
 
 const POOL: &str = "work";
 /// Long enough for a machine that is overloaded.

@@ -1,10 +1,9 @@
 //! Idle partitions quiesce and keep their leaders.
 
-use evenkeel_protocol::v1::Consistency;
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, PARTITIONS, RELAXED_LEASE, Spec, leaders, leads_per_broker, terms, wait_until,
 };
+use evenkeel_protocol::v1::Consistency;
 
 fn spec() -> Spec {
     Spec::new(3, 12).broker("raft.rest_after", "300ms")
@@ -35,7 +34,7 @@ async fn quiesced(cluster: &Cluster, brokers: &[usize]) -> Result<f64, String> {
 pub async fn appends(cluster: &Cluster) -> f64 {
     let scrapes = [0, 1, 2].map(|node| cluster.scrape_broker(node));
     let scrapes = futures::future::try_join_all(scrapes).await.unwrap();
-    let appends = |scrape: &crate::harness::Scrape| {
+    let appends = |scrape: &evenkeel_harness::Scrape| {
         scrape.sum("atomix_raft_messages_received_total", &[PARTITIONS[0], ("type", "AppendRequest")])
     };
     scrapes.iter().map(appends).sum()

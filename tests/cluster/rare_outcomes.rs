@@ -4,6 +4,10 @@
 //! Brokers are paused and resumed at certain moments. A connection to a paused process is given up after a
 //! second or two. If that happens first, the test starts again.
 
+use evenkeel_harness::{
+    Cluster, ENDLESS_LEASE, PARTITIONS, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, leaders, partition_of,
+    pending, run_of, terms, transferring, wait_until,
+};
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::internal::v1::raft_server::{Raft, RaftServer};
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
@@ -17,11 +21,6 @@ use futures::stream::BoxStream;
 use serde_json::{Value, json};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
-
-use crate::harness::{
-    Cluster, ENDLESS_LEASE, PARTITIONS, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, leaders, partition_of,
-    pending, run_of, terms, transferring, wait_until,
-};
 
 /// The result of partition 1, and that of the run.
 fn reported(run: &Value) -> [&str; 2] {

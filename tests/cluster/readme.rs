@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use evenkeel_harness::evenkeel;
 use evenkeel_settings::Settings;
-
-use crate::harness::evenkeel;
 
 /// Paths that pages name in a broker's data directory, not in the repository.
 const DATA_DIRECTORY_PATHS: [&str; 7] =

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_protocol::v1::TopologyResponse;
-use http::Method;
-use serde_json::{Value, json};
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, HttpResponse, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, http, leads_per_broker,
     partitions_where, pending, terms, wait_until,
 };
+use evenkeel_protocol::v1::TopologyResponse;
+use http::Method;
+use serde_json::{Value, json};
 
 /// More than the 8 MiB of lag that a rebalance allows by default.
 const LAGGING_VALUES: usize = 9;

@@ -4,13 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use evenkeel_client::{Client, ListQuery};
+use evenkeel_harness::{Cluster, Load, Spec, evenkeel, leads_per_broker, terms, wait_until};
 use evenkeel_protocol::internal::v1::{
     BrokerListRequest, StepDownRequest, broker_list_response, step_down_response,
 };
 use evenkeel_protocol::v1::{Consistency, Record, TopologyResponse};
 use rustix::process::Signal;
-
-use crate::harness::{Cluster, Load, Spec, evenkeel, leads_per_broker, terms, wait_until};
 
 const PARTITIONS: u32 = 3;
 const DAMAGED: usize = 2;
@@ -239,6 +238,7 @@ async fn a_corrupt_table_is_detected_and_rebuilt() {
     // next start scan. Another test waits for a broker that goes on until it is safe to stop.
     cluster.restart(DAMAGED);
     let broker = &mut cluster.brokers[DAMAGED];
+    broker.expect_exit();
     wait_until("the damage to be found", async || {
         let is_found = !broker.is_running() || broker.log().contains("damage was found");
         if is_found { Ok(()) } else { Err(broker.log_tail()) }
@@ -319,6 +319,7 @@ async fn two_damaged_brokers_exit_one_at_a_time() {
     }
     cluster.kill(2);
     (0..3).for_each(|node| cluster.restart(node));
+    cluster.brokers[..2].iter().for_each(|damaged| damaged.expect_exit());
     // The others hand back any leadership that they are given all the same: neither could send the partition
     // to the other.
     let leads_all = |topology: &TopologyResponse| leads_per_broker(topology) == [0, 0, 3];

@@ -3,15 +3,15 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Output, Stdio};
 
+use evenkeel_harness::{
+    ADMIN, Cluster, Process, Secured, Spec, WAIT_TIMEOUT, evenkeel, http, shell, wait_until,
+};
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, Consistency, batch_operation};
 use http::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::graceful_shutdown::open_terminal;
-use crate::harness::{
-    ADMIN, Cluster, Process, Secured, Spec, WAIT_TIMEOUT, evenkeel, http, shell, wait_until,
-};
+use super::graceful_shutdown::open_terminal;
 
 async fn small_cluster() -> Cluster {
     Cluster::start_balanced(Spec::new(1, 1)).await

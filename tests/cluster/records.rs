@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use evenkeel_client::{ClientError, Condition, ListQuery, Refusal};
+use evenkeel_harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec};
 use evenkeel_protocol::internal::v1::{Write, WriteFrame, refused, write_result};
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, Consistency, PutRequest, RequestId, batch_operation,
@@ -10,8 +11,6 @@ use evenkeel_protocol::v1::{
 use evenkeel_protocol::{COMMAND_BYTES_MAX, PartitionId, partition_of};
 use tonic::Code;
 use tonic_types::StatusExt;
-
-use crate::harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec};
 
 fn put(key: &str, value: &str, condition: Option<Condition>) -> BatchOperation {
     let put = BatchPut {

@@ -1,10 +1,9 @@
 //! Logs are purged, and a broker that is behind their start catches up from snapshots.
 
 use evenkeel_client::ListQuery;
+use evenkeel_harness::{Cluster, Spec, wait_until};
 use evenkeel_protocol::internal::v1::{BrokerListRequest, broker_list_response};
 use futures::{StreamExt, TryStreamExt};
-
-use crate::harness::{Cluster, Spec, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_behind_the_purged_log_gets_a_snapshot() {

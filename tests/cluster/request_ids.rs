@@ -1,13 +1,12 @@
 //! A request id stands for one write.
 
+use evenkeel_harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, all_led};
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::{
     BatchOperation, BatchPut, BatchRequest, Consistency, DeleteRequest, PutRequest, RequestId,
 };
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
-
-use crate::harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, all_led};
 
 const ID: Option<RequestId> = Some(RequestId { client_id: 7, sequence: 1 });
 

@@ -3,10 +3,9 @@
 
 use std::path::Path;
 
+use evenkeel_harness::{Cluster, Process, RELAXED_LEASE, Spec, http, reserve_ports, wait_until};
 use http::Method;
 use serde_json::Value;
-
-use crate::harness::{Cluster, Process, RELAXED_LEASE, Spec, http, reserve_ports, wait_until};
 
 fn of_broker(cluster: &Cluster, node: usize) -> String {
     format!("http://127.0.0.1:{}/actuator/restart-risk", cluster.ports.brokers[node].1)

@@ -3,6 +3,7 @@
 use std::process::Output;
 
 use evenkeel_client::{ClusterUuid, Expect, ListQuery, Revision, WatchQuery};
+use evenkeel_harness::{Cluster, HttpResponse, Spec, evenkeel, send};
 use evenkeel_protocol::v1::{
     BatchOperation, BatchPut, Consistency, PutRequest, RequestId, StreamedWrite, StreamedWrites,
     batch_operation, streamed_result,
@@ -11,8 +12,6 @@ use http::Method;
 use serde_json::Value;
 use tonic::Code;
 use tonic_types::StatusExt;
-
-use crate::harness::{Cluster, HttpResponse, Spec, evenkeel, send};
 
 /// Starts a cluster, and waits until it has its UUID and this cluster version.
 pub async fn start_at(version: &str, spec: Spec) -> (Cluster, ClusterUuid) {

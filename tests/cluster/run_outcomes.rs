@@ -1,16 +1,15 @@
 //! What a run reports about partitions that it could not move: brokers that lag, do not answer, have no
 //! replica or are gone.
 
+use evenkeel_harness::{
+    Cluster, HELD, HeldRun, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, http, leaders,
+    partition_of, partitions_where, pending, terms, wait_until,
+};
 use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::v1::TopologyResponse;
 use http::Method;
 use serde_json::{Value, json};
-
-use crate::harness::{
-    Cluster, HELD, HeldRun, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, http, leaders,
-    partition_of, partitions_where, pending, terms, wait_until,
-};
 
 /// The result and the reason of one partition, and the result of the run.
 fn reported(run: &Value, partition: u32) -> [&str; 3] {

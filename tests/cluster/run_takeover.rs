@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use evenkeel_harness::{
+    Cluster, HELD, HeldRun, RebalanceApi, Spec, partitions_where, pending, run_of, terms, transferring,
+    wait_until,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-
-use crate::harness::{
-    Cluster, HELD, HeldRun, RebalanceApi, partitions_where, pending, run_of, terms, transferring, wait_until,
-};
 
 /// Who led what before a run, and how often broker 2 had become the leader of each partition.
 struct Before {
@@ -224,10 +224,20 @@ async fn repeated_takeovers_move_each_partition_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_requests_start_one_run() {
-    let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
-    HeldRun::prepare(&mut cluster).await;
+    let mut spec = Spec::new(3, 3).gateways(2);
+    spec.replication_factor = 1;
+    let mut cluster = Cluster::start(spec).await;
+    // The run waits for a leader of partition 3, however late it begins.
+    cluster.stop(2).await;
+    for gateway in 0..2 {
+        cluster
+            .wait_for_gateway(gateway, "partition 3 to be leaderless", |view| {
+                view.partitions[2].leader.is_none()
+            })
+            .await;
+    }
     let apis = [cluster.rebalance_api(0), cluster.rebalance_api(1)];
-    let request = HeldRun::request();
+    let request = json!({});
     let ask = |api: &RebalanceApi| {
         let (api, request) = (api.clone(), request.clone());
         async move { api.post(&request).await }
@@ -236,7 +246,7 @@ async fn concurrent_requests_start_one_run() {
 
     let mut statuses: Vec<u16> = answers.iter().map(|response| response.status.as_u16()).collect();
     statuses.sort_unstable();
-    let reported: Vec<String> = answers.iter().map(super::harness::HttpResponse::text).collect();
+    let reported: Vec<String> = answers.iter().map(evenkeel_harness::HttpResponse::text).collect();
     assert_eq!(statuses, [202, 409], "{reported:?}");
     let ids: Vec<Option<u64>> = answers.iter().map(run_of).collect();
     assert_eq!(ids[0], ids[1], "both name the one run");
@@ -246,7 +256,7 @@ async fn concurrent_requests_start_one_run() {
         (ids[0], &json!("ACTIVE")),
         "{refusal}"
     );
-    HeldRun::release(&mut cluster);
+    cluster.restart(2);
     for api in &apis {
         assert_eq!(api.finished(ids[0].unwrap()).await["result"], "COMPLETED");
         assert_eq!(api.history().await.len(), 1, "there was one run");

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_protocol::internal::v1::{BrokerListRequest, broker_list_response};
-use http::Method;
-use serde_json::{Value, json};
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, HELD, HeldRun, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RebalanceApi, Spec, http,
     leaders, leads_per_broker, partition_of, partitions_where, pending, run_of, terms, wait_until,
 };
+use evenkeel_protocol::internal::v1::{BrokerListRequest, broker_list_response};
+use http::Method;
+use serde_json::{Value, json};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 

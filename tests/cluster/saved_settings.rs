@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::process::Output;
 
+use evenkeel_harness::{ADMIN, Cluster, Secured, Spec, evenkeel, evenkeel_with, send, shell};
 use http::Method;
 use serde_json::{Value, json};
-
-use crate::harness::{ADMIN, Cluster, Secured, Spec, evenkeel, evenkeel_with, send, shell};
 
 const ONE_BROKER: &str = "[cluster]\nreplication_factor = 1\n";
 const BOM: &str = "\u{feff}";

@@ -2,6 +2,7 @@
 //! that change or expire while everything runs.
 
 use evenkeel_client::{Client, ClientError, ClientTls, Options};
+use evenkeel_harness::{ADMIN, Cluster, READER, RELAXED_LEASE, Secured, Spec, WRITER, evenkeel, wait_until};
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{Consistency, GetRequest, PutRequest};
 use evenkeel_transport::{
@@ -11,8 +12,6 @@ use http::{Method, StatusCode};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
-
-use crate::harness::{ADMIN, Cluster, READER, RELAXED_LEASE, Secured, Spec, WRITER, evenkeel, wait_until};
 
 /// A channel to a port, with whatever TLS the dialer uses.
 fn channel(dialer: &Dialer, port: u16) -> Channel {

@@ -9,12 +9,11 @@ use evenkeel_client::v1::{
     BatchOperation, BatchPut, Consistency, RequestId, StreamedWrite, StreamedWrites, batch_operation,
 };
 use evenkeel_client::{Client, Condition};
+use evenkeel_harness::{Cluster, READER, Secured, Spec, WRITER, leaders, wait_until};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
-
-use crate::harness::{Cluster, READER, Secured, Spec, WRITER, leaders, wait_until};
 
 const WRITERS: u64 = 64;
 

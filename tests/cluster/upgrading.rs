@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
+use evenkeel_harness::{Cluster, ENDLESS_LEASE, Load, RELAXED_PARK_TIMEOUT, Spec, all_led};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::internal::v1::{ProbeRequest, WatchStatusRequest};
 use rustix::process::Signal;
 use tonic::Code;
 use tonic::transport::Endpoint;
-
-use crate::harness::{Cluster, ENDLESS_LEASE, Load, RELAXED_PARK_TIMEOUT, Spec, all_led};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_fails_no_request() {

@@ -3,9 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use evenkeel_harness::{Cluster, Spec};
 use evenkeel_protocol::v1::Consistency;
-
-use crate::harness::{Cluster, Spec};
 
 async fn ends_the_broker_and_loses_nothing(accident: fn(&Path)) {
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;

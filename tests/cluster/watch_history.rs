@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
+use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, exported_lines, file_exporter, http, wait_until};
 use evenkeel_protocol::internal::v1::WatchStatusRequest;
 use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
 use http::Method;
 use tonic::{Code, Status};
-
-use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, exported_lines, file_exporter, http, wait_until};
 
 /// The broker that gets a snapshot.
 const REBUILT: usize = 2;

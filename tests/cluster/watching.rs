@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use evenkeel_client::WatchQuery;
+use evenkeel_harness::{Cluster, Load, Spec, WAIT_TIMEOUT, leaders, wait_until};
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
 use tonic::Code;
-
-use crate::harness::{Cluster, Load, Spec, WAIT_TIMEOUT, leaders, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_survives_failover_without_gap_or_duplicate() {

@@ -1,11 +1,11 @@
 //! For people who do not use a mouse, or do not see the page.
 
+use evenkeel_harness::{Cluster, Spec};
 use serde_json::Value;
 
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec};
-use crate::rebalancing::{rebalance, relaxed, steady, until_planned};
-use crate::{assert_clean, is_retried};
+use super::chromium::Page;
+use super::rebalancing::{rebalance, relaxed, steady, until_planned};
+use super::{assert_clean, is_retried};
 
 /// More tab stops than there are on a small cluster's pages.
 const TABS_MAX: usize = 80;

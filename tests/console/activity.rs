@@ -1,12 +1,12 @@
 //! The charts, and balancing by load.
 
+use evenkeel_harness::{Cluster, Spec, http};
 use http::Method;
 
-use crate::busy::keep_busy;
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec, http};
-use crate::rebalancing::{steady, until_planned};
-use crate::{assert_clean, is_retried};
+use super::busy::keep_busy;
+use super::chromium::Page;
+use super::rebalancing::{steady, until_planned};
+use super::{assert_clean, is_retried};
 
 /// Waits until every value in a chart's legend is known, and above zero.
 async fn until_measured(page: &Page, chart: &str) {

@@ -1,8 +1,9 @@
 //! A cluster that requires credentials.
 
-use crate::assert_clean;
-use crate::chromium::Page;
-use crate::harness::{ADMIN, Cluster, READER, Secured, Spec};
+use evenkeel_harness::{ADMIN, Cluster, READER, Secured, Spec};
+
+use super::assert_clean;
+use super::chromium::Page;
 
 async fn sign_in(page: &Page, token: &str) {
     page.until_contains("main", "Sign in").await;

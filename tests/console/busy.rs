@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use evenkeel_client::Client;
+use evenkeel_harness::Cluster;
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::{PartitionId, partition_of};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-
-use crate::harness::Cluster;
 
 /// Many slow callers make much the same load on an idle machine and on a busy one.
 const INTERVAL: Duration = Duration::from_millis(250);

@@ -13,14 +13,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use evenkeel_harness::{WAIT_TIMEOUT, require, wait_until};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::sync::oneshot;
-
-use crate::harness::{WAIT_TIMEOUT, require, wait_until};
 
 const PROGRAM: &str = "chromium";
 const SCREENSHOTS: &str = "EVENKEEL_SCREENSHOTS";

@@ -1,7 +1,8 @@
 //! The browser's own `EventSource`, which the console does not use but other pages do.
 
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec, wait_until};
+use evenkeel_harness::{Cluster, Spec, wait_until};
+
+use super::chromium::Page;
 
 /// Defines `watch()`, whose result records the reasons of errors and the keys of puts.
 const WATCH: &str = "void (window.watch = () => {

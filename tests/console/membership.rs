@@ -1,12 +1,12 @@
 //! Adding, replacing and decommissioning brokers.
 
+use evenkeel_harness::{Cluster, Spec, http, wait_until};
 use http::Method;
 
-use crate::accessibility::assert_accessible;
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec, http, wait_until};
-use crate::rebalancing::relaxed;
-use crate::{assert_clean, is_retried};
+use super::accessibility::assert_accessible;
+use super::chromium::Page;
+use super::rebalancing::relaxed;
+use super::{assert_clean, is_retried};
 
 /// Waits for a plan that copies something. A broker that is silent for a moment counts as
 /// down, so a refused plan is made again.

@@ -1,12 +1,12 @@
 //! Who owns what in a pool.
 
+use evenkeel_harness::{Cluster, Spec, http, send, wait_until};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::accessibility::assert_accessible;
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec, http, send, wait_until};
-use crate::{assert_clean, is_retried};
+use super::accessibility::assert_accessible;
+use super::chromium::Page;
+use super::{assert_clean, is_retried};
 
 const MARKUP: &str = "<img src=x onerror=alert(1)><b>bold</b>\u{202e}";
 

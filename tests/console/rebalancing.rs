@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use evenkeel_harness::{
+    Cluster, ENDLESS_LEASE, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led, require,
+    run_of, shell, wait_until,
+};
 use serde_json::json;
 
-use crate::busy::keep_busy;
-use crate::chromium::{Page, pictures};
-use crate::harness::{
-    Cluster, ENDLESS_LEASE, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led, require,
-    retry_scenario, run_of, shell, wait_until,
-};
-use crate::membership::set_ownership;
-use crate::{assert_clean, is_retried};
+use super::busy::keep_busy;
+use super::chromium::{Page, pictures};
+use super::membership::set_ownership;
+use super::{assert_clean, is_retried};
 
 const RECORDS: usize = 120;
 
@@ -204,19 +204,17 @@ async fn a_partition_is_transferred_from_its_page() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.go(&cluster.api("/#/partitions/1")).await;
-    // A run may fail on a busy machine.
-    let run = retry_scenario(async || {
-        cluster.give(1, 0).await;
-        page.show("#/partitions/1").await;
-        page.click("#transfer-2").await;
-        until_planned(&page, "Broker 2 takes 1 partition over from broker 0").await;
-        page.until_contains("dialog .command", "--partition 1 --target 1=2").await;
-        page.click_until("#start", "location.hash.startsWith('#/runs/')").await;
-        let said = page.until("#run-state", "its end", |text| !text.starts_with("Running")).await;
-        let title = page.until_contains("h1", "Rebalance").await;
-        if said == "Completed: 1 moved." { Ok(title.to_lowercase()) } else { Err(said) }
-    })
-    .await;
+    cluster.give(1, 0).await;
+    cluster.wait_until_caught_up(2).await;
+    page.show("#/partitions/1").await;
+    page.click("#transfer-2").await;
+    until_planned(&page, "Broker 2 takes 1 partition over from broker 0").await;
+    page.until_contains("dialog .command", "--partition 1 --target 1=2").await;
+    page.click_until("#start", "location.hash.startsWith('#/runs/')").await;
+    let said = page.until("#run-state", "its end", |text| !text.starts_with("Running")).await;
+    let title = page.until_contains("h1", "Rebalance").await;
+    assert_eq!(said, "Completed: 1 moved.");
+    let run = title.to_lowercase();
     page.show("#/partitions/1").await;
     page.until_contains("main .headline", "Broker 2 leads").await;
 

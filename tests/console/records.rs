@@ -1,9 +1,10 @@
 //! The record browser.
 
-use crate::accessibility::assert_accessible;
-use crate::assert_clean;
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec};
+use evenkeel_harness::{Cluster, Spec};
+
+use super::accessibility::assert_accessible;
+use super::assert_clean;
+use super::chromium::Page;
 
 const ROWS: &str = "document.querySelectorAll('#records tbody tr').length";
 

@@ -1,9 +1,10 @@
 //! A large cluster: a thousand partitions on five brokers, as the gateway would stream them.
 
-use crate::accessibility::assert_accessible;
-use crate::assert_clean;
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec};
+use evenkeel_harness::{Cluster, Spec};
+
+use super::accessibility::assert_accessible;
+use super::assert_clean;
+use super::chromium::Page;
 
 /// Replaces the stream of the topology, in the same format; everything else comes from the gateway.
 /// `window.change(partition, leader)` reports a new leader. `window.fill(nodes)` says whose disks are full,

@@ -1,11 +1,11 @@
 //! A hung gateway keeps its connections open and sends nothing, or responds too late. A hidden page keeps no
 //! connections.
 
+use evenkeel_harness::{Cluster, Spec};
 use rustix::process::Signal;
 
-use crate::chromium::Page;
-use crate::harness::{Cluster, Spec};
-use crate::scale::LARGE;
+use super::chromium::Page;
+use super::scale::LARGE;
 
 /// Makes the page wait for half a second where it would wait for thirty.
 const SHORT_TIMEOUT: &str = "(() => {

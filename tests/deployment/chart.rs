@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use evenkeel_settings::Settings;
 use serde_json::Value;
 
-use crate::tools::{answers, at_root, command, run};
+use super::tools::{answers, at_root, command, run};
 
 /// Names a Python with `helm-python-sdk` and `kubernetes-validate`.
 const PYTHON: &str = "EVENKEEL_HELM_PYTHON";

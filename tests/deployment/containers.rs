@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::{Command, Output};
 
+use evenkeel_harness::{http, require, wait_until};
 use http::Method;
 use serde_json::Value;
 
-use crate::harness::{http, require, wait_until};
-use crate::tools::{answers, at_root, command, output, run, static_binary};
+use super::tools::{answers, at_root, command, output, run, static_binary};
 
 /// What the image may hold besides the binary, whose size depends on how it was built.
 const EXTRA_BYTES_MAX: u64 = 1 << 20;

@@ -3,8 +3,9 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::harness::require;
-use crate::tools::{at_root, command, run, static_binary};
+use evenkeel_harness::require;
+
+use super::tools::{at_root, command, run, static_binary};
 
 /// At its usual level, xz spends most of a minute on a debug binary.
 pub const FAST_COMPRESSION: (&str, &str) = ("DPKG_DEB_COMPRESSOR_LEVEL", "0");

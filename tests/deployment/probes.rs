@@ -1,8 +1,7 @@
 //! Startup, readiness and liveness probes.
 
+use evenkeel_harness::{Cluster, HttpResponse, Spec, http, wait_until};
 use http::Method;
-
-use crate::harness::{Cluster, HttpResponse, Spec, http, wait_until};
 
 async fn ask(port: u16, group: &str) -> Result<HttpResponse, String> {
     http(Method::GET, &format!("http://127.0.0.1:{port}/actuator/health{group}")).await

@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use evenkeel_harness::{Process, RELAXED_LEASE, RELAXED_STAGGER, announcement, require, slot, wait_until};
 use serde_json::Value;
 
-use crate::harness::{Process, RELAXED_LEASE, RELAXED_STAGGER, announcement, require, slot, wait_until};
-use crate::package::FAST_COMPRESSION;
-use crate::tools::{at_root, command, output, run, static_binary};
+use super::package::FAST_COMPRESSION;
+use super::tools::{at_root, command, output, run, static_binary};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -4,9 +4,8 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use evenkeel_harness::{WAIT_TIMEOUT, reserve_ports};
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::harness::{WAIT_TIMEOUT, reserve_ports};
 
 /// Systemd's side of one process.
 struct Supervised {

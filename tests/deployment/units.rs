@@ -3,12 +3,12 @@
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
 
+use evenkeel_harness::require;
 use evenkeel_transport::role_uri;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
 use rustix::process::geteuid;
 
-use crate::harness::require;
-use crate::tools::{at_root, command, output, run};
+use super::tools::{at_root, command, output, run};
 
 const UNITS: [&str; 2] = ["evenkeel-broker.service", "evenkeel-gateway.service"];
 /// In tenths, as systemd-analyze counts them with --threshold.

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use evenkeel_harness::{Cluster, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT, http, wait_until};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::harness::{Cluster, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT, http, wait_until};
-use crate::python::{file, python_with};
+use super::python::{file, python_with};
 
 /// An interpreter with one major version of the SDK.
 struct Sdk(PathBuf);

@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use evenkeel_api::ownership::{OwnerCounts, OwnershipRebalance};
 use evenkeel_api::pools::Pool;
+use evenkeel_harness::{Cluster, Process, RELAXED_LEASE, Spec, http, wait_until};
 use http::Method;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, Process, RELAXED_LEASE, Spec, http, wait_until};
-use crate::python_client::{gateways_of, python_with_client, repository};
+use super::python_client::{gateways_of, python_with_client, repository};
 
 const DEPLOYMENTS: usize = 3_000;
 

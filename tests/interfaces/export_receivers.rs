@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
+use evenkeel_harness::{Cluster, Spec, evenkeel, wait_until};
 use parking_lot::Mutex;
-
-use crate::harness::{Cluster, Spec, evenkeel, wait_until};
 
 /// When each request arrived, and the status that it got.
 type Requests = Arc<Mutex<Vec<(Instant, StatusCode)>>>;

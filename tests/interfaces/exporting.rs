@@ -9,14 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Secured, Spec, http, wait_until};
 use evenkeel_server::http::{HostNames, LONG_BODIES_BYTES_MAX};
 use evenkeel_transport::{AuthOptions, ClusterRole, Need, Security, TlsOptions};
 use http::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use toml::Table;
-
-use crate::harness::{Cluster, RELAXED_LEASE, Secured, Spec, http, wait_until};
 
 /// One in this many requests to the receiver is refused.
 const REFUSED_EVERY: u64 = 7;

@@ -1,12 +1,11 @@
 //! Records with nothing but HTTP, as a person uses them with curl.
 
+use evenkeel_harness::{Cluster, HttpResponse, Spec, WAIT_TIMEOUT, http, send, wait_until};
 use http::{Method, StatusCode};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
-
-use crate::harness::{Cluster, HttpResponse, Spec, WAIT_TIMEOUT, http, send, wait_until};
 
 async fn get(cluster: &Cluster, path: &str) -> HttpResponse {
     http(Method::GET, &cluster.api(path)).await.unwrap()

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, http, send};
 use http::Method;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::harness::{Cluster, Spec, WAIT_TIMEOUT, http, send};
-use crate::python::python;
+use super::python::python;
 
 const METHODS: [&str; 5] = ["get", "put", "post", "patch", "delete"];
 

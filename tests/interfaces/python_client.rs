@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Secured, Spec};
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, RELAXED_LEASE, Secured, Spec};
-use crate::python::{python_with, run};
+use super::python::{python_with, run};
 
 /// So few that a test can make a watch miss changes.
 const CHANGES_RETAINED: i64 = 20;

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use evenkeel_harness::{ADMIN, Cluster, RELAXED_LEASE, Secured, Spec, evenkeel_with, send, wait_until};
 use evenkeel_test_support::collector::{Collector, Span};
 use http::Method;
-
-use crate::harness::{ADMIN, Cluster, RELAXED_LEASE, Secured, Spec, evenkeel_with, send, wait_until};
 
 const CALLER: &str = "b7ad6b7169203331";
 

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, WAIT_TIMEOUT, http, wait_until};
 use http::Method;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::harness::{Cluster, RELAXED_LEASE, Spec, WAIT_TIMEOUT, http, wait_until};
-use crate::python::{file, python};
+use super::python::{file, python};
 
 /// One pyzeebe client on one channel.
 struct Pyzeebe {

@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use crate::prometheus::promtool;
-use crate::{at_root, read};
+use super::prometheus::promtool;
+use super::{at_root, read};
 
 const COMPOSE: &str = "deploy/compose/compose.yml";
 const PROMETHEUS: &str = "deploy/compose/prometheus.yml";

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::metrics_reference::is_exported;
-use crate::promql::{Selector, selectors};
-use crate::read;
-use crate::runbooks::documented_queries;
+use super::metrics_reference::is_exported;
+use super::promql::{Selector, selectors};
+use super::read;
+use super::runbooks::documented_queries;
 
 const DASHBOARD: &str = "dashboards/evenkeel.json";
 const ROWS: [&str; 9] =

@@ -4,7 +4,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{at_root, read};
+use super::{at_root, read};
 
 const SOURCE: &str = "dashboards/evenkeel.toml";
 const COMMITTED: &str = "dashboards/evenkeel.json";

@@ -4,20 +4,20 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use evenkeel_harness::{
+    Cluster, Load, READER, RELAXED_LEASE, Scrape, Secured, Spec, all_led, evenkeel, http, leads_per_broker,
+    reserve_ports, wait_until,
+};
 use evenkeel_protocol::v1::PutRequest;
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::dashboard::{COUNTER_FUNCTIONS, queries};
-use crate::harness::{
-    Cluster, Load, READER, RELAXED_LEASE, Scrape, Secured, Spec, all_led, evenkeel, http, leads_per_broker,
-    reserve_ports, wait_until,
-};
-use crate::metrics_reference::assert_documented;
-use crate::prometheus::{Prometheus, promtool};
-use crate::promql::selectors;
-use crate::rules::EXPORTED_WITH_TLS;
-use crate::runbooks::documented_queries;
+use super::dashboard::{COUNTER_FUNCTIONS, queries};
+use super::metrics_reference::assert_documented;
+use super::prometheus::{Prometheus, promtool};
+use super::promql::selectors;
+use super::rules::EXPORTED_WITH_TLS;
+use super::runbooks::documented_queries;
 
 /// What Grafana would substitute for its variables. Rates cover everything that happened in the test, some of
 /// it minutes ago.

@@ -4,11 +4,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
+use evenkeel_harness::{ClusterPorts, http, require, wait_until};
 use http::Method;
 use serde_json::Value;
 
-use crate::harness::{ClusterPorts, http, require, wait_until};
-use crate::read;
+use super::read;
 
 /// Short, so that a test takes only seconds.
 const SCRAPE_INTERVAL: &str = "500ms";
@@ -110,7 +110,7 @@ const CREDENTIALS: &str = "/etc/prometheus/evenkeel";
 /// the file is still the same.
 fn installed_configuration(replacements: &[(&str, &str)]) -> String {
     let mut text = read("deploy/prometheus.yml");
-    let rules = crate::at_root("dashboards/rules");
+    let rules = super::at_root("dashboards/rules");
     let rules = ("- evenkeel/*.yml", &*format!("- {}/*.yml", rules.display()));
     for (from, to) in replacements.iter().chain([&rules]) {
         assert!(text.contains(from), "{from} is not in deploy/prometheus.yml");

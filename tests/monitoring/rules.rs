@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::dashboard::COUNTER_FUNCTIONS;
-use crate::metrics_reference::is_exported;
-use crate::prometheus::{promtool, write_installed_configuration};
-use crate::promql::selectors;
-use crate::{at_root, read};
+use super::dashboard::COUNTER_FUNCTIONS;
+use super::metrics_reference::is_exported;
+use super::prometheus::{promtool, write_installed_configuration};
+use super::promql::selectors;
+use super::{at_root, read};
 
 const ALERTS: &str = "dashboards/rules/alerts.yml";
 const RECORDING: &str = "dashboards/rules/recording.yml";

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::dashboard::panels;
-use crate::harness::evenkeel;
-use crate::metrics_reference::is_exported;
-use crate::promql::selectors;
-use crate::rules::alerts;
-use crate::{at_root, read};
+use evenkeel_harness::evenkeel;
+
+use super::dashboard::panels;
+use super::metrics_reference::is_exported;
+use super::promql::selectors;
+use super::rules::alerts;
+use super::{at_root, read};
 
 const SECTIONS: [&str; 4] = ["## Meaning", "## Impact", "## Diagnosis", "## Mitigation"];
 

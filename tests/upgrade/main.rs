@@ -9,21 +9,16 @@
 //! ```
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
-#[path = "../cluster/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the tests in tests/cluster use all of it")]
-mod harness;
-
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
-use evenkeel_protocol::v1::records_client::RecordsClient;
-use rustix::process::Signal;
-
-use crate::harness::{
+use evenkeel_harness::{
     Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set, wait_until,
 };
+use evenkeel_protocol::v1::records_client::RecordsClient;
+use rustix::process::Signal;
 
 const OLD_BINARY: &str = "EVENKEEL_OLD_BINARY";
 const OLD_VERSION: &str = "0.1.0";

@@ -5,6 +5,7 @@
 mod changing_leaders;
 mod changing_the_cluster;
 mod cluster_over_http;
+mod deploy;
 mod discovery;
 mod draining;
 mod esc;

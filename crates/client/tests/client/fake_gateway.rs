@@ -1,0 +1,211 @@
+//! A gateway that answers, fails, breaks off or stays silent as scripted.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_client::v1::cluster_server::{Cluster, ClusterServer};
+use evenkeel_client::v1::records_server::{Records, RecordsServer};
+use evenkeel_client::v1::*;
+use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
+use tokio_stream::wrappers::TcpListenerStream;
+use tonic::{Code, Request, Response, Status, Streaming};
+use tonic_types::{ErrorDetails, StatusExt};
+
+/// How long a page is on its way.
+pub const LIST_TIME: Duration = Duration::from_millis(500);
+
+/// Everything that one watch delivers until it ends.
+pub type Script<T> = Vec<Result<T, Status>>;
+/// The same, unless the watch is refused.
+pub type TopologyScript = Result<Script<TopologyEvent>, Status>;
+
+/// What a gateway does with one stream, in the order in which streams are opened. After the last of these it
+/// answers everything.
+#[derive(Clone, Debug)]
+pub enum Behaviour {
+    /// Answers `answered` writes, reads on, and breaks the stream once it has read `read` writes.
+    AnswerAndBreak { answered: usize, read: usize },
+    /// Reads and says nothing.
+    Silent,
+    /// Answers everything, each message after this delay.
+    Slow(Duration),
+    /// The same, but messages do not wait for each other.
+    Late(Duration),
+    /// Answers this many writes with this error, then the others normally.
+    Refuse(usize, WriteError),
+    /// Does not open the stream.
+    Deny(Code),
+    /// Does not open the stream, and asks for a pause of this length.
+    Postpone(Duration),
+    /// Does not even say whether it opens the stream.
+    Ignore,
+}
+
+/// Remembers what it was sent; applies each request id once.
+#[derive(Clone, Default)]
+pub struct Gateway {
+    pub behaviours: Arc<Mutex<VecDeque<Behaviour>>>,
+    pub received: Arc<Mutex<Vec<RequestId>>>,
+    pub applied: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    pub messages: Arc<Mutex<usize>>,
+    /// The results of the next puts.
+    pub failures: Arc<Mutex<VecDeque<Status>>>,
+    pub puts: Arc<Mutex<Vec<PutRequest>>>,
+    pub watches: Arc<Mutex<Vec<WatchRequest>>>,
+    /// A script for each watch of records, in the order in which they are opened.
+    pub streams: Arc<Mutex<VecDeque<Script<WatchResponse>>>>,
+    /// The same for watches of the topology.
+    pub topologies: Arc<Mutex<VecDeque<TopologyScript>>>,
+    pub authorization: Arc<Mutex<Option<String>>>,
+}
+
+impl Gateway {
+    pub fn with(behaviours: impl IntoIterator<Item = Behaviour>) -> Self {
+        Self { behaviours: Arc::new(Mutex::new(behaviours.into_iter().collect())), ..Self::default() }
+    }
+
+    pub async fn serve(&self) -> String {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // What every gateway accepts.
+        let service = RecordsServer::new(self.clone()).max_decoding_message_size(12 << 20);
+        let server = tonic::transport::Server::builder()
+            .add_service(service)
+            .add_service(ClusterServer::new(self.clone()));
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        address
+    }
+
+    fn written(&self, write: &StreamedWrite) -> StreamedResult {
+        let RequestId { client_id, sequence } = write.request_id.unwrap();
+        self.applied.lock().insert((client_id, sequence));
+        let results = vec![BatchResult { version: 1, existed: false }; write.operations.len()];
+        let written = BatchResponse { partition_id: 1, position: 1, results, ..Default::default() };
+        StreamedResult { tag: write.tag, result: Some(streamed_result::Result::Written(written)) }
+    }
+}
+
+type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl Records for Gateway {
+    type WatchStream = Stream_<WatchResponse>;
+    type WriteStreamStream = Stream_<StreamedResults>;
+
+    async fn write_stream(
+        &self,
+        request: Request<Streaming<StreamedWrites>>,
+    ) -> Result<Response<Self::WriteStreamStream>, Status> {
+        let header = request.metadata().get("authorization");
+        *self.authorization.lock() = header.map(|value| value.to_str().unwrap().to_owned());
+        let manner = self.behaviours.lock().pop_front();
+        if let Some(Behaviour::Deny(code)) = manner {
+            return Err(Status::new(code, "denied"));
+        }
+        if let Some(Behaviour::Postpone(pause)) = manner {
+            let details = ErrorDetails::with_retry_info(Some(pause));
+            return Err(Status::with_error_details(Code::Unavailable, "later", details));
+        }
+        if let Some(Behaviour::Ignore) = manner {
+            return std::future::pending().await;
+        }
+        let (delay, at_once) = match &manner {
+            Some(Behaviour::Slow(delay)) => (*delay, 1),
+            Some(Behaviour::Late(delay)) => (*delay, 1_000),
+            _ => (Duration::ZERO, 1),
+        };
+        let gateway = self.clone();
+        let mut seen = 0;
+        let responses = request.into_inner().map(move |message| {
+            let writes = message?.writes;
+            *gateway.messages.lock() += 1;
+            gateway.received.lock().extend(writes.iter().map(|write| write.request_id.unwrap()));
+            let mut results = Vec::new();
+            for write in &writes {
+                seen += 1;
+                match &manner {
+                    Some(Behaviour::AnswerAndBreak { answered, .. }) if seen > *answered => {}
+                    Some(Behaviour::Silent) => {}
+                    Some(Behaviour::Refuse(count, error)) if seen <= *count => {
+                        let error = streamed_result::Result::Error(error.clone());
+                        results.push(StreamedResult { tag: write.tag, result: Some(error) });
+                    }
+                    _ => results.push(gateway.written(write)),
+                }
+            }
+            match &manner {
+                Some(Behaviour::AnswerAndBreak { read, .. }) if seen >= *read && results.is_empty() => {
+                    Err(Status::unavailable("broken on demand"))
+                }
+                _ => Ok(StreamedResults { results }),
+            }
+        });
+        let responses = responses.map(move |response| async move {
+            tokio::time::sleep(delay).await;
+            response
+        });
+        Ok(Response::new(Box::pin(responses.buffered(at_once))))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let RequestId { client_id, sequence } = request.get_ref().request_id.unwrap();
+        self.puts.lock().push(request.into_inner());
+        if let Some(status) = self.failures.lock().pop_front() {
+            return Err(status);
+        }
+        self.applied.lock().insert((client_id, sequence));
+        Ok(Response::new(PutResponse { partition_id: 1, position: 1, version: 1, ..Default::default() }))
+    }
+    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        self.watches.lock().push(request.into_inner());
+        let next = self.streams.lock().pop_front();
+        Ok(Response::new(match next {
+            Some(items) => Box::pin(futures::stream::iter(items)),
+            None => Box::pin(futures::stream::pending()),
+        }))
+    }
+    async fn delete(&self, _: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        Err(Status::unimplemented("delete"))
+    }
+    async fn get(&self, _: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        std::future::pending().await
+    }
+    async fn list(&self, _: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        tokio::time::sleep(LIST_TIME).await;
+        Ok(Response::new(ListResponse::default()))
+    }
+    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+        let results = vec![BatchResult::default(); request.get_ref().operations.len()];
+        Ok(Response::new(BatchResponse { partition_id: 1, position: 1, results, ..Default::default() }))
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for Gateway {
+    type WatchTopologyStream = Stream_<TopologyEvent>;
+
+    async fn topology(&self, _: Request<TopologyRequest>) -> Result<Response<TopologyResponse>, Status> {
+        Ok(Response::new(TopologyResponse::default()))
+    }
+
+    async fn record_backup(
+        &self,
+        _: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupResponse>, Status> {
+        Err(Status::unimplemented("this gateway has no system group"))
+    }
+
+    async fn watch_topology(
+        &self,
+        _: Request<WatchTopologyRequest>,
+    ) -> Result<Response<Stream_<TopologyEvent>>, Status> {
+        let script = self.topologies.lock().pop_front();
+        match script {
+            Some(script) => Ok(Response::new(Box::pin(futures::stream::iter(script?)))),
+            None => Ok(Response::new(Box::pin(futures::stream::pending()))),
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! The client against gateways that misbehave on demand.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
+
+mod fake_gateway;
+mod pipeline;
+mod proxy;
+mod retries;
+mod topology_watch;

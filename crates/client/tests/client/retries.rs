@@ -1,0 +1,306 @@
+//! The client against a gateway that misbehaves on demand.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use evenkeel_client::v1::*;
+use evenkeel_client::{Client, ClientError, Condition, ListQuery, Options, WatchQuery};
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
+
+use crate::fake_gateway::{Gateway, LIST_TIME};
+use crate::proxy;
+
+/// For calls that end only when their time is up: long enough for what has to happen before, even on a busy
+/// machine.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Nobody listens on a reserved port of this host.
+const DEAD_GATEWAY: &str = "127.0.0.1:1";
+
+#[tokio::test]
+async fn a_retry_repeats_the_request_id_and_a_new_request_advances_it() {
+    let gateway = Gateway::default();
+    gateway.failures.lock().extend([Status::unavailable("leader moves"), Status::aborted("leader changed")]);
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    client.put("k", "v", Some(Condition::VersionEquals(3))).await.unwrap();
+    client.put("k", "v", None).await.unwrap();
+    let ids: Vec<RequestId> = gateway.puts.lock().iter().map(|put| put.request_id.unwrap()).collect();
+    assert_eq!(ids.len(), 4);
+    assert!(ids[0] == ids[1] && ids[1] == ids[2], "{ids:?}");
+    assert_eq!(ids[3], RequestId { sequence: ids[2].sequence + 1, ..ids[2] });
+    assert_eq!(client.retries(), 2);
+}
+
+#[tokio::test]
+async fn a_refusal_is_not_repeated() {
+    let gateway = Gateway::default();
+    let details = ErrorDetails::with_error_info(
+        "VERSION_MISMATCH",
+        "evenkeel",
+        [("current_version", "4")].map(|(k, v)| (k.to_owned(), v.to_owned())),
+    );
+    gateway.failures.lock().push_back(Status::with_error_details(
+        Code::FailedPrecondition,
+        "it has version 4",
+        details,
+    ));
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    let error = client.put("k", "v", None).await.unwrap_err();
+    assert!(error.is_precondition_failed() && !error.is_unreachable());
+    let refusal = error.refusal().unwrap();
+    assert_eq!(
+        (refusal.reason.as_str(), refusal.metadata["current_version"].as_str()),
+        ("VERSION_MISMATCH", "4")
+    );
+    assert_eq!(gateway.puts.lock().len(), 1);
+}
+
+#[tokio::test]
+async fn a_denial_after_a_lost_response_leaves_the_write_in_doubt() {
+    let gateway = Gateway::default();
+    let denied = || Status::permission_denied("the token has expired");
+    gateway.failures.lock().push_back(denied());
+    // A call that was never sent leaves no doubt.
+    let mut options = Options::new([DEAD_GATEWAY.to_owned(), gateway.serve().await]);
+    options.call_timeout = CALL_TIMEOUT;
+    let client = Client::connect_with(options).await.unwrap();
+    let refused = client.put("k", "v", None).await.unwrap_err();
+    assert!(refused.is_about_credentials() && !refused.outcome_is_unknown(), "{refused}");
+
+    let broke = Status::unavailable("the connection broke");
+    gateway.failures.lock().extend(std::iter::once(broke).chain(std::iter::repeat_with(denied).take(1_000)));
+    let in_doubt = client.put("k", "v", None).await.unwrap_err();
+    assert!(in_doubt.outcome_is_unknown() && !in_doubt.is_about_credentials(), "{in_doubt}");
+}
+
+#[tokio::test]
+async fn exhaustion_is_a_refusal_unless_the_write_is_in_doubt() {
+    let gateway = Gateway::default();
+    let mut options = Options::new([gateway.serve().await]);
+    options.call_timeout = CALL_TIMEOUT;
+    let client = Client::connect_with(options).await.unwrap();
+    let mut details = ErrorDetails::with_error_info("DISK_FULL", "evenkeel", HashMap::new());
+    // Longer than the call may take.
+    details.set_retry_info(Some(2 * CALL_TIMEOUT));
+    let full = Status::with_error_details(Code::ResourceExhausted, "no room", details);
+    gateway.failures.lock().push_back(full.clone());
+    let refused = client.put("k", "v", None).await.unwrap_err();
+    assert_eq!(refused.refusal().unwrap().reason, "DISK_FULL");
+    assert!(refused.may_pass() && !refused.is_unreachable(), "{refused}");
+
+    gateway.failures.lock().extend([Status::unavailable("the connection broke"), full]);
+    let in_doubt = client.put("k", "v", None).await.unwrap_err();
+    assert!(in_doubt.outcome_is_unknown(), "{in_doubt}");
+}
+
+#[tokio::test]
+async fn a_dead_gateway_costs_a_failover_and_no_failure() {
+    let gateway = Gateway::default();
+    let alive = gateway.serve().await;
+    let client = Client::connect([DEAD_GATEWAY.to_owned(), alive]).await.unwrap();
+    for _ in 0..4 {
+        client.put("k", "v", None).await.unwrap();
+    }
+    assert_eq!(gateway.puts.lock().len(), 4);
+    assert!(client.retries() >= 1);
+}
+
+#[tokio::test]
+async fn failover_works_behind_a_load_balancer() {
+    let cut_off = Gateway::default();
+    cut_off.failures.lock().extend(vec![Status::unavailable("no leader"); 1_000]);
+    let gateways = [Some(cut_off.serve().await), Some(Gateway::default().serve().await)];
+    let client = Client::new(Options::new([proxy::leading(gateways).await])).unwrap();
+    client.put("k", "v", None).await.unwrap();
+    assert_eq!(client.retries(), 1);
+}
+
+#[tokio::test]
+async fn a_silent_gateway_ends_in_a_deadline_that_says_so() {
+    let mut options = Options::new([Gateway::default().serve().await]);
+    options.call_timeout = CALL_TIMEOUT;
+    options.attempt_timeout = Duration::from_millis(50);
+    let client = Client::connect_with(options).await.unwrap();
+    let error = client.get("k", Consistency::Linearizable).await.unwrap_err();
+    assert!(error.is_unreachable() && error.outcome_is_unknown());
+    let ClientError::DeadlineExceeded { call: "get", attempts, .. } = &error else { panic!("{error}") };
+    assert!(*attempts > 1, "{error}");
+    assert_eq!(client.retries(), u64::from(*attempts) - 1, "nothing was sent after the last attempt");
+}
+
+#[tokio::test]
+async fn a_list_gets_a_longer_timeout() {
+    let mut options = Options::new([Gateway::default().serve().await]);
+    options.attempt_timeout = LIST_TIME / 10;
+    let client = Client::connect_with(options).await.unwrap();
+    client.list(ListQuery::default()).await.unwrap();
+    assert_eq!(client.retries(), 0);
+}
+
+fn change(position: u64) -> WatchResponse {
+    let record = Record { key: "k".into(), position, partition_id: 1, ..Default::default() };
+    let event = WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record) };
+    WatchResponse { partition_id: 1, events: vec![event], position, ..Default::default() }
+}
+
+#[tokio::test]
+async fn a_quiet_watch_outlives_any_number_of_gateways() {
+    let gateway = Gateway::default();
+    let quiet = || WatchResponse { events: Vec::new(), ..change(5) };
+    let restarts = (0..20).map(|_| vec![Ok(quiet()), Err(Status::unavailable("gateway stops"))]);
+    gateway.streams.lock().extend(restarts.chain([vec![Ok(change(6))]]));
+    let watch_timeout = Duration::from_millis(100);
+    let options = Options { watch_timeout, ..Options::new([gateway.serve().await]) };
+    let client = Client::connect_with(options).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], after: [(1, 5)].into(), ..WatchQuery::default() };
+    let mut watch = client.watch(query).await.unwrap();
+    assert_eq!(watch.next().await.unwrap().position, 6);
+}
+
+#[tokio::test]
+async fn a_watch_resumes_after_what_it_delivered_and_repeats_nothing() {
+    let gateway = Gateway::default();
+    gateway.streams.lock().extend([
+        vec![Ok(change(5)), Ok(change(6)), Err(Status::unavailable("gateway stops"))],
+        vec![Ok(change(6)), Ok(change(9))],
+    ]);
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
+    let mut watch = client.watch(query).await.unwrap();
+    let mut seen = Vec::new();
+    for _ in 0..3 {
+        seen.push(watch.next().await.unwrap().position);
+    }
+    assert_eq!(seen, [5, 6, 9]);
+    let resumed = gateway.watches.lock()[1].after.clone();
+    assert_eq!(resumed, [PartitionPosition { partition_id: 1, position: 6 }]);
+}
+
+#[tokio::test]
+async fn a_slow_watcher_resumes_when_it_reads() {
+    let gateway = Gateway::default();
+    let details = ErrorDetails::with_error_info("SLOW_WATCHER", "evenkeel", HashMap::new());
+    let cut = Status::with_error_details(Code::ResourceExhausted, "read faster", details);
+    gateway.streams.lock().extend([vec![Ok(change(5)), Err(cut)], vec![Ok(change(6))]]);
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
+    let mut watch = client.watch(query).await.unwrap();
+    for position in [5, 6] {
+        assert_eq!(watch.next().await.unwrap().position, position);
+    }
+    assert_eq!(gateway.watches.lock()[1].after, [PartitionPosition { partition_id: 1, position: 5 }]);
+}
+
+#[tokio::test]
+async fn a_watch_from_now_on_is_open_once_it_knows_where_it_begins() {
+    let gateway = Gateway::default();
+    let position =
+        |position| WatchResponse { partition_id: 1, events: Vec::new(), position, ..Default::default() };
+    gateway.streams.lock().extend([
+        vec![Err(Status::unavailable("the leader went away"))],
+        vec![Ok(position(5))],
+        vec![Err(Status::unavailable("and again"))],
+        vec![Ok(change(6))],
+    ]);
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], ..WatchQuery::default() };
+    let mut watch = client.watch(query).await.unwrap();
+    assert_eq!(watch.positions(), &[(1, 5)].into());
+    assert_eq!(watch.next().await.unwrap().position, 6);
+    let after: Vec<u64> = gateway
+        .watches
+        .lock()
+        .iter()
+        .map(|watch| watch.after.first().map_or(0, |after| after.position))
+        .collect();
+    assert_eq!(after, [0, 0, 5, 5]);
+}
+
+#[tokio::test]
+async fn a_watch_from_now_on_begins_at_a_gateway_that_reaches_the_leader() {
+    // A gateway that does not reach it says nothing.
+    let (silent, gateway) = (Gateway::default(), Gateway::default());
+    let position = WatchResponse { events: Vec::new(), ..change(5) };
+    gateway.streams.lock().extend([vec![Ok(position)], vec![Ok(change(6))]]);
+    let client = Client::connect([silent.serve().await, gateway.serve().await]).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], ..WatchQuery::default() };
+    let mut watch = client.watch(query).await.unwrap();
+    assert_eq!(watch.positions(), &[(1, 5)].into());
+    assert_eq!(watch.next().await.unwrap().position, 6);
+}
+
+#[tokio::test]
+async fn a_watch_that_its_gateway_gave_up_goes_on_with_another() {
+    let (first, second) = (Gateway::default(), Gateway::default());
+    let gave_up = Err(Status::unavailable("no leader"));
+    first.streams.lock().extend([vec![Ok(change(5)), gave_up], vec![Ok(change(7))]]);
+    second.streams.lock().push_back(vec![Ok(change(6))]);
+    let client = Client::connect([first.serve().await, second.serve().await]).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
+    let mut watch = client.watch(query).await.unwrap();
+    // After this it is the first one's turn again.
+    client.put("k", "v", None).await.unwrap();
+    for position in [5, 6] {
+        assert_eq!(watch.next().await.unwrap().position, position);
+    }
+}
+
+#[tokio::test]
+async fn watches_of_a_gateway_that_stops_are_shared_among_the_others() {
+    const WATCHES_OF_EACH: usize = 4;
+    let gateways: [Gateway; 3] = Default::default();
+    let [stops, others @ ..] = &gateways;
+    let stopped = |_| vec![Ok(change(5)), Err(Status::unavailable("gateway stops"))];
+    stops.streams.lock().extend((0..WATCHES_OF_EACH).map(stopped));
+    for gateway in others {
+        let changes = |_| vec![Ok(change(5)), Ok(change(6))];
+        gateway.streams.lock().extend((0..2 * WATCHES_OF_EACH).map(changes));
+    }
+    let mut addresses = Vec::new();
+    for gateway in &gateways {
+        addresses.push(gateway.serve().await);
+    }
+    let client = Client::connect(addresses).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
+    let mut watches = Vec::new();
+    for _ in 0..gateways.len() * WATCHES_OF_EACH {
+        watches.push(client.watch(query.clone()).await.unwrap());
+    }
+    for watch in &mut watches {
+        for position in [5, 6] {
+            assert_eq!(watch.next().await.unwrap().position, position);
+        }
+    }
+    let watched = others.each_ref().map(|gateway| gateway.watches.lock().len());
+    assert!(watched.iter().all(|count| *count > WATCHES_OF_EACH), "{watched:?}");
+}
+
+#[tokio::test]
+async fn a_gateway_that_refuses_a_watch_is_asked_as_before() {
+    let gateways: [Gateway; 2] = Default::default();
+    let mut addresses = Vec::new();
+    for gateway in &gateways {
+        let gone = Err(Status::out_of_range("no longer kept"));
+        gateway.streams.lock().push_back(vec![Ok(change(5)), gone]);
+        addresses.push(gateway.serve().await);
+    }
+    let client = Client::connect(addresses).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
+    let mut watch = client.watch(query).await.unwrap();
+    assert_eq!(watch.next().await.unwrap().position, 5);
+    assert_eq!(watch.next().await.unwrap_err().code(), Some(Code::OutOfRange));
+    for _ in &gateways {
+        client.put("k", "v", None).await.unwrap();
+    }
+    assert_eq!(gateways.each_ref().map(|gateway| gateway.puts.lock().len()), [1, 1]);
+}
+
+#[tokio::test]
+async fn a_connection_that_fell_silent_is_replaced() {
+    let gateway = Gateway::default().serve().await;
+    let mut options = Options::new([proxy::leading([None, None, Some(gateway)]).await]);
+    options.attempt_timeout = Duration::from_millis(100);
+    // Connecting takes one deaf connection, the first call the other.
+    let client = Client::connect_with(options).await.unwrap();
+    assert_eq!(client.put("k", "v", None).await.unwrap().version, 1);
+}

@@ -1,0 +1,117 @@
+//! Converting Zeebe's settings.
+
+use evenkeel_settings::zeebe::{Conversion, Server, convert};
+use toml::{Table, toml};
+
+fn converted(text: &str, env: &[(&str, &str)]) -> Conversion {
+    let env: Vec<_> = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+    let conversion = convert(text, &env, Server::Broker).unwrap();
+    assert_eq!(conversion.to_toml().parse::<Table>().unwrap(), conversion.settings);
+    conversion
+}
+
+#[test]
+fn yaml_variables_and_newer_names_give_the_same_settings() {
+    let yaml = "
+zeebe.broker:
+  cluster:
+    clusterSize: 2
+    partitionsCount: 1
+    replication-factor: '2'
+    initialContactPoints: [zeebe-1.zeebe:26502, zeebe-0.zeebe:26502]
+    electionTimeout: 3000
+    raft: { enablePriorityElection: True }
+  experimental:
+    partitioning:
+      scheme: FIXED
+      fixed:
+        - { partitionId: 1, nodes: [{ nodeId: 1, priority: 9 }, { nodeId: 0 }] }
+";
+    let variables = "
+export CAMUNDA_CLUSTER_SIZE=2
+CAMUNDA_CLUSTER_PARTITIONCOUNT=1
+ZEEBE_BROKER_CLUSTER_PARTITIONSCOUNT=7
+ZEEBE_BROKER_CLUSTER_REPLICATIONFACTOR=2
+ZEEBE_BROKER_CLUSTER_INITIALCONTACTPOINTS=\"zeebe-0.zeebe:26502, zeebe-1.zeebe:26502\"
+camunda.cluster.raft.election-timeout=PT3S
+CAMUNDA_CLUSTER_RAFT_PRIORITYELECTIONENABLED=true
+CAMUNDA_CLUSTER_PARTITIONING_SCHEME=fixed
+CAMUNDA_CLUSTER_PARTITIONING_FIXED_0_NODES_1_NODEID=0
+ZEEBE_BROKER_EXPERIMENTAL_PARTITIONING_FIXED_0_NODES_0_NODEID=1
+ZEEBE_BROKER_EXPERIMENTAL_PARTITIONING_FIXED_0_NODES_0_PRIORITY=9
+";
+    let expected = toml! {
+        [cluster]
+        brokers = ["0=zeebe-0.zeebe:26501", "1=zeebe-1.zeebe:26501"]
+        partitions = 1
+        replication_factor = 2
+        [raft]
+        heartbeat_interval = "250ms"
+        lease = "3000ms"
+        priority_election = true
+        [partitioning]
+        scheme = "fixed"
+        fixed = [{ partition_id = 1, nodes = ["1=9", "0=1"] }]
+    };
+    for text in [yaml, variables] {
+        let conversion = converted(text, &[]);
+        assert_eq!((conversion.settings, conversion.left_out), (expected.clone(), Vec::new()));
+    }
+}
+
+#[test]
+fn variables_override_the_file_and_fill_its_placeholders() {
+    let yaml = "zeebe.broker.cluster:\n  nodeId: 0\n  clusterName: ${NAME}\n  clusterSize: ${SIZE:2}\n";
+    let env = [("ZEEBE_BROKER_CLUSTER_NODEID", "1"), ("NAME", "orders"), ("ZEEBE_SERVICE_HOST", "a")];
+    let conversion = converted(yaml, &env);
+    let expected = toml! {
+        [cluster]
+        id = "orders"
+        node_id = 1
+        brokers = ["0=broker-0:26501", "1=broker-1:26501"]
+        partitions = 1
+        replication_factor = 1
+    };
+    assert_eq!((&conversion.settings, conversion.left_out.len()), (&expected, 0));
+    assert!(conversion.to_toml().contains("# Check: brokers without a contact point"));
+}
+
+#[test]
+fn what_is_left_out_is_listed_without_its_value() {
+    let yaml = r#"
+zeebe:
+  gateway.cluster.initialContactPoints: s3cret
+  broker:
+    "a\nb = 1": s3cret
+    cluster: { nodeId: s3cret, clusterName: "${s3cret}", raft.flush.enabled: false }
+    experimental.partitioning.scheme: ZONE_AWARE
+---
+spring.config.activate.on-profile: s3cret
+zeebe.broker.cluster.partitionsCount: 5
+"#;
+    let conversion = converted(yaml, &[]);
+    let text = conversion.to_toml();
+    assert!(conversion.settings.is_empty() && !text.contains("s3cret"), "{text}");
+    for expected in [
+        "initialContactPoints: it is a gateway's",
+        "zeebe.broker.a b = 1: no counterpart",
+        "nodeId: expected a whole number",
+        "clusterName: its placeholder",
+        "flush.enabled: every write is flushed",
+        "scheme: expected ROUND_ROBIN or FIXED",
+        "partitionsCount: its document applies only",
+    ] {
+        assert!(text.contains(expected), "{expected} in {text}");
+    }
+}
+
+#[test]
+fn a_gateway_gets_only_its_brokers() {
+    let text = "ZEEBE_GATEWAY_CLUSTER_INITIALCONTACTPOINTS=a:26502,b:7\nZEEBE_BROKER_CLUSTER_NODEID=1";
+    let conversion = convert(text, &[], Server::Gateway).unwrap();
+    assert_eq!(conversion.settings, toml! { cluster.brokers = ["0=a:26501", "1=b:7"] });
+    assert_eq!(
+        conversion.left_out,
+        [("ZEEBE_BROKER_CLUSTER_NODEID".to_owned(), "it is a broker's".to_owned())]
+    );
+}

@@ -1,0 +1,14 @@
+//! What an operator installs from `deploy/`: image and containers, chart, systemd units and Debian package;
+//! and the probes that supervisors ask.
+//!
+//! Tests that need other programs run only with `--include-ignored`. Image and package are built from the
+//! static binary that `EVENKEEL_STATIC_BINARY` names, or from the one that `deploy/static-binary.sh` has built.
+
+mod chart;
+mod containers;
+mod package;
+mod probes;
+mod release;
+mod supervised;
+mod tools;
+mod units;

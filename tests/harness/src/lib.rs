@@ -1,0 +1,39 @@
+//! Starts clusters of real processes, observes them and injects faults.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
+
+mod changes_api;
+mod cluster;
+mod config;
+mod exits;
+mod exports;
+mod held_run;
+mod http;
+mod joining;
+mod load;
+mod metrics;
+mod ports;
+mod prerequisites;
+mod process;
+pub mod raw_http2;
+mod rebalance_api;
+mod secured;
+mod small_disk;
+mod waiting;
+
+pub use changes_api::{ChangesApi, holders, replicas_per_broker, state_of};
+pub use cluster::{CLUSTERS_MAX, Cluster, all_led, leaders, leads_per_broker, slot, slots, terms, unpack};
+pub use config::{
+    ClusterPorts, ENDLESS_LEASE, LONG_STAGGER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT,
+    RELAXED_STAGGER, Spec, fixed_partitions, set,
+};
+pub use exports::{exported_lines, file_exporter};
+pub use held_run::{HELD, HeldRun, pending, transferring};
+pub use http::{HttpResponse, http, send};
+pub use load::Load;
+pub use metrics::{PARTITIONS, Scrape};
+pub use ports::reserve_ports;
+pub use prerequisites::require;
+pub use process::{Process, announcement, evenkeel, evenkeel_unread, evenkeel_with, preloaded, shell};
+pub use rebalance_api::{RebalanceApi, partition_of, partitions_where, run_of};
+pub use secured::{ADMIN, READER, Secured, WRITER};
+pub use waiting::{WAIT_TIMEOUT, wait_until};

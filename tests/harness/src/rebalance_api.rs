@@ -1,0 +1,123 @@
+//! The rebalance API of one gateway.
+
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::http::{HttpResponse, http, send};
+use crate::waiting::wait_until;
+
+const PATH: &str = "/cluster/v2/rebalance";
+
+/// One gateway's `/cluster/v2/rebalance`.
+#[derive(Clone, Debug)]
+pub struct RebalanceApi {
+    /// URL of the API port, without a path.
+    pub base: String,
+}
+
+impl RebalanceApi {
+    /// `POST` with this body. The response is not checked.
+    pub async fn post(&self, body: &Value) -> HttpResponse {
+        self.post_as("", &[("content-type", "application/json")], &body.to_string()).await
+    }
+
+    /// `POST` with a query (including its `?`), headers and a body of the caller's choice.
+    pub async fn post_as(&self, query: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
+        send(Method::POST, &format!("{}{PATH}{query}", self.base), headers, body.to_owned()).await.unwrap()
+    }
+
+    /// Starts a run, which must succeed, and returns its id.
+    pub async fn start(&self, body: &Value) -> u64 {
+        let response = self.post(body).await;
+        let status = (response.status.as_u16(), response.header("rebalance-status"));
+        assert_eq!(status, (202, Some("started")), "{}", response.text());
+        run_of(&response).unwrap_or_else(|| panic!("no run started: {}", response.text()))
+    }
+
+    /// Starts a run and follows it to its end.
+    pub async fn run_to_the_end(&self, body: &Value) -> Value {
+        let id = self.start(body).await;
+        self.finished(id).await
+    }
+
+    /// What a run would do now: the response's `runningRebalance`.
+    pub async fn dry_run(&self, body: &Value) -> Value {
+        let response = self.post_as("?dryRun=true", &[], &body.to_string()).await;
+        assert_eq!(
+            (response.status.as_u16(), response.header("location")),
+            (202, None),
+            "{}",
+            response.text()
+        );
+        response.json()["runningRebalance"].take()
+    }
+
+    /// `GET` without an id.
+    pub async fn balance(&self) -> Value {
+        self.get("").await.unwrap()
+    }
+
+    /// One run.
+    pub async fn run(&self, id: u64) -> Value {
+        self.get(&format!("/{id}")).await.unwrap()
+    }
+
+    /// The summaries of all runs, newest first.
+    pub async fn history(&self) -> Vec<Value> {
+        let Value::Array(runs) = self.get("/history").await.unwrap()["rebalances"].take() else {
+            panic!("the history is no list")
+        };
+        runs
+    }
+
+    async fn get(&self, path: &str) -> Result<Value, String> {
+        let response = http(Method::GET, &format!("{}{PATH}{path}", self.base)).await?;
+        if response.status == 200 { Ok(response.json()) } else { Err(response.text()) }
+    }
+
+    /// `DELETE`; returns whether a run was in progress.
+    pub async fn cancel(&self) -> bool {
+        let response = http(Method::DELETE, &format!("{}{PATH}", self.base)).await.unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+        let body = response.json();
+        let was_running = body["wasRunning"].as_bool().unwrap();
+        assert_eq!(body, json!({"wasRunning": was_running}));
+        was_running
+    }
+
+    /// Waits until this holds for a run.
+    pub async fn wait_for(&self, id: u64, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        wait_until(&format!("run {id}: {what}"), async || {
+            let run = self.get(&format!("/{id}")).await?;
+            if holds(&run) { Ok(run) } else { Err(run.to_string()) }
+        })
+        .await
+    }
+
+    /// Waits until a run has ended.
+    pub async fn finished(&self, id: u64) -> Value {
+        self.wait_for(id, "to end", |run| run["finishedAt"].is_string()).await
+    }
+}
+
+/// The id of the run that a response's `Location` names.
+pub fn run_of(response: &HttpResponse) -> Option<u64> {
+    let location = response.header("location")?;
+    let id = location.strip_prefix(PATH)?.strip_prefix('/')?;
+    Some(id.parse().unwrap_or_else(|error| panic!("{error}: Location {location}")))
+}
+
+/// The partitions of a run for which this holds, in order.
+pub fn partitions_where(run: &Value, holds: impl Fn(&Value) -> bool) -> Vec<u32> {
+    let partitions = run["partitions"].as_array().unwrap().iter();
+    partitions
+        .filter(|p| holds(p))
+        .map(|p| u32::try_from(p["partitionId"].as_u64().unwrap()).unwrap())
+        .collect()
+}
+
+/// One partition of a run.
+pub fn partition_of(run: &Value, id: u32) -> &Value {
+    let mut partitions = run["partitions"].as_array().unwrap().iter();
+    partitions.find(|p| p["partitionId"] == id).unwrap_or_else(|| panic!("no partition {id} in {run}"))
+}

@@ -1,0 +1,30 @@
+//! Waiting for conditions instead of fixed times.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::exits::watching;
+
+/// Long enough for anything that works, even in a debug build on two busy cores with a disk that takes a
+/// third of a second to sync.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Polls until `probe` returns `Ok`. Panics with the last `Err` when `WAIT_TIMEOUT` runs out, and at once
+/// when a process of the test fails.
+pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let mut last = String::from("no answer yet");
+    let polling = Box::pin(async {
+        loop {
+            match probe().await {
+                Ok(value) => return value,
+                Err(state) => last = state,
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    let result = watching(what, tokio::time::timeout_at(deadline, polling)).await;
+    result.unwrap_or_else(|_| panic!("waited {WAIT_TIMEOUT:?} in vain for {what}; last seen: {last}"))
+}

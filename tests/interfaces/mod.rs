@@ -1,0 +1,16 @@
+//! What the gateway serves to programs that are not ours: Zeebe's Python client, Camunda's SDK and a
+//! validator of OpenAPI documents, all unmodified from PyPI, in front of real processes. Also our own Python
+//! client, and the examples.
+//!
+//! Tests that need Python and packages from PyPI run only with `--include-ignored`.
+
+mod camunda_sdk;
+mod examples;
+mod export_receivers;
+mod exporting;
+mod http_records;
+mod openapi;
+mod python;
+mod python_client;
+mod traces;
+mod zeebe_client;

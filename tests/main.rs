@@ -1,0 +1,9 @@
+//! The end-to-end suites. They share one binary, so that Cargo links it once.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
+
+mod chaos;
+mod cluster;
+mod console;
+mod deployment;
+mod interfaces;
+mod monitoring;
