@@ -21,6 +21,9 @@ use crate::failure::Failure;
 /// Set once the reader of standard output has gone, as `| head` does.
 static UNREAD: AtomicBool = AtomicBool::new(false);
 
+/// Set by the fakes of unit tests, whose runner captures only what `print!` and `eprint!` write.
+pub(crate) static IN_TEST: AtomicBool = AtomicBool::new(false);
+
 /// The lines of `text` with control characters escaped, and with [`suggestions`] completed.
 pub fn for_people(text: impl fmt::Display) -> String {
     let line = |line: &str| match line.starts_with(tables::ROW_START) {
@@ -45,6 +48,10 @@ pub fn print(text: impl fmt::Display) -> Result<(), Failure> {
 /// carries on without it and exits with the code for what it did. Commands whose output never ends check
 /// [`is_read`].
 pub fn write_out(bytes: &[u8]) -> Result<(), Failure> {
+    if IN_TEST.load(Relaxed) {
+        print!("{}", String::from_utf8_lossy(bytes));
+        return Ok(());
+    }
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
@@ -62,13 +69,20 @@ pub fn is_read() -> bool {
 
 /// Writes a message to standard error.
 pub fn note(text: impl fmt::Display) {
-    // A closed standard error is no reason to stop.
-    let _ = writeln!(io::stderr(), "{}", for_people(text));
+    write_error(for_people(text));
 }
 
 /// Writes a JSON object to standard error, as progress for programs.
 pub fn note_data(data: &serde_json::Value) {
-    let _ = writeln!(io::stderr(), "{data}");
+    write_error(data);
+}
+
+fn write_error(line: impl fmt::Display) {
+    if IN_TEST.load(Relaxed) {
+        return eprintln!("{line}");
+    }
+    // A closed standard error is no reason to stop.
+    let _ = writeln!(io::stderr(), "{line}");
 }
 
 /// A progress bar with this template.

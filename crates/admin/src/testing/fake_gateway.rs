@@ -61,6 +61,7 @@ impl FakeGateway {
 
     /// Serves until the test ends. Returns the address.
     pub async fn serve(&self) -> String {
+        crate::output::IN_TEST.store(true, Relaxed);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let server = tonic::transport::Server::builder().add_service(RecordsServer::new(self.clone()));
@@ -72,6 +73,7 @@ impl FakeGateway {
 
 /// Serves these routes, with `ConnectInfo`, until the test ends. Returns the URL.
 pub async fn serve_http(routes: axum::Router) -> String {
+    crate::output::IN_TEST.store(true, Relaxed);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let routes = routes.into_make_service_with_connect_info::<SocketAddr>();
