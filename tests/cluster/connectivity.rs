@@ -1,6 +1,7 @@
 //! Brokers that reach some of the others more slowly than the rest, or not at all.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use evenkeel_harness::{
     Cluster, Load, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, terms, wait_until,
@@ -20,8 +21,8 @@ pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Puts the last of three brokers far away from the others.
-async fn move_last_away(cluster: &mut Cluster) {
-    let (near, far) = (near_brokers(cluster), far_brokers(cluster, BROKER_DELAY).await);
+async fn move_last_away(cluster: &mut Cluster, delay: Duration) {
+    let (near, far) = (near_brokers(cluster), far_brokers(cluster, delay).await);
     let seen_by = |node| if node == 2 { far.clone() } else { [&near[..2], &far[2..]].concat() };
     reroute(cluster, seen_by).await;
 }
@@ -50,7 +51,7 @@ async fn a_distant_leader_keeps_its_leadership() {
         .broker("raft.lease", RELAXED_LEASE)
         .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start(spec).await;
-    move_last_away(&mut cluster).await;
+    move_last_away(&mut cluster, BROKER_DELAY).await;
     cluster.give(1, 0).await;
     cluster.give(1, 2).await;
     let elected = terms(&cluster.topology().await);
@@ -62,11 +63,11 @@ async fn a_distant_leader_keeps_its_leadership() {
 async fn a_stopping_broker_prefers_a_nearby_successor() {
     let spec = Spec::new(3, 1).fixed(&[&["0=3", "2=2", "1=1"]]).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start(spec).await;
-    move_last_away(&mut cluster).await;
+    // Beyond the probe timeout. The limit on the pause would not do: it grows with the latency of a busy machine.
+    move_last_away(&mut cluster, Duration::from_millis(250)).await;
     cluster.give(1, 0).await;
     cluster.wait_until_caught_up(1).await;
-    // With one writer the partition is idle now and then, and the best broker not too far away.
-    let load = Load::with_retries(&cluster.client(), 4);
+    let load = Load::with_retries(&cluster.client(), 1);
     load.progress(50).await;
     let logged = cluster.brokers[0].log().len();
     cluster.brokers[0].signal(Signal::TERM);
