@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use clap::ValueEnum;
 
@@ -19,6 +20,8 @@ pub const STEM: &str = "evenkeel";
 /// The form of a name's time, with a 0 for each digit.
 const TIME_FORM: &str = "00000000T000000Z";
 const UUID_DIGITS: usize = 8;
+/// Clocks of different machines may differ by this much.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// The name of a backup. Ordered by time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +60,11 @@ impl Name {
         self.time == compact(time)
     }
 
+    /// Then a clock was or is wrong, and the backup's age is unknown.
+    pub fn is_in_future(&self, now: SystemTime) -> bool {
+        self.time > compact(&humantime::format_rfc3339_seconds(now + CLOCK_SKEW_MAX).to_string())
+    }
+
     pub fn file_name(&self) -> String {
         format!("{STEM}-{}{}{}", self.time, self.cluster, self.suffix)
     }
@@ -91,10 +99,11 @@ pub fn newest_of_each_cluster(names: &[Name]) -> Vec<&Name> {
 }
 
 /// What to delete among sorted `names`, so that `keep` backups of the cluster remain, including the one just
-/// `written`. Later ones are from a clock that was wrong: they stay, and do not count.
-pub fn expired<'a>(names: &'a [Name], written: &Name, keep: NonZeroUsize) -> Vec<&'a Name> {
-    let older = names.iter().filter(|name| name.cluster == written.cluster && name.time < written.time);
-    older.rev().skip(keep.get() - 1).collect()
+/// `written`. Those dated in the future count as the oldest. One that began meanwhile stays, and does not count.
+pub fn expired<'a>(names: &'a [Name], written: &Name, keep: NonZeroUsize, now: SystemTime) -> Vec<&'a Name> {
+    let others = || names.iter().filter(|name| name.cluster == written.cluster && *name != written);
+    let misdated = others().filter(|name| name.time > written.time && name.is_in_future(now));
+    misdated.chain(others().filter(|name| name.time < written.time)).rev().skip(keep.get() - 1).collect()
 }
 
 #[cfg(test)]
@@ -137,10 +146,20 @@ mod tests {
     #[test]
     fn only_older_backups_of_the_same_cluster_expire() {
         let names = [name(1, 'a'), name(2, 'b'), name(3, 'b'), name(4, 'b'), name(30, 'b')];
-        let expired = |keep| expired(&names, &names[3], NonZeroUsize::new(keep).unwrap());
-        assert_eq!(expired(1), [&names[2], &names[1]]);
-        assert_eq!(expired(2), [&names[1]]);
-        assert!(expired(3).is_empty());
+        let expired = |keep, now| {
+            expired(
+                &names,
+                &names[3],
+                NonZeroUsize::new(keep).unwrap(),
+                humantime::parse_rfc3339(now).unwrap(),
+            )
+        };
+        let (before_last, after_last) = ("2026-12-04T03:00:00Z", "2026-12-31T00:00:00Z");
+        assert_eq!(expired(1, after_last), [&names[2], &names[1]]);
+        assert_eq!(expired(2, after_last), [&names[1]]);
+        assert!(expired(3, after_last).is_empty());
+        assert_eq!(expired(2, before_last), [&names[1], &names[4]]);
+        assert!(expired(4, before_last).is_empty());
     }
 
     #[test]

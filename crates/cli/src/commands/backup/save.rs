@@ -90,7 +90,9 @@ pub fn delete_expired(path: &Path, written: &Name, keep: NonZeroUsize) -> Vec<Pa
         note(format_args!("warning: {}: {error}; delete old backups yourself", shown(path)));
     };
     let names = directory::list(path).inspect_err(|error| warn(path, error)).unwrap_or_default();
-    let files = directory::expired(&names, written, keep).into_iter().map(|name| path.join(name.file_name()));
+    let files = directory::expired(&names, written, keep, SystemTime::now())
+        .into_iter()
+        .map(|name| path.join(name.file_name()));
     files.filter(|file| std::fs::remove_file(file).inspect_err(|error| warn(file, error)).is_ok()).collect()
 }
 

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::bar;
@@ -45,10 +46,20 @@ impl Source {
 fn newest_in(path: &Path) -> Result<PathBuf, Failure> {
     let refuse = |problem: String| Failure::usage(format!("{}: {problem}", shown(path)));
     let names = directory::list(path).map_err(|error| refuse(error.to_string()))?;
+    let now = SystemTime::now();
     match &directory::newest_of_each_cluster(&names)[..] {
         [] => Err(refuse(
             "a directory without a file from `evenkeel backup --directory`; name the file".to_owned(),
         )),
+        [newest] if newest.is_in_future(now) && names.len() > 1 => {
+            let last_past = names.iter().rfind(|name| !name.is_in_future(now));
+            let example = last_past.map(|name| format!(", such as {}", shown(&path.join(name.file_name()))));
+            Err(refuse(format!(
+                "{} is dated in the future, so the newest backup is unknown; check this machine's clock, or name one file{}",
+                newest.file_name(),
+                example.unwrap_or_default()
+            )))
+        }
         [newest] => Ok(path.join(newest.file_name())),
         several => {
             let files: Vec<String> = several.iter().map(|name| shown(&path.join(name.file_name()))).collect();
