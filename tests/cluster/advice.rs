@@ -1,7 +1,7 @@
 //! An operator does what the commands print, word for word, and the cluster gets well.
 
 use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, evenkeel, wait_until};
-use evenkeel_protocol::v1::Broker;
+use evenkeel_protocol::v1::{Broker, TopologyResponse};
 use serde_json::Value;
 
 /// Runs a command, and returns its exit code, its standard output and its standard error.
@@ -28,28 +28,32 @@ fn command_in(text: &str) -> Option<&str> {
     Some(text.split_once("`evenkeel ")?.1.split_once('`')?.0)
 }
 
+fn broker(view: &TopologyResponse, node: usize) -> Broker {
+    view.brokers.iter().find(|broker| broker.node_id == node as u64).cloned().unwrap_or_default()
+}
+
 /// Starts the brokers that the remedy names, and runs its rebuild.
 async fn carry_out(cluster: &mut Cluster, remedy: &str) {
     for node in brokers_after("start broker ", remedy) {
         assert!(!cluster.brokers[node].is_running(), "broker {node} runs: {remedy}");
         cluster.restart(node);
         let is_heard = |broker: &Broker| broker.reachable || !broker.refused.is_empty();
-        cluster.wait_for("the broker to be heard", |view| is_heard(&view.brokers[node])).await;
+        cluster.wait_for("the broker to be heard", |view| is_heard(&broker(view, node))).await;
     }
     for node in brokers_after("stop broker ", remedy) {
         cluster.kill(node);
-        cluster.wait_for("the broker to be missed", |view| !view.brokers[node].reachable).await;
+        cluster.wait_for("the broker to be missed", |view| !broker(view, node).reachable).await;
         let command =
             command_in(remedy).unwrap().replace("FILE", cluster.config_file(node).to_str().unwrap());
         let output = evenkeel(command.split(' ')).await;
         assert!(output.status.success(), "{command}: {output:?}");
         cluster.restart(node);
-        cluster.wait_for("the broker to be heard", |view| view.brokers[node].reachable).await;
+        cluster.wait_for("the broker to be heard", |view| broker(view, node).reachable).await;
     }
 }
 
 /// Follows the first remedy of `evenkeel health` until there is none. Returns the remedies.
-async fn follow_health(cluster: &mut Cluster) -> Vec<String> {
+pub async fn follow_health(cluster: &mut Cluster) -> Vec<String> {
     let mut followed = Vec::new();
     wait_until("health", async || {
         let (code, found, _) = run(cluster, "health --output json").await;
@@ -198,4 +202,23 @@ async fn a_drain_beside_drained_replicas_names_one_to_undrain() {
         if code == 0 { Ok(()) } else { Err(reported) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_replicas_are_rebuilt_although_only_some_need_the_survivors() {
+    let mut cluster = Cluster::start(spec(4, 2, 4)).await;
+    fill(&cluster).await;
+    for node in [1, 3] {
+        cluster.lose_disk(node);
+    }
+    // Brokers 0 and 2 are a majority of the system group, but not of the partitions.
+    let file = cluster.config_file(1).display().to_string();
+    let output =
+        evenkeel("broker rebuild --all --rely-on 0 --rely-on 2 --config".split(' ').chain([&*file])).await;
+    assert!(output.status.success(), "{output:?}");
+    for node in [1, 3] {
+        cluster.restart(node);
+    }
+    assert_eq!(run(&cluster, "health --wait-healthy --for 100s").await.0, 0);
+    assert_filled(&cluster).await;
 }

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::backup::{fill, records};
 use super::readme::{page_text, parts};
+use super::shapes::{Shaped, on_every_shape};
 
 const LAST_SUCCESS: &str = "evenkeel_backup_last_success_timestamp_seconds";
 const LAST_RECORDS: &str = "evenkeel_backup_last_success_records";
@@ -34,7 +35,7 @@ const WHOLE: &str = "carry() { cat; }";
 const TRUNCATED: &str = "carry() { head -c -20; }";
 
 /// The code blocks in this language under a page's heading.
-fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
+pub fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
     let text = page_text(&format!("docs/operations/{page}"));
     let section = text.split_once(&format!("\n## {heading}\n")).unwrap().1.split("\n## ").next().unwrap();
     let code = parts(section).filter_map(|(is_code, part)| part.strip_prefix(language).filter(|_| is_code));
@@ -42,13 +43,13 @@ fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
 }
 
 /// A shell in a directory, which stands for `/` in `/backup`.
-struct Terminal<'a> {
+pub struct Terminal<'a> {
     directory: &'a Path,
     variables: Vec<(&'static str, String)>,
 }
 
 impl<'a> Terminal<'a> {
-    fn new(directory: &'a Path, cluster: &Cluster, token: &str) -> Self {
+    pub fn new(directory: &'a Path, cluster: &Cluster, token: &str) -> Self {
         let gateway = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
         let mut variables = vec![("EVENKEEL_GATEWAY", gateway), ("EVENKEEL_API", cluster.api(""))];
         if let Some(secured) = &cluster.spec.secured {
@@ -65,7 +66,7 @@ impl<'a> Terminal<'a> {
     }
 
     /// Repeats a script until it succeeds without a warning: on a busy machine an election may get in its way.
-    async fn succeeds(&self, script: &str) -> String {
+    pub async fn succeeds(&self, script: &str) -> String {
         wait_until(script, async || {
             let output = self.run(script).await;
             let is_clean =
@@ -76,7 +77,7 @@ impl<'a> Terminal<'a> {
     }
 
     /// Returns what the script wrote to standard error.
-    async fn fails(&self, script: &str) -> String {
+    pub async fn fails(&self, script: &str) -> String {
         let output = self.run(script).await;
         assert!(!output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stderr).unwrap()
@@ -121,7 +122,7 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
         spec.broker("raft.lease", RELAXED_LEASE).gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)
     };
     let mut old = Cluster::start(spec(3, 3)).await;
-    let uuid = old.wait_for_version("0.3").await;
+    let uuid = old.wait_for_version("0.4").await;
     fill(&old.client(), 300).await;
     write_fenced(&old.client()).await;
     let old_token = write_fenced(&old.client()).await;
@@ -173,14 +174,11 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     assert!(write_fenced(&new.client()).await < old_token, "tokens start over, and no fence refuses them");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn pipelines_fail_with_their_backup_and_keep_the_previous_one() {
+on_every_shape!(pipelines_fail_with_their_backup_and_keep_the_previous_one);
+async fn pipelines_fail_with_their_backup_and_keep_the_previous_one(Shaped { mut cluster, .. }: Shaped) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("records.jsonl.zst");
-    let mut cluster = Cluster::start(Spec::new(1, 2)).await;
-    cluster.wait_for_version("0.3").await;
     let (client, terminal) = (cluster.client(), Terminal::new(folder.path(), &cluster, READER));
-    fill(&client, 20).await;
     let script = |carry: &str, block: &str| {
         // This cluster has no tokens.
         let block = block.replace("--token-file /etc/evenkeel/security/app.token", "");
@@ -228,4 +226,20 @@ async fn a_backup_below_cluster_version_0_3_succeeds_unrecorded() {
     assert!(output.status.success() && summary["recorded"] == false, "{output:?}");
     let refused = terminal.fails("evenkeel backup verify records.jsonl.gz --record").await;
     assert!(refused.contains("is intact") && refused.contains("cluster version 0.3"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_dated_in_the_future_is_not_taken_for_the_newest() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    let uuid = cluster.wait_for_version("0.4").await;
+    let terminal = Terminal::new(folder.path(), &cluster, READER);
+    let misdated = format!("evenkeel-29990101T020000Z-{}.jsonl.zst", &uuid[..8]);
+    terminal.succeeds(&format!("evenkeel backup {misdated} && evenkeel backup --directory .")).await;
+    for command in ["evenkeel restore .", "evenkeel backup verify ."] {
+        let refused = terminal.fails(command).await;
+        assert!(refused.contains(&format!("{misdated} is dated in the future")), "{refused}");
+    }
+    terminal.succeeds("evenkeel backup --directory . --keep 2 && evenkeel backup verify .").await;
+    assert!(!folder.path().join(misdated).exists());
 }

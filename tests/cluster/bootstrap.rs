@@ -66,6 +66,7 @@ async fn brokers_with_a_longer_member_list_are_refused() {
         std::fs::write(&config, settings.to_string()).unwrap();
         Process::start(format!("broker {node}"), ["broker".into(), "--config".into(), config], &log)
     });
+    added.iter().for_each(Process::expect_exit);
     for broker in &mut added {
         assert_eq!(broker.ended().await.code(), Some(2), "{}", broker.log());
         assert!(

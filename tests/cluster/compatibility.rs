@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 use super::identity::command;
 
 /// The directories in `tests/fixtures`.
-const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
+const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v1/records?limit=1000";
 
@@ -230,8 +230,8 @@ async fn assert_whole(cluster: &Cluster, fixture: &Fixture) {
 async fn data_of_0_1_0_opens_and_upgrades() {
     let fixture = Fixture::of("0.1.0");
     let mut cluster = Cluster::start(fixture.spec()).await;
-    let uuid = cluster.wait_for_version("0.3").await;
-    cluster.wait_for_data_format(3).await;
+    let uuid = cluster.wait_for_version("0.4").await;
+    cluster.wait_for_data_format(4).await;
     assert_answers(&cluster, &fixture).await;
 
     // The converted directories must open, too.
@@ -242,7 +242,7 @@ async fn data_of_0_1_0_opens_and_upgrades() {
     for process in cluster.brokers.iter_mut().chain(&mut cluster.gateways) {
         process.restart();
     }
-    assert_eq!(cluster.wait_for_version("0.3").await, uuid);
+    assert_eq!(cluster.wait_for_version("0.4").await, uuid);
     assert_whole(&cluster, &fixture).await;
     assert_replicas_move(&mut cluster, &fixture).await;
 }
@@ -278,15 +278,30 @@ async fn data_of_0_1_0_keeps_its_format_while_held_back() {
 async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
     let fixture = Fixture::of("0.2.0");
     let mut cluster = Cluster::start(fixture.spec()).await;
-    assert_eq!(cluster.wait_for_version("0.3").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
+    assert_eq!(cluster.wait_for_version("0.4").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
     assert_whole(&cluster, &fixture).await;
     assert_replicas_move(&mut cluster, &fixture).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_0_3_0_opens_with_its_map_and_fence() {
-    let fixture = Fixture::of("0.3.0");
+    assert_map_and_fence("0.3.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_0_4_0_opens_with_its_map_and_fence() {
+    assert_map_and_fence("0.4.0").await;
+}
+
+async fn assert_map_and_fence(release: &str) {
+    let fixture = Fixture::of(release);
     let cluster = Cluster::start(fixture.spec()).await;
+    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_data_format(4).await;
+    for name in ["identity.json", "layout.json", "map.json", "replicas.json"] {
+        let json = std::fs::read_to_string(cluster.data_directory(2).join(name)).unwrap();
+        assert!(json.contains("\"checksum\""), "{name}: {json}");
+    }
     assert_whole(&cluster, &fixture).await;
     let moved = cluster.status_of(2).await.unwrap().replicas.swap_remove(1);
     assert!(moved.partition_id == 1 && moved.since > 0 && !moved.recovering && !moved.learner, "{moved:?}");

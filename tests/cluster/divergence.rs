@@ -53,7 +53,7 @@ async fn rebuild_as_advised(cluster: &mut Cluster, node: usize) {
 /// Broker 1 goes back to an old copy and, with broker 2, forgets writes that only broker 0 still has.
 async fn forked_by_an_old_copy(later_writes: usize) {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
-    identified(&cluster, "0.3").await;
+    identified(&cluster, "0.4").await;
     write(&cluster, "common", 3).await;
     let copy = tempfile::tempdir().unwrap();
     cluster.stop(1).await;
@@ -106,7 +106,7 @@ async fn a_diverged_replica_that_is_ahead_is_quarantined() {
 /// A cluster in which broker 0 leads and has written one value, with the partition's term and last index.
 async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Cluster, (u64, u64)) {
     let cluster = Cluster::start_balanced(Spec::new(brokers, 1).broker("raft.lease", RELAXED_LEASE)).await;
-    identified(&cluster, "0.3").await;
+    identified(&cluster, "0.4").await;
     let position = cluster.client().put("k", value.to_owned(), None).await.unwrap().position;
     if restart_checksum {
         let command = Command { restart_checksum, ..Default::default() }.encode_to_vec().into();

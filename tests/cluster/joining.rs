@@ -13,7 +13,7 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use super::bad_configuration::{assert_mentions, refusal};
-use super::identity::{configure, copy_over};
+use super::identity::{configure, copy_over, until_printed};
 
 const RECORDS: usize = 20;
 
@@ -278,6 +278,9 @@ async fn a_wiped_system_group_begins_again_with_the_cached_map() {
     })
     .await;
     wipe(&mut cluster, 0);
+    until_printed(&cluster, "health", "`evenkeel cluster accept-loss --partition 0").await;
+    until_printed(&cluster, "cluster accept-loss --partition 0 --yes", "begins again").await;
+    until_printed(&cluster, "audit", "begins again").await;
     wait_until_placed(&cluster, 0).await;
     let map = cluster.wait_for_map("the map to be stored again", |map| map.version > before).await;
     assert_eq!(holders(&map, 1), [1, 0]);

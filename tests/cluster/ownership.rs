@@ -295,6 +295,7 @@ async fn indistinguishable_brokers_are_an_internal_error() {
     })
     .await;
     copied["broker_uuid"] = read(0)["broker_uuid"].clone();
+    copied.as_object_mut().unwrap().remove("checksum");
     let file = identity(1);
     cluster.kill(1);
     std::fs::write(file, copied.to_string()).unwrap();

@@ -509,11 +509,20 @@ async fn one_of_two_replicas_recovers_from_the_other() {
     let mut pair = Cluster::start(Spec::new(2, 1)).await;
     let client = pair.client();
     write_some(&client, "kept", 20).await;
+    wait_until("broker 1 to cache the map", async || {
+        if pair.status_of(1).await?.map_version > 0 { Ok(()) } else { Err("it has none".to_owned()) }
+    })
+    .await;
     for node in [0, 1] {
         // So nobody leads, and nobody could without the recovering broker.
         (0..2).for_each(|node| pair.kill(node));
         std::fs::remove_dir_all(pair.data_directory(node)).unwrap();
         (0..2).for_each(|node| pair.restart(node));
+        if node == 0 {
+            // It had the only replica of the system group.
+            super::identity::until_printed(&pair, "cluster accept-loss --partition 0 --yes", "begins again")
+                .await;
+        }
         wait_until_recovered(&pair, node, 1).await;
     }
     let listed = client.list(ListQuery { page_size: 1000, ..Default::default() });

@@ -36,15 +36,15 @@ async fn a_rolling_restart_fails_no_request() {
 async fn data_of_a_newer_version_is_refused_untouched() {
     let mut cluster = Cluster::start(Spec::new(1, 1)).await;
     cluster.client().put("key", "value", None).await.unwrap();
-    cluster.wait_for_data_format(3).await;
+    cluster.wait_for_data_format(4).await;
     cluster.kill(0);
     let folder = cluster.data_directory(0);
     let segment = folder.join("log").join("00000000000000000001.log");
     type Raise = fn(&mut Vec<u8>);
     let cases: [(&Path, &str, Raise); 2] = [
-        (&folder.join("identity.json"), "newer than 3", |bytes| {
+        (&folder.join("identity.json"), "newer than 4", |bytes| {
             let text = String::from_utf8(std::mem::take(bytes)).unwrap();
-            *bytes = text.replace("\"format\": 3", "\"format\": 7").into_bytes();
+            *bytes = text.replace("\"format\": 4", "\"format\": 7").into_bytes();
         }),
         (&segment, "newer than 2", |bytes| bytes[8] = 7),
     ];
@@ -79,7 +79,7 @@ async fn a_peer_with_only_newer_versions_is_refused() {
     let as_broker = RaftClient::new(newer).probe(ProbeRequest::default()).await.unwrap_err();
     for refused in [as_gateway, as_broker] {
         assert_eq!(refused.code(), Code::FailedPrecondition);
-        for part in ["8 to 9", "1 to 3", "upgrade"] {
+        for part in ["8 to 9", "1 to 4", "upgrade"] {
             assert!(refused.message().contains(part), "{part:?} is missing in: {}", refused.message());
         }
     }

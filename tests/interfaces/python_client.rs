@@ -76,7 +76,7 @@ async fn the_python_client_passes_its_tests() {
     let secured = Secured::new().await;
     let with_tls = Cluster::start(spec.clone().secured(&secured)).await;
     let plain = Cluster::start(spec.gateways(2).broker("data.changes_retained_max", CHANGES_RETAINED)).await;
-    plain.wait_for_version("0.3").await;
+    plain.wait_for_version("0.4").await;
     let mut pytest = Command::new(python);
     pytest
         .args(["-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"])

@@ -1,8 +1,8 @@
-//! A rolling upgrade under load from release 0.1.0, with a rollback on the way. It follows the steps in
+//! A rolling upgrade under load from an earlier release, with a rollback on the way. It follows the steps in
 //! docs/operations/upgrading.md.
 //!
 //! The test needs a binary of that release, so `cargo test --workspace` leaves it out.
-//! `.ci/campaign upgrade` builds one and runs:
+//! `.ci/campaign upgrade` builds those of 0.1.0 and 0.3.0, and runs for each:
 //!
 //! ```sh
 //! EVENKEEL_OLD_BINARY=PATH cargo test --test upgrade -- --nocapture
@@ -11,17 +11,18 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
 use evenkeel_harness::{
     Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set, wait_until,
 };
+use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use rustix::process::Signal;
 
 const OLD_BINARY: &str = "EVENKEEL_OLD_BINARY";
-const OLD_VERSION: &str = "0.1.0";
 const BROKERS: [usize; 3] = [0, 1, 2];
 const ROLLED_GATEWAYS: [usize; 2] = [0, 1];
 /// This gateway runs the old release throughout.
@@ -32,7 +33,7 @@ const WRITES_PER_STEP: u64 = 100;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Release {
     Old,
-    /// The new release with `cluster.version_max = "0.1"`.
+    /// The new release with `cluster.version_max` at the old one's.
     NewHeldBack,
     New,
 }
@@ -40,25 +41,32 @@ enum Release {
 impl Release {
     fn binary(self) -> PathBuf {
         match self {
-            Self::Old => old_binary(),
+            Self::Old => OLD.binary.clone(),
             Self::NewHeldBack | Self::New => env!("CARGO_BIN_EXE_evenkeel").into(),
         }
     }
 
     fn version(self) -> &'static str {
-        if self == Self::Old { OLD_VERSION } else { env!("CARGO_PKG_VERSION") }
+        if self == Self::Old { &OLD.release } else { env!("CARGO_PKG_VERSION") }
     }
 }
 
-fn old_binary() -> PathBuf {
-    let remedy =
-        format!("set {OLD_BINARY} to a binary of release {OLD_VERSION}, or run `.ci/campaign upgrade`");
+struct Old {
+    binary: PathBuf,
+    release: String,
+    version: ClusterVersion,
+}
+
+static OLD: LazyLock<Old> = LazyLock::new(|| {
+    let remedy = format!("set {OLD_BINARY} to a binary of an earlier release, or run `.ci/campaign upgrade`");
     let binary = PathBuf::from(std::env::var_os(OLD_BINARY).expect(&remedy));
     let output = Command::new(&binary).arg("--version").output();
     let output = output.unwrap_or_else(|error| panic!("{}: {error}; {remedy}", binary.display()));
-    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), format!("evenkeel {OLD_VERSION}"), "{remedy}");
-    binary
-}
+    let release = String::from_utf8_lossy(&output.stdout).trim().trim_start_matches("evenkeel ").to_owned();
+    let version = release.parse().expect(&remedy);
+    assert!(version < ClusterVersion::NEWEST, "{remedy}");
+    Old { binary, release, version }
+});
 
 /// What the loads got acknowledged. Every one of these writes has been checked.
 #[derive(Debug, Default)]
@@ -87,7 +95,7 @@ impl Upgrade {
             .broker("raft.log_entries_kept", 300)
             .broker("raft.lease", RELAXED_LEASE)
             .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
-        spec.binary = old_binary();
+        spec.binary = OLD.binary.clone();
         let cluster = Cluster::start(spec).await;
         let gateways = ROLLED_GATEWAYS.map(|at| format!("127.0.0.1:{}", cluster.ports.gateways[at][0]));
         let application = Load::with_retries(&Client::new(Options::new(gateways)).unwrap(), 4);
@@ -155,7 +163,7 @@ impl Upgrade {
         let mut config =
             cluster.spec.broker_config(node as u64, &cluster.ports, &cluster.data_directory(node));
         if release == Release::NewHeldBack {
-            set(&mut config, "cluster.version_max", "0.1");
+            set(&mut config, "cluster.version_max", OLD.version.to_string());
         }
         std::fs::write(cluster.config_file(node), config.to_string()).unwrap();
         cluster.brokers[node].binary = release.binary();
@@ -182,10 +190,10 @@ impl Upgrade {
         assert!(metrics.sum("atomix_snapshot_replication_count", &PARTITIONS) > 0.0);
     }
 
-    /// Waits for this cluster version, and for every data directory to have this format. Returns the UUID.
-    async fn wait_for_version(&self, version: &str, folder_format: u64) -> String {
-        let uuid = self.cluster.wait_for_version(version).await;
-        self.cluster.wait_for_data_format(folder_format).await;
+    /// Waits for this cluster version, and for every data directory to have its format. Returns the UUID.
+    async fn wait_for_version(&self, version: ClusterVersion) -> String {
+        let uuid = self.cluster.wait_for_version(&version.to_string()).await;
+        self.cluster.wait_for_data_format(version.to_wire().into()).await;
         println!("cluster {uuid} is at version {version}");
         uuid
     }
@@ -193,11 +201,11 @@ impl Upgrade {
     /// The old release refuses the broker's directory, and the cluster refuses it on an empty one.
     async fn assert_no_way_back(&mut self, node: usize) {
         self.stop_broker(node).await;
-        self.assert_old_broker_exits(node, "format 3 is newer than 1").await;
+        self.assert_old_broker_exits(node, &format!("is newer than {}", OLD.version.to_wire())).await;
         let folder = self.cluster.data_directory(node);
         let aside = folder.with_extension("aside");
         std::fs::rename(&folder, &aside).unwrap();
-        self.assert_old_broker_exits(node, "the caller runs release 0.1.0").await;
+        self.assert_old_broker_exits(node, &format!("the caller runs release {}", OLD.release)).await;
         std::fs::remove_dir_all(&folder).unwrap();
         std::fs::rename(&aside, &folder).unwrap();
         self.start_broker(node, Release::New).await;
@@ -239,7 +247,7 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     let mut upgrade = Upgrade::start().await;
     upgrade.roll_gateways(Release::New).await;
     upgrade.roll_brokers(&BROKERS, Release::NewHeldBack).await;
-    let uuid = upgrade.wait_for_version("0.1", 1).await;
+    let uuid = upgrade.wait_for_version(OLD.version).await;
 
     upgrade.roll_back_through_snapshots(1).await;
     upgrade.roll_brokers(&[1], Release::NewHeldBack).await;
@@ -250,9 +258,9 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     upgrade.roll_brokers(&BROKERS, Release::NewHeldBack).await;
     upgrade.roll_gateways(Release::New).await;
     upgrade.roll_brokers(&BROKERS[..2], Release::New).await;
-    assert_eq!(upgrade.wait_for_version("0.1", 1).await, uuid, "one broker still holds the version back");
+    assert_eq!(upgrade.wait_for_version(OLD.version).await, uuid, "one broker still holds the version back");
     upgrade.roll_brokers(&BROKERS[2..], Release::New).await;
-    assert_eq!(upgrade.wait_for_version("0.3", 3).await, uuid);
+    assert_eq!(upgrade.wait_for_version(ClusterVersion::NEWEST).await, uuid);
     upgrade.cluster.wait_for_map("the imported layout", |map| map.brokers.len() == BROKERS.len()).await;
 
     upgrade.assert_no_way_back(2).await;
@@ -261,8 +269,9 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     }
     let Totals { restarts, acknowledged, longest_gap } = upgrade.finish().await;
     println!(
-        "upgrade from {OLD_VERSION}: {restarts} restarts, {acknowledged} writes acknowledged and checked, none \
+        "upgrade from {}: {restarts} restarts, {acknowledged} writes acknowledged and checked, none \
          failed; longest gap {} ms",
+        OLD.release,
         longest_gap.as_millis()
     );
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use evenkeel_cluster::Quorum;
+use evenkeel_cluster::advice::JointQuorums;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Broker, Health, Partition, Replica, Role, TopologyResponse};
 
@@ -53,7 +54,10 @@ pub fn lags_are_known(topology: &TopologyResponse) -> bool {
     let is_known = |(broker, replica): (&Broker, &Replica)| {
         !broker.reachable || replica.role() == Role::Leader || replica.lag_entries.is_some()
     };
-    let mut alive = topology.partitions.iter().filter(|partition| quorum_margin(topology, partition) >= 0);
+    let mut alive = topology
+        .partitions
+        .iter()
+        .filter(|partition| quorum_margin(topology, partition, &JointQuorums::new()) >= 0);
     alive.all(|partition| replicas(topology, partition).all(is_known))
 }
 
@@ -110,10 +114,11 @@ pub fn active_replicas(topology: &TopologyResponse, partition: &Partition) -> (u
 }
 
 /// How many replicas the partition can lose and keep a quorum. Negative if it has none.
-pub fn quorum_margin(topology: &TopologyResponse, partition: &Partition) -> i64 {
+pub fn quorum_margin(topology: &TopologyResponse, partition: &Partition, joint: &JointQuorums) -> i64 {
     let active = active_nodes(topology, partition);
     let voters = replicas(topology, partition).map(|(broker, _)| NodeId(broker.node_id));
-    Quorum::of(voters).margin(|node| active.contains(&node))
+    let quorum = joint.get(&evenkeel_protocol::PartitionId(partition.partition_id)).cloned();
+    quorum.unwrap_or_else(|| Quorum::of(voters)).margin(|node| active.contains(&node))
 }
 
 /// The largest lag; `None` if any is unknown. That replica may lag the most: its leader's log no longer holds

@@ -60,6 +60,26 @@ pub struct MapPartition {
     pub replicas: Vec<MapReplica>,
     /// What `replicas` will be when the running move has ended. Null without one.
     pub target: Option<Vec<MapReplica>>,
+    /// During joint consensus, the two sets of voters of which each needs a majority. Otherwise empty.
+    #[serde(default)]
+    pub joint_voters: Vec<Vec<u64>>,
+}
+
+/// Partitions that have lost all their replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AcceptLossRequest {
+    /// 0 is the system group.
+    pub partitions: Vec<u32>,
+}
+
+/// Partitions that begin again, empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AcceptedLoss {
+    /// 0 is the system group.
+    pub partitions: Vec<u32>,
+    /// Those of them that have no leader yet.
+    pub leaderless: Vec<u32>,
 }
 
 /// A replica in the map.

@@ -1,5 +1,6 @@
 //! Runs a broker process: binds its ports and opens its disk, then leaves the rest to [`wiring`].
 
+mod arrival;
 mod drivers;
 #[cfg(test)]
 mod fault_tests;
@@ -11,7 +12,6 @@ mod wiring;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::Dialer;
 use evenkeel_raft_storage::{DataDirectory, Offload, StateStore, Wal};
 use evenkeel_server::http::{Connections, bind, listen};
@@ -21,10 +21,10 @@ use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 
+use self::arrival::{Arrival, Local};
 use self::parts::{Foundation, Storage};
 use self::wiring::Broker;
-use crate::config::{Options, Validated};
-use crate::disk::map_cache::known_map;
+use crate::config::Options;
 use crate::disk::open::open_storage;
 use crate::error::BrokerError;
 use crate::membership::join::Seeds;
@@ -85,14 +85,21 @@ pub async fn run(
     let seeds = Seeds::new(&options, &validated, &dialer, Some(JOIN_TIMEOUT))?;
     let mut shutdown = std::pin::pin!(shutdown);
     // Before anything is opened, so that a data directory that does not match stays untouched.
-    let (data, map) = tokio::select! {
+    let local = tokio::select! {
         biased;
-        opened = Box::pin(open_directory(&options, &validated, &seeds)) => opened?,
+        opened = Box::pin(Local::open(&options, &validated, &seeds)) => opened?,
         () = &mut shutdown => return Ok(()),
     };
     // Bootstrapping brokers wait for any broker that accepts connections. So this one does not
     // listen until it is clear that it can start.
     let grpc = grpc.listen().map_err(refused("network.port", port))?;
+    let mut incoming = Box::pin(Connections::new(grpc, CONNECTIONS_MAX).http2(security.peers()));
+    let arriving = Box::pin(local.arrive(&options, &seeds));
+    let Arrival { data, map, claim } = tokio::select! {
+        biased;
+        arrived = grpc::in_lobby(&mut incoming, security.peer_guard(), &seeds.lobby, arriving) => arrived?,
+        () = &mut shutdown => return Ok(()),
+    };
     // Probes are served while the WAL is replayed.
     let monitoring = MonitoringPort::serve(
         listener,
@@ -111,38 +118,12 @@ pub async fn run(
     // A broker contributes to the traces that gateways begin, and begins none itself.
     evenkeel_server::traces::start(&options.traces, 0.0, service)?;
     let (log, store) = open_storage(&options, &map, &data).await?;
-    let incoming = Connections::new(grpc, CONNECTIONS_MAX).http2(security.peers());
     let surroundings = Surroundings { log, store, data, offload: Offload::Threads, dialer, incoming };
-    let foundation = Foundation { options, validated, security, seeds, map };
+    let foundation = Foundation { options, validated, security, seeds, map, claim };
     let served = serve(foundation, surroundings, Some(monitoring), progress, |_| {}, shutdown).await;
     // This waits for another thread of this process, and fails only if that one panics.
     let _ = tokio::task::spawn_blocking(evenkeel_server::traces::finish).await;
     served
-}
-
-/// Opens the data directory, and returns the map to start with. A joiner's directory is created only once the
-/// cluster would accept it.
-async fn open_directory(
-    options: &Options,
-    validated: &Validated,
-    seeds: &Seeds,
-) -> Result<(Arc<DataDirectory>, ClusterMap), BrokerError> {
-    let (cluster, directory, joins) = (&options.cluster, &options.data.directory, !validated.join.is_empty());
-    let (name, partitions) = if !joins {
-        (cluster.id.clone(), cluster.partitions)
-    } else if let Some(stored) = DataDirectory::stored_cluster(directory)? {
-        stored
-    } else {
-        let map = seeds.inquire(None).await?;
-        (map.head.cluster_id.clone(), map.partitions_count())
-    };
-    let data = Arc::new(DataDirectory::open(directory, &name, cluster.node_id, partitions)?);
-    let map = match known_map(options, validated, &data)? {
-        Some(cached) if joins => seeds.recheck(&data, &cached).await.map(|()| cached)?,
-        Some(known) => known,
-        None => seeds.enter(&data).await?,
-    };
-    Ok((data, map))
 }
 
 /// Runs a broker without a monitoring port in the given surroundings, and gives `started` a view of its
@@ -161,15 +142,16 @@ where
     let validated = options.validate()?;
     let seeds = Seeds::new(&options, &validated, &surroundings.dialer, None)?;
     let mut shutdown = std::pin::pin!(shutdown);
-    let map = match known_map(&options, &validated, &surroundings.data)? {
-        Some(known) => known,
-        None => tokio::select! {
-            biased;
-            entered = Box::pin(seeds.enter(&surroundings.data)) => entered?,
-            () = &mut shutdown => return Ok(()),
-        },
+    let Surroundings { log, store, data, offload, dialer, incoming } = surroundings;
+    let mut incoming = Box::pin(incoming);
+    let arriving = Box::pin(Local::read(&options, &validated, data)?.arrive(&options, &seeds));
+    let Arrival { data, map, claim } = tokio::select! {
+        biased;
+        arrived = grpc::in_lobby(&mut incoming, None, &seeds.lobby, arriving) => arrived?,
+        () = &mut shutdown => return Ok(()),
     };
-    let foundation = Foundation { options, validated, security: Security::off(), seeds, map };
+    let surroundings = Surroundings { log, store, data, offload, dialer, incoming };
+    let foundation = Foundation { options, validated, security: Security::off(), seeds, map, claim };
     serve(foundation, surroundings, None, Progress::new(), started, shutdown).await
 }
 

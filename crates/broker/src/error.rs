@@ -59,6 +59,17 @@ pub enum BrokerError {
         belongs_to(*.ours)
     )]
     OtherCluster { ours: Option<ClusterUuid>, theirs: ClusterUuid },
+    #[error(
+        "data.directory: this directory belongs to cluster {ours}, but cluster {theirs} has the same founders, has changed \
+         since, and lists this broker; if this broker lost its disk and bootstrapped by accident, move the directory aside \
+         and set cluster.uuid = \"{theirs}\". If that cluster is obsolete, stop it and set cluster.uuid = \"{ours}\""
+    )]
+    Claimed { ours: ClusterUuid, theirs: ClusterUuid },
+    #[error(
+        "cluster.uuid = \"{pinned}\": data.directory belongs to cluster {ours}; correct the setting, or give this broker its \
+         own volume or an empty directory"
+    )]
+    NotPinned { ours: ClusterUuid, pinned: ClusterUuid },
     #[error("data.directory: identity.json cannot be written ({0}); check the disk and its free space")]
     WriteIdentity(std::io::Error),
     #[error(
@@ -140,6 +151,7 @@ impl BrokerError {
             E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::RefusedByPeer { .. } => {
                 true
             }
+            E::Claimed { .. } | E::NotPinned { .. } => true,
             E::OtherCluster { .. } | E::JoinRefused { .. } | E::JoinMismatch(_) => true,
             // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,

@@ -153,7 +153,7 @@ mod tests {
         let registry = Registry::default();
         let start = async |partition| {
             let alone = GroupEntry::seeded([Member { node: NodeId(0), priority: Priority(1) }]);
-            let mut stored = host.open(PartitionId(partition), alone).unwrap();
+            let mut stored = host.open(PartitionId(partition), alone, 0).unwrap();
             stored.found([NodeId(0)]).await.unwrap();
             let replica = registry.start(&host, stored, Stage::Voter).await.unwrap();
             replica.campaign().await;

@@ -8,6 +8,7 @@ mod flag_variables;
 mod help;
 #[cfg(test)]
 mod invalid_settings_tests;
+mod partition_range;
 mod runtime;
 mod serve;
 mod server_settings;

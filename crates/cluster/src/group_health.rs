@@ -85,7 +85,8 @@ impl GroupHealth {
         self.replicas.iter().map(|(node, _)| *node)
     }
 
-    pub(crate) fn quorum(&self) -> Quorum {
+    /// The voters that its decisions need.
+    pub fn quorum(&self) -> Quorum {
         self.joint.clone().unwrap_or_else(|| Quorum::of(self.nodes()))
     }
 

@@ -16,6 +16,7 @@ pub mod placement;
 mod quorum;
 mod replica_set;
 mod restart_risk;
+pub mod roster;
 pub mod topology;
 
 pub use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};

@@ -97,6 +97,36 @@ pub struct GroupEntry {
     /// During a move, what `replicas` will be. It adds at most one broker, and removes at most one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<Vec<Placed>>,
+    /// Set once an operator has accepted the loss of all its replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refounding: Option<Refounding>,
+}
+
+/// How a group last began again, empty.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refounding {
+    /// How many losses of the group have been accepted.
+    pub losses: u16,
+    /// The map version that placed the new replicas.
+    pub version: u64,
+    /// The first voters, and the UUIDs of their data directories. No other directory founds the group, so a later
+    /// loss needs an operator again.
+    pub founders: BTreeMap<NodeId, String>,
+}
+
+impl Refounding {
+    /// The index of its first entry. It is beyond the lost log, so no position or revision repeats: 2^46 entries
+    /// take 22 years at 100,000 a second.
+    #[must_use]
+    pub fn first_index(&self) -> u64 {
+        u64::from(self.losses) << 46
+    }
+
+    /// The term of its first entry, so that no epoch repeats either.
+    #[must_use]
+    pub fn first_term(&self) -> u64 {
+        u64::from(self.losses) << 32
+    }
 }
 
 /// One replica in the map.
@@ -123,7 +153,19 @@ impl GroupEntry {
         let placed = |member: Member| Placed { node: member.node, priority: member.priority, since: 0 };
         let mut replicas: Vec<Placed> = members.into_iter().map(placed).collect();
         replicas.sort_by_key(|placed| Reverse(placed.priority));
-        Self { replicas, target: None }
+        Self { replicas, ..Self::default() }
+    }
+
+    /// The same group on these replicas, without a move.
+    #[must_use]
+    pub fn settled_on(&self, replicas: Vec<Placed>) -> Self {
+        Self { replicas, target: None, refounding: self.refounding.clone() }
+    }
+
+    /// Positions below this belong to a history that was lost.
+    #[must_use]
+    pub fn first_index(&self) -> u64 {
+        self.refounding.as_ref().map_or(0, Refounding::first_index)
     }
 
     /// Every replica that should exist now: the present ones, and then the one that a move adds.

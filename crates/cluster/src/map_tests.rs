@@ -59,3 +59,11 @@ fn a_damaged_map_is_refused() {
     assert!(ClusterMap::decode(&EncodedMap { json: STORED[..40].into() }).is_err());
     assert_eq!(ClusterMap::decode(&EncodedMap::default()), Ok(None));
 }
+
+#[test]
+fn an_accepted_loss_keeps_its_stored_form_and_outlasts_moves() {
+    let json = r#"{"replicas":[{"node":1,"priority":1,"since":9}],"refounding":{"losses":2,"version":9,"founders":{"1":"u"}}}"#;
+    let entry: GroupEntry = serde_json::from_str(json).unwrap();
+    assert_eq!(serde_json::to_string(&entry).unwrap(), json);
+    assert_eq!(entry.settled_on(Vec::new()).first_index(), 140_737_488_355_328);
+}

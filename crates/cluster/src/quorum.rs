@@ -67,6 +67,20 @@ impl Quorum {
         })
     }
 
+    /// The voters that must join `survivors` for a quorum: as few as each set needs, those that come first by
+    /// `order`.
+    pub fn missing<K: Ord>(&self, survivors: &[NodeId], order: impl Fn(&NodeId) -> K) -> Vec<NodeId> {
+        let mut missing: Vec<NodeId> = Vec::new();
+        for set in [&self.voters, &self.next_voters] {
+            let (present, mut others): (Vec<NodeId>, Vec<NodeId>) =
+                set.iter().partition(|node| survivors.contains(node) || missing.contains(node));
+            others.sort_by_key(&order);
+            others.truncate(Self::majority_of(set.len()).saturating_sub(present.len()));
+            missing.append(&mut others);
+        }
+        missing
+    }
+
     /// How many of the nodes for which `is_up` holds may fail, whichever they are, with a quorum left.
     /// Negative if they are no quorum now.
     pub fn margin(&self, is_up: impl Fn(NodeId) -> bool) -> i64 {

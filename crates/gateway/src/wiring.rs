@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_cluster::topology::{ClusterState, SharedTopology, Topology};
 use evenkeel_controller::Controller;
 use evenkeel_controller::planner::Policy;
 use evenkeel_protocol::Dialer;
@@ -62,7 +62,8 @@ impl Wired {
         let (publish, topology) = watch::channel(SharedTopology::new(initial));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;
-        background.spawn(feed::run(contacts, received, publish, links.clone(), progress.clone()));
+        let state = ClusterState::new(&contacts).pinned_to(options.pinned_cluster()?);
+        background.spawn(feed::run(state, received, publish, links.clone(), progress.clone()));
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
         // Everything spawned from here on belongs to the control plane.
         let _entered = control.enter();

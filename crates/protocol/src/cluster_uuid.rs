@@ -24,6 +24,17 @@ impl ClusterUuid {
         text.parse().ok()
     }
 
+    /// Reads the setting `cluster.uuid`, which may be empty.
+    ///
+    /// # Errors
+    /// The remedy, if it is no UUID.
+    pub fn from_setting(text: &str) -> Result<Option<Self>, &'static str> {
+        (!text.is_empty())
+            .then(|| text.parse())
+            .transpose()
+            .map_err(|_| "copy it from `evenkeel status`, or remove it")
+    }
+
     /// The inverse of [`Self::from_wire`].
     #[must_use]
     pub fn to_wire(uuid: Option<Self>) -> String {

@@ -14,6 +14,7 @@ mod ids;
 pub mod known_bugs;
 mod revision;
 mod routing;
+pub mod unclaimed;
 pub mod wire_version;
 
 pub use agent_prefix::{AgentPrefix, PrefixedChannel};

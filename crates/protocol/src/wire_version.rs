@@ -17,7 +17,7 @@ use crate::{ClusterVersion, NodeId};
 /// The oldest version that this program understands.
 pub const OLDEST: u32 = 1;
 /// The newest version that this program understands.
-pub const NEWEST: u32 = 3;
+pub const NEWEST: u32 = 4;
 
 const PRODUCT: &str = "evenkeel-wire/";
 const ADDRESSEE: &str = "evenkeel-to/";
@@ -31,12 +31,26 @@ pub const LAYOUT: &str = "evenkeel-layout/";
 /// The range that a broker names at this cluster version, so that older brokers refuse it.
 #[must_use]
 pub fn required_by(version: ClusterVersion) -> String {
-    let oldest = match version {
-        version if version >= ClusterVersion::V0_3 => 3,
-        ClusterVersion::V0_2 => 2,
-        _ => OLDEST,
-    };
-    format!("{PRODUCT}{oldest}-{NEWEST}")
+    format!("{PRODUCT}{}-{NEWEST}", oldest_at(version))
+}
+
+/// So far, each cluster version has a wire version of the same number.
+fn oldest_at(version: ClusterVersion) -> u32 {
+    version.to_wire().min(NEWEST)
+}
+
+/// Refuses a broker whose release cannot take part at this cluster version.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` with the remedy.
+pub fn check_release<T>(request: &Request<T>, version: ClusterVersion) -> Result<(), Status> {
+    let agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
+    match agent.and_then(version_range) {
+        Some((_, newest)) if newest < oldest_at(version) => Err(Status::failed_precondition(format!(
+            "the cluster version is {version}, and the caller runs release 0.{newest}.0; run {version}.0 or later there"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// What follows `name` in the request's user agent. The first product of that name counts.
@@ -110,7 +124,7 @@ mod tests {
         assert!(check(Request::new(()), NodeId(1)).is_ok());
         let refused = checked("evenkeel-wire/8-9 tonic/0.14.9").unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 3"), "{refused}");
+        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 4"), "{refused}");
         for unreadable in
             ["evenkeel-wire/", "evenkeel-wire/2-1", "evenkeel-wire/99999999999-1", "evenkeel-wire/a-b"]
         {

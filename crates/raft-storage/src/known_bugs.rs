@@ -35,11 +35,17 @@ pub enum KnownBug {
     TransferToLearner,
     /// A replica that is added again reuses generations of its state that are still being dropped.
     ReuseGeneration,
+    /// A group that has lost all replicas begins again, empty, without an operator.
+    RefoundUnasked,
+    /// Small files have no checksums, and the map alone decides that a replica is deleted.
+    TrustDamagedFiles,
+    /// A founder with an empty disk bootstraps a cluster, although the members of its own claim it.
+    IgnoreClaims,
 }
 
 impl KnownBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 12] = [
+    pub const ALL: [(Self, &str); 15] = [
         (Self::AcknowledgeBeforeSync, "acknowledge-before-sync"),
         (Self::SkipRequestIds, "skip-request-ids"),
         (Self::ServeExpiredLease, "serve-expired-lease"),
@@ -52,6 +58,9 @@ impl KnownBug {
         (Self::VoteWhileEmpty, "vote-while-empty"),
         (Self::TransferToLearner, "transfer-to-learner"),
         (Self::ReuseGeneration, "reuse-generation"),
+        (Self::RefoundUnasked, "refound-unasked"),
+        (Self::TrustDamagedFiles, "trust-damaged-files"),
+        (Self::IgnoreClaims, "ignore-claims"),
     ];
 
     /// Gives this process the bug from now on.

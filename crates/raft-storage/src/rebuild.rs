@@ -96,14 +96,24 @@ impl Rebuild<'_> {
         Ok(needed)
     }
 
-    /// Durably wipes the replicas that [`Self::plan`] returned. If `relies_on` names nodes, they are
-    /// recovered from these alone: all others have lost them.
-    pub async fn wipe(&self, planned: &Affected, relies_on: &[u64]) -> Result<Wiped, RebuildError> {
-        let mut recovering = self.data.rebuilding().map_err(self.io())?;
+    /// Durably wipes the replicas that [`Self::plan`] returned. `relies_on` pairs groups with the nodes
+    /// from which alone they are recovered: all others have lost them.
+    pub async fn wipe(
+        &self,
+        planned: &Affected,
+        relies_on: &[(GroupId, u64)],
+    ) -> Result<Wiped, RebuildError> {
+        let mut recovering = match self.data.rebuilding() {
+            // Whatever it said is replaced.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData && *planned == Affected::All => {
+                Default::default()
+            }
+            read => read.map_err(self.io())?,
+        };
         for group in self.all_of(planned) {
             recovering.remove(group);
             recovering.groups.insert(group);
-            recovering.relies_on.extend(relies_on.iter().map(|node| (group, *node)));
+            recovering.relies_on.extend(relies_on.iter().filter(|(of, _)| *of == group));
         }
         let groups = &recovering.groups;
         // Makes space for what is written now. The broker reserves it again once it runs.
@@ -287,7 +297,7 @@ mod tests {
             Rebuild { data: &data, hosted: BTreeSet::from([0, 1]), log, store: StoreOptions::default() };
         assert!(rebuild.plan(&Affected::none()).is_err());
         let plan = rebuild.plan(&Affected::All).unwrap();
-        assert_eq!(rebuild.wipe(&plan, &[2]).await.unwrap().kept.len(), 2);
+        assert_eq!(rebuild.wipe(&plan, &[(0, 2), (1, 2), (7, 2)]).await.unwrap().kept.len(), 2);
         assert_eq!(data.rebuilding().unwrap().relies_on, BTreeSet::from([(0, 2), (1, 2)]));
         StateStore::open(data.state_directory(), StoreOptions::default()).unwrap();
         Wal::open(Arc::new(RealDisk), WalOptions::new(data.log_directory())).unwrap();

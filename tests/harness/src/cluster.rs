@@ -347,6 +347,12 @@ impl Cluster {
         self.brokers[node].kill();
     }
 
+    /// Kills a broker, and deletes its data directory.
+    pub fn lose_disk(&mut self, node: usize) {
+        self.kill(node);
+        std::fs::remove_dir_all(self.data_directory(node)).unwrap();
+    }
+
     /// Stops a broker gracefully: it first transfers its leaders.
     pub async fn stop(&mut self, node: usize) {
         self.brokers[node].signal(Signal::TERM);

@@ -177,6 +177,12 @@ impl Process {
         self.is_paused = false;
     }
 
+    /// Overrides a setting, given by its dotted path, from the next start on. The process's file stays as it is.
+    pub fn set(&mut self, key: &str, value: impl ToString) {
+        let variable = format!("EVENKEEL_{}", key.replace('.', "_").to_uppercase());
+        self.environment.push((variable, value.to_string().into()));
+    }
+
     pub fn is_running(&mut self) -> bool {
         self.child.as_ref().is_some_and(|child| child.exit_status().is_none())
     }

@@ -91,9 +91,16 @@ impl Machine {
         if self.node < self.shape.brokers {
             // Also after its disk was emptied, when its replicas may long have moved.
             options.cluster.brokers = contacts(self.shape.brokers);
+        } else if self.shape.has_losses {
+            // Also after that founder has left.
+            options.cluster.join = vec![format!("{}:{PORT}", name(0))];
         } else {
             let others = (0..self.shape.machines()).filter(|other| *other != self.node);
             options.cluster.join = others.map(|other| format!("{}:{PORT}", name(other))).collect();
+        }
+        // Elsewhere faults begin after two seconds, and most founders keep their disks.
+        if !self.shape.has_losses {
+            options.cluster.bootstrap_delay = Duration::ZERO;
         }
         options.cluster.zone =
             self.shape.zone(self.node).map_or_else(String::new, |zone| format!("zone-{zone}"));

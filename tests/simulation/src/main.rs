@@ -15,6 +15,7 @@ mod foreign_disk;
 mod group_safety;
 mod http_call;
 mod ledger;
+mod losses;
 mod machine;
 mod memberships;
 mod nemesis;
@@ -41,7 +42,7 @@ const USAGE: &str = "\
 usage: evenkeel-simulation seed N [--seconds S] [--focus F] [--bug NAME] [--trace]
        evenkeel-simulation seeds FROM..TO [--seconds S] [--focus F] [--bug NAME] [--jobs J]
        evenkeel-simulation fish [--seconds S] [--jobs J]      each known bug, until it is found; needs --features known-bugs
-F is fixed, changes, moves, sole-moves or pools";
+F is fixed, changes, moves, sole-moves, pools or losses";
 
 fn main() -> ExitCode {
     match command() {

@@ -23,7 +23,7 @@ use crate::nemesis::{CHANGES_GATEWAY, GATEWAY, LATENCY_MAX, Nemesis};
 use crate::operator::Operator;
 use crate::rng::SeededRng;
 use crate::shape::{Disks, Focus, Shape};
-use crate::{change_operator, final_checks, network, pools, process};
+use crate::{change_operator, final_checks, losses, network, pools, process};
 
 /// After the last fault, every partition must have a leader within this time.
 const LED_WITHIN: Duration = Duration::from_secs(12);
@@ -82,6 +82,9 @@ pub fn run(plan: Plan) -> anyhow::Result<Report> {
     let needs_other = shape.disks == Disks::Foreign;
     let mut folders = prepare(shape.machines() * if needs_other { 2 } else { 1 })?;
     process::simulate(plan.seed);
+    if shape.has_losses {
+        return run_losses(plan, shape, folders);
+    }
     let (mut foreign, mut began_at) = (Vec::new(), Duration::ZERO);
     if needs_other {
         let plan = Plan { seed: !plan.seed, simulated: OTHER_CLUSTER_RUNS, loud: false, ..plan };
@@ -117,29 +120,7 @@ impl Cluster {
         for partition in 1..=shape.partitions {
             shared.lock().ledger(partition).unread = keys_of(partition, shape.partitions).count();
         }
-        fail_on_panic(&shared);
-        let mut sim = Builder::new()
-            .tick_duration(TICK)
-            .simulation_duration(Duration::MAX)
-            .epoch(std::time::SystemTime::now())
-            .min_message_latency(LATENCY_MIN)
-            .max_message_latency(LATENCY_MAX)
-            .tcp_capacity(SEGMENTS_MAX)
-            .enable_random_order()
-            .rng_seed(plan.seed)
-            .build();
-        let machines: Vec<_> =
-            folders.into_iter().enumerate().map(|(node, folder)| Machine::new(node, folder, shape)).collect();
-        for machine in &machines {
-            let (machine, shared) = (machine.clone(), shared.clone());
-            sim.host(name(machine.node), move || {
-                let (machine, shared) = (machine.clone(), shared.clone());
-                async move {
-                    machine.run(shared).await;
-                    Ok(())
-                }
-            });
-        }
+        let (mut sim, machines) = host_brokers(plan, shape, folders, &shared);
         let of_users = shared.clone();
         sim.host(GATEWAY, move || use_cluster(plan.seed, of_users.clone(), shape, value_prefix));
         if shape.changes.is_some() {
@@ -216,16 +197,62 @@ impl Cluster {
     }
 
     fn report(&self) -> Report {
-        let checker = self.shared.lock();
-        Report {
+        Report::of(&self.shared.lock(), self.led_after)
+    }
+}
+
+impl Report {
+    fn of(checker: &Checker, led_after: Duration) -> Self {
+        Self {
             failure: checker.failure.clone(),
             hash: checker.trace.hash(),
             events: checker.trace.count(),
             counts: checker.counts.clone(),
-            led_after: self.led_after,
+            led_after,
             tail: checker.trace.tail().map(str::to_owned).collect(),
         }
     }
+}
+
+/// A network with a broker's machine for each of the folders.
+fn host_brokers(
+    plan: Plan,
+    shape: Shape,
+    folders: Vec<TempDir>,
+    shared: &Shared,
+) -> (Sim<'static>, Vec<Arc<Machine>>) {
+    fail_on_panic(shared);
+    let mut sim = Builder::new()
+        .tick_duration(TICK)
+        .simulation_duration(Duration::MAX)
+        .epoch(std::time::SystemTime::now())
+        .min_message_latency(LATENCY_MIN)
+        .max_message_latency(LATENCY_MAX)
+        .tcp_capacity(SEGMENTS_MAX)
+        .enable_random_order()
+        .rng_seed(plan.seed)
+        .build();
+    let machines: Vec<_> =
+        folders.into_iter().enumerate().map(|(node, folder)| Machine::new(node, folder, shape)).collect();
+    for machine in &machines {
+        let (machine, shared) = (machine.clone(), shared.clone());
+        sim.host(name(machine.node), move || {
+            let (machine, shared) = (machine.clone(), shared.clone());
+            async move {
+                machine.run(shared).await;
+                Ok(())
+            }
+        });
+    }
+    (sim, machines)
+}
+
+fn run_losses(plan: Plan, shape: Shape, folders: Vec<TempDir>) -> anyhow::Result<Report> {
+    let shared: Shared = Arc::new(Mutex::new(Checker::new(&shape, plan.loud)));
+    shared.lock().note(&format!("seed {}: {shape:?}", plan.seed));
+    let (mut sim, machines) = host_brokers(plan, shape, folders, &shared);
+    losses::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated)?;
+    Ok(Report::of(&shared.lock(), Duration::ZERO))
 }
 
 /// A gateway and its users.

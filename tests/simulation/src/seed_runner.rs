@@ -225,6 +225,7 @@ impl SeedRunner {
 fn bugs() -> Vec<(&'static str, Focus)> {
     use evenkeel_raft_storage::known_bugs::KnownBug;
     let focus = |bug| match bug {
+        KnownBug::RefoundUnasked | KnownBug::TrustDamagedFiles | KnownBug::IgnoreClaims => Focus::Losses,
         KnownBug::LeadEmptyReplica => Focus::SoleMoves,
         KnownBug::RewriteFirstEntry
         | KnownBug::VoteWhileEmpty

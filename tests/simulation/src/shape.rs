@@ -18,6 +18,8 @@ const REPLICAS_MAX: u32 = 8;
 const CHANGES_PERCENT: u64 = 33;
 /// The last of so many seeds has a pool.
 const POOL_SEEDS: u64 = 16;
+/// The fourth of so many seeds has losses.
+const LOSS_SEEDS: u64 = 8;
 
 /// How accurate the clocks are in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,15 +68,18 @@ pub enum Focus {
     SoleMoves,
     /// Processes share a pool, on three brokers that keep their disks.
     Pools,
+    /// A cluster changes shape, and then loses disks and files: see [`crate::losses`].
+    Losses,
 }
 
 impl Focus {
-    pub const ALL: [(Self, &str); 5] = [
+    pub const ALL: [(Self, &str); 6] = [
         (Self::Fixed, "fixed"),
         (Self::Changes, "changes"),
         (Self::Moves, "moves"),
         (Self::SoleMoves, "sole-moves"),
         (Self::Pools, "pools"),
+        (Self::Losses, "losses"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -96,6 +101,8 @@ pub struct Shape {
     pub changes: Option<Changes>,
     /// Whether processes share a pool, through two gateways.
     pub has_pool: bool,
+    /// Whether the run is one of [`crate::losses`].
+    pub has_losses: bool,
 }
 
 impl Shape {
@@ -103,6 +110,7 @@ impl Shape {
         let (fixed, mut rng) = (Self::fixed(seed), SeededRng::new(seed, "changes"));
         let drawn = if rng.percent(CHANGES_PERCENT) { Focus::Changes } else { Focus::Fixed };
         let drawn = if (seed % POOL_SEEDS) + 1 == POOL_SEEDS { Focus::Pools } else { drawn };
+        let drawn = if seed % LOSS_SEEDS == 3 { Focus::Losses } else { drawn };
         let (brokers, replication_factor, partitions) = match focus.unwrap_or(drawn) {
             Focus::Fixed => return fixed,
             Focus::Pools => {
@@ -110,6 +118,13 @@ impl Shape {
                 let clocks = if fixed.clocks == Clocks::Wild { Clocks::Drifting } else { fixed.clocks };
                 let three = Self { brokers: 3, replication_factor: 3, partitions: 2, ..fixed };
                 return Self { clocks, disks: Disks::Kept, has_pool: true, ..three };
+            }
+            Focus::Losses => {
+                let brokers = 1 + rng.index(3);
+                let changes = Some(Changes { spares: 2 + rng.index(2), zones: 0, only_moves: false });
+                let replication_factor = 1 + rng.index(brokers) as u32;
+                let founded = Self { brokers, replication_factor, partitions: 3, changes, ..fixed };
+                return Self { clocks: Clocks::Right, disks: Disks::Kept, has_losses: true, ..founded };
             }
             Focus::Changes => (fixed.brokers.min(5), fixed.replication_factor, fixed.partitions.min(3)),
             Focus::Moves => (3, 3, 1),
@@ -151,6 +166,7 @@ impl Shape {
             },
             changes: None,
             has_pool: false,
+            has_losses: false,
         }
     }
 

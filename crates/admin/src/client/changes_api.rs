@@ -1,6 +1,11 @@
 //! The calls of `evenkeel cluster`: the cluster map and its changes.
 
-use evenkeel_api::changes::{Change, ChangeList, ChangeRequest, Map};
+use evenkeel_api::changes::{
+    AcceptLossRequest, AcceptedLoss, Change, ChangeList, ChangeRequest, Map, MapPartition,
+};
+use evenkeel_cluster::Quorum;
+use evenkeel_cluster::advice::JointQuorums;
+use evenkeel_protocol::{NodeId, PartitionId};
 use http::Method;
 
 use crate::client::cluster_api::{ClusterApi, json_of};
@@ -24,6 +29,26 @@ impl ClusterApi {
     /// Starts a change, unless the cluster is as requested.
     pub async fn start_change(&self, request: &ChangeRequest) -> Result<Change, Failure> {
         self.call_since_0_3(Method::POST, CHANGES_PATH, Some(&json_of(request)?)).await
+    }
+
+    /// Lets lost partitions begin again, empty. A dry run only checks that they are lost.
+    pub async fn accept_loss(
+        &self,
+        request: &AcceptLossRequest,
+        is_dry: bool,
+    ) -> Result<AcceptedLoss, Failure> {
+        let path = format!("/cluster/v2/accept-loss?dryRun={is_dry}");
+        self.call_since_0_3(Method::POST, &path, Some(&json_of(request)?)).await
+    }
+
+    /// The quorums of the groups that are in joint consensus. Gateways before 0.4.0 report none.
+    pub async fn joint_quorums(&self) -> Result<JointQuorums, Failure> {
+        let joint = |group: MapPartition| {
+            let [old, new] =
+                <[Vec<u64>; 2]>::try_from(group.joint_voters).ok()?.map(|set| set.into_iter().map(NodeId));
+            Some((PartitionId(group.partition_id), Quorum::joint(old, new)))
+        };
+        Ok(self.map().await?.partitions.into_iter().filter_map(joint).collect())
     }
 
     /// A change with its moves.

@@ -123,7 +123,8 @@ impl ClusterApi {
         let response = self.http.send(&method, &url, body).await?;
         if lacks_route(&response) {
             return Err(Failure::refused(format!(
-                "there is no {url}; if that is a gateway's API port, upgrade it to 0.3"
+                "there is no {url}; if that is a gateway's API port, upgrade it to {}",
+                evenkeel_protocol::ClusterVersion::NEWEST
             )));
         }
         let response = accepted(&url, response)?;

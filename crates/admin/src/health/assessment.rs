@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_cluster::advice::{Goal, Situation};
+use evenkeel_cluster::advice::{Goal, JointQuorums, Situation};
 use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, ReplicaHealth, judge_lag};
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
 use serde_json::{Value, json};
@@ -100,9 +100,10 @@ impl Assessment {
 pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
     let partitions = &topology.partitions;
     let leaderless = named(partitions, |partition| partition.leader.is_none());
-    let situation = Situation::of(topology);
-    let checks = [availability_problems, broker_problems, replica_problems];
-    let mut problems = divergence_problems(topology);
+    let situation = Situation::of(topology, &intent.joint);
+    let checks = [broker_problems, replica_problems];
+    let mut problems = divergence_problems(topology, &situation);
+    problems.extend(availability_problems(topology, &situation, &intent.joint));
     problems.extend(checks.iter().flat_map(|check| check(topology, &situation)));
     let followers = || partitions.iter().flat_map(|partition| followers(topology, partition));
     Assessment {
@@ -113,7 +114,11 @@ pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
         partitions: topology.partitions_count as usize,
         leaderless: (topology.partitions_count as usize).saturating_sub(partitions.len()) + leaderless.len(),
         misplaced: misplaced(topology).len(),
-        quorum_margin_min: partitions.iter().map(|p| quorum_margin(topology, p)).min().unwrap_or(0),
+        quorum_margin_min: partitions
+            .iter()
+            .map(|p| quorum_margin(topology, p, &intent.joint))
+            .min()
+            .unwrap_or(0),
         lag_bytes_max: max_lag(followers().map(|(_, replica)| replica.lag_bytes)),
         lag_entries_max: max_lag(followers().map(|(_, replica)| replica.lag_entries)),
         leaders: leaders_per_broker(topology),
@@ -127,15 +132,19 @@ fn problem(state: State, what: String, fix: impl Into<String>) -> Problem {
     Problem { state, what, fix: fix.into() }
 }
 
-fn divergence_problems(topology: &TopologyResponse) -> Vec<Problem> {
-    let disputed = findings::disputed(topology).map(|found| (State::Unhealthy, found));
-    let isolated = findings::quarantined(topology).chain(findings::refused(topology));
+fn divergence_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
+    let disputed = findings::disputed(topology, situation).map(|found| (State::Unhealthy, found));
+    let isolated = findings::quarantined(topology, situation).chain(findings::refused(topology, situation));
     let all = disputed.into_iter().chain(isolated.map(|found| (State::Degraded, found)));
     all.map(|(state, Finding { what, fix })| Problem { state, what, fix }).collect()
 }
 
 /// Partitions that cannot be read or written, and a system group that cannot decide.
-fn availability_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
+fn availability_problems(
+    topology: &TopologyResponse,
+    situation: &Situation,
+    joint: &JointQuorums,
+) -> Vec<Problem> {
     let partitions = &topology.partitions;
     let mut problems = Vec::new();
     let mut add = |what, fix: &str| problems.push(problem(State::Unhealthy, what, fix));
@@ -145,7 +154,7 @@ fn availability_problems(topology: &TopologyResponse, situation: &Situation) -> 
             "start the brokers; if they run, correct `cluster.brokers` of the gateway",
         );
     }
-    let lost = named(partitions, |partition| quorum_margin(topology, partition) < 0);
+    let lost = named(partitions, |partition| quorum_margin(topology, partition, joint) < 0);
     let leaderless = named(partitions, |partition| partition.leader.is_none());
     // One remedy for all groups, so that one command repairs the system group too.
     let remedy = situation.advice(Goal::Leader).to_string();

@@ -57,12 +57,12 @@ pub fn disagreements(topology: &TopologyResponse) -> impl Iterator<Item = Findin
 }
 
 /// Processes at a broker's address that the gateway ignores.
-pub fn refused(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
+pub fn refused(topology: &TopologyResponse, situation: &Situation) -> impl Iterator<Item = Finding> {
     topology.brokers.iter().filter(|broker| !broker.refused.is_empty()).map(move |broker| {
         let reason = broker.refused.escape_debug().to_string();
         let (what, fix) = reason.split_once("; ").unwrap_or((&reason, "see its log"));
         // An empty broker gets the cluster's UUID only once those that are down could not outvote the others.
-        let fix = match Situation::of(topology).advice_for(|_| false, Goal::Health) {
+        let fix = match situation.advice_for(|_| false, Goal::Health) {
             start if !start.is_empty() && what.contains("belongs to a cluster without a UUID") => {
                 format!("{start}, which an empty broker waits for; if it is not empty, {fix}")
             }
@@ -76,12 +76,12 @@ pub fn refused(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
     })
 }
 
-pub fn quarantined(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
+pub fn quarantined(topology: &TopologyResponse, situation: &Situation) -> impl Iterator<Item = Finding> {
     topology.brokers.iter().filter(|broker| !broker.quarantined_partitions.is_empty()).map(move |broker| {
         let (node, partitions) = (broker.node_id, &broker.quarantined_partitions);
         let diverged: BTreeSet<u32> = partitions.iter().copied().collect();
-        let advice = Situation::of(topology)
-            .advice_for(|group| diverged.contains(&group.id.0), Goal::Recovery(&[NodeId(node)]));
+        let advice =
+            situation.advice_for(|group| diverged.contains(&group.id.0), Goal::Recovery(&[NodeId(node)]));
         Finding {
             what: format!(
                 "broker {node} has diverged from the majority in partition {}",
@@ -93,7 +93,7 @@ pub fn quarantined(topology: &TopologyResponse) -> impl Iterator<Item = Finding>
 }
 
 /// Replicas that differ with no majority on either side: what clients read depends on the leader.
-pub fn disputed(topology: &TopologyResponse) -> Option<Finding> {
+pub fn disputed(topology: &TopologyResponse, situation: &Situation) -> Option<Finding> {
     let brokers = || topology.brokers.iter().filter(|broker| !broker.disputed_partitions.is_empty());
     let nodes: Vec<u64> = brokers().map(|broker| broker.node_id).collect();
     let mut partitions: Vec<u32> =
@@ -107,7 +107,7 @@ pub fn disputed(topology: &TopologyResponse) -> Option<Finding> {
             joined(&nodes)
         ),
         // A broker that is down may have the deciding replica.
-        fix: match Situation::of(topology).advice_for(|_| false, Goal::Health) {
+        fix: match situation.advice_for(|_| false, Goal::Health) {
             start if start.is_empty() => "see docs/runbooks/EvenkeelReplicaDiverged.md".to_owned(),
             start => {
                 format!("{start}; if that decides nothing, see docs/runbooks/EvenkeelReplicaDiverged.md")
@@ -139,7 +139,9 @@ mod tests {
     fn a_diverged_replica_is_rebuilt_only_while_the_others_run() {
         let mut view = crate::testing::topology(&[Some(0), Some(1), Some(0)]);
         view.brokers[2].quarantined_partitions = vec![1, 3];
-        let fix = |view: &TopologyResponse| quarantined(view).next().unwrap().fix;
+        let fix = |view: &TopologyResponse| {
+            quarantined(view, &Situation::of(view, &Default::default())).next().unwrap().fix
+        };
         assert!(fix(&view).contains("rebuild --config FILE --partition 1 --partition 3`"), "{}", fix(&view));
         view.brokers[1].reachable = false;
         assert_eq!(fix(&view), "start broker 1");

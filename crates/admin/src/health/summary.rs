@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_cluster::advice::{Goal, Situation};
+use evenkeel_cluster::advice::{Goal, JointQuorums, Situation};
 use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 use evenkeel_protocol::v1::{Broker, Partition, Replica, TopologyResponse};
 use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
@@ -31,6 +31,8 @@ pub struct Intent {
     pub running: Option<u64>,
     /// Why the pause state is unknown.
     pub unknown: Option<String>,
+    /// The moves that are in joint consensus. Only set while a replica is inactive.
+    pub joint: JointQuorums,
 }
 
 /// Summarizes the cluster's state and the remedies in one line.
@@ -42,8 +44,8 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
         .iter()
         .filter(|partition| lead(topology, partition) == Lead::NotPrimary)
         .collect();
-    let situation = Situation::of(topology);
-    let mut parts = faults(topology);
+    let situation = Situation::of(topology, &intent.joint);
+    let mut parts = faults(topology, &situation);
     if total == 0 {
         parts.push("the gateway knows no partition yet: are the brokers running?".to_owned());
     } else if led < total {
@@ -85,9 +87,10 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
 }
 
 /// Diverged replicas, conflicting settings and disk faults, each with its remedy.
-fn faults(topology: &TopologyResponse) -> Vec<String> {
-    let found = findings::disputed(topology).into_iter().chain(findings::quarantined(topology));
-    let found = found.chain(findings::refused(topology)).chain(findings::disagreements(topology));
+fn faults(topology: &TopologyResponse, situation: &Situation) -> Vec<String> {
+    let found =
+        findings::disputed(topology, situation).into_iter().chain(findings::quarantined(topology, situation));
+    let found = found.chain(findings::refused(topology, situation)).chain(findings::disagreements(topology));
     let mut faults: Vec<String> = found.map(|finding| format!("{}: {}", finding.what, finding.fix)).collect();
     let unwritable =
         topology.partitions.iter().filter(|partition| takes_no_writes(topology, partition)).count();
@@ -118,8 +121,8 @@ pub fn advice(topology: &TopologyResponse, misplaced: &[&Partition], intent: &In
         .collect();
     let nodes: Vec<NodeId> =
         awaited.values().copied().collect::<BTreeSet<_>>().into_iter().map(NodeId).collect();
-    let first =
-        Situation::of(topology).advice_for(|group| awaited.contains_key(&group.id.0), Goal::Recovery(&nodes));
+    let first = Situation::of(topology, &intent.joint)
+        .advice_for(|group| awaited.contains_key(&group.id.0), Goal::Recovery(&nodes));
     let movable = misplaced.len() - awaited.len();
     let rebalance = match intent.paused {
         true => "`evenkeel resume`, since ownership is paused, and then run `evenkeel rebalance`",

@@ -135,7 +135,9 @@ impl Job {
         });
         let (bar, tally) = (self.bar.clone(), Arc::clone(&self.tally));
         let too_large = if self.skip_bad { TooLarge::Skip } else { TooLarge::SuggestSkipping };
-        Writers { count: self.writers, overwrite: true, too_large, bar, tally }.write(client, items).await
+        Writers { count: self.writers, existing: writers::Existing::Replace, too_large, bar, tally }
+            .write(client, items)
+            .await
     }
 
     /// Fails if every record was skipped. An input without any is only worth a note: an empty batch is no error.

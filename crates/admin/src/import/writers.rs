@@ -82,6 +82,16 @@ impl Tally {
     }
 }
 
+/// What happens if the cluster has a record with the same key and another value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Existing {
+    Replace,
+    /// It stays, and counts as already there.
+    Keep,
+    /// It ends the work.
+    Fail,
+}
+
 /// What happens to a record that is too large for the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TooLarge {
@@ -97,8 +107,7 @@ pub enum TooLarge {
 #[derive(Clone, Debug)]
 pub struct Writers {
     pub count: usize,
-    /// Whether a record with another value is updated; otherwise it ends the work.
-    pub overwrite: bool,
+    pub existing: Existing,
     pub too_large: TooLarge,
     pub bar: ProgressBar,
     pub tally: Arc<Tally>,
@@ -215,7 +224,11 @@ impl Writer {
                     tally.already_there.fetch_add(1, Relaxed);
                     return Ok(());
                 }
-                Some(_) if !self.shared.overwrite => {
+                Some(_) if self.shared.existing == Existing::Keep => {
+                    tally.already_there.fetch_add(1, Relaxed);
+                    return Ok(());
+                }
+                Some(_) if self.shared.existing == Existing::Fail => {
                     let key = readable(&line.key);
                     let message =
                         format!("there is a record {key:?} with another value; --overwrite replaces it");
@@ -319,7 +332,7 @@ mod tests {
         });
         let writers = Writers {
             count: 64,
-            overwrite: false,
+            existing: Existing::Fail,
             too_large: TooLarge::Fail,
             bar: ProgressBar::hidden(),
             tally: Arc::default(),

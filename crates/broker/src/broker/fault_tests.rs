@@ -337,6 +337,7 @@ fn long_lease(options: &mut Options) {
 fn start(node: usize, size: usize, set: impl Fn(&mut Options), network: &Network) -> Broker {
     let folder = tempfile::tempdir().unwrap();
     let mut options = Options::default();
+    options.cluster.bootstrap_delay = Duration::ZERO;
     options.cluster.node_id = node as u64;
     options.cluster.brokers = (0..size).map(|node| format!("{node}=b{node}:1")).collect();
     (options.cluster.partitions, options.cluster.replication_factor) = (1, size as u32);

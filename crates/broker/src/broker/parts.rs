@@ -51,6 +51,8 @@ pub struct Foundation {
     pub seeds: Seeds,
     /// The cached map, or the seed.
     pub map: ClusterMap,
+    /// The map of an existing cluster that has claimed this broker.
+    pub claim: Option<Arc<ClusterMap>>,
 }
 
 /// What drivers and services share. Most are cheap handles.
@@ -85,7 +87,7 @@ pub struct Parts {
 impl Parts {
     /// Starts the replicas of `inventory`. Nothing drives them yet, and no peer is connected.
     pub async fn start(
-        Foundation { options, validated, security, seeds, map }: Foundation,
+        Foundation { options, validated, security, seeds, map, claim }: Foundation,
         storage: Storage,
         inventory: &Inventory,
         dialer: Dialer,
@@ -103,8 +105,9 @@ impl Parts {
         peering.sync(&peers, &map, &[]).into_iter().try_for_each(|peer| peer.map(drop))?;
         let registry = Registry::new(options.raft.lease, &storage.log);
         let host = Host::new(&options, storage.log.clone(), storage.store.clone(), peers.clone());
-        let starter = Starter { host, registry: registry.clone(), marks: marks.clone() };
-        starter.start_held(&map, inventory.held.keys().copied()).await?;
+        let starter =
+            Starter { host, registry: registry.clone(), marks: marks.clone(), is_claimed: claim.is_some() };
+        starter.start_held(&map, &inventory.held).await?;
         if map.head.version == 0
             && let Err(refused) =
                 record_layout(&ConfiguredLayout::new(&options, &map), &map, data, &registry).await
@@ -130,9 +133,16 @@ impl Parts {
             store: storage.store.clone(),
             state: GossipState::default(),
         });
+        if let Some(claim) = claim.filter(|_| registry.is_blank()) {
+            // Before the first handshake, which would otherwise ask the founders alone.
+            peering.sync(&peers, &claim, &[]).into_iter().try_for_each(|peer| peer.map(drop))?;
+            gossip.note_claim();
+            maps.set_offered(Some(claim));
+        }
         let handshake = Arc::new(Handshake {
             identity: identity.clone(),
             layout: LayoutFingerprint::of(&maps.current()).to_string(),
+            is_pinned: validated.pinned.is_some(),
             relies_on: marks.recovering().await.relies_on.iter().map(|(_, node)| NodeId(*node)).collect(),
             registry: registry.clone(),
             peers: peers.clone(),

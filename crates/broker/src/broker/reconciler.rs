@@ -6,6 +6,7 @@
 //! | To | in this order, each durably |
 //! | --- | --- |
 //! | open a replica | mark it as no voter, list it in the inventory, start it |
+//! | found a lost group again | list it as deleting, write its first state, list it as held, start it |
 //! | delete one | list it as deleting, stop it, forget its log and state, remove its marks, unlist it |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_cluster::map::{ClusterMap, Exporting, GroupEntry};
+use evenkeel_cluster::map::{ClusterMap, Exporting, GroupEntry, Refounding};
 use evenkeel_protocol::PartitionId;
 use evenkeel_raft_storage::{ExportingPhase, RecoveringReplicas, forget_replica};
 use tokio::task::{AbortHandle, JoinSet};
@@ -51,8 +52,6 @@ pub struct Reconciler {
     /// Of the replicas that are being deleted: those whose storage is being forgotten, and those where it is.
     forgetting: BTreeSet<PartitionId>,
     forgotten: BTreeSet<PartitionId>,
-    /// Groups of which no broker has anything, with the replicas that found them again.
-    founding: BTreeMap<PartitionId, GroupEntry>,
     has_compared_settings: bool,
 }
 
@@ -67,7 +66,6 @@ impl Reconciler {
             released: BTreeSet::new(),
             forgetting: BTreeSet::new(),
             forgotten: BTreeSet::new(),
-            founding: BTreeMap::new(),
             has_compared_settings: false,
         }
     }
@@ -168,7 +166,7 @@ impl Reconciler {
         self.finish_deletions().await?;
         let (mut to_open, mut to_delete) = (BTreeMap::new(), Vec::new());
         for (partition, entry) in map.groups() {
-            let step = reconcile::next_step(entry.on(parts.validated.node), self.local(partition));
+            let step = reconcile::next_step(entry.on(parts.validated.node), self.local(partition, entry));
             if step != Step::Confirm {
                 self.released.remove(&partition);
                 if let Some(asking) = self.confirming.remove(&partition) {
@@ -187,7 +185,7 @@ impl Reconciler {
         self.settle(map).await
     }
 
-    fn local(&self, partition: PartitionId) -> Local {
+    fn local(&self, partition: PartitionId, entry: &GroupEntry) -> Local {
         let Some(since) = self.inventory.held.get(&partition).copied() else {
             return if self.inventory.deleting.contains(&partition) {
                 Local::Deleting
@@ -195,14 +193,17 @@ impl Reconciler {
                 Local::Absent
             };
         };
-        let is_seeded = self.parts.registry.get(partition.0).is_some_and(|replica| {
-            replica.participation().is_undetermined() && replica.log().state().last_log_id.is_some()
-        });
-        if is_seeded {
-            Local::Seeded
-        } else {
-            Local::Running { since, is_released: self.released.contains(&partition) }
+        let Some(replica) = self.parts.registry.get(partition.0) else {
+            return Local::Running { since, is_released: false };
+        };
+        let last_index = replica.log().state().last_log_id.map(|last| last.index);
+        if replica.participation().is_undetermined() && last_index == Some(0) {
+            return Local::Seeded;
         }
+        let is_given_up = entry.refounding.as_ref().is_some_and(|refounding| {
+            since < refounding.version && last_index < Some(refounding.first_index())
+        });
+        Local::Running { since, is_released: is_given_up || self.released.contains(&partition) }
     }
 
     async fn change_inventory(&mut self, change: impl FnOnce(&mut Inventory)) -> Result<(), BrokerError> {
@@ -296,14 +297,26 @@ impl Reconciler {
             return Ok(());
         }
         let parts = self.parts.clone();
-        let founds = |partition: &PartitionId| self.founding.get(partition) == map.group(*partition);
-        let empty: Vec<PartitionId> = placed.keys().copied().filter(|partition| !founds(partition)).collect();
+        let (node, directory) = (parts.validated.node, parts.storage.data.broker_uuid().to_string());
+        let mut refounded = BTreeMap::new();
+        for (&partition, &since) in &placed {
+            let refounding = map.group(partition).and_then(|entry| entry.refounding.as_ref());
+            let ours =
+                refounding.filter(|it| it.version == since && it.founders.get(&node) == Some(&directory));
+            refounded.extend(ours.map(|refounding| (partition, refounding)));
+        }
+        let empty: Vec<PartitionId> =
+            placed.keys().copied().filter(|id| !refounded.contains_key(id)).collect();
         parts.starter.mark_empty(map, &empty).await?;
-        self.change_inventory(|inventory| inventory.held.extend(&placed)).await?;
+        self.refound(map, refounded).await?;
+        let list = |inventory: &mut Inventory| {
+            inventory.deleting.retain(|partition| !placed.contains_key(partition));
+            inventory.held.extend(&placed);
+        };
+        self.change_inventory(list).await?;
         let marks = parts.marks.recovering().await;
         for (partition, since) in placed {
-            self.founding.remove(&partition);
-            let replica = parts.starter.start(map, partition, &marks).await?;
+            let replica = parts.starter.start(map, partition, since, &marks).await?;
             tracing::info!(%partition, since, "opened a replica");
             self.drivers.drive(&replica);
         }
@@ -311,19 +324,32 @@ impl Reconciler {
         Ok(())
     }
 
+    /// Writes the first state of groups whose loss an operator has accepted, and leaves them listed as deleting.
+    async fn refound(
+        &mut self,
+        map: &ClusterMap,
+        groups: BTreeMap<PartitionId, &Refounding>,
+    ) -> Result<(), BrokerError> {
+        let mut empty = Vec::new();
+        for (partition, refounding) in groups {
+            let stored = self.parts.starter.open(map, partition, refounding.version)?;
+            // Otherwise it has begun already, and the inventory was lost.
+            if stored.is_empty() {
+                tracing::warn!(%partition, "an operator has accepted the loss of this group: it begins again, empty");
+                empty.push((stored, refounding));
+            }
+        }
+        let partitions: Vec<PartitionId> = empty.iter().map(|(stored, _)| stored.partition()).collect();
+        self.change_inventory(|inventory| inventory.deleting.extend(partitions)).await?;
+        let written: Vec<_> =
+            empty.into_iter().map(|(stored, refounding)| stored.refound(refounding)).collect();
+        futures::future::try_join_all(written).await.map(drop).map_err(BrokerError::WriteMap)
+    }
+
     /// Promotes the empty replicas that turn out to be new, and starts the recovery of those that lost their data.
     async fn settle(&mut self, map: &ClusterMap) -> Result<(), BrokerError> {
         let parts = self.parts.clone();
-        let (mut new, lost) = parts.bootstrap.origins(map);
-        if map.head.version > 0 && !new.is_empty() {
-            // Their logs lack the founding entry, which a running replica cannot be given.
-            let partitions: Vec<PartitionId> = new.drain(..).map(|replica| replica.partition()).collect();
-            for partition in &partitions {
-                tracing::warn!(%partition, "no broker has anything of this group: it begins again, empty");
-                self.founding.extend(map.group(*partition).map(|entry| (*partition, entry.clone())));
-            }
-            self.delete(&partitions).await?;
-        }
+        let (new, lost) = parts.bootstrap.origins(map);
         // This must be durable before any of them votes.
         let unmark = |marks: &mut RecoveringReplicas| {
             new.iter().for_each(|replica| marks.remove(replica.partition().0));

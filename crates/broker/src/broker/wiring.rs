@@ -20,6 +20,7 @@ use crate::election::elector::Impediment;
 use crate::election::ticker::Ticker;
 use crate::error::BrokerError;
 use crate::integrity::checker::Checker;
+use crate::membership::claims;
 use crate::membership::sponsor::Sponsor;
 use crate::observer::Observer;
 use crate::replica::proposal_permits::ProposalPermits;
@@ -90,6 +91,7 @@ impl Broker {
         tasks.spawn(checker.run());
         tasks.spawn(parts.peers.move_pace().run());
         tasks.spawn(parts.gossip.clone().run());
+        tasks.spawn(claims::run(parts.handshake.clone(), parts.peering.clone()));
         tasks.spawn_to_end(parts.security.clone().watch_files());
         tasks.spawn(parts.manage_free_space());
         tasks.spawn(parts.drained.clone().persist());

@@ -63,6 +63,11 @@ pub struct ClusterOptions {
     pub brokers: Vec<String>,
     /// `HOST:PORT` of some brokers of the cluster to join. With it, this broker never founds a cluster.
     pub join: Vec<String>,
+    /// The UUID of the only cluster to take part in; empty for any.
+    pub uuid: String,
+    /// How long a founder with an empty directory waits for an existing cluster to claim it.
+    #[serde(with = "evenkeel_input::serde_duration")]
+    pub bootstrap_delay: Duration,
     /// This broker's failure domain; empty for none.
     pub zone: String,
     /// How long this broker may be down before its replicas are rebuilt elsewhere; zero for ever.
@@ -86,6 +91,8 @@ impl Default for ClusterOptions {
             node_id: 0,
             brokers: vec!["0=127.0.0.1:26501".into()],
             join: Vec::new(),
+            uuid: String::new(),
+            bootstrap_delay: Duration::from_secs(3),
             zone: String::new(),
             replace_after: Duration::ZERO,
             partitions: 12,
@@ -309,6 +316,14 @@ impl Settings for Options {
         (
             "cluster.join",
             "HOST:PORT of some brokers of a running cluster, which then supplies its name, partitions and layout",
+        ),
+        (
+            "cluster.uuid",
+            "Take part only in the cluster with this UUID, and never bootstrap a new one; empty: any",
+        ),
+        (
+            "cluster.bootstrap_delay",
+            "How long an empty broker waits for an existing cluster to claim it before it bootstraps one",
         ),
         ("cluster.zone", "This broker's rack or availability zone; replicas are spread over zones"),
         (

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use evenkeel_cluster::placement::{Distribution, DistributionError, FixedPartition};
-use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, Priority};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, Priority};
 use evenkeel_server::http::HostNames;
 use evenkeel_settings::THREADS_MAX;
 use evenkeel_transport::{Checked, ClusterRole, Security};
@@ -56,6 +56,8 @@ pub struct Validated {
     pub distribution: Option<Distribution>,
     /// The highest cluster version that this broker agrees to.
     pub version_max: ClusterVersion,
+    /// `cluster.uuid`.
+    pub pinned: Option<ClusterUuid>,
     /// TLS and authentication.
     pub security: Checked,
     /// The host names that the monitoring port accepts.
@@ -96,7 +98,13 @@ impl Options {
         self.check_durations()?;
         let distribution = join.is_empty().then(|| self.distribution(&brokers)).transpose()?;
         let version_max = self.version_max()?;
-        Ok(Validated { node, address, brokers, join, distribution, version_max, security, names })
+        let pinned = ClusterUuid::from_setting(&self.cluster.uuid)
+            .map_err(|remedy| refuse("cluster.uuid", quoted(&self.cluster.uuid), "is not a UUID", remedy))?;
+        if self.cluster.bootstrap_delay > DURATION_MAX {
+            let delay = humantime::format_duration(self.cluster.bootstrap_delay);
+            return Err(refuse("cluster.bootstrap_delay", delay, "is too long", "set at most 10m"));
+        }
+        Ok(Validated { node, address, brokers, join, distribution, version_max, pinned, security, names })
     }
 
     fn version_max(&self) -> Result<ClusterVersion, OptionsError> {

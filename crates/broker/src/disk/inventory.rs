@@ -7,15 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use evenkeel_cluster::map::{ClusterMap, Exporting};
+use evenkeel_cluster::map::{ClusterMap, Exporting, GroupEntry};
 use evenkeel_protocol::PartitionId;
+use evenkeel_raft_storage::data_dir::INVENTORY_FILE;
 use evenkeel_raft_storage::{DataDirectory, Offload};
 use serde::{Deserialize, Serialize};
 
-use super::layout::{bootstrapped_groups, read_file};
+use super::layout::{Damaged, bootstrapped_groups, read_file};
 use crate::error::LayoutError;
-
-const INVENTORY_FILE: &str = "replicas.json";
 
 /// The field names are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,20 +30,31 @@ pub struct Inventory {
 impl Inventory {
     /// What the directory holds. `map` is the cached map, or the seed.
     pub fn read(data: &DataDirectory, map: &ClusterMap) -> Result<Self, LayoutError> {
-        let remedy =
-            "restore it from a copy, or empty the directory to fetch all replicas from the other brokers";
-        let groups = match (read_file(data, INVENTORY_FILE, remedy)?, map.head.version) {
-            (Some(_), 0) => {
-                return Err(LayoutError(format!(
-                    "data.directory = {}: map.json is missing beside {INVENTORY_FILE}; start with cluster.join to fetch it again",
-                    data.path().display()
-                )));
+        let groups = match read_file(data, INVENTORY_FILE)? {
+            Ok(Some(stored)) => return Ok(stored),
+            Ok(None) if map.head.version == 0 => {
+                map.placed_on(data.node_id()).map(|(partition, _)| partition).collect()
             }
-            (Some(stored), _) => return Ok(stored),
-            (None, 0) => map.placed_on(data.node_id()).map(|(partition, _)| partition).collect(),
-            (None, _) => bootstrapped_groups(data)?,
+            Ok(None) => match bootstrapped_groups(data) {
+                Ok(groups) => groups,
+                Err(LayoutError(what)) => return Ok(Self::repair(data, map, &what)),
+            },
+            Err(Damaged(what)) => return Ok(Self::repair(data, map, &what)),
         };
         Ok(Self { held: groups.into_iter().map(|partition| (partition, 0)).collect(), ..Self::default() })
+    }
+
+    /// Lists every group. Those that the map omits are then deleted as usual: if they are empty, or once their
+    /// leaders confirm it.
+    fn repair(data: &DataDirectory, map: &ClusterMap, damage: &str) -> Self {
+        tracing::warn!(damage, "listing this broker's replicas anew; check the disk");
+        let since = |entry: &GroupEntry| entry.on(data.node_id()).map_or(0, |placed| placed.since);
+        let repaired =
+            Self { held: map.groups().map(|(id, entry)| (id, since(entry))).collect(), ..Self::default() };
+        if let Err(error) = data.write_file(INVENTORY_FILE, &repaired) {
+            tracing::warn!(%error, "{INVENTORY_FILE} is not repaired yet");
+        }
+        repaired
     }
 
     /// Makes a change durable, and then visible. Needs a cached map, unless nothing changes.

@@ -20,14 +20,13 @@ use evenkeel_cluster::placement::Distribution;
 use evenkeel_protocol::wire_version::{self, LAYOUT};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::DataDirectory;
+use evenkeel_raft_storage::data_dir::LAYOUT_FILE;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Status};
 
 use crate::config::{BrokerAddress, Options, Scheme, Validated};
 use crate::error::LayoutError;
-
-const LAYOUT_FILE: &str = "layout.json";
 
 /// The brokers, and the placement of replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +50,11 @@ impl Layout {
     }
 
     fn read(data: &DataDirectory) -> Result<Option<Self>, LayoutError> {
-        read_file(data, LAYOUT_FILE, "restore it from a copy")
+        read_file(data, LAYOUT_FILE)?.map_err(|Damaged(what)| {
+            LayoutError(format!(
+                "{what}; restore it from a copy, or delete it and start with unchanged settings"
+            ))
+        })
     }
 
     /// The numbers of brokers, partitions and replicas, and a checksum of everything that must match.
@@ -209,22 +212,22 @@ impl ConfiguredLayout {
     }
 }
 
-/// Reads one of the broker's JSON files; `None` if it does not exist. `remedy` is for one that is damaged.
+/// Names a file whose content is wrong, and how.
+pub(super) struct Damaged(pub String);
+
+/// Reads one of the broker's JSON files; `None` if it does not exist. Some can be repaired if they are damaged, but
+/// none if it cannot be accessed.
 pub(super) fn read_file<T: DeserializeOwned>(
     data: &DataDirectory,
     name: &str,
-    remedy: &str,
-) -> Result<Option<T>, LayoutError> {
-    let json = match std::fs::read(data.path().join(name)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        json => json.map_err(|error| not_accessible(data, name, &error))?,
-    };
-    serde_json::from_slice(&json).map(Some).map_err(|error| {
-        LayoutError(format!(
-            "data.directory = {}: {name} cannot be read ({error}); {remedy}",
+) -> Result<Result<Option<T>, Damaged>, LayoutError> {
+    match data.read_file(name) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(Err(Damaged(format!(
+            "data.directory = {}: {name} cannot be read ({error})",
             data.path().display()
-        ))
-    })
+        )))),
+        read => read.map(Ok).map_err(|error| not_accessible(data, name, &error)),
+    }
 }
 
 fn not_accessible(data: &DataDirectory, name: &str, error: &io::Error) -> LayoutError {

@@ -5,15 +5,17 @@ use std::io;
 use std::sync::Arc;
 
 use evenkeel_cluster::map::ClusterMap;
+use evenkeel_raft_storage::data_dir::{INVENTORY_FILE, MAP_FILE};
 use evenkeel_raft_storage::{DataDirectory, Offload};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 
-use super::layout::{ConfiguredLayout, read_file, seed};
+use super::layout::{ConfiguredLayout, Damaged, read_file, seed};
 use crate::config::{Options, Validated};
 use crate::error::LayoutError;
 
-const MAP_FILE: &str = "map.json";
+/// Exists while the map has no other member, from which a damaged cache could be fetched.
+const COPY_FILE: &str = "map-copy.json";
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -22,15 +24,34 @@ struct MapFile<M> {
     map: M,
 }
 
-/// The cached map or, without one, the seed if the directory agrees with it. `None` for a broker that has yet to
-/// join.
+/// The cached map or, without one, the seed if the directory agrees with it. `None` if the map must be
+/// fetched: the broker has yet to join, or its cache is damaged.
 pub fn known_map(
     options: &Options,
     validated: &Validated,
     data: &DataDirectory,
 ) -> Result<Option<ClusterMap>, LayoutError> {
-    if let Some(cached) = read(data)? {
-        return Ok(Some(cached));
+    match (read(data, MAP_FILE)?, read(data, COPY_FILE)?.ok().flatten()) {
+        (Ok(Some(cached)), copy) => {
+            if copy.as_ref() != needs_copy(data, &cached).then_some(&cached) {
+                repair(data, &cached);
+            }
+            return Ok(Some(cached));
+        }
+        (_, Some(copy)) => {
+            tracing::warn!("{MAP_FILE} is damaged or missing: using {COPY_FILE}; check the disk");
+            repair(data, &copy);
+            return Ok(Some(copy));
+        }
+        (Err(Damaged(what)), None) => {
+            tracing::warn!("{what}: it must be fetched from another broker; check the disk");
+            return Ok(None);
+        }
+        (Ok(None), None) => {}
+    }
+    let had_map = data.path().join(INVENTORY_FILE).exists();
+    if had_map || validated.pinned.is_some() && data.cluster_identity().uuid.is_none() {
+        return Ok(None);
     }
     let Some(mut seed) = seed(options, validated) else { return Ok(None) };
     ConfiguredLayout::new(options, &seed).check(data)?;
@@ -38,23 +59,43 @@ pub fn known_map(
     Ok(Some(seed))
 }
 
-fn read(data: &DataDirectory) -> Result<Option<ClusterMap>, LayoutError> {
-    const REMEDY: &str = "delete it, and start with cluster.join to fetch it again";
-    let Some(MapFile::<ClusterMap> { format, map }) = read_file(data, MAP_FILE, REMEDY)? else {
-        return Ok(None);
+fn read(data: &DataDirectory, name: &str) -> Result<Result<Option<ClusterMap>, Damaged>, LayoutError> {
+    let unreadable = |problem: String| {
+        format!("data.directory = {}: {name} cannot be read ({problem})", data.path().display())
     };
-    let problem = match map.check() {
-        _ if format > FORMAT => format!("its format {format} is newer than {FORMAT}"),
-        Err(invalid) => invalid.to_string(),
-        Ok(()) => return Ok(Some(map)),
-    };
-    let path = data.path().display();
-    Err(LayoutError(format!("data.directory = {path}: {MAP_FILE} cannot be read ({problem}); {REMEDY}")))
+    match read_file::<MapFile<ClusterMap>>(data, name)? {
+        Ok(Some(MapFile { format, .. })) if format > FORMAT => {
+            let what = unreadable(format!("its format {format} is newer than {FORMAT}"));
+            Err(LayoutError(format!("{what}; run the version that wrote it or a later one")))
+        }
+        Ok(Some(MapFile { map, .. })) => {
+            Ok(map.check().map(|()| Some(map)).map_err(|invalid| Damaged(unreadable(invalid.to_string()))))
+        }
+        other => Ok(other.map(|_| None)),
+    }
+}
+
+fn needs_copy(data: &DataDirectory, map: &ClusterMap) -> bool {
+    map.members().all(|(node, _)| node == data.node_id())
+}
+
+/// A full disk must not prevent the start.
+fn repair(data: &DataDirectory, map: &ClusterMap) {
+    if let Err(error) = write(data, map) {
+        tracing::warn!(%error, "the cluster map cannot be cached; check the disk and its free space");
+    }
 }
 
 /// Caches a map durably. Blocks.
 pub fn write(data: &DataDirectory, map: &ClusterMap) -> io::Result<()> {
-    data.write_file(MAP_FILE, &MapFile { format: FORMAT, map })
+    let file = MapFile { format: FORMAT, map };
+    // First, so that the copy is never the older one.
+    if needs_copy(data, map) {
+        data.write_file(COPY_FILE, &file)?;
+    } else {
+        data.remove_file(COPY_FILE)?;
+    }
+    data.write_file(MAP_FILE, &file)
 }
 
 /// The maps that a broker knows.

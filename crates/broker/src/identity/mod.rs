@@ -6,6 +6,7 @@
 
 pub mod rules;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -47,6 +48,8 @@ struct Inner {
     /// Held while the file is written.
     writing: Mutex<()>,
     checked: watch::Sender<bool>,
+    /// The clusters that knew another data directory under this node id.
+    predecessors: parking_lot::Mutex<BTreeSet<ClusterUuid>>,
 }
 
 impl LocalIdentity {
@@ -64,6 +67,7 @@ impl LocalIdentity {
             member: watch::Sender::new(member),
             writing: Mutex::new(()),
             checked: watch::Sender::new(false),
+            predecessors: Default::default(),
         }))
     }
 
@@ -110,6 +114,16 @@ impl LocalIdentity {
         tokio::spawn(update).await.map_err(io::Error::other)?
     }
 
+    /// Records that this cluster was bootstrapped with another data directory under this node id.
+    pub fn note_predecessor(&self, cluster: ClusterUuid) {
+        self.0.predecessors.lock().insert(cluster);
+    }
+
+    /// Whether the directory is known to replace one that its cluster has lost.
+    pub fn is_replacement(&self) -> bool {
+        self.uuid().is_some_and(|ours| self.0.predecessors.lock().contains(&ours))
+    }
+
     /// Records that the first round of handshakes has confirmed the cluster.
     pub fn set_checked(&self) {
         self.0.checked.send_replace(true);
@@ -139,6 +153,7 @@ impl LocalIdentity {
             // Not a broker.
             (None, None) => return Ok(request),
         };
+        wire_version::check_release(&request, self.version())?;
         rules::admit(&self.0.member.borrow(), caller)?;
         Ok(request)
     }

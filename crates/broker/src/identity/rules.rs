@@ -229,6 +229,7 @@ mod tests {
             uuid: has('x').then_some(X).or(has('y').then_some(Y)),
             version: if has('2') { NEW } else { OLD },
             bootstrapping: has('n'),
+            claimed_by: None,
             known_folders,
         };
         let version_max = if has('h') { OLD } else { NEW };

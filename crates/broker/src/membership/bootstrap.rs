@@ -99,6 +99,7 @@ impl Bootstrap {
             map_version: map.head.version,
             reports: others.map(|node| (node, reports.get(&node).cloned().unwrap_or_default())).collect(),
             has_waited: self.0.has_waited.load(Ordering::Relaxed) && !is_latecomer,
+            is_replacement: self.0.identity.is_replacement(),
         };
         for replica in self.0.registry.iter().filter(|replica| replica.participation().is_undetermined()) {
             let partition = replica.partition();

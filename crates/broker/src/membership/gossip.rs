@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use evenkeel_cluster::map::ClusterMap;
@@ -19,13 +20,13 @@ use crate::disk::map_cache::MapCache;
 use crate::identity::{LocalIdentity, rules};
 use crate::metric_definitions as metric;
 use crate::registry::Registry;
-use crate::replication::peer::Peers;
+use crate::replication::peer::{Peer, Peers};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between rounds. A gateway's push usually arrives meanwhile.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The members of a cluster that exists repeat their offer in every round of handshakes. One that nobody repeats
-/// came from a gateway whose brokers all lost their disks, and must not keep those from beginning again.
+/// An offer that no broker has backed came from a gateway whose brokers all lost their disks, and must not keep
+/// those from beginning again.
 const OFFER_EXPIRY: Duration = Duration::from_secs(10);
 
 /// Accepts, fetches and passes on maps.
@@ -43,6 +44,8 @@ pub struct GossipState {
     /// The map versions that peers have reported since the last round.
     versions: Mutex<BTreeMap<NodeId, u64>>,
     offered_at: Mutex<Option<Instant>>,
+    /// A member of an existing cluster has been heard, so no offer expires.
+    is_claimed: AtomicBool,
     wake: Notify,
 }
 
@@ -50,10 +53,12 @@ impl Gossip {
     /// Records the map version of a peer that is of this cluster, or may be.
     pub fn note(&self, node: NodeId, version: u64) {
         self.state.versions.lock().insert(node, version);
-        if version > 0 {
-            *self.state.offered_at.lock() = Some(Instant::now());
-        }
         self.wake();
+    }
+
+    /// Records that a member of an existing cluster lists this broker.
+    pub fn note_claim(&self) {
+        self.state.is_claimed.store(true, Ordering::Relaxed);
     }
 
     /// Starts a round, for example because the directory now belongs to a cluster.
@@ -136,7 +141,8 @@ impl Gossip {
             }
             // A peer that is behind usually pulls. It cannot if it knows none of the present members.
             let behind = versions.iter().filter(|(_, version)| **version < settled);
-            futures::future::join_all(behind.map(|(node, _)| self.push(*node))).await;
+            let behind: Vec<_> = behind.filter_map(|(node, _)| self.peers.get(*node)).collect();
+            futures::future::join_all(behind.iter().map(|peer| self.push(peer))).await;
             settled = self.maps.version();
             sleep(ROUND_INTERVAL_MIN).await;
         }
@@ -146,6 +152,7 @@ impl Gossip {
         let is_settled = match self.identity.uuid() {
             // If it is ours and cannot be written yet, it goes on forbidding a bootstrap.
             Some(ours) => offered.head.cluster_uuid != Some(ours) || self.accept(offered).await.is_ok(),
+            None if self.state.is_claimed.load(Ordering::Relaxed) => false,
             None => self.state.offered_at.lock().is_none_or(|at| at.elapsed() >= OFFER_EXPIRY),
         };
         if is_settled {
@@ -154,7 +161,7 @@ impl Gossip {
     }
 
     async fn pull(&self, node: NodeId, known_version: u64) {
-        let Some(mut client) = self.client(node) else { return };
+        let Some(mut client) = self.peers.get(node).map(|peer| client(&peer)) else { return };
         let request = pb::GetMapRequest { known_version, or_seed: false };
         if let Ok(Ok(map)) = timeout(CALL_TIMEOUT, client.get_map(request)).await
             && let Err(refused) = self.receive(map.get_ref()).await
@@ -163,17 +170,15 @@ impl Gossip {
         }
     }
 
-    async fn push(&self, node: NodeId) {
-        let Some(mut client) = self.client(node) else { return };
+    /// Sends this broker's map to another.
+    pub async fn push(&self, peer: &Peer) {
+        let (node, mut client) = (peer.node, client(peer));
         if let Ok(Err(refused)) = timeout(CALL_TIMEOUT, client.put_map(self.maps.current().encode())).await {
             tracing::debug!(peer = %node, reason = refused.message(), "it did not accept the map");
         }
     }
+}
 
-    fn client(&self, node: NodeId) -> Option<MembershipClient<PrefixedChannel>> {
-        Some(
-            MembershipClient::new(self.peers.get(node)?.channel())
-                .max_decoding_message_size(MESSAGE_BYTES_MAX),
-        )
-    }
+fn client(peer: &Peer) -> MembershipClient<PrefixedChannel> {
+    MembershipClient::new(peer.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }

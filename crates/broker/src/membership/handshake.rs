@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::Quorum;
+use evenkeel_cluster::{Quorum, roster};
 use evenkeel_protocol::internal::v1::{self as pb, handshake_server};
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, Precondition, batch_operation, precondition};
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP, wire_version};
 use evenkeel_raft_storage::data_dir::ClusterIdentity;
 use evenkeel_raft_storage::{Command, StateStore};
 use futures::StreamExt;
@@ -18,7 +18,7 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
@@ -57,6 +57,8 @@ pub struct Handshake {
     pub layout: String,
     /// The brokers that an operator named with `--rely-on`.
     pub relies_on: BTreeSet<NodeId>,
+    /// `cluster.uuid` is set, so the claims of other clusters are ignored.
+    pub is_pinned: bool,
     pub registry: Registry,
     pub peers: Peers,
     pub store: StateStore,
@@ -71,7 +73,8 @@ pub struct HandshakeState {
     last_seen: Mutex<BTreeMap<NodeId, pb::BrokerIdentity>>,
     /// The brokers that did not agree to cluster version 0.3 when they last responded.
     holding_back: Mutex<BTreeSet<NodeId>>,
-    has_reported_lost_cluster: AtomicBool,
+    /// A cluster that has outgrown this broker's, and lists it.
+    claimed_by: watch::Sender<Option<ClusterUuid>>,
     news: Notify,
     /// Shared with the readiness probe: a round has ended, and no UUID is about to be generated.
     pub settled: Arc<AtomicBool>,
@@ -80,6 +83,24 @@ pub struct HandshakeState {
 impl Handshake {
     /// Returns only if this broker must stop.
     pub async fn run(&self) -> BrokerError {
+        tokio::select! {
+            biased;
+            claimed = self.until_claimed() => claimed,
+            other_cluster = self.run_rounds() => other_cluster,
+        }
+    }
+
+    async fn until_claimed(&self) -> BrokerError {
+        let claim = self.state.claimed_by.subscribe().wait_for(Option::is_some).await.ok().and_then(|by| *by);
+        let (ours, theirs) = self.identity.uuid().zip(claim).expect("a claim is between two clusters");
+        // So that a restart does not serve the wrong cluster again.
+        if let Err(error) = self.identity.update(move |cluster| cluster.claimed_by = Some(theirs)).await {
+            tracing::error!("{}", BrokerError::WriteIdentity(error));
+        }
+        BrokerError::Claimed { ours, theirs }
+    }
+
+    async fn run_rounds(&self) -> BrokerError {
         let started = Instant::now();
         let mut system = self.registry.get(SYSTEM_GROUP.0).map(|replica| replica.reader().applied());
         let mut has_warned = false;
@@ -190,6 +211,7 @@ impl Handshake {
     pub fn own(&self) -> pb::BrokerIdentity {
         let Member { node, folder, cluster, version_max } = self.identity.get();
         let known_folders = cluster.known_folders.iter().map(|(node, folder)| (node.0, folder.to_string()));
+        let map = self.gossip.maps.current();
         pb::BrokerIdentity {
             node_id: node.0,
             broker_uuid: folder.to_string(),
@@ -200,7 +222,8 @@ impl Handshake {
             known_folders: known_folders.collect(),
             layout: self.layout.clone(),
             settings: self.status.settings(),
-            map_version: self.gossip.maps.version(),
+            map_version: map.head.version,
+            roster: Some(roster::of(&map)),
         }
     }
 
@@ -211,17 +234,15 @@ impl Handshake {
         let same_layout = theirs.layout == self.layout;
         let are_two_clusters =
             me.cluster.uuid.zip(other.cluster.uuid).is_some_and(|(ours, theirs)| ours != theirs);
-        let Some(peer) = self.peers.get(other.node) else {
-            if same_layout && are_two_clusters && theirs.map_version > 0 {
-                self.report_lost_cluster(&other);
-            }
-            return Reply::OtherLayout;
-        };
+        if same_layout {
+            self.note_history(&theirs, &me, &other);
+        }
+        let Some(peer) = self.peers.get(other.node) else { return Reply::OtherLayout };
         if same_layout && !are_two_clusters {
             self.gossip.note(other.node, theirs.map_version);
         }
         // Maps change often, and are no reason for another round.
-        let theirs = pb::BrokerIdentity { map_version: 0, ..theirs };
+        let theirs = pb::BrokerIdentity { map_version: 0, roster: None, ..theirs };
         let is_foreign = same_layout && me.is_foreign_to(&other);
         if is_foreign {
             // The peer stream may be older than either UUID.
@@ -244,14 +265,24 @@ impl Handshake {
         if same_layout { Reply::Member(other) } else { Reply::OtherLayout }
     }
 
-    /// An empty broker whose configuration names no running member cannot know that its cluster has grown.
-    fn report_lost_cluster(&self, caller: &Member) {
-        if !self.state.has_reported_lost_cluster.swap(true, Ordering::Relaxed) {
-            tracing::error!(
-                "broker {} of another cluster has this broker in its map; if this one lost its disk and began a new cluster, \
-                 stop it, empty data.directory, and start it with cluster.join",
-                caller.node
-            );
+    /// Records what shows that a cluster with the same founders existed before this data directory did.
+    fn note_history(&self, theirs: &pb::BrokerIdentity, me: &Member, other: &Member) {
+        let Some(cluster) = other.cluster.uuid else { return };
+        if other.cluster.known_folders.get(&me.node).is_some_and(|folder| *folder != me.folder) {
+            self.identity.note_predecessor(cluster);
+        }
+        if theirs.map_version == 0
+            || theirs.roster.as_ref().is_some_and(|all| !all.members.contains(&theirs.node_id))
+        {
+            return;
+        }
+        self.gossip.note_claim();
+        let is_rival = |theirs| roster::has_outgrown(theirs, &roster::of(&self.gossip.maps.current()));
+        if !self.is_pinned
+            && me.cluster.uuid.is_some_and(|ours| ours != cluster)
+            && theirs.roster.as_ref().is_some_and(is_rival)
+        {
+            self.state.claimed_by.send_replace(Some(cluster));
         }
     }
 
@@ -370,6 +401,7 @@ fn member_from_wire(wire: &pb::BrokerIdentity) -> Option<Member> {
         version: ClusterVersion::from_wire(wire.cluster_version),
         bootstrapping: wire.bootstrapping,
         known_folders: wire.known_folders.iter().map(folder).collect::<Option<_>>()?,
+        claimed_by: None,
     };
     Some(Member {
         node: NodeId(wire.node_id),
@@ -385,6 +417,7 @@ impl handshake_server::Handshake for Handshake {
         &self,
         request: Request<pb::BrokerIdentity>,
     ) -> Result<Response<pb::BrokerIdentity>, Status> {
+        wire_version::check_release(&request, self.identity.version())?;
         let caller = self.read(request.into_inner());
         let met = self.meet(&caller).await;
         met.map_err(|error| Status::unavailable(format!("the data directory cannot be written: {error}")))?;

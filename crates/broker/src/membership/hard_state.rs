@@ -58,5 +58,6 @@ pub async fn report(replica: &Replica, request: &pb::StandingRequest) -> pb::Sta
         members,
         last_log_id,
         confirmed,
+        caller_since: replica.placement().on(NodeId(request.node_id)).map_or(0, |placed| placed.since),
     }
 }

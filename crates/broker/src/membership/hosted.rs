@@ -1,6 +1,6 @@
 //! Opens and starts this broker's replicas, each in the stage that its storage allows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use evenkeel_cluster::map::{ClusterMap, GroupEntry};
@@ -22,6 +22,8 @@ pub struct Starter {
     pub host: Host,
     pub registry: Registry,
     pub marks: Arc<Marks>,
+    /// An existing cluster lists this broker, whatever its configuration says.
+    pub is_claimed: bool,
 }
 
 impl Starter {
@@ -29,9 +31,12 @@ impl Starter {
     pub async fn start_held(
         &self,
         map: &ClusterMap,
-        held: impl Iterator<Item = PartitionId>,
+        held: &BTreeMap<PartitionId, u64>,
     ) -> Result<(), BrokerError> {
-        let stored = held.map(|partition| self.open(map, partition)).collect::<Result<Vec<Stored>, _>>()?;
+        let stored = held
+            .iter()
+            .map(|(partition, since)| self.open(map, *partition, *since))
+            .collect::<Result<Vec<Stored>, _>>()?;
         let storage = stored.iter().map(|stored| (&stored.log, &stored.reader));
         check_states_reach_log(storage, &hosted(map, self.host.node()))?;
         let empty: Vec<_> = stored.iter().filter(|stored| stored.is_empty()).map(Stored::partition).collect();
@@ -51,7 +56,10 @@ impl Starter {
             for partition in empty {
                 let entry = placement(map, *partition);
                 let is_incoming = entry.incoming().is_some_and(|placed| placed.node == me);
-                if !founds_unasked(map, &entry) && marks.groups.insert(partition.0) && !is_incoming {
+                if !founds_unasked(map, &entry, self.is_claimed)
+                    && marks.groups.insert(partition.0)
+                    && !is_incoming
+                {
                     marks.may_be_new.insert(partition.0);
                 }
             }
@@ -64,13 +72,15 @@ impl Starter {
         &self,
         map: &ClusterMap,
         partition: PartitionId,
+        since: u64,
         marks: &RecoveringReplicas,
     ) -> Result<Arc<Replica>, BrokerError> {
-        self.start_stored(map, self.open(map, partition)?, marks).await
+        self.start_stored(map, self.open(map, partition, since)?, marks).await
     }
 
-    fn open(&self, map: &ClusterMap, partition: PartitionId) -> Result<Stored, BrokerError> {
-        self.host.open(partition, placement(map, partition))
+    /// Opens the storage of the replica that map version `since` placed here.
+    pub fn open(&self, map: &ClusterMap, partition: PartitionId, since: u64) -> Result<Stored, BrokerError> {
+        self.host.open(partition, placement(map, partition), since)
     }
 
     async fn start_stored(
@@ -101,12 +111,16 @@ fn placement(map: &ClusterMap, partition: PartitionId) -> GroupEntry {
 /// A broker that knows of no other has nobody to ask. In any larger cluster even a group's only replica asks
 /// first: the group may have moved since the configuration was written.
 #[cfg_attr(not(feature = "known-bugs"), expect(unused_variables))]
-fn founds_unasked(map: &ClusterMap, entry: &GroupEntry) -> bool {
+fn founds_unasked(map: &ClusterMap, entry: &GroupEntry, is_claimed: bool) -> bool {
     #[cfg(feature = "known-bugs")]
     if KnownBug::LeadEmptyReplica.is_awake() && entry.placed().count() == 1 {
         return true;
     }
-    map.head.version == 0 && map.brokers.len() == 1
+    #[cfg(feature = "known-bugs")]
+    if KnownBug::RefoundUnasked.is_awake() && map.head.version > 0 && entry.target.is_none() {
+        return true;
+    }
+    map.head.version == 0 && map.brokers.len() == 1 && !is_claimed
 }
 
 fn initial_stage(partition: PartitionId, node: NodeId, marks: &RecoveringReplicas) -> Stage {

@@ -21,6 +21,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use super::gossip::Gossip;
+use super::lobby::Lobby;
 use crate::config::{BrokerAddress, ClusterOptions, Options, Validated};
 use crate::disk::layout::bootstrapped_groups;
 use crate::disk::map_cache;
@@ -36,9 +37,17 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// A broker that has a cached map waits no longer than this for its seeds.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
+type Seed = (BrokerAddress, PrefixedChannel);
+
 /// The brokers in `cluster.join`, and what this one tells them.
 pub struct Seeds {
-    seeds: Vec<(BrokerAddress, PrefixedChannel)>,
+    seeds: Vec<Seed>,
+    /// The other brokers in `cluster.brokers`, which a founder asks for the map.
+    founders: Vec<BrokerAddress>,
+    pub lobby: Lobby,
+    dialer: Dialer,
+    /// `cluster.uuid`.
+    pinned: Option<ClusterUuid>,
     cluster: ClusterOptions,
     /// Names no data directory.
     inquiry: JoinRequest,
@@ -60,16 +69,6 @@ impl Seeds {
         dialer: &Dialer,
         patience: Option<Duration>,
     ) -> Result<Self, BrokerError> {
-        let dial = |address: &BrokerAddress| {
-            let endpoint = Endpoint::from_shared(format!("http://{address}"))
-                .and_then(|endpoint| endpoint.user_agent(wire_version::required_by(ClusterVersion::V0_3)))
-                .map_err(|error| BrokerError::JoinRefused {
-                    seed: address.to_string(),
-                    reason: error.to_string(),
-                })?;
-            let channel = dialer.channel(endpoint.connect_timeout(CONNECT_TIMEOUT));
-            Ok((address.clone(), AgentPrefix::default().on(channel)))
-        };
         let inquiry = JoinRequest {
             node_id: validated.node.0,
             address: validated.address.to_string(),
@@ -77,13 +76,30 @@ impl Seeds {
             cluster_version_max: validated.version_max.to_wire(),
             ..Default::default()
         };
-        let seeds = validated.join.iter().map(dial).collect::<Result<_, BrokerError>>()?;
-        Ok(Self { seeds, cluster: options.cluster.clone(), inquiry, patience })
+        let seeds =
+            validated.join.iter().map(|address| dial(dialer, address)).collect::<Result<_, BrokerError>>()?;
+        let others = validated
+            .brokers
+            .iter()
+            .filter(|(node, _)| **node != validated.node && validated.join.is_empty());
+        Ok(Self {
+            seeds,
+            founders: others.map(|(_, address)| address.clone()).collect(),
+            lobby: Lobby::new(validated.node, options.cluster.bootstrap_delay),
+            dialer: dialer.clone(),
+            pinned: validated.pinned,
+            cluster: options.cluster.clone(),
+            inquiry,
+            patience,
+        })
     }
 
     /// The cluster's map, if it would accept this broker. Changes nothing.
     pub async fn inquire(&self, cluster: Option<ClusterUuid>) -> Result<ClusterMap, BrokerError> {
-        let inquiry = JoinRequest { cluster_uuid: ClusterUuid::to_wire(cluster), ..self.inquiry.clone() };
+        let inquiry = JoinRequest {
+            cluster_uuid: ClusterUuid::to_wire(cluster.or(self.pinned)),
+            ..self.inquiry.clone()
+        };
         let map = self.ask_until_answered(&inquiry).await?;
         self.check_settings(&map)?;
         Ok(map)
@@ -110,11 +126,42 @@ impl Seeds {
     /// Refuses a cached map that is not the seeds' cluster's, if they say so soon. They may all be down.
     pub async fn recheck(&self, data: &DataDirectory, cached: &ClusterMap) -> Result<(), BrokerError> {
         if let Ok(Err(Failure::Refused(refused))) =
-            timeout(RECHECK_TIMEOUT, self.ask(&self.request(data))).await
+            timeout(RECHECK_TIMEOUT, self.ask_as_member(data, cached)).await
         {
             return Err(refused);
         }
         self.check_settings(cached)
+    }
+
+    /// A seed that the cached map lists may have lost its disk, and bootstrapped another cluster. That says nothing
+    /// about this broker.
+    async fn ask_as_member(&self, data: &DataDirectory, cached: &ClusterMap) -> Result<ClusterMap, Failure> {
+        let is_listed =
+            |seed: &BrokerAddress| cached.brokers.values().any(|entry| entry.address == seed.to_string());
+        ask(&self.seeds, &self.request(data), |seed| self.pinned.is_none() && !is_listed(seed)).await
+    }
+
+    /// Asks the seeds and, if they cannot answer, the founders and the members that have claimed this broker.
+    async fn ask_anybody(&self, request: &JoinRequest) -> Result<ClusterMap, Failure> {
+        let of_seeds = match ask(&self.seeds, request, |_| self.pinned.is_none()).await {
+            Err(Failure::Unavailable(reason)) => reason,
+            answered => return answered,
+        };
+        let claim = self.lobby.claim().filter(|map| self.check_settings(map).is_ok());
+        let members =
+            claim.iter().flat_map(|map| map.members()).filter(|(node, _)| node.0 != request.node_id);
+        let mut addresses: Vec<_> =
+            members.filter_map(|(_, entry)| BrokerAddress::parse(&entry.address)).collect();
+        addresses.extend(self.founders.iter().cloned());
+        let others: Vec<Seed> =
+            addresses.iter().filter_map(|address| dial(&self.dialer, address).ok()).collect();
+        match ask(&others, request, |_| false).await {
+            Err(Failure::Unavailable(_)) if !self.seeds.is_empty() => Err(Failure::Unavailable(of_seeds)),
+            Err(_) if others.is_empty() => {
+                Err(Failure::Unavailable("no member has called this broker".to_owned()))
+            }
+            answered => answered,
+        }
     }
 
     /// How the broker with this directory describes itself.
@@ -151,7 +198,7 @@ impl Seeds {
         let started = Instant::now();
         let mut warn_at = started + RETRY_INTERVAL;
         loop {
-            let reason = match self.ask(request).await {
+            let reason = match self.ask_anybody(request).await {
                 Ok(map) => return Ok(map),
                 Err(Failure::Refused(refused)) => return Err(refused),
                 Err(Failure::Unavailable(reason)) => reason,
@@ -167,31 +214,6 @@ impl Seeds {
         }
     }
 
-    /// The first map that a seed returns. Only a broker that holds the id outweighs a seed that accepts.
-    async fn ask(&self, request: &JoinRequest) -> Result<ClusterMap, Failure> {
-        let mut calls = FuturesUnordered::new();
-        for (seed, channel) in &self.seeds {
-            calls.push(async move { (seed, call(channel.clone(), request.clone()).await) });
-        }
-        let (mut refusal, mut reasons) = (None, Vec::new());
-        while let Some((seed, response)) = calls.next().await {
-            let failure = match response.map(|encoded| ClusterMap::decode(&encoded)) {
-                Ok(Ok(Some(map))) if map.head.cluster_uuid.is_some() => return Ok(map),
-                Ok(Ok(_)) => Status::unavailable("it returned no map"),
-                Ok(Err(invalid)) => Status::unavailable(invalid.to_string()),
-                Err(failure) => failure,
-            };
-            match reason_to_give_up(&failure) {
-                Some(reason) => refusal = Some(BrokerError::JoinRefused { seed: seed.to_string(), reason }),
-                None => reasons.push(format!("{seed}: {}", cause(&failure))),
-            }
-            if failure.code() == Code::AlreadyExists {
-                break;
-            }
-        }
-        Err(refusal.map_or_else(|| Failure::Unavailable(reasons.join("; ")), Failure::Refused))
-    }
-
     /// Keeps this broker listed. Returns only if the cluster refuses it.
     pub async fn stay_listed(
         &self,
@@ -200,10 +222,10 @@ impl Seeds {
         status: &StatusHub,
     ) -> BrokerError {
         // The seeds may have been too slow for `recheck`.
-        let request = self.request(data);
+        let cached = gossip.maps.current();
         tokio::select! {
             biased;
-            Err(Failure::Refused(refused)) = self.ask(&request) => refused,
+            Err(Failure::Refused(refused)) = self.ask_as_member(data, &cached) => refused,
             refused = self.announce(data, gossip, status) => refused,
         }
     }
@@ -245,6 +267,44 @@ impl Seeds {
     }
 }
 
+fn dial(dialer: &Dialer, address: &BrokerAddress) -> Result<Seed, BrokerError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .and_then(|endpoint| endpoint.user_agent(wire_version::required_by(ClusterVersion::V0_3)))
+        .map_err(|error| BrokerError::JoinRefused { seed: address.to_string(), reason: error.to_string() })?;
+    let channel = dialer.channel(endpoint.connect_timeout(CONNECT_TIMEOUT));
+    Ok((address.clone(), AgentPrefix::default().on(channel)))
+}
+
+/// The first map that a seed returns. Only a broker that holds the id outweighs a seed that accepts. Other
+/// refusals are final only from a seed that `decides`.
+async fn ask(
+    seeds: &[Seed],
+    request: &JoinRequest,
+    decides: impl Fn(&BrokerAddress) -> bool,
+) -> Result<ClusterMap, Failure> {
+    let mut calls = FuturesUnordered::new();
+    for (seed, channel) in seeds {
+        calls.push(async move { (seed, call(channel.clone(), request.clone()).await) });
+    }
+    let (mut refusal, mut reasons) = (None, Vec::new());
+    while let Some((seed, response)) = calls.next().await {
+        let failure = match response.map(|encoded| ClusterMap::decode(&encoded)) {
+            Ok(Ok(Some(map))) if map.head.cluster_uuid.is_some() => return Ok(map),
+            Ok(Ok(_)) => Status::unavailable("it returned no map"),
+            Ok(Err(invalid)) => Status::unavailable(invalid.to_string()),
+            Err(failure) => failure,
+        };
+        match reason_to_give_up(&failure).filter(|_| failure.code() == Code::AlreadyExists || decides(seed)) {
+            Some(reason) => refusal = Some(BrokerError::JoinRefused { seed: seed.to_string(), reason }),
+            None => reasons.push(format!("{seed}: {}", cause(&failure))),
+        }
+        if failure.code() == Code::AlreadyExists {
+            break;
+        }
+    }
+    Err(refusal.map_or_else(|| Failure::Unavailable(reasons.join("; ")), Failure::Refused))
+}
+
 async fn call(channel: PrefixedChannel, request: JoinRequest) -> Result<EncodedMap, Status> {
     let mut client = JoiningClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let response = timeout(CALL_TIMEOUT, client.join(request)).await;
@@ -281,10 +341,11 @@ fn check_directory(data: &DataDirectory, map: &ClusterMap) -> Result<(), BrokerE
     let marks = data
         .rebuilding()
         .map_err(|source| BrokerError::Rebuilding { directory: path.to_string(), source })?;
-    let has_taken_part = !own.bootstrapping
-        || bootstrapped_groups(data)?.iter().any(|group| !marks.may_be_new.contains(&group.0));
+    let has_taken_part = own.uuid.is_none()
+        && (!own.bootstrapping
+            || bootstrapped_groups(data)?.iter().any(|group| !marks.may_be_new.contains(&group.0)));
     let problem = match DataDirectory::stored_cluster(data.path())? {
-        _ if own.uuid.is_none() && has_taken_part => "has data of a cluster without a UUID".to_owned(),
+        _ if has_taken_part => "has data of a cluster without a UUID".to_owned(),
         Some((name, count)) if name != map.head.cluster_id || count != map.partitions_count() => {
             format!("was created for cluster {name:?} with {count} partitions")
         }

@@ -2,6 +2,7 @@
 //!
 //! [`handshake`] agrees on the cluster's UUID and version. A new broker can [`join`] through a [`sponsor`], and
 //! [`gossip`] spreads the cluster map. [`peering`] and [`reconcile`] say which peers and replicas follow from it.
+//! A broker without a map first waits in the [`lobby`], where the [`claims`] of members reach it.
 //!
 //! [`hosted`] starts replicas. [`bootstrap`] asks for the [`origin`] of an empty one, which is new or has lost its
 //! data, and [`recovery`] makes the latter a voter again.
@@ -11,12 +12,14 @@
 //! left may be deleted. Recovery, steps and removal all ask other replicas for their [`hard_state`].
 
 pub mod bootstrap;
+pub mod claims;
 pub mod gossip;
 pub mod handshake;
 pub mod hard_state;
 pub mod hosted;
 pub mod join;
 pub mod joint;
+pub mod lobby;
 pub mod origin;
 pub mod peer_survey;
 pub mod peering;

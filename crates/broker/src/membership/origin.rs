@@ -9,14 +9,14 @@
 //!   majority of disks would be lost, and their data with them. A group's only replica needs most brokers for that.
 //! - Only a broker that accepts no connections is down. A broker opens its port before it replays its WAL, and is
 //!   waited for. Once any broker has reported hard state in any partition, all brokers are waited for.
-//! - With a map, a group begins again only if it is not moving, and every member reports at that same version of
-//!   the map that it has nothing of it. Then all its disks are lost, or it never had enough replicas to begin.
+//! - A map exists only once every group has begun. So with a map, or in place of a directory that the cluster
+//!   knew, an empty replica has lost its data. If all others have too, it waits for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::Quorum;
 use evenkeel_cluster::map::GroupEntry;
-use evenkeel_protocol::{NodeId, is_not_listening};
+use evenkeel_protocol::{NodeId, SYSTEM_GROUP, is_not_listening};
 use tonic::{Code, Status};
 
 /// What is known about another broker.
@@ -72,6 +72,8 @@ pub struct Evidence {
     pub reports: BTreeMap<NodeId, Report>,
     /// Brokers that are down have had their time.
     pub has_waited: bool,
+    /// Another broker knew an earlier data directory of this one.
+    pub is_replacement: bool,
 }
 
 impl Evidence {
@@ -82,18 +84,16 @@ impl Evidence {
             return None;
         }
         entry.on(self.me)?;
+        // An operator's decision is stored in a map, which needs the system group.
+        if self.map_version > 0 || self.is_replacement && group != SYSTEM_GROUP.0 {
+            return Some(Origin::LostData);
+        }
         let mut replicas = entry.placed().filter_map(|placed| self.reports.get(&placed.node));
         if replicas.any(|report| report.has_hard_state_in(group)) {
             return Some(Origin::LostData);
         }
-        let have_all_reported = reports().all(|report| report.map_version() == Some(self.map_version));
-        let is_new = if self.map_version == 0 {
-            have_all_reported || self.has_waited && self.may_found_without_all(entry)
-        } else {
-            have_all_reported
-                && entry.target.is_none()
-                && !reports().any(|report| report.has_hard_state_in(group))
-        };
+        let is_new = reports().all(|report| report.map_version().is_some())
+            || self.has_waited && self.may_found_without_all(entry);
         is_new.then_some(Origin::New)
     }
 
@@ -131,7 +131,7 @@ mod tests {
     /// What broker 0 knows. `reports` are those of brokers 1, 2 and so on.
     fn evidence(map_version: u64, reports: &[&Report], has_waited: bool) -> Evidence {
         let reports = (1..).map(NodeId).zip(reports.iter().map(|report| (*report).clone())).collect();
-        Evidence { me: NodeId(0), map_version, reports, has_waited }
+        Evidence { me: NodeId(0), map_version, reports, has_waited, is_replacement: false }
     }
 
     /// The origin of broker 0's replica of partition 7, without a map.
@@ -191,20 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn with_a_map_a_group_begins_again_only_if_nobody_has_it() {
-        let empty = &at(5, &[1]);
-        let table = [
-            ("all its disks are lost", at(5, &[]), Some(Origin::New)),
-            ("a member is down", Report::Down, None),
-            ("a member's report is older than the map", at(4, &[]), None),
-            ("this broker's map is older", at(6, &[]), None),
-            ("a broker that the map does not name has it", at(5, &[7]), None),
-        ];
-        for (case, other, expected) in table {
-            assert_eq!(evidence(5, &[empty, &other], true).origin(7, &entry(&[1])), expected, "{case}");
-        }
-        let moving = GroupEntry { target: Some(entry(&[1]).replicas), ..entry(&[]) };
-        assert_eq!(evidence(5, &[empty], true).origin(7, &moving), None);
-        assert_eq!(evidence(5, &[&at(6, &[7])], false).origin(7, &moving), Some(Origin::LostData));
+    fn a_group_that_has_begun_is_never_new() {
+        assert_eq!(evidence(5, &[&at(5, &[])], true).origin(7, &entry(&[1])), Some(Origin::LostData));
+        let without_map = Evidence { is_replacement: true, ..evidence(0, &[&hard_state(&[1])], true) };
+        assert_eq!(without_map.origin(7, &entry(&[])), Some(Origin::LostData));
     }
 }

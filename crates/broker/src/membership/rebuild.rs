@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_cluster::advice::{Brokers, Goal, Rebuild as Rebuilding, advise};
-use evenkeel_cluster::{GroupHealth, LagVerdict, Quorum, ReplicaHealth, ReplicaSet};
+use evenkeel_cluster::advice::{Brokers, Goal, Rebuild as Rebuilding, advise, ranges};
+use evenkeel_cluster::{GroupHealth, LagVerdict, ReplicaHealth, ReplicaSet};
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::{Affected, DataDirectory, Rebuild, Wiped};
 
@@ -61,6 +61,7 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
     if let Some(partition) = only_replica(&plan, &hosted) {
         return Err(BrokerError::OnlyReplica { partition: partition.0 });
     }
+    let mut relies_on = Vec::new();
     if others != Others::Whole && hosted.iter().any(|(partition, _)| plan.contains(partition.0)) {
         let survey = PeerSurvey::take(map, &validated, &data).await?;
         let hosted_now = survey.hosted(validated.node);
@@ -69,69 +70,89 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
         }
         let forgetting: Vec<_> =
             hosted_now.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
-        check_others(&forgetting, validated.node, &others, &survey.intact_replicas())?;
+        relies_on = check_others(&forgetting, validated.node, &others, &survey.intact_replicas())?;
     }
-    let relies_on: Vec<u64> = match others {
-        Others::LostBut(left) => left.into_iter().map(|node| node.0).collect(),
-        Others::Asked | Others::Whole => Vec::new(),
-    };
     Ok(rebuild.wipe(&plan, &relies_on).await?)
 }
 
 /// A wiped replica becomes a voter again only with the help of intact ones. With too few of those, the
-/// partition could never elect a leader again.
+/// partition could never elect a leader again. Returns the pairs of a partition and a survivor to rely on.
 fn check_others(
     forgetting: &[&(PartitionId, ReplicaSet)],
     me: NodeId,
     others: &Others,
     intact_replicas: &IntactReplicas,
-) -> Result<(), BrokerError> {
+) -> Result<Vec<(u32, u64)>, BrokerError> {
+    let (mut relies_on, mut problem, mut needless) = (Vec::new(), None, None);
     for (partition, members) in forgetting {
         let remembers =
             |node: &NodeId| intact_replicas.get(node).is_some_and(|groups| groups.contains(&partition.0));
         let of_others = members.nodes().filter(|node| *node != me);
         let (whole, missing): (Vec<_>, Vec<_>) = of_others.partition(remembers);
-        let Others::LostBut(left) = others else {
-            if !can_recover(members, me, |node| remembers(&node)) {
-                let (down, emptied): (Vec<_>, Vec<_>) =
-                    missing.iter().partition(|node| !intact_replicas.contains_key(node));
-                let remedy = remedy(forgetting, me, &down, &emptied, intact_replicas);
-                let missing = nodes(missing.into_iter());
-                return Err(BrokerError::NotElsewhere { partition: partition.0, missing, remedy });
+        if let Others::LostBut(left) = others {
+            match check_survivors(*partition, members, me, left, &whole) {
+                Ok(()) => relies_on.extend(left.iter().map(|node| (partition.0, node.0))),
+                // It recovers in the usual way, while other partitions may need the survivors.
+                Err(found) if can_recover(members, me, |node| remembers(&node)) => {
+                    needless = needless.or(Some(found))
+                }
+                Err(found) => problem = problem.or(Some(found)),
             }
-            continue;
-        };
-        if let Some(node) = left.iter().find(|node| !whole.contains(node) && !missing.contains(node)) {
-            let problem =
-                format!("broker {node} has no other replica of partition {partition}; name one that has");
-            return Err(BrokerError::RelyOn(problem));
+        } else if !can_recover(members, me, |node| remembers(&node)) {
+            let (down, emptied): (Vec<_>, Vec<_>) =
+                missing.iter().partition(|node| !intact_replicas.contains_key(node));
+            let remedy = remedy(forgetting, me, &down, &emptied, intact_replicas);
+            let missing = nodes(missing.into_iter());
+            return Err(BrokerError::NotElsewhere { partition: partition.0, missing, remedy });
         }
-        // Only as many lost replicas may return and vote as a majority needs. Otherwise a survivor that lags
-        // could be elected without the one that is ahead.
-        let votes_needed = |left: usize| Quorum::majority_of(members.size()).saturating_sub(left);
-        if let Some(node) = whole.iter().find(|node| !left.contains(node)) {
-            let remedy =
-                if votes_needed(left.len() + 1) == 0 { "leave --rely-on out" } else { "name it as well" };
-            let problem = format!("broker {node} has partition {partition}, too; {remedy}");
-            return Err(BrokerError::RelyOn(problem));
+    }
+    match (problem, needless) {
+        (Some(problem), _) | (None, Some(problem)) if relies_on.is_empty() => {
+            Err(BrokerError::RelyOn(problem))
         }
-        let mut lost: Vec<_> = members.nodes().filter(|node| !left.contains(node)).collect();
-        lost.sort_unstable();
-        lost.truncate(votes_needed(left.len()));
-        if lost.is_empty() {
-            let problem = format!(
-                "those are most replicas of partition {partition}; leave --rely-on out, and start them first"
-            );
-            return Err(BrokerError::RelyOn(problem));
+        (Some(problem), _) => {
+            let fitting = ranges(&relies_on.iter().map(|(partition, _)| PartitionId(*partition)).collect());
+            Err(BrokerError::RelyOn(format!(
+                "these survivors fit only some partitions: run the command with --partition {fitting}, and then follow \
+                 `evenkeel health` for the others ({problem})"
+            )))
         }
-        if left.len() > 1 && !lost.contains(&me) {
-            let problem = format!(
-                "for partition {partition}, run this command on broker {}, on another machine if its own is gone; this broker \
-                 then fetches the partition from there automatically",
-                nodes(lost.into_iter())
-            );
-            return Err(BrokerError::RelyOn(problem));
-        }
+        (None, _) => Ok(relies_on),
+    }
+}
+
+/// Whether this broker's replica must rely on exactly the brokers in `left`. Those in `whole` report intact ones.
+fn check_survivors(
+    partition: PartitionId,
+    members: &ReplicaSet,
+    me: NodeId,
+    left: &BTreeSet<NodeId>,
+    whole: &[NodeId],
+) -> Result<(), String> {
+    if let Some(node) = left.iter().find(|node| **node == me || !members.contains(**node)) {
+        return Err(format!(
+            "broker {node} has no other replica of partition {partition}; name one that has"
+        ));
+    }
+    if let Some(node) = whole.iter().find(|node| !left.contains(node)) {
+        let suffice = members.quorum().is_met(|other| other == *node || left.contains(&other));
+        let remedy = if suffice { "leave --rely-on out" } else { "name it as well" };
+        return Err(format!("broker {node} has partition {partition}, too; {remedy}"));
+    }
+    // Only as many lost replicas may return and vote as a majority needs. Otherwise a survivor that lags
+    // could be elected without the one that is ahead.
+    let voters = members.quorum().missing(&Vec::from_iter(left.iter().copied()), |node| *node);
+    if voters.is_empty() {
+        return Err(format!(
+            "those are most replicas of partition {partition}; leave --rely-on out, and start them first"
+        ));
+    }
+    if left.len() > 1 && !voters.contains(&me) {
+        return Err(format!(
+            "for partition {partition}, run this command on broker {}, on another machine if its own is gone; this broker \
+             then fetches the partition from there automatically",
+            nodes(voters.into_iter())
+        ));
     }
     Ok(())
 }
@@ -154,12 +175,13 @@ fn remedy(
         };
         let mut replicas: Vec<_> = members.nodes().map(|node| (node, health(node))).collect();
         replicas.sort_unstable_by_key(|(node, _)| *node);
-        GroupHealth { id: *id, leader: None, replicas, joint: None, damaged: BTreeSet::new() }
+        let joint = Some(members.quorum().clone()).filter(|quorum| !quorum.next_voters().is_empty());
+        GroupHealth { id: *id, leader: None, replicas, joint, damaged: BTreeSet::new() }
     };
     let recovers = |group: &GroupHealth| {
         let is_intact =
             |node| group.replicas.contains(&(node, ReplicaHealth::Active(LagVerdict::NotReplicating)));
-        Quorum::of(group.replicas.iter().map(|(node, _)| *node)).can_recover(me, is_intact)
+        group.quorum().can_recover(me, is_intact)
     };
     let groups: Vec<GroupHealth> = forgetting.iter().map(if_lost).filter(|group| !recovers(group)).collect();
     let advice = advise(&groups, &Brokers::default(), Goal::Rebuild(me));
@@ -167,8 +189,10 @@ fn remedy(
     let is_partial =
         |rebuild: &Rebuilding| rebuild.brokers.contains(&me) && rebuild.partitions.len() < forgetting.len();
     let last_resort = if advice.rebuild.as_ref().is_some_and(is_partial) {
-        "move the damaged data directories away, start all brokers, those with data first, and follow `evenkeel health`"
-            .to_owned()
+        format!(
+            "{advice}. If that is refused because more is damaged, move the damaged data directories away, start all brokers, \
+             those with data first, and follow `evenkeel health`"
+        )
     } else {
         advice.to_string()
     };
@@ -216,11 +240,18 @@ mod tests {
             let checked =
                 check_others(&[&(PartitionId(partition), members)], NodeId(0), &others, &intact_replicas);
             match (checked, refusal) {
-                (Ok(()), None) => {}
+                (Ok(_), None) => {}
                 (Err(error), Some(part)) if error.to_string().contains(part) => {}
                 (other, _) => panic!("{name}: {other:?}"),
             }
         }
+        // Broker 2 alone has partition 8. Partition 7 needs no --rely-on, and 9 would need another.
+        let with_8 = |partition, members: &[u64]| {
+            let both = [&(PartitionId(8), set(&[0, 1, 2])), &(PartitionId(partition), set(members))];
+            check_others(&both, NodeId(0), &left(&[2]), &intact_replicas)
+        };
+        assert_eq!(with_8(7, &[0, 1, 2]).unwrap(), [(8, 2)]);
+        assert!(with_8(9, &[0, 1, 3]).unwrap_err().to_string().contains("with --partition 8,"));
         // With the other broker lost too, the way out is the command that `--rely-on` accepts above.
         for (members, advised) in
             [(set(&[0, 1, 2]), "Otherwise, "), (set(&[0, 2, 3]), "First start broker 3, then")]

@@ -1,7 +1,8 @@
 //! What to do about one group, given what the map wants and what this broker has. Pure.
 //!
 //! The map alone never destroys the only proof of a vote or a write: it may be wrong, or rolled back. A replica
-//! that it omits stays until the group's leader confirms that it is no member any more.
+//! that it omits or supersedes stays until the group's leader confirms that, or an operator
+//! has given the group's data up.
 
 use evenkeel_cluster::map::Placed;
 
@@ -16,7 +17,7 @@ pub enum Local {
     Running {
         /// The map version that placed it here.
         since: u64,
-        /// The group's leader has confirmed a committed membership without it.
+        /// The group's leader, or an operator, has confirmed that it may go.
         is_released: bool,
     },
 }
@@ -40,11 +41,17 @@ pub fn next_step(placed: Option<Placed>, local: Local) -> Step {
         (Some(placed), Local::Absent) => Step::Open { since: placed.since },
         // The founding entry names brokers that may have left the group long ago.
         (_, Local::Deleting | Local::Seeded) => Step::Delete,
-        // It was removed and added again. What it promised as the earlier member no longer counts.
-        (Some(placed), Local::Running { since, .. }) if since < placed.since => Step::Delete,
-        (Some(_), Local::Running { .. }) => Step::None,
-        (None, Local::Running { is_released: true, .. }) => Step::Delete,
-        (None, Local::Running { is_released: false, .. }) => Step::Confirm,
+        #[cfg(feature = "known-bugs")]
+        (Some(placed), Local::Running { since, .. })
+            if since < placed.since
+                && evenkeel_raft_storage::known_bugs::KnownBug::TrustDamagedFiles.is_awake() =>
+        {
+            Step::Delete
+        }
+        (Some(placed), Local::Running { since, .. }) if since >= placed.since => Step::None,
+        // It was removed, and perhaps added again.
+        (_, Local::Running { is_released: true, .. }) => Step::Delete,
+        (_, Local::Running { is_released: false, .. }) => Step::Confirm,
     }
 }
 
@@ -55,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_deleted_only_if_released_or_superseded() {
+    fn a_replica_is_deleted_only_if_released() {
         let running = |since, is_released| Local::Running { since, is_released };
         let table = [
             ("not ours", None, Local::Absent, Step::None),
@@ -63,7 +70,8 @@ mod tests {
             ("as it should be", Some(7), running(7, false), Step::None),
             ("omitted", None, running(7, false), Step::Confirm),
             ("omitted and released", None, running(7, true), Step::Delete),
-            ("an earlier copy", Some(9), running(7, false), Step::Delete),
+            ("an earlier copy", Some(9), running(7, false), Step::Confirm),
+            ("an earlier copy, released", Some(9), running(7, true), Step::Delete),
             ("the map was rolled back", Some(0), running(7, false), Step::None),
             ("placed again while it is deleted", Some(9), Local::Deleting, Step::Delete),
             ("a wiped founder's", Some(0), Local::Seeded, Step::Delete),

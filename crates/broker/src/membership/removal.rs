@@ -1,4 +1,4 @@
-//! Decides whether a replica that the cluster map omits may be deleted.
+//! Decides whether a replica that the cluster map omits or supersedes may be deleted.
 //!
 //! The map only says what is wanted. A replica goes when its group no longer counts on it, so a wrong map destroys
 //! nothing.
@@ -14,19 +14,21 @@ use super::hard_state;
 use crate::replica::Replica;
 use crate::replication::peer::Peers;
 
-/// Whether the replica is empty, or a current leader of its group has a committed membership without it. Asks once,
-/// and returns within about a second.
+/// Whether the replica is empty, or a current leader of its group has a committed membership without it or knows
+/// of its successor. Asks once, and returns within about a second.
 pub async fn is_confirmed(replica: &Replica, peers: &Peers) -> bool {
     if replica.log().vote().is_none() && replica.log().state().last_log_id.is_none() {
         return true;
     }
     let mut asked: BTreeSet<NodeId> = replica.replica_set().nodes().collect();
     asked.extend(replica.placement().placed().map(|placed| placed.node));
+    let has_successor =
+        |leader: &pb::StandingResponse| leader.confirmed && leader.caller_since > replica.since();
     let peers = asked.into_iter().filter_map(|node| peers.get(node));
     let mut responses: FuturesUnordered<_> =
         peers.map(|peer| async move { hard_state::request(replica, &peer, true).await }).collect();
     while let Some(response) = responses.next().await {
-        if response.is_some_and(|response| confirms(&response, replica.node())) {
+        if response.is_some_and(|response| confirms(&response, replica.node()) || has_successor(&response)) {
             return true;
         }
     }

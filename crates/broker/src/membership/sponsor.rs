@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1::{EncodedMap, JoinRequest, joining_server};
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, wire_version};
 use tonic::{Request, Response, Status};
 
 use super::handshake::Handshake;
@@ -25,6 +25,7 @@ pub struct Sponsor {
 #[tonic::async_trait]
 impl joining_server::Joining for Sponsor {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<EncodedMap>, Status> {
+        wire_version::check_release(&request, self.handshake.identity.version())?;
         let (request, Handshake { identity, gossip, status, .. }) = (request.into_inner(), &*self.handshake);
         let (node, map) = (NodeId(request.node_id), gossip.maps.current());
         check(&request, &identity.get(), map.head.version, &self.handshake.holding_version_back())?;

@@ -51,7 +51,7 @@ pub(super) struct MemberCache {
 
 struct State {
     placement: GroupEntry,
-    /// When the map last placed this replica.
+    /// The map version that placed this copy.
     since: u64,
     /// A replica that catches up passes through memberships of the past, which say nothing about the present.
     is_catching_up: bool,
@@ -60,13 +60,12 @@ struct State {
 
 impl MemberCache {
     pub(super) fn new(
-        me: NodeId,
         raft: &Raft,
         peers: Peers,
         placement: GroupEntry,
+        since: u64,
         is_catching_up: bool,
     ) -> Self {
-        let since = placement.on(me).map_or(0, |placed| placed.since);
         let state = Mutex::new(State { placement, since, is_catching_up, members: None });
         Self {
             server_metrics: raft.server_metrics(),
@@ -140,7 +139,6 @@ impl Replica {
     pub fn set_placement(&self, placement: &GroupEntry) {
         let mut state = self.members.state.lock();
         if state.placement != *placement {
-            state.since = placement.on(self.node).map_or(state.since, |placed| placed.since);
             (state.placement, state.members) = (placement.clone(), None);
             self.members.placement_changed.send_replace(());
         }
@@ -151,14 +149,18 @@ impl Replica {
         self.members.placement_changed.subscribe()
     }
 
-    /// The map version that placed this replica.
+    /// The map version that placed this replica. It is lower than the map's for a copy that is superseded.
     pub fn since(&self) -> u64 {
-        self.members.state.lock().since
+        let state = self.members.state.lock();
+        state.placement.on(self.node).map_or(state.since, |placed| placed.since.min(state.since))
     }
 
     /// Whether the map wants this replica.
     pub fn is_placed(&self) -> bool {
-        self.members.state.lock().placement.on(self.node).is_some()
+        let state = self.members.state.lock();
+        let is_superseded =
+            state.placement.incoming().is_some_and(|new| new.node == self.node && new.since > state.since);
+        state.placement.on(self.node).is_some() && !is_superseded
     }
 
     /// Whether the replica is being added, or has been removed.

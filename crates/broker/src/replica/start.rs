@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use evenkeel_cluster::map::GroupEntry;
+use evenkeel_cluster::map::{GroupEntry, Refounding};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
-use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId};
+use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId, Vote};
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, StateStore, Wal};
 use openraft::entry::RaftEntry;
-use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{EntryPayload, Membership, SnapshotPolicy};
 use parking_lot::Mutex;
 
@@ -51,6 +51,8 @@ pub struct Host {
 pub struct Stored {
     /// What the cluster map says about the group. It may omit this replica.
     pub placement: GroupEntry,
+    /// The map version that placed it here.
+    since: u64,
     pub log: GroupLog,
     pub reader: PartitionReader,
     state_machine: PartitionStateMachine,
@@ -74,13 +76,30 @@ impl Stored {
         if !self.is_empty() {
             return Ok(());
         }
-        let voters: BTreeSet<u64> = voters.into_iter().map(|node| node.0).collect();
-        let membership = Membership::new_with_defaults(vec![voters], []);
-        let nobody = CommittedLeaderId { term: 0, node_id: 0 };
-        let entry = Entry::new(LogId::new(nobody, 0), EntryPayload::Membership(membership));
+        let entry = founding_entry(0, 0, voters);
         let appended = self.log.blocking_append([entry]).await.map_err(std::io::Error::other);
         appended.map_err(|source| BrokerError::Bootstrap { partition: self.log.group_id(), source })
     }
+
+    /// Durably begins an empty replica after its group's lost history, as if it had installed a snapshot that holds
+    /// only the founders. What a crash leaves of this must be deleted.
+    pub async fn refound(mut self, refounding: &Refounding) -> std::io::Result<()> {
+        let term = refounding.first_term();
+        let entry = founding_entry(term, refounding.first_index(), refounding.founders.keys().copied());
+        let id = entry.log_id;
+        self.state_machine.begin_with(entry).await?;
+        self.log.purge(id).await?;
+        // openraft requires a vote that is no older than the log.
+        self.log.save_vote(&Vote::new(term + 1, 0)).await?;
+        self.log.flush().await.map_err(std::io::Error::other)
+    }
+}
+
+fn founding_entry(term: u64, index: u64, voters: impl IntoIterator<Item = NodeId>) -> Entry {
+    let voters: BTreeSet<u64> = voters.into_iter().map(|node| node.0).collect();
+    let membership = Membership::new_with_defaults(vec![voters], []);
+    let nobody = CommittedLeaderId { term, node_id: 0 };
+    Entry::new(LogId::new(nobody, index), EntryPayload::Membership(membership))
 }
 
 impl Host {
@@ -102,15 +121,20 @@ impl Host {
     }
 
     /// Opens a replica's storage without changing it.
-    pub fn open(&self, partition: PartitionId, placement: GroupEntry) -> Result<Stored, BrokerError> {
+    pub fn open(
+        &self,
+        partition: PartitionId,
+        placement: GroupEntry,
+        since: u64,
+    ) -> Result<Stored, BrokerError> {
         let (state_machine, reader) = self.store.partition(partition.0)?;
-        Ok(Stored { placement, log: self.log.group(partition.0), reader, state_machine })
+        Ok(Stored { placement, since, log: self.log.group(partition.0), reader, state_machine })
     }
 
     /// Starts a replica as a follower. It campaigns only when a driver tells it to.
     pub async fn start(&self, stored: Stored, stage: Stage) -> Result<Replica, BrokerError> {
         let partition = stored.partition();
-        let Stored { placement, mut log, reader, mut state_machine } = stored;
+        let Stored { placement, since, mut log, reader, mut state_machine } = stored;
         let purged = purge_replaced(&mut log, &mut state_machine).await;
         purged.map_err(|error| BrokerError::LogFailed(error.to_string()))?;
         let replication = ReplicationState::default();
@@ -130,7 +154,7 @@ impl Host {
         Ok(Replica {
             partition,
             node: self.node,
-            members: MemberCache::new(self.node, &raft, self.peers.clone(), placement, is_catching_up),
+            members: MemberCache::new(&raft, self.peers.clone(), placement, since, is_catching_up),
             raft,
             log,
             reader,

@@ -25,6 +25,7 @@ use super::integrity::IntegrityService;
 use super::membership::MembershipService;
 use crate::disk::layout::LayoutFingerprint;
 use crate::membership::handshake::Handshake;
+use crate::membership::lobby::Lobby;
 use crate::membership::sponsor::Sponsor;
 use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
 use crate::service::raft::RaftService;
@@ -71,6 +72,33 @@ fn server() -> Server {
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
+}
+
+/// Serves the lobby until `work` is done, and then closes its connections.
+pub async fn in_lobby<I, C, E, T>(
+    incoming: I,
+    guard: Option<Arc<Guard>>,
+    lobby: &Lobby,
+    work: impl Future<Output = T>,
+) -> T
+where
+    I: Stream<Item = Result<C, E>>,
+    C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    E: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let serving = async {
+        let router = server().layer(GrpcGuard::new(guard, need)).add_routes(lobby.routes());
+        // Connections end with the server only if it has a shutdown signal.
+        if let Err(error) = router.serve_with_incoming_shutdown(incoming, std::future::pending()).await {
+            tracing::error!(%error, "other brokers cannot call this one");
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        done = work => done,
+        never = Box::pin(serving) => never,
+    }
 }
 
 pub struct Services {

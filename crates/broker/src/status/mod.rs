@@ -326,6 +326,7 @@ impl StatusHub {
             replication_factor: map.head.replication_factor,
             cluster_size: u32::try_from(map.members().count()).unwrap_or(u32::MAX),
             map_version: map.head.version,
+            roster: Some(evenkeel_cluster::roster::of(&map)),
             joiners: self.0.joiners.pending(&map),
             disk_free_bytes: disk.map(|space| space.free_bytes),
             disk_size_bytes: disk.map(|space| space.size_bytes),

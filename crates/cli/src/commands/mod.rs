@@ -7,6 +7,7 @@ mod ca;
 pub mod check;
 pub mod cluster;
 pub mod configuration;
+mod confirmation;
 pub mod context;
 pub mod doctor;
 pub mod drain;

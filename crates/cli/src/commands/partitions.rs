@@ -86,7 +86,7 @@ fn list(args: &ListArgs, view: &ClusterView) -> Result<(), Failure> {
     let partitions: Vec<&Partition> = topology.partitions.iter().filter(wanted).collect();
     args.output.show(
         || list_table(topology, &partitions),
-        || partitions.iter().map(|partition| to_json(topology, partition)).collect(),
+        || partitions.iter().map(|partition| to_json(view, partition)).collect(),
     )
 }
 
@@ -120,10 +120,10 @@ fn list_table(topology: &TopologyResponse, partitions: &[&Partition]) -> Table {
     rows
 }
 
-fn to_json(topology: &TopologyResponse, partition: &Partition) -> Value {
+fn to_json(ClusterView { topology, intent }: &ClusterView, partition: &Partition) -> Value {
     let mut json = partition_json(topology, partition);
     json["replicasWorking"] = active_replicas(topology, partition).0.into();
-    json["quorumMargin"] = quorum_margin(topology, partition).into();
+    json["quorumMargin"] = quorum_margin(topology, partition, &intent.joint).into();
     for (index, (broker, _)) in replicas(topology, partition).enumerate() {
         json["replicas"][index]["reachable"] = broker.reachable.into();
     }
@@ -136,7 +136,7 @@ fn describe(args: &DescribeArgs, view: &ClusterView) -> Result<(), Failure> {
     else {
         return Err(unknown(args.partition, topology.partitions_count));
     };
-    args.output.show(|| description(view, partition), || to_json(topology, partition))
+    args.output.show(|| description(view, partition), || to_json(view, partition))
 }
 
 fn unknown(partition: u32, count: u32) -> Failure {
@@ -164,7 +164,7 @@ fn description(ClusterView { topology, intent }: &ClusterView, partition: &Parti
     }
     right_align(&mut rows, &[2, 4, 5]);
     let id = partition.partition_id;
-    let spare = match quorum_margin(topology, partition) {
+    let spare = match quorum_margin(topology, partition, &intent.joint) {
         ..0 => "no quorum".to_owned(),
         margin => format!("{margin} can be lost"),
     };
@@ -246,7 +246,7 @@ mod tests {
         down.brokers[2].reachable = false;
         let text = description(&view_of(down.clone()), &down.partitions[1]);
         assert!(text.contains("1 of 3 replicas active, no quorum"), "{text}");
-        assert_eq!(to_json(&view, &view.partitions[1])["quorumMargin"], 1);
+        assert_eq!(to_json(&view_of(view.clone()), &view.partitions[1])["quorumMargin"], 1);
         let failure = unknown(9, 3);
         assert_eq!((failure.code, failure.next_command()), (1, None));
     }

@@ -9,7 +9,7 @@ use evenkeel_admin::health::summary::Intent;
 use evenkeel_admin::rebalance::RunExt;
 use evenkeel_admin::topology::{lags_are_known, misplaced};
 use evenkeel_client::Client;
-use evenkeel_protocol::v1::TopologyResponse;
+use evenkeel_protocol::v1::{Role, TopologyResponse};
 
 use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
 
@@ -49,15 +49,34 @@ pub async fn fetch_view_with<T>(
     };
     let is_led = topology.partitions_count > 0 && topology.partitions.iter().all(|of| of.leader.is_some());
     let timeout = if is_led { EXTRAS_TIMEOUT } else { INTENT_TIMEOUT_IN_OUTAGE };
-    let (paused, last_run, other) =
-        tokio::join!(with_timeout(timeout, api.is_paused()), with_timeout(timeout, last_run), other);
+    let joint = async {
+        let mut replicas = topology.brokers.iter().flat_map(|broker| &broker.replicas);
+        let is_any_inactive = replicas.any(|replica| replica.role() == Role::Inactive)
+            || topology
+                .system_group
+                .as_ref()
+                .is_some_and(|group| group.active_replicas.len() < group.replicas.len());
+        if is_any_inactive { api.joint_quorums().await } else { Ok(Default::default()) }
+    };
+    let (paused, last_run, joint, other) = tokio::join!(
+        with_timeout(timeout, api.is_paused()),
+        with_timeout(timeout, last_run),
+        with_timeout(timeout, joint),
+        other
+    );
     // That may have taken seconds, so refresh the topology.
     let topology = with_timeout(EXTRAS_TIMEOUT, widest_topology(&client, gateways)).await.unwrap_or(topology);
     let running = last_run.ok().flatten().map(|(run, _)| run).filter(|run| !run.is_finished());
     let running = running.map(|run| run.rebalance_id);
     let unknown = paused.as_ref().err().map(ToString::to_string);
     let paused = paused.unwrap_or(false);
-    Ok((ClusterView { topology, intent: Intent { paused, running, unknown } }, other))
+    Ok((
+        ClusterView {
+            topology,
+            intent: Intent { paused, running, unknown, joint: joint.unwrap_or_default() },
+        },
+        other,
+    ))
 }
 
 /// The topology from the gateway that reaches the most brokers: another one may miss some that run.

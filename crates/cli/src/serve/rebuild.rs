@@ -8,12 +8,13 @@ use std::path::PathBuf;
 use clap::Args;
 use evenkeel_admin::failure::{EXIT_USAGE, Failure};
 use evenkeel_admin::output::note;
-use evenkeel_broker::{Affected, Options, Others, PARTITIONS_MAX};
+use evenkeel_broker::{Affected, Options, Others};
 use evenkeel_protocol::NodeId;
 use evenkeel_settings::SettingsArgs;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
+use crate::partition_range::partitions;
 use crate::{runtime, server_settings};
 
 /// Which replicas, of which broker.
@@ -40,15 +41,6 @@ pub struct RebuildArgs {
     rely_on: Vec<u64>,
     #[command(flatten)]
     settings: SettingsArgs<Options>,
-}
-
-/// Parses `7` or `0-3`.
-fn partitions(text: &str) -> Result<RangeInclusive<u32>, String> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let range = first.trim().parse().ok().zip(last.trim().parse().ok()).map(|(first, last)| first..=last);
-    range
-        .filter(|range: &RangeInclusive<u32>| !range.is_empty() && *range.end() <= PARTITIONS_MAX)
-        .ok_or_else(|| format!("write a partition from 0 to {PARTITIONS_MAX}, or a range such as 0-3"))
 }
 
 pub fn run(args: RebuildArgs) -> Result<(), Failure> {

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
-pub use self::situation::Situation;
+pub use self::situation::{JointQuorums, Situation};
+pub use self::text::ranges;
 use crate::group_health::{GroupHealth, ReplicaHealth};
 use crate::lag::LagVerdict;
-use crate::quorum::Quorum;
 
 /// What the operator wants of the groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,7 +206,7 @@ impl Advice {
         let is_emptied = |node: &NodeId| {
             matches!(group.health_of(*node), Some(ReplicaHealth::Inactive | ReplicaHealth::Quarantined))
         };
-        let (mut emptied, absent): (Vec<NodeId>, Vec<NodeId>) =
+        let (emptied, absent): (Vec<NodeId>, Vec<NodeId>) =
             group.nodes().filter(|node| !intact.contains(node)).partition(is_emptied);
         let is_down = |node| action_for(group, node) == Some(Action::Start);
         if absent.iter().any(|node| is_down(*node)) {
@@ -229,11 +229,9 @@ impl Advice {
             ([], _) => self.lost.extend([group.id]),
             (survivors, goal) => {
                 // Several survivors accept only the votes of the lowest node ids, so that they need each other's.
-                if let ([_], Goal::Rebuild(preferred)) = (survivors, goal) {
-                    emptied.sort_by_key(|node| *node != preferred);
-                }
-                emptied.truncate(Quorum::majority_of(group.replicas.len()) - survivors.len());
-                self.add_rebuild(group.id, emptied, intact);
+                let is_preferred = |node| survivors.len() == 1 && goal == Goal::Rebuild(node);
+                let voters = quorum.missing(survivors, |node| (!is_preferred(*node), *node));
+                self.add_rebuild(group.id, voters, intact);
             }
         }
     }

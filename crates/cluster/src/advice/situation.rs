@@ -8,6 +8,10 @@ use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use super::{Advice, Brokers, Goal, advise};
 use crate::group_health::{GroupHealth, ReplicaHealth};
 use crate::lag::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
+use crate::quorum::Quorum;
+
+/// The quorums of the groups that are in joint consensus. A `TopologyResponse` only lists the voters of both halves.
+pub type JointQuorums = BTreeMap<PartitionId, Quorum>;
 
 /// A whole cluster, as far as advice depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,7 +24,7 @@ pub struct Situation {
 
 impl Situation {
     /// The cluster as a gateway reports it.
-    pub fn of(topology: &TopologyResponse) -> Self {
+    pub fn of(topology: &TopologyResponse, joint: &JointQuorums) -> Self {
         let brokers_where = |holds: fn(&Broker) -> bool| -> BTreeSet<NodeId> {
             topology
                 .brokers
@@ -41,7 +45,7 @@ impl Situation {
                     id: PartitionId(id),
                     leader,
                     replicas: Vec::new(),
-                    joint: None,
+                    joint: joint.get(&PartitionId(id)).cloned(),
                     damaged: damaged.clone(),
                 },
             )

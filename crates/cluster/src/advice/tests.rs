@@ -356,3 +356,16 @@ fn a_long_rebuild_has_ranges_and_spares_other_partitions() {
     let text = advise(&groups, &Brokers::default(), Goal::Health).to_string();
     assert!(text.contains("FILE --partition 0-40,42`"), "{text}");
 }
+
+#[test]
+fn advice_counts_both_halves_of_joint_consensus() {
+    use ReplicaHealth::Inactive;
+    let moving = |healths: &[ReplicaHealth]| {
+        let joint = Some(crate::Quorum::joint([0, 1, 2].map(NodeId), [1, 2, 3].map(NodeId)));
+        advise(&[GroupHealth { joint, ..group(7, None, healths) }], &Brokers::default(), Goal::Leader)
+    };
+    let has_quorum = moving(&[Inactive, READY, READY, Inactive]);
+    assert!(has_quorum.awaits_election && has_quorum.rebuild.is_none(), "{has_quorum}");
+    assert_eq!(moving(&[Inactive, Inactive, READY, READY]).rebuild.unwrap().brokers, [NodeId(0)]);
+    assert_eq!(moving(&[READY, READY, Inactive, Inactive]).rebuild.unwrap().brokers, [NodeId(2)]);
+}

@@ -25,8 +25,9 @@ impl Display for Advice {
         clauses.extend(self.rebuild.as_ref().map(ToString::to_string));
         if !self.lost.is_empty() {
             clauses.push(format!(
-                "unless the brokers are just starting, no replica has the data of partition {}: restore a backup \
-                 into a new cluster, see docs/operations/backup.md",
+                "unless the brokers are just starting, no replica has the data of partition {0}: put their disks back, \
+                 or give the data up with `evenkeel cluster accept-loss --partition {0}` and refill it from a backup, see \
+                 docs/operations/disaster-recovery.md",
                 ranges(&self.lost)
             ));
         }
@@ -94,7 +95,7 @@ impl Display for Rebuild {
 }
 
 /// `0-12,15`.
-fn ranges(partitions: &BTreeSet<PartitionId>) -> String {
+pub fn ranges(partitions: &BTreeSet<PartitionId>) -> String {
     let ids: Vec<u32> = partitions.iter().map(|id| id.0).collect();
     let range = |run: &[u32]| match run {
         [first, .., last] => format!("{first}-{last}"),

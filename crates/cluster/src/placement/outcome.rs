@@ -3,7 +3,7 @@
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use crate::Member;
-use crate::map::{ClusterMap, GroupEntry, MemberState, Placed};
+use crate::map::{ClusterMap, MemberState, Placed};
 
 /// The steps from a map to the layout that a request asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl Plan {
                 priority: member.priority,
                 since: entry.on(member.node).map_or(map.head.version, |placed| placed.since),
             };
-            *entry = GroupEntry { replicas: group.replicas.iter().map(placed).collect(), target: None };
+            *entry = entry.settled_on(group.replicas.iter().map(placed).collect());
         }
         map
     }

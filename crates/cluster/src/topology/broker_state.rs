@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_protocol::internal::v1::ReplicaStatus;
-use evenkeel_protocol::{ClusterVersion, NodeId};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 
 use super::directory::{Contact, Listed};
 use super::identity::ForeignBroker;
@@ -36,6 +36,14 @@ pub enum StatusRefused {
     /// The same, although the two clusters have one name.
     #[error(transparent)]
     ForeignBroker(#[from] ForeignBroker),
+    /// The gateway's `cluster.uuid` names another cluster.
+    #[error(
+        "broker {0} does not belong to cluster {1}; correct the gateway's cluster.uuid, or the broker's address or volume"
+    )]
+    NotPinned(NodeId, ClusterUuid),
+    /// The broker runs, and reports why it has not entered a cluster.
+    #[error("{0}")]
+    Unclaimed(String),
     /// The broker would route keys elsewhere.
     #[error("broker {node} has {theirs} partitions, the others {ours}; give every broker the same count")]
     PartitionsCount {

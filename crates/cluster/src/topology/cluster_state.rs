@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use evenkeel_protocol::internal::v1::{BrokerStatus, JoinRequest};
 use evenkeel_protocol::v1::Role;
-use evenkeel_protocol::{Epoch, NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
 use super::broker_state::{BrokerState, StatusRefused};
 use super::delta::{Cluster, Group, TopologyDelta};
@@ -30,6 +30,8 @@ pub enum Event {
     Status(Box<ReportedStatus>),
     /// A broker's status stream broke.
     Lost(NodeId),
+    /// A broker sends no status, because it has not entered a cluster. The text has the cause and the remedy.
+    Unclaimed(NodeId, String),
     /// Exactly these brokers are drained, whatever they report: the flag of one that was down may be
     /// outdated.
     Drained(BTreeSet<NodeId>),
@@ -43,6 +45,7 @@ pub enum Event {
 #[derive(Debug)]
 pub struct ClusterState {
     configured: Vec<Contact>,
+    pinned: Option<ClusterUuid>,
     /// Never a seed.
     map: Option<Arc<ClusterMap>>,
     /// How many brokers the seed in use names.
@@ -64,6 +67,7 @@ impl ClusterState {
         let state = |listed: Listed| (listed.contact.node, BrokerState::new(listed));
         Self {
             configured: contacts.to_vec(),
+            pinned: None,
             map: None,
             seed_size: None,
             brokers: directory::list(contacts, None).into_iter().map(state).collect(),
@@ -73,6 +77,12 @@ impl ClusterState {
             partitions_count: 0,
             dirty: BTreeSet::new(),
         }
+    }
+
+    /// Accepts only the brokers of this cluster, if one is given.
+    #[must_use]
+    pub fn pinned_to(self, pinned: Option<ClusterUuid>) -> Self {
+        Self { pinned, ..self }
     }
 
     /// Applies an event.
@@ -89,15 +99,28 @@ impl ClusterState {
                 }
                 if let Some(broker) = self.brokers.get_mut(&node) {
                     broker.refused = admitted.clone().err();
-                    if matches!(admitted, Err(StatusRefused::ForeignBroker(_))) {
+                    if matches!(admitted, Err(StatusRefused::ForeignBroker(_) | StatusRefused::NotPinned(..)))
+                    {
                         broker.last_status_at = None;
+                    }
+                }
+                if matches!(&admitted, Err(StatusRefused::ForeignBroker(foreign)) if foreign.is_rival) {
+                    for broker in self.brokers.values_mut().filter(|broker| broker.is_reachable(now)) {
+                        (broker.last_status_at, broker.refused) = (None, admitted.clone().err());
                     }
                 }
                 admitted
             }
+            Event::Unclaimed(node, why) => {
+                if let Some(broker) = self.brokers.get_mut(&node) {
+                    (broker.last_status_at, broker.refused) = (None, Some(StatusRefused::Unclaimed(why)));
+                }
+                Ok(())
+            }
             Event::Lost(node) => {
                 if let Some(broker) = self.brokers.get_mut(&node) {
                     broker.last_status_at = None;
+                    broker.refused.take_if(|refused| matches!(refused, StatusRefused::Unclaimed(_)));
                 }
                 Ok(())
             }
@@ -207,8 +230,20 @@ impl ClusterState {
         let Some(broker) = self.brokers.get_mut(&node) else {
             return Err(StatusRefused::UnknownBroker(node));
         };
+        if let Some(pinned) =
+            self.pinned.filter(|pinned| ClusterUuid::from_wire(&status.head.cluster_uuid) != Some(*pinned))
+        {
+            return Err(StatusRefused::NotPinned(node, pinned));
+        }
         if !broker.is_member() {
-            return self.identity.check_standby(&status.head).map_err(Into::into);
+            if let Some(ours) = self.cluster_id.clone().filter(|ours| *ours != status.head.cluster_id) {
+                return Err(StatusRefused::OtherCluster {
+                    node,
+                    theirs: status.head.cluster_id.clone(),
+                    ours,
+                });
+            }
+            return self.identity.check_standby(&status.head, now).map_err(Into::into);
         }
         broker.cluster_id = Some(status.head.cluster_id.clone());
         // A new data directory knows nothing of the old one's terms.
@@ -390,7 +425,11 @@ impl ClusterState {
             (None, Some(head)) => (head.cluster_size, head.replication_factor),
             (None, None) => (0, 0),
         };
-        let standby = self.brokers.values().filter(|broker| !broker.is_member());
+        let is_mapped = |node| self.map.as_ref().is_none_or(|map| map.brokers.contains_key(&node));
+        let standby = self
+            .brokers
+            .values()
+            .filter(|broker| !broker.is_member() && is_mapped(broker.listed.contact.node));
         Cluster {
             uuid: self.identity.uuid(),
             version: self.identity.version(),

@@ -26,14 +26,13 @@ pub struct Listed {
     pub state: MemberState,
 }
 
-/// The brokers of `map`, in order of node id. A configured address overrides the map's. A stored map names every
-/// broker, whereas a seed only adds to the configured ones.
+/// The brokers of `map`, in order of node id. A configured address overrides the map's. A configured broker
+/// that a stored map lacks is no member. It stays listed, because it may show that the map is the wrong cluster's.
 pub(super) fn list(configured: &[Contact], map: Option<&ClusterMap>) -> Vec<Listed> {
-    let mut listed = BTreeMap::new();
-    if map.is_none_or(|map| map.head.version == 0) {
-        let active = |contact: &Contact| Listed { contact: contact.clone(), state: MemberState::Active };
-        listed.extend(configured.iter().map(|contact| (contact.node, active(contact))));
-    }
+    let state =
+        if map.is_none_or(|map| map.head.version == 0) { MemberState::Active } else { MemberState::Left };
+    let mut listed: BTreeMap<NodeId, Listed> =
+        configured.iter().map(|contact| (contact.node, Listed { contact: contact.clone(), state })).collect();
     for (&node, entry) in map.into_iter().flat_map(|map| &map.brokers) {
         let given = configured.iter().find(|contact| contact.node == node).cloned();
         let contact = given.unwrap_or_else(|| contact_of(node, &entry.address));

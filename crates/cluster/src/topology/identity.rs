@@ -1,16 +1,23 @@
 //! Which cluster this gateway serves, by the UUIDs that brokers report. Pure.
 //!
-//! A gateway stores nothing, so it serves the cluster that most of its brokers belong to. Brokers that are
-//! down count with what they last reported: one wrong address or volume must not decide.
+//! A gateway stores nothing. It serves the first cluster that it hears of, until most of that cluster's own members
+//! belong to another. Members that are down count with what they last reported: one wrong address or volume must
+//! not decide. Founders never outvote a cluster that has [outgrown](crate::roster) them, and while the gateway
+//! hears of a cluster that has outgrown its own, it serves neither.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use evenkeel_protocol::internal::v1::BrokerStatus;
+use evenkeel_protocol::internal::v1::{BrokerStatus, Roster};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+
+use crate::roster::has_outgrown;
 
 /// When a cluster gets its UUID, its brokers take it one after the other within this time.
 const ADOPTION_MAX: Duration = Duration::from_secs(10);
+
+/// A rival that has been silent for this long no longer keeps the gateway from serving.
+const RIVAL_EXPIRY: Duration = Duration::from_secs(10);
 
 /// What a status says about its broker's cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,11 +70,17 @@ pub struct ForeignBroker {
     node: NodeId,
     theirs: Claim,
     ours: Claim,
+    /// Neither cluster is served.
+    pub(super) is_rival: bool,
 }
 
 impl ForeignBroker {
     fn remedy(&self) -> &'static str {
         match self.ours {
+            _ if self.is_rival => {
+                "the gateway serves neither: set its cluster.uuid to the right one, and see `Recover from an accidental \
+                 bootstrap` in docs/operations/disaster-recovery.md"
+            }
             // The others may have lost their disks, and then this broker has the only copy.
             Claim::NoUuidYet => {
                 "keep its data until the others have a UUID, or correct its address in cluster.brokers"
@@ -97,6 +110,10 @@ struct Reported {
 #[derive(Debug, Default)]
 pub(super) struct Identity {
     ours: Option<Claim>,
+    /// The brokers of our cluster, with the version of their map. `None` before release 0.4.0.
+    roster: Option<(u64, Roster)>,
+    /// A member of a cluster that has outgrown ours, and when it last reported.
+    rival: Option<(ForeignBroker, Instant)>,
     adopted_at: Option<Instant>,
     reported: BTreeMap<NodeId, Reported>,
 }
@@ -116,11 +133,11 @@ impl Identity {
     }
 
     /// Checks a broker that is no member. It has no say in which cluster is served, and may have no UUID yet.
-    pub(super) fn check_standby(&self, status: &BrokerStatus) -> Result<(), ForeignBroker> {
+    pub(super) fn check_standby(&mut self, status: &BrokerStatus, now: Instant) -> Result<(), ForeignBroker> {
         let theirs = Claim::of(status);
         match self.ours {
             Some(ours) if theirs != Claim::NoUuidYet && ours.merge(theirs).is_none() => {
-                Err(ForeignBroker { node: NodeId(status.node_id), theirs, ours })
+                Err(self.refuse(status, ours, now))
             }
             _ => Ok(()),
         }
@@ -129,7 +146,45 @@ impl Identity {
     /// Why the last claim of `node` would be refused now, if it would.
     pub(super) fn foreign(&self, node: NodeId) -> Option<ForeignBroker> {
         let (theirs, ours) = (self.reported.get(&node)?.claim, self.ours?);
-        ours.merge(theirs).is_none().then_some(ForeignBroker { node, theirs, ours })
+        ours.merge(theirs).is_none().then_some(ForeignBroker { node, theirs, ours, is_rival: false })
+    }
+
+    /// Ours, and that of the status.
+    fn rosters<'a>(&'a self, status: &'a BrokerStatus) -> Option<(&'a Roster, &'a Roster)> {
+        Some((&self.roster.as_ref()?.1, status.roster.as_ref()?))
+    }
+
+    fn is_outgrown_by(&self, status: &BrokerStatus) -> bool {
+        self.rosters(status).is_some_and(|(ours, theirs)| {
+            status.map_version > 0 && theirs.members.contains(&status.node_id) && has_outgrown(theirs, ours)
+        })
+    }
+
+    fn refuse(&mut self, status: &BrokerStatus, ours: Claim, now: Instant) -> ForeignBroker {
+        let (node, is_rival) = (NodeId(status.node_id), self.is_outgrown_by(status));
+        let foreign = ForeignBroker { node, theirs: Claim::of(status), ours, is_rival };
+        if is_rival {
+            self.rival = Some((foreign.clone(), now));
+        }
+        foreign
+    }
+
+    /// Whether the cluster of this status has taken the place of ours.
+    fn is_replaced_by(&self, status: &BrokerStatus, ours: Claim) -> bool {
+        let members = self.roster.as_ref().map(|(_, roster)| &roster.members);
+        let support = |claim: Claim| {
+            let votes =
+                self.reported.iter().filter(|(node, _)| members.is_none_or(|all| all.contains(&node.0)));
+            votes.filter(|(_, reported)| reported.claim.merge(claim).is_some()).count()
+        };
+        if ours == Claim::NoUuidYet && self.is_outgrown_by(status) {
+            return true;
+        }
+        let are_founders = self.rosters(status).is_some_and(|(ours, theirs)| has_outgrown(ours, theirs));
+        match members.filter(|_| are_founders && ours != Claim::NoUuidYet) {
+            Some(members) => support(Claim::of(status)) == members.len(),
+            None => support(Claim::of(status)) > support(ours),
+        }
     }
 
     pub(super) fn check(&mut self, status: &BrokerStatus, now: Instant) -> Result<Accepted, ForeignBroker> {
@@ -140,8 +195,7 @@ impl Identity {
             before.is_some_and(|before| before.accepted && before.broker_uuid == status.broker_uuid);
         let ours = self.ours.unwrap_or(claim);
         let is_adopting = self.adopted_at.is_some_and(|at| now.saturating_duration_since(at) < ADOPTION_MAX);
-        let support =
-            |claim: Claim| self.reported.values().filter(|r| r.claim.merge(claim).is_some()).count();
+
         let (merged, accepted) = match (ours.merge(claim), ours, claim) {
             (Some(merged), ..) => (merged, Accepted::SameCluster),
             (None, Claim::NoUuidYet | Claim::Legacy, Claim::Member(..)) if is_same_directory => {
@@ -150,9 +204,22 @@ impl Identity {
             (None, Claim::Member(..), Claim::NoUuidYet) if is_same_directory && is_adopting => {
                 (ours, Accepted::SameCluster)
             }
-            _ if support(claim) > support(ours) => (claim, Accepted::OtherCluster),
-            _ => return Err(ForeignBroker { node, theirs: claim, ours }),
+            _ if self.is_replaced_by(status, ours) => (claim, Accepted::OtherCluster),
+            _ => return Err(self.refuse(status, ours, now)),
         };
+        if accepted == Accepted::OtherCluster {
+            (self.roster, self.rival) = (None, None);
+        }
+        self.rival
+            .take_if(|(rival, at)| rival.node == node || now.saturating_duration_since(*at) > RIVAL_EXPIRY);
+        if let Some((rival, _)) = &self.rival {
+            return Err(rival.clone());
+        }
+        if let Some(roster) = &status.roster
+            && self.roster.as_ref().is_none_or(|(version, _)| *version <= status.map_version)
+        {
+            self.roster = Some((status.map_version, roster.clone()));
+        }
         let uuid_before = self.uuid();
         self.ours = Some(merged);
         if self.uuid() != uuid_before {
@@ -171,13 +238,17 @@ mod tests {
     use super::*;
 
     /// Each step is a node id and letters: `x`, `y` its cluster, at version 0.2 unless `h`; `o` release
-    /// 0.1.0; `n` another data directory; `l` much later. Returns `.` for accepted, `!` for refused, `*` for
+    /// 0.1.0; `n` another data directory; `l` much later; `f` it knows the founders 0 to 2, `g` also brokers 3 and 4.
+    /// Returns `.` for accepted, `!` for refused, `*` for
     /// a change of cluster.
     fn outcomes(steps: &str) -> String {
         let (mut identity, mut now) = (Identity::default(), Instant::now());
         let step = |step: &str| {
             let uuid = ['x', 'y'].into_iter().position(|letter| step.contains(letter));
+            let size = step.contains('f').then_some(3).or(step.contains('g').then_some(5));
             let status = BrokerStatus {
+                roster: size.map(|size| Roster { members: (0..size).collect(), standby: Vec::new() }),
+                map_version: size.unwrap_or(0),
                 node_id: step[..1].parse().unwrap(),
                 broker_uuid: step.contains('n').to_string(),
                 cluster_uuid: uuid.map_or_else(String::new, |number| format!("{number:032}")),
@@ -216,9 +287,23 @@ mod tests {
     }
 
     #[test]
+    fn founders_do_not_outvote_the_cluster_that_has_outgrown_them() {
+        assert_eq!(outcomes("3xg 0f 1f 2f 0yf 1yf 2yf 3xg"), ".!!!!!!.");
+        assert_eq!(outcomes("0f 1f 2f 3xg 0f"), "...*!");
+    }
+
+    #[test]
+    fn neither_cluster_is_served_if_the_founders_were_heard_first() {
+        assert_eq!(outcomes("0yf 3xg 4xg 0yf 1yf"), ".!!!!");
+        assert_eq!(outcomes("0yf 3xg 0xgn 3xg"), ".!*.", "the founder was emptied");
+        assert_eq!(outcomes("0yf 3xg 0yfl"), ".!.", "the other cluster was stopped");
+    }
+
+    #[test]
     fn the_only_broker_with_data_is_not_told_to_empty_it() {
         let refusal =
-            ForeignBroker { node: NodeId(2), theirs: Claim::Legacy, ours: Claim::NoUuidYet }.to_string();
+            ForeignBroker { node: NodeId(2), theirs: Claim::Legacy, ours: Claim::NoUuidYet, is_rival: false }
+                .to_string();
         assert!(refusal.contains("keep its data") && !refusal.contains("empty"), "{refusal}");
     }
 }

@@ -38,7 +38,8 @@ fn map(version: u64, states: &str, replicas: &[u64], target: Option<&[u64]>) -> 
         leader_zones: Vec::new(),
         exporting: None,
     };
-    let groups = vec![GroupEntry { replicas: placed(replicas), target: target.map(placed) }; 2];
+    let groups =
+        vec![GroupEntry { replicas: placed(replicas), target: target.map(placed), refounding: None }; 2];
     Event::Map(Arc::new(ClusterMap {
         head,
         brokers: (0..).zip(states.chars()).map(broker).collect(),

@@ -1,5 +1,6 @@
 //! The cluster as a gateway sees it: one value, published as a whole.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -322,6 +323,13 @@ impl Topology {
     pub fn system_active(&self) -> impl Iterator<Item = NodeId> {
         let active = self.system_replicas.iter().filter(|(_, replica)| replica.role != Role::Inactive);
         active.map(|(node, _)| *node)
+    }
+
+    /// The quorums of the groups that are in joint consensus.
+    #[must_use]
+    pub fn joint_quorums(&self) -> BTreeMap<PartitionId, Quorum> {
+        let groups = self.system.iter().chain(&self.partitions);
+        groups.filter_map(|group| Some((group.id, group.joint.clone()?))).collect()
     }
 
     /// Whether the system group has a leader.

@@ -7,15 +7,18 @@
 //! 2. Its owner's `executor` writes targets to the map as the `schedule` allows, and has them reached.
 //! 3. If the owner dies, `takeover` continues the change on another gateway.
 //!
-//! [`Changes`] is the entry point. `progress` and `summary` present changes to the HTTP API.
+//! [`Changes`] is the entry point. `progress` and `summary` present changes to the HTTP API. `losses` lets
+//! groups that have lost all replicas begin again.
 
 mod executor;
+mod losses;
 mod model;
 mod progress;
 mod refusals;
 mod schedule;
 mod start;
 mod store;
+mod stored_request;
 mod summary;
 mod takeover;
 #[cfg(test)]

@@ -4,20 +4,20 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::Member;
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
 use evenkeel_cluster::placement::{GroupPlan, Plan};
 use evenkeel_protocol::{NodeId, PartitionId, Priority};
 use serde::{Deserialize, Serialize};
 
+use super::stored_request::StoredRequest;
 use crate::jobs::Summary;
 
 /// A change's summary.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct ChangeHead {
     pub(super) id: u64,
-    pub(super) request: ChangeRequest,
+    pub(super) request: StoredRequest,
     pub(super) requested_by: String,
     /// RFC 3339. `None` for a plan that is not stored.
     pub(super) started_at: Option<String>,
@@ -148,6 +148,17 @@ mod tests {
         round_trip::<GroupSteps>(
             r#"{"id":1,"swaps":[{"add":3,"remove":null,"ranks":[[3,2]]}],"priorities":[[0,1]],"bytes":9}"#,
         );
+        let head = concat!(
+            r#"{"id":1,"request":{"add":[3],"remove":[0],"replicationFactor":3,"leaderZones":["a"],"evenOut":true,"#,
+            r#""keepReplicas":false,"force":false,"moves":[{"partitionId":1,"from":0,"to":null,"priority":2}],"#,
+            r#""priorities":[{"partitionId":1,"nodeId":2,"priority":3}],"partitions":null},"requested_by":"me","#,
+            r#""started_at":"t","admit":{"3":"waiting"},"retire":[0],"replication_factor":3,"leader_zones":null,"#,
+            r#""copies":1,"bytes":9,"warnings":[],"end":null}"#,
+        );
+        round_trip::<ChangeHead>(head);
+        let later =
+            head.replace(r#""add""#, r#""new":1,"add""#).replace(r#""priority""#, r#""new":1,"priority""#);
+        assert_eq!(serde_json::from_str::<ChangeHead>(&later).unwrap(), serde_json::from_str(head).unwrap());
         round_trip::<Stalls>(r#"{"change":"why","moves":{"1":"why"}}"#);
         round_trip::<End>(
             r#"{"at":"t","completed":false,"swaps_done":[1],"copies_done":1,"bytes_done":9,"rebalance_id":null}"#,

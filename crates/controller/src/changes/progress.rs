@@ -15,8 +15,8 @@ pub(super) fn overview(head: &ChangeHead, status: ChangeStatus) -> Change {
     Change {
         id: head.id,
         status: status.into(),
-        summary: summary(&head.request),
-        request: head.request.clone(),
+        summary: summary(&(&head.request).into()),
+        request: (&head.request).into(),
         requested_by: head.requested_by.clone(),
         started_at: head.started_at.clone(),
         ended_at: end.map(|end| end.at.clone()),

@@ -11,7 +11,7 @@ pub(super) fn refused_by_topology(topology: &Topology) -> Option<String> {
     if !topology.is_reachable() {
         return Some("no broker can be reached; check cluster.brokers and that the brokers run".to_owned());
     }
-    too_old(topology).or_else(|| lost_majority(topology, topology.system.as_ref()?))
+    too_old(topology, ClusterVersion::V0_3).or_else(|| lost_majority(topology, topology.system.as_ref()?))
 }
 
 /// The first partition that has lost its majority. No plan is sound until its survivors are known.
@@ -19,13 +19,14 @@ pub(super) fn refused_by_partitions(topology: &Topology) -> Option<String> {
     topology.partitions.iter().find_map(|partition| lost_majority(topology, partition))
 }
 
-fn too_old(topology: &Topology) -> Option<String> {
-    let needed = ClusterVersion::V0_3;
+pub(super) fn too_old(topology: &Topology, needed: ClusterVersion) -> Option<String> {
     if topology.cluster_version >= needed {
         return None;
     }
-    let cause =
-        format!("changes need cluster version {needed}, and the cluster is at {}", topology.cluster_version);
+    let cause = format!(
+        "this change needs cluster version {needed}, and the cluster is at {}",
+        topology.cluster_version
+    );
     let is_old = |broker: &&BrokerView| broker.integrity.version_max.is_some_and(|max| max < needed);
     let old = topology.brokers.iter().filter(is_old).map(|broker| {
         let held_at = broker.integrity.version_max.unwrap_or_default();

@@ -99,7 +99,7 @@ impl Changes {
         let is_empty = plan.is_empty();
         let (id, take_id) = ledger.next_id().await?;
         let (head, plan) = from_plan(plan, &stored.map);
-        let mut head = ChangeHead { id, request: request.clone(), requested_by: caller.to_owned(), ..head };
+        let mut head = ChangeHead { id, request: request.into(), requested_by: caller.to_owned(), ..head };
         if is_empty {
             head.id -= 1;
             return Ok(progress::at_rest(&head, &plan, ChangeStatus::Unchanged));

@@ -311,7 +311,7 @@ async fn upkeep_removes_stray_learners_and_follows_the_log() {
     let stored = maps.current(Seeds::OfAll).await.unwrap();
     let mut next = stored.successor();
     let replicas: Vec<Placed> = next.groups[1].replicas[..2].into();
-    next.groups[1] = GroupEntry { replicas, target: None };
+    next.groups[1] = GroupEntry { replicas, ..GroupEntry::default() };
     maps.write(Some(&stored), next, Batch::default()).await.unwrap();
     cluster.until("the map shows the voters", World::is_settled).await;
     assert_eq!(cluster.world().map().groups, stored.map.groups);

@@ -29,6 +29,8 @@ pub(crate) enum Seeds {
     /// It waits while a broker is unreachable.
     OfAll,
     OfReachable,
+    /// The same, although some partitions will never have a leader without a map.
+    AfterLoss,
 }
 
 /// Why there is no map to work with.
@@ -76,6 +78,15 @@ impl MapStore {
         }
     }
 
+    /// A successor of the newest cached map, for use while the system group is lost.
+    pub(crate) async fn successor_of_cached(&self, topology: &Topology) -> Result<ClusterMap, NoMap> {
+        let own = self.cached(topology);
+        match newest_cached(topology, own.as_deref()) {
+            0 => Err(NoMap::NotYet("no broker has one".to_owned())),
+            cached => self.restored(topology, own.as_deref(), cached).await,
+        }
+    }
+
     async fn restored(
         &self,
         topology: &Topology,
@@ -105,6 +116,12 @@ impl MapStore {
                 "waiting for {}",
                 wording::brokers(down.iter().map(|broker| broker.node))
             ));
+        }
+        // A map tells brokers that every group has begun, so that an empty replica has lost its data.
+        if let Some(unborn) = topology.partitions.iter().find(|partition| partition.epoch.is_none())
+            && seeds != Seeds::AfterLoss
+        {
+            return not_yet(format!("waiting for the first leader of partition {}", unborn.id));
         }
         let fetches = up
             .iter()

@@ -274,11 +274,11 @@ impl Tracked {
     /// The group's new entry, if its step is a write of the map.
     fn edit(&self, id: PartitionId, members: &GroupMembers, topology: &Topology) -> Option<GroupEntry> {
         match self.step {
-            Step::Finish => Some(GroupEntry { replicas: self.entry.target.clone()?, target: None }),
-            Step::Revert => Some(GroupEntry { replicas: self.entry.replicas.clone(), target: None }),
+            Step::Finish => Some(self.entry.settled_on(self.entry.target.clone()?)),
+            Step::Revert => Some(self.entry.settled_on(self.entry.replicas.clone())),
             _ if self.may_adopt() => {
                 let voters = || members.voters.iter().map(|node| NodeId(*node));
-                // A voter that is mapped with another `since` than its copy's would delete that copy.
+                // A voter that is mapped with another `since` than its copy's would look superseded.
                 let is_reported = |node| topology.broker(node).is_some_and(|broker| broker.reachable);
                 let is_known = |node| self.entry.on(node).is_some() || is_reported(node);
                 if members.voters.is_empty() || !voters().all(is_known) {

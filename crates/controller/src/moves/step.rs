@@ -125,7 +125,7 @@ pub(super) fn adopted(
     };
     let mut replicas: Vec<Placed> = members.voters.iter().map(|node| placed(NodeId(*node))).collect();
     replicas.sort_by_key(|placed| Reverse(placed.priority));
-    GroupEntry { replicas, target: None }
+    entry.settled_on(replicas)
 }
 
 /// The replica of a partition or of the system group on `node`.
@@ -170,7 +170,11 @@ mod tests {
         let placed = |nodes: &[u64]| -> Vec<Placed> {
             nodes.iter().map(|node| Placed { node: NodeId(*node), priority: Priority(2), since: 0 }).collect()
         };
-        GroupEntry { replicas: placed(replicas), target: (!target.is_empty()).then(|| placed(target)) }
+        GroupEntry {
+            replicas: placed(replicas),
+            target: (!target.is_empty()).then(|| placed(target)),
+            refounding: None,
+        }
     }
 
     fn members(voters: &[u64], learners: &[u64]) -> GroupMembers {

@@ -22,6 +22,8 @@ pub fn broker_config(plan: &Plan, cluster_id: &str, node: usize, threads: usize)
     if node < plan.founders {
         let _ = writeln!(text, "[cluster]\nid = {}\nnode_id = {node}", quoted(cluster_id));
         let _ = writeln!(text, "brokers = {}", broker_list(plan));
+        // For a quick start. Data in a development cluster is expendable.
+        let _ = writeln!(text, "bootstrap_delay = \"0s\"");
         let _ = writeln!(
             text,
             "partitions = {}\nreplication_factor = {}",
@@ -107,7 +109,7 @@ mod tests {
     #[test]
     fn configuration_files_match_the_plan() {
         let expected = "# Broker 1 of a cluster started by `evenkeel dev`.\n[cluster]\nid = \"dev-1\"\nnode_id = 1\n\
-            brokers = [\"0=127.0.0.1:10\", \"1=127.0.0.1:11\"]\npartitions = 6\nreplication_factor = 2\n\n\
+            brokers = [\"0=127.0.0.1:10\", \"1=127.0.0.1:11\"]\nbootstrap_delay = \"0s\"\npartitions = 6\nreplication_factor = 2\n\n\
             [network]\nhost = \"127.0.0.1\"\nport = 11\nmonitoring_port = 21\n\n\
             [data]\ndirectory = \"/data/broker-1\"\n\n[limits]\nthreads = 2\n";
         assert_eq!(broker_config(&plan(Path::new("/data")), "dev-1", 1, 2), expected);

@@ -94,7 +94,8 @@ fn action(method: &Method, uri: &Uri) -> Option<Action> {
         ("POST", ["cluster", "v2", "rebalance"] | ["actuator", "rebalance"]) => named("rebalance", None),
         ("DELETE", ["cluster", "v2", "rebalance"]) => named("cancel", None),
         ("DELETE", ["cluster", "v2", "rebalance", id]) => named("cancel", Some(format!("rebalance {id}"))),
-        ("POST", ["cluster", "v2", "changes"]) if is_dry => None,
+        ("POST", ["cluster", "v2", "changes" | "accept-loss"]) if is_dry => None,
+        ("POST", ["cluster", "v2", "accept-loss"]) => named("accept-loss", None),
         ("DELETE", ["cluster", "v2", "changes", id] | ["actuator", "cluster", "changes", id]) => {
             named("cancel-change", Some(format!("change {id}")))
         }

@@ -74,7 +74,7 @@ async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
 /// `None` if nothing keeps the broker's partitions from moving.
 fn drain_advice(topology: &Topology, drained: &DrainedBrokers, node: NodeId) -> Option<DrainAdvice> {
     topology.partitions.iter().find(|partition| partition.leader == Some(node))?;
-    let mut situation = Situation::of(&to_v1(topology));
+    let mut situation = Situation::of(&to_v1(topology), &topology.joint_quorums());
     situation.brokers.drained = drained.0.keys().copied().collect();
     let advice = situation.advice(Goal::Drain(node));
     (!advice.is_empty()).then(|| DrainAdvice { remedy: advice.to_string(), waiting_helps: advice.may_pass() })

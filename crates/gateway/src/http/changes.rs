@@ -8,12 +8,15 @@ use axum::extract::{Path, State};
 use axum::http::{Extensions, HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use evenkeel_api::changes::{Change, ChangeList, ChangeRequest, ChangeStatus, Map};
+use evenkeel_api::changes::{
+    AcceptLossRequest, AcceptedLoss, Change, ChangeList, ChangeRequest, ChangeStatus, Map,
+};
 use evenkeel_api::problem::{Cause, Reason};
+use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_controller::changes::ChangeError;
-use evenkeel_protocol::ClusterVersion;
+use evenkeel_protocol::{ClusterVersion, PartitionId};
 use tokio::time::timeout;
 
 use super::audit::Subject;
@@ -27,6 +30,7 @@ use super::state::{HttpState, LastChange, SharedState};
 use super::{json_body, map_json};
 
 pub(super) const CHANGES_PATH: &str = "/cluster/v2/changes";
+pub(super) const ACCEPT_LOSS_PATH: &str = "/cluster/v2/accept-loss";
 /// How long a request waits for the map of a cluster that has just started.
 const MAP_WAIT: Duration = Duration::from_secs(5);
 /// How long the topology waits for the history of changes.
@@ -57,6 +61,13 @@ pub(super) fn operations() -> Vec<Operation> {
             .json::<Change>(200, "The plan of a dry run, or nothing needs to change")
             .json::<Change>(202, "The change has started")
             .response_header("Location", string(), "The change")
+            .errors(&[BAD_REQUEST, CONFLICT, TOO_LARGE])
+            .errors(STORE_ERRORS),
+        post(ACCEPT_LOSS_PATH, accept_loss)
+            .named("acceptLoss", "Lets partitions that have lost all replicas begin again, empty")
+            .query("dryRun", switch(), "Only check that they are lost")
+            .json_body::<AcceptLossRequest>("The lost partitions")
+            .json::<AcceptedLoss>(200, "The loss is accepted")
             .errors(&[BAD_REQUEST, CONFLICT, TOO_LARGE])
             .errors(STORE_ERRORS),
         of_change(get(CHANGE_PATH, show))
@@ -104,6 +115,26 @@ async fn start(
             (StatusCode::ACCEPTED, location, subject(&change), Json(change)).into_response()
         }
         Ok(change) => (subject(&change), Json(change)).into_response(),
+        Err(error) => failed(&uri, &error),
+    }
+}
+
+async fn accept_loss(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+    let parse = || {
+        let is_dry = dry_run(&uri).map_err(|error| error.to_string())?;
+        let request = json_body::object::<AcceptLossRequest>(&body)?.unwrap_or_default();
+        Ok::<_, String>((request.partitions.into_iter().map(PartitionId).collect(), is_dry))
+    };
+    let (groups, is_dry) = match parse() {
+        Ok(parsed) => parsed,
+        Err(detail) => return problem(StatusCode::BAD_REQUEST, &uri, detail),
+    };
+    match state.changes.accept_loss(&groups, is_dry).await {
+        Ok(accepted) => {
+            let target = Some(format!("partition {}", ranges(&groups)));
+            (Extension(Subject { target, detail: "begins again, empty".to_owned() }), Json(accepted))
+                .into_response()
+        }
         Err(error) => failed(&uri, &error),
     }
 }
@@ -191,7 +222,7 @@ impl NoMap {
             (StatusCode::CONFLICT, Reason::NoMap, detail)
         } else {
             let detail = "the cluster has not stored its map yet. That takes every broker, with the same \
-                          priorities, and the system group; `evenkeel health` and the gateway's log name what is missing";
+                          priorities, and a leader in every group; `evenkeel health` and the gateway's log name what is missing";
             (unavailable, Reason::NoMap, detail.into())
         };
         Self { status, reason, detail }

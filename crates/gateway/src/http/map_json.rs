@@ -41,10 +41,16 @@ pub(super) fn map(map: &ClusterMap, topology: &Topology) -> Map {
             bytes,
         }
     };
+    let joint_voters = |id| {
+        let joint = topology.partition(id).and_then(|group| group.joint.as_ref());
+        let sets = joint.into_iter().flat_map(|quorum| [quorum.voters(), quorum.next_voters()]);
+        sets.map(|set| set.iter().map(|node| node.0).collect()).collect()
+    };
     let partitions = map.groups().map(|(id, group)| MapPartition {
         partition_id: id.0,
         replicas: replicas(&group.replicas),
         target: group.target.as_deref().map(replicas),
+        joint_voters: joint_voters(id),
     });
     Map {
         version: map.head.version,

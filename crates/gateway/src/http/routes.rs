@@ -132,7 +132,11 @@ fn route_input(method: &Method, path: &str) -> RouteInput {
         // Programs written against release 0.1.0 may rely on a compressed body being stored as it is.
         _ if path.starts_with("/v1/records/") => RouteInput::Checked,
         // These have a real dry run.
-        "/cluster/v2/rebalance" | changes::CHANGES_PATH if method == Method::POST => RouteInput::Checked,
+        "/cluster/v2/rebalance" | changes::CHANGES_PATH | changes::ACCEPT_LOSS_PATH
+            if method == Method::POST =>
+        {
+            RouteInput::Checked
+        }
         _ if zeebe_cluster::serves(path) => RouteInput::Checked,
         _ if path.starts_with("/v1/pools/") && path.ends_with("/rebalance") && method == Method::PUT => {
             RouteInput::Checked

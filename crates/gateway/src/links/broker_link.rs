@@ -20,7 +20,8 @@ use evenkeel_protocol::internal::v1::{
     broker_get_response, broker_list_response,
 };
 use evenkeel_protocol::{
-    AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal, wire_version,
+    AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal, unclaimed,
+    wire_version,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
@@ -275,8 +276,14 @@ impl BrokerLink {
         let mut reported = String::new();
         loop {
             let opened = Instant::now();
-            let problem = self.follow_status(&events, &mut reported).await;
-            if events.send(Event::Lost(self.node)).await.is_err() {
+            let ended = self.follow_status(&events, &mut reported).await;
+            let problem = ended.message().to_owned();
+            let event = if unclaimed::is_overdue(&ended) {
+                Event::Unclaimed(self.node, problem.clone())
+            } else {
+                Event::Lost(self.node)
+            };
+            if events.send(event).await.is_err() {
                 return;
             }
             // Log once per kind of problem, not once per attempt.
@@ -289,7 +296,7 @@ impl BrokerLink {
     }
 
     /// Forwards statuses until the stream ends, and returns why it did.
-    async fn follow_status(&self, events: &mpsc::Sender<Event>, reported: &mut String) -> String {
+    async fn follow_status(&self, events: &mpsc::Sender<Event>, reported: &mut String) -> Status {
         let request = WatchStatusRequest { partial: true, ..Default::default() };
         // It names no cluster: the topology needs every status to decide which cluster is the right one.
         let mut client = broker_client(self.channel.read().clone(), &AgentPrefix::default());
@@ -300,9 +307,14 @@ impl BrokerLink {
                 if is_refusal(&status) {
                     self.reconnect();
                 }
-                return status.message().to_owned();
+                return status;
             }
-            Err(_) => return format!("no response in {}", humantime::format_duration(OPEN_TIMEOUT)),
+            Err(_) => {
+                return Status::unavailable(format!(
+                    "no response in {}",
+                    humantime::format_duration(OPEN_TIMEOUT)
+                ));
+            }
         };
         let mut status_so_far = ReportedStatus::default();
         loop {
@@ -315,12 +327,17 @@ impl BrokerLink {
                     }
                     status_so_far.update(status);
                     if events.send(Event::Status(Box::new(status_so_far.clone()))).await.is_err() {
-                        return "the gateway stops".into();
+                        return Status::unavailable("the gateway stops");
                     }
                 }
-                Ok(Ok(None)) => return "it ended its status stream".into(),
-                Ok(Err(status)) => return status.message().to_owned(),
-                Err(_) => return format!("silent for {}", humantime::format_duration(STATUS_TIMEOUT)),
+                Ok(Ok(None)) => return Status::unavailable("it ended its status stream"),
+                Ok(Err(status)) => return status,
+                Err(_) => {
+                    return Status::unavailable(format!(
+                        "silent for {}",
+                        humantime::format_duration(STATUS_TIMEOUT)
+                    ));
+                }
             }
         }
     }

@@ -10,6 +10,7 @@ impl Settings for Options {
             "cluster.brokers",
             "Some brokers as NODE_ID=HOST:PORT, with their gRPC ports. The others are discovered",
         ),
+        ("cluster.uuid", "Serve only the cluster with this UUID, which `evenkeel status` shows; empty: any"),
         ("network.host", "Address that all three listeners bind to"),
         (
             "network.host_names",

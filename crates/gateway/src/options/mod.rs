@@ -53,6 +53,8 @@ pub struct Options {
 pub struct ClusterOptions {
     /// Some brokers as `NODE_ID=HOST:PORT`, with their gRPC ports. The others are discovered.
     pub brokers: Vec<String>,
+    /// The UUID of the only cluster to serve; empty for any.
+    pub uuid: String,
 }
 
 /// Where the gateway listens.

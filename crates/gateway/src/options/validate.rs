@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use evenkeel_protocol::ClusterUuid;
 use evenkeel_settings::THREADS_MAX;
 
 use super::{Options, OptionsError, refuse};
@@ -24,11 +25,19 @@ impl Options {
     /// The first setting that cannot work, with its value and the remedy.
     pub fn validate(&self) -> Result<(), OptionsError> {
         self.contacts()?;
+        self.pinned_cluster()?;
         self.rebalance.validate()?;
         evenkeel_server::traces::check_endpoint(&self.traces.destination())?;
         evenkeel_server::traces::check_ratio(self.traces.sample_ratio)?;
         self.validate_network()?;
         self.validate_limits()
+    }
+
+    /// `cluster.uuid`.
+    pub(crate) fn pinned_cluster(&self) -> Result<Option<ClusterUuid>, OptionsError> {
+        let text = &self.cluster.uuid;
+        ClusterUuid::from_setting(text)
+            .map_err(|remedy| refuse("cluster.uuid", format!("{text:?}"), "is not a UUID", remedy))
     }
 
     fn validate_network(&self) -> Result<(), OptionsError> {

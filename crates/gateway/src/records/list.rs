@@ -90,6 +90,7 @@ pub(crate) async fn page(
         // Another cluster may have taken over the brokers' addresses while a partition had no leader.
         check_cluster(&router.topology, theirs, deadline).await?;
     }
+    router.topology.borrow().map.iter().try_for_each(|map| token.check_history(map))?;
     let cluster = cluster.or_else(|| router.cluster_uuid());
     let positions = positions(&partitions, &token, read_at, stale, merged.more);
     Ok(response(merged, positions, cluster, &router.topology.borrow()))

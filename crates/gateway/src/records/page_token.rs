@@ -6,8 +6,9 @@
 //! | 2 | an encoded [`Format2`] | from cluster version 0.2 on |
 
 use bytes::Bytes;
-use evenkeel_protocol::ClusterUuid;
+use evenkeel_cluster::map::{ClusterMap, GroupEntry};
 use evenkeel_protocol::v1::PartitionPosition;
+use evenkeel_protocol::{ClusterUuid, PartitionId};
 use prost::Message;
 
 use crate::refusals::Refusal;
@@ -76,6 +77,18 @@ impl PageToken {
                 "page_token is not the next_page_token of a page with this prefix; begin with an empty one";
             Refusal::invalid("BAD_PAGE_TOKEN", "page_token", problem)
         })
+    }
+
+    /// Refuses a list that began before one of its partitions was lost.
+    pub(crate) fn check_history(&self, map: &ClusterMap) -> Result<(), Refusal> {
+        for at in &self.positions {
+            let partition = PartitionId(at.partition_id);
+            let first = map.group(partition).map_or(0, GroupEntry::first_index);
+            if at.position < first {
+                return Err(Refusal::OutOfRange { partition, first_available_position: first + 1 });
+            }
+        }
+        Ok(())
     }
 
     fn decode_format_2(bytes: &[u8]) -> Option<Self> {

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_cluster::topology::{
-    BrokerView, ClusterState, Contact, Event, Group, Listed, PartitionView, SharedTopology, Topology,
-    TopologyDelta,
+    BrokerView, ClusterState, Event, Group, Listed, PartitionView, SharedTopology, Topology, TopologyDelta,
 };
 use evenkeel_protocol::{AgentPrefix, ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, wire_version};
 use evenkeel_server::supervision::Progress;
@@ -29,13 +28,12 @@ const EVENTS_MERGED_MAX: usize = 256;
 /// Publishes a new view after every change, and keeps `links` to the brokers in it. Reports progress at least
 /// every tick.
 pub(crate) async fn run(
-    contacts: Vec<Contact>,
+    mut state: ClusterState,
     mut events: mpsc::Receiver<Event>,
     publish: watch::Sender<SharedTopology>,
     links: BrokerLinks,
     progress: Progress,
 ) {
-    let mut state = ClusterState::new(&contacts);
     let mut linked: Vec<Listed> = state.listed().cloned().collect();
     let mut refusals: HashMap<NodeId, String> = HashMap::new();
     let mut tick = tokio::time::interval(TICK);
@@ -81,7 +79,7 @@ pub(crate) async fn run(
 fn apply(state: &mut ClusterState, event: Event, now: Instant, refusals: &mut HashMap<NodeId, String>) {
     let node = match &event {
         Event::Status(status) => Some(NodeId(status.head.node_id)),
-        Event::Lost(_) | Event::Drained(_) | Event::Map(_) | Event::Tick => None,
+        Event::Lost(_) | Event::Unclaimed(..) | Event::Drained(_) | Event::Map(_) | Event::Tick => None,
     };
     match (state.apply(event, now), node) {
         (Ok(()), Some(node)) => drop(refusals.remove(&node)),
@@ -178,6 +176,7 @@ pub(crate) fn quorum_margins(view: &Topology) -> BTreeMap<PartitionId, i64> {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_cluster::topology::Contact;
     use evenkeel_cluster::topology::ReplicaView;
     use evenkeel_protocol::internal::v1::{BrokerStatus, ReplicaPriority, ReplicaStatus};
     use evenkeel_protocol::v1::{Health, Role};

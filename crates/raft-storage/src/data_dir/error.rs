@@ -41,7 +41,10 @@ pub enum DataDirectoryError {
         "data directory {path}: a rebuild was interrupted; run the same `evenkeel broker rebuild` command again"
     )]
     RebuildUnfinished { path: PathBuf },
-    #[error("data directory {path}: {IDENTITY_FILE} cannot be read ({source}); restore it from a copy")]
+    #[error(
+        "data directory {path}: {IDENTITY_FILE} cannot be read ({source}); restore it from a copy, or correct it \
+         and remove its field `checksum`. If other brokers have all its partitions, an empty directory does too"
+    )]
     IdentityDamaged { path: PathBuf, source: serde_json::Error },
     #[error("data directory {path}: {source}; {}", remedy(.source))]
     Io { path: PathBuf, source: io::Error },

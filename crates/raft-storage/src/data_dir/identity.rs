@@ -2,7 +2,8 @@
 //!
 //! Format 1 is what release 0.1.0 reads; it ignores `cluster`. Format 2 has the same fields, and is written
 //! from cluster version 0.2 on, so that 0.1.0 refuses a directory whose WAL it would misread. Format 3
-//! does the same to 0.2.0 from cluster version 0.3 on: it knows neither forgotten groups nor fences.
+//! does the same to 0.2.0 from cluster version 0.3 on: it knows neither forgotten groups nor fences. Format 4 keeps
+//! 0.3.0 out from cluster version 0.4 on: it would begin a lost partition again, empty.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,12 +13,12 @@ use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::checked_json;
 use super::error::DataDirectoryError;
-use crate::disk::files::write_json_atomically;
 
 pub(super) const IDENTITY_FILE: &str = "identity.json";
 /// The newest version of the directory's layout and of the identity file.
-pub(super) const FORMAT: u32 = 3;
+pub(super) const FORMAT: u32 = 4;
 
 /// The one field that every version of a JSON file has. It is read before the rest.
 #[derive(Deserialize)]
@@ -37,6 +38,10 @@ pub struct ClusterIdentity {
     /// The directories of other brokers that this one met while neither had a cluster UUID. They share its
     /// history, so they may take its UUID.
     pub known_folders: BTreeMap<NodeId, Uuid>,
+    /// A cluster that began with the same brokers as this one, has changed since, and lists this broker. Then this
+    /// one was probably bootstrapped by accident.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claimed_by: Option<ClusterUuid>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -69,12 +74,13 @@ impl Identity {
         if format > FORMAT {
             return Err(DataDirectoryError::NewerFormat { path: dir.to_path_buf(), found: format });
         }
-        serde_json::from_slice(json).map_err(damaged)
+        checked_json::parse(json).map_err(damaged)
     }
 
     pub(super) fn with_cluster(&self, cluster: ClusterIdentity) -> Self {
         let format = match cluster.version {
-            version if version >= ClusterVersion::V0_3 => FORMAT,
+            version if version >= ClusterVersion::V0_4 => FORMAT,
+            ClusterVersion::V0_3 => 3,
             version if version >= ClusterVersion::V0_2 => 2,
             _ => 1,
         };
@@ -82,7 +88,7 @@ impl Identity {
     }
 
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
-        write_json_atomically(dir, IDENTITY_FILE, self)
+        checked_json::write(dir, IDENTITY_FILE, self)
     }
 }
 
@@ -104,9 +110,12 @@ mod tests {
         assert!(cluster.bootstrapping);
         cluster.uuid = Some(ClusterUuid::random());
         cluster.known_folders.insert(NodeId(0), Uuid::new_v4());
-        for (version, format) in
-            [(ClusterVersion::V0_1, 1), (ClusterVersion::V0_2, 2), (ClusterVersion::V0_3, 3)]
-        {
+        for (version, format) in [
+            (ClusterVersion::V0_1, 1),
+            (ClusterVersion::V0_2, 2),
+            (ClusterVersion::V0_3, 3),
+            (ClusterVersion::V0_4, 4),
+        ] {
             cluster.version = version;
             open().set_cluster_identity(cluster.clone()).unwrap();
             assert_eq!((open().cluster_identity(), format_in(dir.path())), (cluster.clone(), format));

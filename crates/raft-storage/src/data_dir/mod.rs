@@ -5,6 +5,7 @@
 //! | `identity.json` | format, cluster name, UUID and version, node id and broker uuid |
 //! | `layout.json` | brokers and replica sets that the directory was created with; kept by the broker |
 //! | `map.json` | the cached cluster map; kept by the broker |
+//! | `map-copy.json` | the same, while no other broker could supply it |
 //! | `replicas.json` | the replicas that the directory holds or is deleting, once there is a map; kept by the broker |
 //! | `drained` | present while the broker must not lead any partition |
 //! | `exporting-paused` | present while the broker's exporters must export nothing |
@@ -21,6 +22,7 @@
 //! A directory that belongs to another cluster or node is refused: its hard state would make this broker
 //! violate Raft's guarantees.
 
+mod checked_json;
 mod error;
 mod identity;
 mod presence;
@@ -37,6 +39,7 @@ use std::path::{Path, PathBuf};
 use evenkeel_protocol::NodeId;
 use parking_lot::Mutex;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -46,8 +49,14 @@ use self::identity::{IDENTITY_FILE, Identity};
 pub use self::presence::Presence;
 pub use self::rebuilding::RecoveringReplicas;
 use crate::disk::DiskSpace;
-use crate::disk::files::{has_entries, remove_dir, set_flag, sync_dir, write_json_atomically};
+use crate::disk::files::{has_entries, remove_dir, set_flag, sync_dir};
 
+/// The layout that the directory was bootstrapped with.
+pub const LAYOUT_FILE: &str = "layout.json";
+/// The cached cluster map.
+pub const MAP_FILE: &str = "map.json";
+/// The replicas that the directory holds.
+pub const INVENTORY_FILE: &str = "replicas.json";
 const DRAINED_FILE: &str = "drained";
 const EXPORTING_PAUSED_FILE: &str = "exporting-paused";
 const EXPORTING_SOFT_PAUSED_FILE: &str = "exporting-soft-paused";
@@ -123,6 +132,12 @@ impl DataDirectory {
             std::fs::create_dir_all(path.join(dir)).map_err(io)?;
         }
         sync_dir(&path).map_err(io)?;
+        for name in [IDENTITY_FILE, LAYOUT_FILE, MAP_FILE, INVENTORY_FILE, rebuilding::REBUILDING_FILE] {
+            // A full disk must not prevent the start. The next one tries again.
+            if let Err(error) = checked_json::migrate(&path, name) {
+                tracing::warn!(%error, "{name} has no checksum yet; check the disk and its free space");
+            }
+        }
         Ok(this)
     }
 
@@ -282,9 +297,28 @@ impl DataDirectory {
     /// # Errors
     /// When the directory cannot be written.
     pub fn write_file(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
-        reserve::with_space(&self.path.join(RESERVE_FILE), || {
-            write_json_atomically(&self.path, name, content)
-        })
+        reserve::with_space(&self.path.join(RESERVE_FILE), || checked_json::write(&self.path, name, content))
+    }
+
+    /// Reads what [`Self::write_file`] wrote; `None` if there is no such file.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::InvalidData`] if it is damaged.
+    pub fn read_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
+        match std::fs::read(self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            json => checked_json::parse(&json?)
+                .map(Some)
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
+        }
+    }
+
+    /// Removes a file durably, if it exists.
+    ///
+    /// # Errors
+    /// When the directory cannot be written.
+    pub fn remove_file(&self, name: &str) -> io::Result<()> {
+        if self.path.join(name).try_exists()? { set_flag(&self.path, name, false) } else { Ok(()) }
     }
 
     /// Space on the disk that holds the directory.

@@ -5,14 +5,14 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::DataDirectory;
 use super::identity::Format;
+use super::{DataDirectory, checked_json};
 use crate::disk::files::set_flag;
 use crate::type_config::GroupId;
 
 /// Version of `rebuilding.json`.
 const REBUILDING_FORMAT: u32 = 1;
-const REBUILDING_FILE: &str = "rebuilding.json";
+pub(super) const REBUILDING_FILE: &str = "rebuilding.json";
 const UNFINISHED_FILE: &str = "rebuild-unfinished";
 
 /// Groups whose replicas on this broker are not voters yet. The field names are stored.
@@ -71,7 +71,7 @@ impl DataDirectory {
         if format > REBUILDING_FORMAT {
             return Err(unreadable(format!("has format {format}, newer than {REBUILDING_FORMAT}")));
         }
-        let rebuilding: Rebuilding = serde_json::from_slice(&json).map_err(undecodable)?;
+        let rebuilding: Rebuilding = checked_json::parse(&json).map_err(undecodable)?;
         Ok(rebuilding.recovering)
     }
 
@@ -80,6 +80,10 @@ impl DataDirectory {
     /// # Errors
     /// When the directory cannot be written; then either the earlier record or this one holds.
     pub fn set_rebuilding(&self, recovering: &RecoveringReplicas) -> io::Result<()> {
+        if *recovering == RecoveringReplicas::default() {
+            // Damage to this file cannot be repaired, so it exists only while it is needed.
+            return self.remove_file(REBUILDING_FILE);
+        }
         let rebuilding = Rebuilding { format: REBUILDING_FORMAT, recovering: recovering.clone() };
         self.write_file(REBUILDING_FILE, &rebuilding)
     }

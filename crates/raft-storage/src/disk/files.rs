@@ -4,14 +4,11 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use serde::Serialize;
-
 /// Writes the file under a temporary name, syncs and renames it, so that it appears complete or not at all.
-pub(crate) fn write_json_atomically(dir: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
+pub(crate) fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let unfinished = dir.join(format!("{name}.new"));
     let mut file = File::create(&unfinished)?;
-    serde_json::to_writer_pretty(&mut file, content)?;
-    file.write_all(b"\n")?;
+    file.write_all(content)?;
     file.sync_all()?;
     std::fs::rename(&unfinished, dir.join(name))?;
     sync_dir(dir)

@@ -129,6 +129,13 @@ impl PartitionState {
         self.checksum.applied
     }
 
+    /// Makes watches that resume before `position` fail, as if the changes up to there had been trimmed.
+    pub(super) fn skip_changes_through(&mut self, position: u64) {
+        assert!(self.applied().is_none(), "only an empty state begins at a later position");
+        (self.row.changes_first, self.row.changes_last) = (position + 1, Some(position));
+        self.changes = RetainedChanges::new(&self.store.options, &self.row);
+    }
+
     fn scope(&self) -> Scope {
         Scope { partition: self.partition, generation: self.row.generation }
     }

@@ -45,6 +45,17 @@ impl PartitionStateMachine {
         Ok((Self { state: Some(Box::new(state)), store, markers }, reader))
     }
 
+    /// Durably applies the first entry of a group that begins again after a loss. Earlier positions belong to the
+    /// lost history.
+    ///
+    /// # Errors
+    /// When the state database has failed.
+    pub async fn begin_with(&mut self, entry: raft::Entry) -> io::Result<()> {
+        self.usable()?.skip_changes_through(entry.log_id.index);
+        self.apply_batch(vec![(entry, None)], |(), _| {}).await?;
+        self.store.persist_now().await
+    }
+
     /// The state, unless an earlier write failed or was interrupted.
     fn usable(&mut self) -> io::Result<&mut PartitionState> {
         let state = self.state.as_deref_mut().ok_or_else(stopped)?;

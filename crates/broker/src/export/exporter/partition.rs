@@ -54,7 +54,9 @@ impl Exporting {
         let known = replica.reader().exported(name);
         // A new exporter starts at the oldest retained change.
         let begin = || Position(replica.reader().first_available_position().0.saturating_sub(1));
-        let (after, is_uncommitted) = (known.unwrap_or_else(begin), known.is_none());
+        // The exporter's position was lost with the partition, so its receiver is told of a gap.
+        let before_loss = || replica.placement().first_index().checked_sub(1).map(Position);
+        let (after, is_uncommitted) = (known.or_else(before_loss).unwrap_or_else(begin), known.is_none());
         let mut export = Export::new(&self.0, replica, exporter, after, is_uncommitted);
         tracing::info!(%partition, exporter = name, after = after.0, begins = known.is_none(), "exporting");
         // Commit the start position first, even before files are repaired. Until the log has it, a gap would
@@ -347,11 +349,12 @@ mod tests {
             let store = StateStore::open_simulated(&state, kept).unwrap();
             let marks = Marks::read(data.clone(), offload).unwrap();
             let host = Host::new(&options, log, store, Peers::default());
-            let starter = Starter { host, registry: Registry::default(), marks: Arc::new(marks) };
+            let starter =
+                Starter { host, registry: Registry::default(), marks: Arc::new(marks), is_claimed: false };
             starter
                 .start_held(
                     &seed(&options, &validated).unwrap(),
-                    [evenkeel_protocol::PartitionId(1)].into_iter(),
+                    &[(evenkeel_protocol::PartitionId(1), 0)].into(),
                 )
                 .await
                 .unwrap();

@@ -4,25 +4,29 @@
 //! them. A pipe is copied to a temporary file during the first pass.
 //! [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::import::writers::{IN_FLIGHT_MAX, Tally, TooLarge, Writers, lines_bar};
+use evenkeel_admin::import::writers::{Existing, IN_FLIGHT_MAX, Tally, TooLarge, Writers, lines_bar};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_client::{Client, ListQuery};
 use evenkeel_input::{Stream, escape};
+use evenkeel_protocol::partition_of;
 use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::format::Checked;
 use super::source::{Source, check, unusable};
+use crate::partition_range::partitions;
 
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
@@ -32,6 +36,13 @@ pub struct RestoreArgs {
     /// Also restore into a cluster that has records: those with the same keys are replaced, others stay
     #[arg(long)]
     overwrite: bool,
+    /// Also restore into a cluster that has records, and replace none of them
+    #[arg(long, conflicts_with = "overwrite")]
+    keep_existing: bool,
+    /// Restore only the records that belong to this partition of the cluster; may be repeated, or a list such as
+    /// 1-3,7
+    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
+    partition: Vec<RangeInclusive<u32>>,
     /// Most writes in flight; they never exceed 4 MiB together
     #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
     in_flight: u16,
@@ -45,7 +56,12 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
     let tally = Arc::<Tally>::default();
     let restore = Restore {
         file: &args.file,
-        overwrite: args.overwrite,
+        existing: match (args.overwrite, args.keep_existing) {
+            (true, _) => Existing::Replace,
+            (_, true) => Existing::Keep,
+            _ => Existing::Fail,
+        },
+        only: Only::of(args.partition.into_iter().flatten().collect(), &client).await?,
         writers: usize::from(args.in_flight),
         tally: &tally,
     };
@@ -55,9 +71,40 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         .show(|| tally.summary(), || json!({"written": written, "alreadyThere": there, "updated": updated}))
 }
 
+/// Some of the cluster's partitions.
+#[derive(Clone)]
+struct Only {
+    partitions: BTreeSet<u32>,
+    partitions_count: u32,
+}
+
+impl Only {
+    /// `None` if no partition is named.
+    async fn of(partitions: BTreeSet<u32>, client: &Client) -> Result<Option<Self>, Failure> {
+        if partitions.is_empty() {
+            return Ok(None);
+        }
+        let partitions_count = client.topology().await?.partitions_count;
+        if partitions_count == 0 {
+            return Err(Failure::refused("the gateway knows no partition yet; see `evenkeel health`"));
+        }
+        match partitions.iter().find(|id| !(1..=partitions_count).contains(id)) {
+            Some(id) => Err(Failure::usage(format!(
+                "--partition {id}: records are in partitions 1 to {partitions_count}; name those only"
+            ))),
+            None => Ok(Some(Self { partitions, partitions_count })),
+        }
+    }
+
+    fn has(&self, key: &[u8]) -> bool {
+        self.partitions.contains(&partition_of(key, self.partitions_count).0)
+    }
+}
+
 struct Restore<'a> {
     file: &'a Path,
-    overwrite: bool,
+    existing: Existing,
+    only: Option<Only>,
     writers: usize,
     tally: &'a Arc<Tally>,
 }
@@ -74,7 +121,11 @@ impl Restore<'_> {
             checked.lines,
             escape(&checked.summary.header.brokers.join(", ")),
             escape(&checked.summary.header.begun_at),
-            if self.overwrite { "; records with the same keys are replaced, others stay" } else { "" }
+            if self.existing == Existing::Replace {
+                "; records with the same keys are replaced, others stay"
+            } else {
+                ""
+            }
         ));
         file.rewind()?;
         let bar = lines_bar();
@@ -83,30 +134,34 @@ impl Restore<'_> {
         bar.finish_and_clear();
         written.map_err(|failure| {
             let (said, so_far) = (&failure.message, self.tally.summary());
+            let flag = if self.existing == Existing::Keep { "--keep-existing" } else { "--overwrite" };
             let message = format!(
-                "{said}; so far: {so_far}. With --overwrite it resumes: existing records are not written again"
+                "{said}; so far: {so_far}. With {flag} it resumes: existing records are not written again"
             );
             Failure::new(failure.code, message)
         })
     }
 
-    /// Refuses a cluster that has records, unless they may be overwritten.
+    /// Refuses partitions that have records, unless the operator has said what happens to those.
     async fn refuse_records(&self, client: &Client) -> Result<(), Failure> {
-        if self.overwrite {
+        if self.existing != Existing::Fail {
             return Ok(());
         }
-        let first = client.list(ListQuery { page_size: 1, ..ListQuery::default() }).await?;
-        match first.records.first() {
-            None => Ok(()),
-            Some(record) => Err(Failure::new(
-                1,
-                format!(
-                    "the cluster has records, such as {:?}; with --overwrite those of the backup replace them where keys are the same, \
-                     and others stay",
-                    readable(&record.key)
-                ),
-            )),
+        // 0 lists all partitions.
+        for partition_id in self.only.as_ref().map_or_else(|| [0].into(), |only| only.partitions.clone()) {
+            let first = client.list(ListQuery { partition_id, page_size: 1, ..ListQuery::default() }).await?;
+            if let Some(record) = first.records.first() {
+                return Err(Failure::new(
+                    1,
+                    format!(
+                        "the cluster has records, such as {:?}; with --overwrite those of the backup replace them where keys are the same, \
+                     and others stay. With --keep-existing they all stay",
+                        readable(&record.key)
+                    ),
+                ));
+            }
         }
+        Ok(())
     }
 
     async fn write(
@@ -119,10 +174,17 @@ impl Restore<'_> {
         let other = bar.clone();
         let input = Stream::new(file).map_err(|error| unusable(&name, &error.into()))?;
         let records = checked.records(input, move || other.inc(1));
+        let (only, skipped) = (self.only.clone(), bar.clone());
+        let records = records.filter(move |line| {
+            let is_wanted =
+                only.as_ref().zip(line.as_ref().ok()).is_none_or(|(only, item)| only.has(&item.key));
+            skipped.inc(u64::from(!is_wanted));
+            is_wanted
+        });
         let lines = records.map(move |line| line.map_err(|error| unusable(&name, &error)));
         let (bar, tally) = (bar.clone(), Arc::clone(self.tally));
-        let (count, overwrite) = (self.writers, self.overwrite);
-        Writers { count, overwrite, too_large: TooLarge::Fail, bar, tally }.write(client, lines).await
+        let (count, existing) = (self.writers, self.existing);
+        Writers { count, existing, too_large: TooLarge::Fail, bar, tally }.write(client, lines).await
     }
 }
 
@@ -190,7 +252,8 @@ mod tests {
 
     async fn restore(gateway: &FakeGateway, file: &NamedTempFile, overwrite: bool) -> (String, [u64; 3]) {
         let tally = Arc::<Tally>::default();
-        let restore = Restore { file: file.path(), overwrite, writers: 4, tally: &tally };
+        let existing = if overwrite { Existing::Replace } else { Existing::Fail };
+        let restore = Restore { file: file.path(), existing, only: None, writers: 4, tally: &tally };
         let result = restore.run(&gateway.client().await).await;
         let [written, there, updated, ..] = tally.counts();
         (result.err().map(|failure| failure.message).unwrap_or_default(), [written, there, updated])

@@ -3,6 +3,7 @@
 //! Exit codes: 0 done, 2 invalid request, 3 unreachable or refused, 5 still running, 6 cancelled, 7 another
 //! change is running.
 
+mod accept_loss;
 mod requests;
 
 use clap::{Args, Subcommand};
@@ -54,6 +55,8 @@ enum Part {
     },
     /// List past changes
     History(PrintArgs),
+    /// Give up the data of partitions that have lost all replicas, so that they begin again, empty
+    AcceptLoss(accept_loss::AcceptLossArgs),
 }
 
 pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failure> {
@@ -73,6 +76,7 @@ pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failu
             change(&api, &request, how).await
         }
         Part::Cancel { id, no_wait, wait } => cancel(&api, id, no_wait, wait).await,
+        Part::AcceptLoss(args) => accept_loss::run(args, &api).await,
         Part::History(PrintArgs { output }) => {
             let changes = api.changes().await?;
             let text = || match changes.is_empty() {

@@ -1,7 +1,5 @@
 //! `evenkeel delete --prefix`: deletes every record under a prefix, one by one.
 
-use std::io::{BufRead, IsTerminal, Read};
-
 use bytes::Bytes;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
@@ -12,10 +10,10 @@ use futures::{StreamExt, stream};
 
 use super::fence::FenceArgs;
 use super::pages::Pages;
+use crate::commands::confirmation;
 
 /// Deletes in flight.
 pub const IN_FLIGHT: usize = 256;
-const ANSWER_BYTES_MAX: u64 = 64;
 const NOT_ATOMIC: &str =
     "this is not atomic: records are deleted one by one, and some written meanwhile may remain";
 
@@ -54,18 +52,12 @@ pub fn counted(records: u64) -> String {
 }
 
 fn confirm(records: &str) -> Result<(), Failure> {
-    let stdin = std::io::stdin();
-    if !stdin.is_terminal() {
-        return Err(Failure::usage(format!(
+    match confirmation::ask(&format!("{NOT_ATOMIC}\ndelete {records}?"))? {
+        Some(true) => Ok(()),
+        Some(false) => Err(Failure::new(1, "nothing was deleted")),
+        None => Err(Failure::usage(format!(
             "found {records}, but there is no terminal to ask on; add --yes to delete them; {NOT_ATOMIC}"
-        )));
-    }
-    note(format_args!("{NOT_ATOMIC}\ndelete {records}? [y/N]"));
-    let mut answer = Vec::new();
-    stdin.lock().take(ANSWER_BYTES_MAX).read_until(b'\n', &mut answer)?;
-    match answer.trim_ascii().to_ascii_lowercase().as_slice() {
-        b"y" | b"yes" => Ok(()),
-        _ => Err(Failure::new(1, "nothing was deleted")),
+        ))),
     }
 }
 

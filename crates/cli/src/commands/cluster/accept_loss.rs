@@ -1,0 +1,65 @@
+//! `evenkeel cluster accept-loss`: lets partitions that have lost all replicas begin again, empty.
+
+use std::ops::RangeInclusive;
+
+use clap::Args;
+use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_api::changes::AcceptLossRequest;
+use evenkeel_cluster::advice::ranges;
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
+use serde_json::json;
+
+use crate::commands::confirmation;
+use crate::partition_range::partitions;
+
+#[derive(Args, Debug)]
+pub struct AcceptLossArgs {
+    /// Partition that has lost all replicas, 0 for the system group; may be repeated, or a list such as 0-3,7
+    #[arg(long, required = true, value_name = "N", value_delimiter = ',', value_parser = partitions)]
+    partition: Vec<RangeInclusive<u32>>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub async fn run(args: AcceptLossArgs, api: &ClusterApi) -> Result<(), Failure> {
+    let request = AcceptLossRequest { partitions: args.partition.into_iter().flatten().collect() };
+    let lost = listed(&request.partitions);
+    if !args.yes {
+        api.accept_loss(&request, true).await?;
+        match confirmation::ask(&format!("give up all data of partition {lost} for good?"))? {
+            Some(true) => {}
+            Some(false) => return Err(Failure::new(1, "nothing was changed")),
+            None => {
+                return Err(Failure::usage(format!(
+                    "partition {lost} is lost, but there is no terminal to ask on; add --yes to give up its data for good"
+                )));
+            }
+        }
+    }
+    let accepted = api.accept_loss(&request, false).await?;
+    let with_records: Vec<u32> =
+        accepted.partitions.iter().copied().filter(|id| *id != SYSTEM_GROUP.0).collect();
+    let mut text = format!("partition {lost} begins again, empty");
+    if !with_records.is_empty() {
+        let refill = listed(&with_records);
+        text += &format!("\nrefill it with `evenkeel restore BACKUP --partition {refill} --keep-existing`");
+    }
+    args.output.show(|| &text, || json!(accepted))?;
+    if accepted.leaderless.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::timed_out(format!(
+        "partition {} has no leader yet; see `evenkeel health`",
+        listed(&accepted.leaderless)
+    )))
+}
+
+fn listed(ids: &[u32]) -> String {
+    ranges(&ids.iter().copied().map(PartitionId).collect())
+}

@@ -1,0 +1,149 @@
+//! Nothing that once had data begins again empty without an operator.
+
+use evenkeel_client::{Cursor, ListQuery, WatchQuery};
+use evenkeel_harness::{Cluster, Spec, http, wait_until};
+use evenkeel_protocol::partition_of;
+use evenkeel_protocol::v1::Consistency;
+use http::Method;
+use tonic::Code;
+
+use super::identity::{command, until_printed};
+use super::shapes::{
+    Shape, Shaped, bootstrap_anew, keys, restart_gateway, until_recovered, until_succeeds, write,
+};
+
+const ACCEPT: &str = "cluster accept-loss --partition 2 --yes";
+
+/// Partition 2 is on brokers 3 and 4, and the system group keeps its majority without them.
+fn spec() -> Spec {
+    Spec::new(5, 2).fixed(&[&["0=2", "1=1"], &["3=2", "4=1"]]).gateway("routing.park_timeout", "1s")
+}
+
+fn key_of(partition: u32) -> String {
+    keys().find(|key| partition_of(key.as_bytes(), 2).0 == partition).unwrap()
+}
+
+async fn lose_partition_2(cluster: &mut Cluster) {
+    (3..5).for_each(|node| cluster.lose_disk(node));
+    cluster.restart(3);
+    until_printed(cluster, ACCEPT, "is unreachable, and may have partition 2").await;
+    cluster.restart(4);
+    for node in 3..5 {
+        wait_until("the system group to recover", async || {
+            let status = cluster.status_of(node).await?;
+            let recovering: Vec<u32> =
+                status.replicas.iter().filter(|of| of.recovering).map(|of| of.partition_id).collect();
+            if recovering == [2] { Ok(()) } else { Err(format!("{status:?}")) }
+        })
+        .await;
+    }
+    let (code, health) =
+        until_printed(cluster, "health", "`evenkeel cluster accept-loss --partition 2").await;
+    assert!(code == 10 && health.starts_with("unhealthy"), "{health}");
+    for query in ["", "?consistency=stale"] {
+        let response =
+            http(Method::GET, &cluster.api(&format!("/v2/records/{}{query}", key_of(2)))).await.unwrap();
+        assert_eq!(response.status, 503, "{query}: {}", response.text());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_loss_of_a_partition_needs_an_operator_and_ends_its_cursors() {
+    let mut cluster = Cluster::start(spec()).await;
+    let (client, folder) = (cluster.client(), tempfile::tempdir().unwrap());
+    let backup = folder.path().join("backup.jsonl").display().to_string();
+    for _ in 0..2 {
+        write(&cluster).await;
+        until_recovered(&cluster, &[0, 1, 2, 3, 4]).await;
+        until_succeeds(&cluster, &format!("backup {backup}")).await;
+        let page = client.list(ListQuery { page_size: 1, ..ListQuery::default() }).await.unwrap();
+        let cursor = Cursor::of_list(&page).unwrap();
+        let mut open = client.watch_from(cursor.clone(), WatchQuery::default()).await.unwrap();
+        until_printed(&cluster, ACCEPT, "partition 2 is not lost").await;
+        lose_partition_2(&mut cluster).await;
+
+        assert_eq!(command(&cluster, "cluster accept-loss --partition 3 --yes").await.0, 2);
+        until_printed(&cluster, "cluster accept-loss --partition 1-2 --yes", "partition 1 is not lost").await;
+        until_printed(&cluster, "cluster accept-loss --partition 2", "add --yes").await;
+        until_printed(&cluster, ACCEPT, "--partition 2 --keep-existing").await;
+        until_printed(&cluster, "audit", "begins again, empty").await;
+        assert_eq!(client.get(key_of(2), Consistency::Linearizable).await.unwrap(), None);
+
+        // What was written since the backup stays, in this partition and in the other.
+        assert!(client.put(key_of(2), "newer", None).await.unwrap().position > cursor.positions[&2]);
+        client.delete(key_of(1), None).await.unwrap();
+        until_printed(&cluster, &format!("restore {backup} --partition 2"), "--keep-existing").await;
+        until_succeeds(&cluster, &format!("restore {backup} --partition 2 --keep-existing")).await;
+        for key in keys() {
+            let expected =
+                (key != key_of(1)).then(|| if key == key_of(2) { "newer".to_owned() } else { key.clone() });
+            let record = client.get(key, Consistency::Linearizable).await.unwrap();
+            assert_eq!(record.map(|record| record.value), expected.map(Into::into));
+        }
+
+        let ended =
+            wait_until("the watch to end", async || open.next().await.err().ok_or("it goes on".to_owned()))
+                .await;
+        assert_eq!(ended.code(), Some(Code::OutOfRange), "{ended}");
+        let next = client.list(ListQuery { page_token: page.next_page_token, ..ListQuery::default() }).await;
+        assert_eq!(next.unwrap_err().code(), Some(Code::OutOfRange));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_stays_lost_in_a_cluster_without_a_map() {
+    let mut cluster = Cluster::start(spec().broker("cluster.version_max", "0.2")).await;
+    write(&cluster).await;
+    until_succeeds(&cluster, "verify").await;
+    lose_partition_2(&mut cluster).await;
+    until_printed(&cluster, ACCEPT, "needs cluster version 0.4").await;
+    restart_gateway(&mut cluster);
+    for node in 0..5 {
+        cluster.kill(node);
+        cluster.brokers[node].set("cluster.version_max", "0.4");
+        cluster.restart(node);
+    }
+    until_printed(&cluster, ACCEPT, "begins again").await;
+    until_succeeds(&cluster, "health").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retired_founders_with_empty_disks_lead_a_gateway_to_their_cluster() {
+    let mut shaped = Shaped::start(Shape::FoundersReplaced).await;
+    shaped.cluster.gateways[0].kill();
+    for node in 0..3 {
+        shaped.cluster.lose_disk(node);
+        shaped.cluster.restart(node);
+    }
+    shaped.cluster.gateways[0].restart();
+    assert_eq!(shaped.cluster.wait_for_version("0.4").await, shaped.uuid);
+    shaped.until_recovered().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_cluster_stays_stopped_until_it_is_pinned() {
+    let Shaped { mut cluster, uuid, .. } = Shaped::start(Shape::GrownFromOne).await;
+    cluster.gateways[0].kill();
+    (1..3).for_each(|node| cluster.kill(node));
+    let second = bootstrap_anew(&mut cluster, &[0]).await;
+    cluster.gateways[0].set("cluster.uuid", &uuid);
+    cluster.gateways[0].restart();
+    until_printed(&cluster, "health", &format!("broker 0 does not belong to cluster {uuid}")).await;
+
+    cluster.restart(1);
+    assert_eq!(cluster.brokers[0].ended().await.code(), Some(2));
+    cluster.kill(1);
+    for (pinned, reason) in
+        [("", "has the same founders"), (&uuid, "data.directory belongs to"), ("7", "is not a UUID")]
+    {
+        cluster.brokers[0].set("cluster.uuid", pinned);
+        cluster.restart(0);
+        assert_eq!(cluster.brokers[0].ended().await.code(), Some(2));
+        assert!(cluster.brokers[0].log().lines().last().unwrap().contains(reason), "{reason}");
+    }
+    cluster.brokers[0].set("cluster.uuid", &second);
+    cluster.gateways[0].set("cluster.uuid", &second);
+    (0..2).for_each(|node| cluster.restart(node));
+    restart_gateway(&mut cluster);
+    assert_eq!(cluster.wait_for_version("0.4").await, second);
+}
