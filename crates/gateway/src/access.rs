@@ -5,27 +5,40 @@ use evenkeel_transport::{Need, Role};
 
 /// The call whose request is a stream.
 pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";
-/// Calls that change records.
-const WRITES: [&str; 4] = ["Put", "Delete", "Batch", "WriteStream"];
-/// Calls about pools that change nothing.
-const POOL_READS: [&str; 2] = ["AwaitAssignment", "WatchPool"];
+/// Every method of `evenkeel.v1`.
+const METHODS: [(&str, Role); 16] = [
+    ("Records/Put", Role::Write),
+    ("Records/Get", Role::Read),
+    ("Records/Delete", Role::Write),
+    ("Records/Batch", Role::Write),
+    ("Records/WriteStream", Role::Write),
+    ("Records/List", Role::Read),
+    ("Records/Watch", Role::Read),
+    ("Pools/Join", Role::Write),
+    ("Pools/Heartbeat", Role::Write),
+    ("Pools/Write", Role::Write),
+    ("Pools/RaiseFence", Role::Write),
+    ("Pools/AwaitAssignment", Role::Read),
+    ("Pools/WatchPool", Role::Read),
+    ("Cluster/Topology", Role::Read),
+    ("Cluster/WatchTopology", Role::Read),
+    // A backup needs no other role, and whoever has it can take one.
+    ("Cluster/RecordBackup", Role::Read),
+];
 
 /// The role that a gRPC call requires, from its path `/package.Service/Method`.
 pub(crate) fn grpc_need(path: &str) -> Need {
-    let Some((service, method)) = path.trim_start_matches('/').split_once('/') else {
-        return Need::Role(Role::Operate);
-    };
-    match service {
-        "grpc.health.v1.Health" => Need::Nothing,
-        "evenkeel.v1.Records" if WRITES.contains(&method) => Need::Role(Role::Write),
-        "evenkeel.v1.Pools" if !POOL_READS.contains(&method) => Need::Role(Role::Write),
-        // This includes `RecordBackup`: a backup needs no other role, and whoever has it can take one.
-        "evenkeel.v1.Records"
-        | "evenkeel.v1.Pools"
-        | "evenkeel.v1.Cluster"
-        | "gateway_protocol.Gateway"
-        | "grpc.reflection.v1.ServerReflection"
-        | "grpc.reflection.v1alpha.ServerReflection" => Need::Role(Role::Read),
+    if let Some(method) = path.strip_prefix("/evenkeel.v1.") {
+        return Need::Role(
+            METHODS.iter().find(|(name, _)| *name == method).map_or(Role::Operate, |(_, role)| *role),
+        );
+    }
+    match path.trim_start_matches('/').split_once('/') {
+        Some(("grpc.health.v1.Health", _)) => Need::Nothing,
+        Some(
+            ("gateway_protocol.Gateway", "Topology")
+            | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _),
+        ) => Need::Role(Role::Read),
         _ => Need::Role(Role::Operate),
     }
 }
@@ -86,6 +99,7 @@ mod tests {
             ("/gateway_protocol.Gateway/Topology", READ),
             ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", READ),
             ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", READ),
+            ("/evenkeel.v1.Records/Unlisted", OPERATE),
             ("/somebody.else/Anything", OPERATE),
             ("/", OPERATE),
             ("", OPERATE),
@@ -96,10 +110,26 @@ mod tests {
     }
 
     #[test]
+    fn every_public_method_has_a_role() {
+        let set: prost_types::FileDescriptorSet =
+            prost::Message::decode(evenkeel_protocol::FILE_DESCRIPTOR_SET).unwrap();
+        let services =
+            set.file.iter().filter(|file| file.package() == "evenkeel.v1").flat_map(|file| &file.service);
+        let methods = services.flat_map(|service| {
+            service.method.iter().map(|method| format!("{}/{}", service.name(), method.name()))
+        });
+        assert_eq!(
+            std::collections::BTreeSet::from_iter(methods),
+            METHODS.map(|(name, _)| name.to_owned()).into()
+        );
+    }
+
+    #[test]
     fn the_page_on_security_names_every_call_that_writes() {
         let page = include_str!("../../../docs/operations/security.md");
         let row = page.lines().find(|line| line.starts_with("| `write` |")).unwrap();
-        for call in WRITES {
+        let writes = METHODS.iter().filter(|(_, role)| *role == Role::Write);
+        for call in writes.filter_map(|(name, _)| name.strip_prefix("Records/")) {
             assert!(row.contains(&format!("`{call}`")), "{call} is not in {row}");
         }
     }
