@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::high_latency::{BROKER_DELAY, far_brokers, reroute};
+use super::identity::until_printed;
 
 pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
     let ports = cluster.ports.brokers.iter().enumerate();
@@ -143,4 +144,24 @@ async fn a_broker_without_inbound_connections_leads_nothing() {
         })
         .await;
     cluster.client().put("k", "v", None).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_its_leader_cannot_reach_is_not_healthy() {
+    let mut cluster = Cluster::start(Spec::new(3, 1).broker("raft.lease", RELAXED_LEASE)).await;
+    let ((address, way), near) = (proxy_to(&cluster, 2).await, near_brokers(&cluster));
+    let seen_by =
+        |node| if node == 0 { [&near[..2], std::slice::from_ref(&address)].concat() } else { near.clone() };
+    reroute(&mut cluster, seen_by).await;
+    cluster.give(1, 0).await;
+    cluster.wait_for("a known lag", |view| view.brokers[2].replicas[0].lag_entries == Some(0)).await;
+    way.abort();
+    assert_eq!(until_printed(&cluster, "health", "to their leader: partition 1 on broker 2").await.0, 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_does_not_take_an_unseen_leader_for_none() {
+    let mut cluster = Cluster::start(Spec::new(3, 1).fixed(&[&["2=1"]])).await;
+    cluster.kill(2);
+    assert_eq!(until_printed(&cluster, "drain 2", "it may lead 1 partition(s)").await.0, 6);
 }

@@ -211,7 +211,7 @@ fn replica_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<P
         (
             followers_with(topology, LagVerdict::NotReplicating),
             "replicas that have not responded to their leader",
-            "wait a second; then see the brokers' logs",
+            "wait a second; then see the brokers' logs, and check the network between them",
         ),
     ];
     let found = checks.into_iter().filter(|(replicas, ..)| !replicas.is_empty());

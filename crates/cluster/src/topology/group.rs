@@ -80,6 +80,8 @@ pub(super) fn assemble(
         let reachable = broker.is_reachable(now);
         let learner = !leads && voter.is_none() && (entry.is_some() || status.is_some_and(|s| s.learner));
         let lag = leader.and_then(|(_, status)| status.followers.iter().find(|lag| lag.node_id == node.0));
+        // The leader's figure is stale, and nothing else shows that the link between the two is cut.
+        let lag = lag.filter(|lag| !(reachable && lag.unreachable));
         let replica = ReplicaView {
             partition: view.id,
             role: if leads {

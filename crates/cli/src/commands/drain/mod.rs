@@ -83,6 +83,13 @@ async fn drain_with_retries(
                 let may_pass = state.drain_advice.as_ref().is_none_or(|advice| advice.waiting_helps);
                 (still_leads(&state, paused), may_pass)
             }
+            Ok(Attempt::MayLead(count)) => {
+                let message = format!(
+                    "broker {broker} is drained, but this gateway cannot reach it, and it may lead {count} partition(s); ask \
+                     another gateway, or see `evenkeel health`"
+                );
+                (Failure::new(EXIT_TRANSFERS_FAILED, message), true)
+            }
             Err(failure) if failure.code == EXIT_ALREADY_ACTIVE => (failure, true),
             Err(failure) => return Err(failure),
         };
@@ -100,6 +107,8 @@ enum Attempt {
     /// The broker leads nothing. With the run that moved its leaderships, if one was needed.
     Finished(Option<Value>),
     StillLeads(Box<Broker>),
+    /// The gateway knows no leader for so many partitions of the broker, which it cannot reach.
+    MayLead(usize),
 }
 
 /// Drains once. Human-readable formats also print the run.
@@ -136,6 +145,15 @@ async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Att
     if left.as_ref().is_none_or(|state| state.drain_advice.is_none()) {
         for hint in hints(&run) {
             if output.is_human_readable() { say(hint)? } else { note(hint) }
+        }
+    }
+    if left.is_none() && state_of(api, broker).await?.is_some_and(|state| !state.reachable) {
+        let unled = api.partitions().await?.into_iter().filter(|partition| partition.leader.is_none());
+        let count = unled
+            .filter(|partition| partition.replicas.iter().any(|replica| replica.node_id == broker))
+            .count();
+        if count > 0 {
+            return Ok(Attempt::MayLead(count));
         }
     }
     Ok(left.map_or(Attempt::Finished(raw), |state| Attempt::StillLeads(Box::new(state))))
