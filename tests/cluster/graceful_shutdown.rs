@@ -138,6 +138,19 @@ async fn a_closed_terminal_stops_a_broker_gracefully() {
     assert_eq!(broker.ended().await.code(), Some(0));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_starts_and_stops_while_nobody_reads_its_log() {
+    use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat, open};
+    let folder = tempfile::tempdir().unwrap();
+    let pipe = folder.path().join("pipe");
+    mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let unread = open(&pipe, OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).unwrap();
+    while rustix::io::write(&unread, &[0; 4096]).is_ok() {}
+    let mut broker = broker_that_logs_to(pipe.to_str().unwrap(), folder.path()).await;
+    broker.signal(Signal::TERM);
+    assert_eq!(broker.ended().await.code(), Some(0));
+}
+
 /// A terminal, which is closed when it is dropped, and the file name by which programs open it.
 pub fn open_terminal() -> (OwnedFd, String) {
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();

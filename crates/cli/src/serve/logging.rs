@@ -1,13 +1,16 @@
 //! A server's log: the filter from `EVENKEEL_LOG`, and the last line.
 
-use std::io::{IsTerminal, StderrLock, stderr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::fs::File;
+use std::io::{IsTerminal, stderr};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
 
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::output::note;
+use evenkeel_admin::output::for_people;
+use evenkeel_server::log_queue::LogQueue;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
-use tracing_subscriber::fmt::writer::OptionalWriter;
 
 /// The filter that `EVENKEEL_LOG` extends. Libraries stay this quiet unless it names them: at `debug` they
 /// log every message between processes, which buries Evenkeel's own lines.
@@ -25,38 +28,30 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("evenkeel::processes", "evenkeel_admin::process"),
 ];
 
-/// Set once the final error is printed. It stays the last line, whatever other threads still log.
-static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+/// How long an exiting process waits for the reader of its log.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Installs the global subscriber, which logs to standard error.
-pub fn start_logging() -> Result<(), Failure> {
+pub fn start_logging() -> Result<Arc<LogQueue>, Failure> {
     let directives = std::env::var("EVENKEEL_LOG").unwrap_or_default();
     let filter = log_filter(&directives).map_err(|error| {
         Failure::usage(format!(
             "environment variable EVENKEEL_LOG = {directives:?}: {error}; write for example info"
         ))
     })?;
-    let logging = tracing_subscriber::fmt()
+    // Not `Stderr`, whose lock a blocked write would keep from all other threads.
+    let queue = LogQueue::start(File::from(stderr().as_fd().try_clone_to_owned()?))?;
+    tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(log_writer)
-        .with_ansi(stderr().is_terminal());
-    // A line that cannot be written, because of a full disk or a closed pipe, is lost. Reporting that on
-    // standard error would fail as well, and panic in the code that was logging.
-    logging.log_internal_errors(false).init();
-    Ok(())
+        .with_writer(Arc::clone(&queue))
+        .with_ansi(stderr().is_terminal())
+        .init();
+    Ok(queue)
 }
 
-/// Prints why the process exits. Nothing is logged afterwards.
-pub fn log_final_error(failure: &Failure) {
-    // While this is locked, no other line can come in between.
-    let _lock = stderr().lock();
-    IS_CLOSED.store(true, Ordering::Relaxed);
-    note(format_args!("error: {failure}"));
-}
-
-fn log_writer() -> OptionalWriter<StderrLock<'static>> {
-    let stderr = stderr().lock();
-    (!IS_CLOSED.load(Ordering::Relaxed)).then_some(stderr).into()
+/// Ends the log, with the failure as its last line. Nothing is logged afterwards.
+pub fn end_log(log: &LogQueue, failure: Option<&Failure>) {
+    log.close(failure.map(|failure| for_people(format_args!("error: {failure}"))), FLUSH_TIMEOUT);
 }
 
 /// Of two directives for one target the later wins, so the user's own come last.
@@ -124,9 +119,9 @@ mod tests {
         const NAME: &str = "serve::logging::tests::final_error_is_the_last_line";
         const ENDS: &str = "THIS_PROCESS_ENDS";
         if std::env::var_os(ENDS).is_some() {
-            start_logging().unwrap();
+            let log = start_logging().unwrap();
             tracing::warn!("logged before");
-            log_final_error(&Failure::new(1, "this is why"));
+            end_log(&log, Some(&Failure::new(1, "this is why")));
             std::thread::spawn(|| tracing::warn!("logged after")).join().unwrap();
             return;
         }

@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use evenkeel_admin::failure::{EXIT_USAGE, Failure};
-use evenkeel_admin::output::note;
 use evenkeel_admin::process::file_limit;
 use evenkeel_admin::process::pid_file::PidFile;
 use evenkeel_admin::process::signals::{stop_requested, terminal_closed};
 use evenkeel_broker::BrokerError;
 use evenkeel_gateway::GatewayError;
+use evenkeel_server::log_queue::LogQueue;
 use evenkeel_server::supervision::{Progress, Systemd};
 use evenkeel_settings::{Loaded, Settings, SettingsArgs};
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
-use crate::serve::logging::{log_final_error, start_logging};
+use crate::serve::logging::{end_log, start_logging};
 use crate::serve::rebuild::RebuildArgs;
 use crate::server_settings;
 
@@ -116,7 +116,9 @@ async fn serve<T: Settings, S: Future<Output = Result<(), E>>, E: Display>(
 ) -> Result<(), Failure> {
     let Loaded { settings: options, warnings } = args.load()?;
     let stop_max = stop_max(&options);
-    start_logging()?;
+    let _pid_file = args.pid_file.as_deref().map(PidFile::write).transpose()?;
+    let stop_trigger = stop_trigger(args.stop_with_stdin)?;
+    let log = start_logging()?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -124,8 +126,6 @@ async fn serve<T: Settings, S: Future<Output = Result<(), E>>, E: Display>(
         Some(files) => tracing::debug!("may have {files} files and connections open"),
         None => tracing::debug!("may have any number of files and connections open"),
     }
-    let _pid_file = args.pid_file.as_deref().map(PidFile::write).transpose()?;
-    let stop_trigger = stop_trigger(args.stop_with_stdin)?;
     let (request_stop, stop) = oneshot::channel();
     let progress = Progress::new();
     let systemd = Systemd::from_environment();
@@ -149,7 +149,7 @@ async fn serve<T: Settings, S: Future<Output = Result<(), E>>, E: Display>(
         }
     };
     // Before the server is dropped, which may block on a disk.
-    finish(result)
+    finish(result, &log)
 }
 
 /// Resolves with the cause when the server has to stop. The signal handlers are in place when this returns.
@@ -176,18 +176,16 @@ async fn await_shutdown(
             Err(Failure::new(1, format!("did not stop within {timeout:?}: exiting anyway")))
         }),
         name = again => {
-            note(format_args!("{name} again: exiting at once"));
+            tracing::warn!("{name} again: exiting at once");
             Err(Failure::new(1, "exited before the shutdown was complete"))
         }
     }
 }
 
 /// Reports the server's result, and bounds how long the process may outlive it.
-fn finish(result: Result<(), Failure>) -> Result<(), Failure> {
-    let result = result.map_err(|failure| {
-        log_final_error(&failure);
-        Failure::silent(failure.code)
-    });
+fn finish(result: Result<(), Failure>, log: &LogQueue) -> Result<(), Failure> {
+    end_log(log, result.as_ref().err());
+    let result = result.map_err(|failure| Failure::silent(failure.code));
     exit_within(LAST_WRITES_MAX, result.as_ref().err().map_or(0, |failure| failure.code));
     result
 }

@@ -45,6 +45,14 @@ pub fn render(component: &str, version: &str) -> String {
     let mut text = String::new();
     let build = format!("{{component=\"{component}\",version=\"{version}\"}} 1");
     metric(&mut text, "evenkeel_build_info", "gauge", "The program, always 1.", &build);
+    let dropped = format!(" {}", crate::log_queue::dropped_lines());
+    metric(
+        &mut text,
+        "evenkeel_dropped_log_lines_total",
+        "counter",
+        "Log lines that were not read in time, or could not be written.",
+        &dropped,
+    );
     if let Ok(usage) = Usage::now() {
         render_usage(&mut text, &usage);
     }
