@@ -15,6 +15,7 @@ use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use self::decisions::{Backoff, drift, may_drain, without_removed};
 pub use self::decisions::{DrainedBrokers, DrainedSince, Undrainable};
@@ -58,6 +59,8 @@ pub struct Drains {
     store: SystemStore,
     rebalancer: Rebalancer,
     audit: Audit,
+    /// Drain requests in flight here. Each starts its own run, which reconciliation must not race.
+    requests: TaskTracker,
     stopping: CancellationToken,
 }
 
@@ -69,7 +72,7 @@ impl Drains {
         stopping: CancellationToken,
     ) -> Self {
         let store = SystemStore::new(Arc::clone(&cluster));
-        Self { cluster, store, rebalancer, audit, stopping }
+        Self { cluster, store, rebalancer, audit, requests: TaskTracker::new(), stopping }
     }
 
     fn topology(&self) -> SharedTopology {
@@ -84,6 +87,7 @@ impl Drains {
     /// Drains the broker. Returns the run that moves its leaders, unless it leads nothing or the run has to
     /// wait.
     pub async fn drain(&self, node: NodeId) -> Result<Option<u64>, NotDrained> {
+        let _in_flight = self.requests.token();
         self.store_drained(node).await?;
         tracing::info!(%node, "broker drained: it will lead nothing");
         self.set_flag(node, true).await;
@@ -93,7 +97,7 @@ impl Drains {
         let led = led.map(|partition| partition.id).collect();
         self.transfer_system_group().await;
         match self.move_away(led).await {
-            // The drain is stored, so any gateway's reconciliation may have been faster.
+            // The drain is stored, so another gateway's reconciliation may have been faster.
             Err(NotStarted::Active { id }) => Ok(Some(id)),
             // Reconciliation moves the leaders once ownership is resumed.
             Err(NotStarted::Paused) => Ok(None),
@@ -270,7 +274,8 @@ impl Drains {
             if found.system_leader.is_some() {
                 self.transfer_system_group().await;
             }
-            if backoff.is_due(&found.led, Instant::now())
+            if self.requests.is_empty()
+                && backoff.is_due(&found.led, Instant::now())
                 && let Some(backoff_max) = self.retry_move(found.led.clone()).await
             {
                 backoff.tried(found.led, backoff_max, Instant::now());
