@@ -187,7 +187,7 @@ impl Upgrade {
         self.cluster.wait_until_snapshot_needed(node).await;
         self.start_broker(node, Release::Old).await;
         let metrics = self.cluster.scrape_broker(node).await.unwrap();
-        assert!(metrics.sum("atomix_snapshot_replication_count", &PARTITIONS) > 0.0);
+        assert!(metrics.sum("atomix_snapshot_replication_duration_milliseconds", &PARTITIONS) > 0.0);
     }
 
     /// Waits for this cluster version, and for every data directory to have its format. Returns the UUID.
