@@ -32,7 +32,9 @@ groups:
           count by (cluster, namespace) (
           max by (cluster, namespace, partition) (evenkeel_partition_quorum_margin) <= 0
           and on (cluster, namespace, partition)
-          broker:zeebe_gateway_topology_partition_roles:max == 0)
+                      broker:zeebe_gateway_topology_partition_roles:max == 0
+            or max by (cluster, namespace, partition) (evenkeel_partition_quorum_margin) <= 0
+            and on (cluster, namespace) evenkeel_health_findings{kind="LINK_CUT"} > 0)
         for: 5m
         labels:
           severity: critical

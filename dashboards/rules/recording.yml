@@ -109,10 +109,12 @@ groups:
 
       # The worst current condition. 8 cluster down, 7 writes blocked by full or hung disks, 6 leaderless partitions,
       # 5 one more failure stops partitions, 4 a broker is down or its disk is full, hung or corrupt, 3 a follower lags,
-      # 2 unbalanced, 1 maintenance, 0 healthy and balanced.
+      # 2 unbalanced, 1 maintenance, 0 healthy and balanced. The gateway that sees the most decides. The conditions
+      # below stand in while no gateway runs, and for gateways before 0.4.0.
       - record: cluster:evenkeel_verdict:max
         expr: >-
-          max by (cluster, namespace) (
+          min by (cluster, namespace) (evenkeel_verdict)
+          or max by (cluster, namespace) (
           label_replace(8 * cluster:evenkeel_down:bool, "because", "down", "", "")
           or label_replace(7 * (count by (cluster, namespace) (atomix_role{partitionGroupName="raft-partition"} == 3
           and zeebe_health == 0) > bool 0), "because", "unwritable", "", "")

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
+use evenkeel_harness::faulty_syncs::Syncs;
 use evenkeel_harness::{ChangesApi, Process, Scrape, http, set, wait_until};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, broker_list_response};
@@ -373,6 +374,11 @@ impl Cluster {
         }
     }
 
+    /// While this file exists, the broker's syncs are slow.
+    pub fn slow_disk_flag(&self, broker: usize) -> PathBuf {
+        Syncs::AreSlow.flag(self.config_file(broker).parent().unwrap(), broker_host(broker))
+    }
+
     pub fn free_disk(&self, broker: usize) {
         let _ = std::fs::remove_file(self.disks[broker].path.join(BALLAST));
     }
@@ -416,7 +422,11 @@ fn launch(
     let file = folder.join(format!("{name}.toml"));
     std::fs::write(&file, config.to_string()).unwrap();
     let args = [command.as_ref(), "--config".as_ref(), file.as_os_str(), "--stop-with-stdin".as_ref()];
-    Process::start_under(network.on_host(host), name, args, &folder.join(format!("{name}.log")))
+    let mut process = Process::new(name, args, &folder.join(format!("{name}.log")));
+    process.launcher = network.on_host(host);
+    Syncs::AreSlow.arm(&mut process, &Syncs::AreSlow.flag(folder, host));
+    process.restart();
+    process
 }
 
 fn contact_points(network: &Network) -> Vec<String> {

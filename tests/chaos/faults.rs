@@ -154,6 +154,11 @@ pub async fn carry_out(cluster: &mut Cluster, event: Event, random: &mut StdRng)
             cut(cluster, gateway_host(gateway), [End::Here], direction);
             sleep(lasts).await;
         }
+        Fault::SlowDisk(broker) => {
+            std::fs::write(cluster.slow_disk_flag(broker), "").unwrap();
+            sleep(lasts).await;
+            std::fs::remove_file(cluster.slow_disk_flag(broker)).unwrap();
+        }
         Fault::FillDisk(broker) => {
             cluster.fill_disk(broker);
             sleep(lasts).await;

@@ -50,6 +50,7 @@ pub enum Fault {
     CutClients(usize, Direction),
     /// Fills a broker's disk completely.
     FillDisk(usize),
+    SlowDisk(usize),
     /// Flips a bit in the WAL of a stopped broker.
     FlipBit(usize, SegmentChoice),
     /// kill -9 of all brokers and gateways at once.
@@ -71,10 +72,12 @@ pub struct Event {
     pub lasts: Duration,
 }
 
-const KINDS: u32 = 15;
+const KINDS: u32 = 16;
 const AFTER_MS: std::ops::Range<u64> = 100..700;
 /// Includes times longer than any failover should take, so that a slow one shows.
 const LASTS_MS: std::ops::Range<u64> = 300..5_000;
+/// A half-failure lasts until the cluster must have worked around it.
+const HALF_FAILURE_MS: std::ops::Range<u64> = 4_000..15_000;
 
 /// An endless sequence of faults.
 pub struct Schedule {
@@ -123,6 +126,7 @@ impl Schedule {
             12 => Fault::RestartAll,
             13 if self.random.random_bool(0.7) => Fault::RollBrokers,
             13 => Fault::RollGateways,
+            14 => Fault::SlowDisk(broker),
             _ => Fault::KillAllBrokersBut(broker),
         }
     }
@@ -134,7 +138,9 @@ impl Iterator for Schedule {
     fn next(&mut self) -> Option<Event> {
         let fault = self.fault();
         let after = Duration::from_millis(self.random.random_range(AFTER_MS));
-        let lasts = Duration::from_millis(self.random.random_range(LASTS_MS));
+        let is_half = matches!(fault, Fault::CutBrokers(..) | Fault::CutGateway { .. } | Fault::SlowDisk(_));
+        let lasts =
+            Duration::from_millis(self.random.random_range(if is_half { HALF_FAILURE_MS } else { LASTS_MS }));
         Some(Event { after, fault, lasts })
     }
 }

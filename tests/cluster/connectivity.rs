@@ -22,14 +22,14 @@ pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Puts the last of three brokers far away from the others.
-async fn move_last_away(cluster: &mut Cluster, delay: Duration) {
-    let (near, far) = (near_brokers(cluster), far_brokers(cluster, delay).await);
+pub async fn move_last_away(cluster: &mut Cluster, delay: Duration) {
+    let (near, far) = (near_brokers(cluster), far_brokers(cluster, delay));
     let seen_by = |node| if node == 2 { far.clone() } else { [&near[..2], &far[2..]].concat() };
     reroute(cluster, seen_by).await;
 }
 
 /// A link from one broker to another, and what cuts it.
-async fn proxy_to(cluster: &Cluster, node: usize) -> (String, AbortHandle) {
+pub async fn proxy_to(cluster: &Cluster, node: usize) -> (String, AbortHandle) {
     let port = cluster.ports.brokers[node].0;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = format!("{node}={}", listener.local_addr().unwrap());

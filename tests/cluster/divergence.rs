@@ -110,7 +110,7 @@ async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Clust
     let position = cluster.client().put("k", value.to_owned(), None).await.unwrap().position;
     if restart_checksum {
         let command = Command { restart_checksum, ..Default::default() }.encode_to_vec().into();
-        let frame = WriteFrame { writes: vec![Write { tag: 1, partition_id: 1, command }] };
+        let frame = WriteFrame { writes: vec![Write { bulk: false, tag: 1, partition_id: 1, command }] };
         let frames = futures::stream::iter([frame]).chain(futures::stream::pending());
         cluster.broker_service(0).write(frames).await.unwrap().into_inner().message().await.unwrap();
     }

@@ -2,71 +2,27 @@
 //! certain file exists. The broker stops, and acknowledges nothing afterwards. While another file exists,
 //! syncs do not return, and other brokers take over.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use evenkeel_harness::{Cluster, Load, Process, Spec, leaders, preloaded, wait_until};
+use evenkeel_harness::faulty_syncs::Syncs;
+use evenkeel_harness::{Cluster, Load, Process, Spec, leaders, wait_until};
 use evenkeel_protocol::v1::{Consistency, PutRequest};
-
-const SHIM: &str = r#"
-#define _GNU_SOURCE
-#include <dlfcn.h>
-#include <errno.h>
-#include <stdlib.h>
-#include <unistd.h>
-
-static int is_there(const char *variable) {
-    const char *flag = getenv(variable);
-    return flag && access(flag, F_OK) == 0;
-}
-
-static int fails(void) {
-    while (is_there("SYNC_HANGS_WHILE_THERE_IS")) usleep(10000);
-    return is_there("SYNC_FAILS_WHEN_THERE_IS");
-}
-
-int fsync(int fd) {
-    int (*real)(int) = dlsym(RTLD_NEXT, "fsync");
-    if (fails()) { errno = EIO; return -1; }
-    return real(fd);
-}
-
-int fdatasync(int fd) {
-    int (*real)(int) = dlsym(RTLD_NEXT, "fdatasync");
-    if (fails()) { errno = EIO; return -1; }
-    return real(fd);
-}
-"#;
-
-/// Compiles the library.
-fn shim(folder: &Path) -> PathBuf {
-    preloaded(folder, "failing_sync", SHIM)
-}
 
 /// Restarts every broker so that its syncs fail once the returned file exists.
 async fn with_failing_syncs(cluster: &mut Cluster, folder: &Path) -> PathBuf {
-    let (library, flag) = (shim(folder), folder.join("syncs-fail"));
+    let flag = Syncs::Fail.flag(folder, 0);
     for node in 0..cluster.brokers.len() {
-        cluster.kill(node);
-        let broker = &mut cluster.brokers[node];
-        broker.environment.push(("LD_PRELOAD".into(), library.clone().into()));
-        broker.environment.push(("SYNC_FAILS_WHEN_THERE_IS".into(), OsString::from(&flag)));
-        cluster.restart(node);
-        cluster.wait_until_caught_up(node).await;
+        arm(cluster, node, Syncs::Fail, &flag).await;
     }
     flag
 }
 
-/// Restarts a broker so that its syncs hang while the returned file exists.
-async fn with_hanging_syncs(cluster: &mut Cluster, node: usize, folder: &Path) -> PathBuf {
-    let flag = folder.join("syncs-hang");
+/// Restarts a broker so that it has the fault while `flag` exists.
+pub async fn arm(cluster: &mut Cluster, node: usize, fault: Syncs, flag: &Path) {
     cluster.kill(node);
-    let broker = &mut cluster.brokers[node];
-    broker.environment.push(("LD_PRELOAD".into(), shim(folder).into()));
-    broker.environment.push(("SYNC_HANGS_WHILE_THERE_IS".into(), OsString::from(&flag)));
+    fault.arm(&mut cluster.brokers[node], flag);
     cluster.restart(node);
     cluster.wait_until_caught_up(node).await;
-    flag
 }
 
 /// Checks that the broker has exited on its own and says why.
@@ -139,7 +95,8 @@ async fn failed_fsyncs_on_all_brokers_lose_nothing() {
 /// A cluster whose first broker leads all partitions, and the file that makes its syncs hang.
 async fn led_by_one_whose_syncs_may_hang(partitions: u32, folder: &Path) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start(Spec::new(3, partitions)).await;
-    let flag = with_hanging_syncs(&mut cluster, 0, folder).await;
+    let flag = Syncs::Hang.flag(folder, 0);
+    arm(&mut cluster, 0, Syncs::Hang, &flag).await;
     for partition in 1..=partitions {
         cluster.give(partition, 0).await;
     }

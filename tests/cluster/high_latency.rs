@@ -1,6 +1,5 @@
 //! Brokers that are far apart, or far from a gateway: every message takes some time to arrive.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,11 +7,6 @@ use evenkeel_harness::{Cluster, HeldRun, Spec, all_led, set, wait_until};
 use evenkeel_protocol::v1::Consistency;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
 
 use super::connectivity::near_brokers;
 use super::quiescence::{appends, wait_until_quiesced};
@@ -22,38 +16,27 @@ use super::run_takeover::wait_for_takeover;
 pub const BROKER_DELAY: Duration = Duration::from_millis(60);
 /// Delay from a gateway to any broker.
 const GATEWAY_DELAY: Duration = Duration::from_millis(150);
-/// How many pieces of a connection's data may be in flight.
-const PIECES_MAX: usize = 4_096;
 /// What a slow link carries: 8 Mbit/s.
 const NARROW_BYTES_PER_S: f64 = 1e6;
 
 /// Addresses at which the brokers are reached over such a distance.
-pub async fn far_brokers(cluster: &Cluster, way: Duration) -> Vec<String> {
-    brokers_behind(cluster, way, f64::INFINITY).await
+pub fn far_brokers(cluster: &Cluster, way: Duration) -> Vec<String> {
+    brokers_behind(cluster, way, f64::INFINITY)
 }
 
-async fn brokers_behind(cluster: &Cluster, way: Duration, bytes_per_s: f64) -> Vec<String> {
-    let mut far = Vec::new();
-    for (node, (port, _)) in cluster.ports.brokers.clone().into_iter().enumerate() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        far.push(format!("{node}={}", listener.local_addr().unwrap()));
-        tokio::spawn(async move {
-            while let Ok((from, _)) = listener.accept().await {
-                // A broker that is down refuses the connection.
-                let Ok(to) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else { continue };
-                from.set_nodelay(true).unwrap();
-                to.set_nodelay(true).unwrap();
-                let ((from_read, from_write), (to_read, to_write)) = (from.into_split(), to.into_split());
-                tokio::spawn(carry(from_read, to_write, way, bytes_per_s));
-                tokio::spawn(carry(to_read, from_write, way, bytes_per_s));
-            }
-        });
-    }
-    far
+pub fn brokers_behind(cluster: &Cluster, way: Duration, bytes_per_s: f64) -> Vec<String> {
+    let relay = |port| evenkeel_devtools::slow_link::relay_to(port, way, bytes_per_s).unwrap();
+    cluster
+        .ports
+        .brokers
+        .iter()
+        .enumerate()
+        .map(|(node, (port, _))| format!("{node}=127.0.0.1:{}", relay(*port)))
+        .collect()
 }
 
 /// Makes a process that is not running reach the brokers at these addresses once it is started.
-fn reaches(config_file: &Path, brokers: &[String]) {
+pub fn reaches(config_file: &Path, brokers: &[String]) {
     let mut config = std::fs::read_to_string(config_file).unwrap().parse().unwrap();
     set(&mut config, "cluster.brokers", brokers.to_vec());
     std::fs::write(config_file, config.to_string()).unwrap();
@@ -61,7 +44,7 @@ fn reaches(config_file: &Path, brokers: &[String]) {
 
 /// Puts long distances between the brokers, but not between them and the gateways.
 async fn move_apart(cluster: &mut Cluster) {
-    let far = far_brokers(cluster, BROKER_DELAY).await;
+    let far = far_brokers(cluster, BROKER_DELAY);
     reroute(cluster, |_| far.clone()).await;
 }
 
@@ -76,29 +59,6 @@ pub async fn reroute(cluster: &mut Cluster, brokers: impl Fn(usize) -> Vec<Strin
         cluster.restart(node);
     }
     cluster.wait_for("all brokers and all leaders", all_led).await;
-}
-
-/// One direction of a connection. Every piece takes the same time, however many there are, for as long as the
-/// link can carry them.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Duration, bytes_per_s: f64) {
-    let (sent, mut arriving) = mpsc::channel(PIECES_MAX);
-    let depart = async move {
-        let mut piece = vec![0; 64 << 10];
-        while let Ok(bytes @ 1..) = from.read(&mut piece).await
-            && sent.send((Instant::now() + way, piece[..bytes].to_vec())).await.is_ok()
-        {
-            tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / bytes_per_s)).await;
-        }
-    };
-    let arrive = async move {
-        while let Some((at, piece)) = arriving.recv().await {
-            sleep_until(at).await;
-            if to.write_all(&piece).await.is_err() {
-                return;
-            }
-        }
-    };
-    tokio::join!(depart, arrive);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,7 +93,7 @@ async fn a_broker_catches_up_over_a_slow_link() {
     const PARTITIONS: u32 = 40;
     let mut cluster = Cluster::start(Spec::new(3, PARTITIONS)).await;
     let mut brokers = near_brokers(&cluster);
-    brokers[2] = brokers_behind(&cluster, Duration::ZERO, NARROW_BYTES_PER_S).await.swap_remove(2);
+    brokers[2] = brokers_behind(&cluster, Duration::ZERO, NARROW_BYTES_PER_S).swap_remove(2);
     reroute(&mut cluster, |_| brokers.clone()).await;
     let client = cluster.client();
     cluster.kill(2);
@@ -154,7 +114,7 @@ async fn a_broker_catches_up_over_a_slow_link() {
 async fn a_distant_gateway_runs_cancels_and_takes_over() {
     const FAR: usize = 1;
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
-    let far = far_brokers(&cluster, GATEWAY_DELAY).await;
+    let far = far_brokers(&cluster, GATEWAY_DELAY);
     cluster.gateways[FAR].kill();
     reaches(&cluster.config_file(0).with_file_name("gateway-1.toml"), &far);
     cluster.gateways[FAR].restart();

@@ -170,9 +170,8 @@ async fn a_lagging_target_is_skipped_until_caught_up() {
         cluster.pause(2);
         let writes = (0..LAGGING_VALUES).map(|i| client.put(format!("k{i}"), "v".repeat(1 << 20), None));
         futures::future::try_join_all(writes).await.unwrap();
-        let response = cluster.rebalance().await;
-        assert_eq!(status_of(&response), "started");
-        let run = run_of(&cluster, &response).await;
+        // With a limit of its own, the run does not wait.
+        let run = api.run_to_the_end(&json!({"replicationLagThreshold": 8 << 20})).await;
         assert_eq!(run["result"], "FAILED");
         assert_eq!(leader(&cluster.topology().await, 1), Some(1), "who led before leads on");
         cluster.resume(2);

@@ -219,7 +219,7 @@ async fn a_retried_request_id_applies_once_across_leaders() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_oversized_write_does_not_end_its_stream() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
-    let write = |tag, bytes| Write { tag, partition_id: 1, command: vec![0; bytes].into() };
+    let write = |tag, bytes| Write { bulk: false, tag, partition_id: 1, command: vec![0; bytes].into() };
     let frames =
         [write(1, COMMAND_BYTES_MAX + 1), write(2, 1)].map(|write| WriteFrame { writes: vec![write] });
     let mut broker = cluster.broker_service(0);

@@ -110,7 +110,7 @@ async fn pages_have_labels_contrast_and_fit_a_phone() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     let pages = [
-        ("overview", "#/", "Broker 2 is down"),
+        ("overview", "#/", "broker 2 is unreachable"),
         ("partitions", "#/partitions", "leads"),
         ("partition", "#/partitions/3", "Leader history"),
         ("records", "#/records", "There are no records."),
@@ -161,7 +161,7 @@ async fn a_rebalance_needs_no_mouse() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     page.go(&origin).await;
-    page.until_contains("#verdict", "1 partition of 3").await;
+    page.until_contains("#verdict", "1 of 3 leaders").await;
     page.press("Tab").await;
     assert!(focused(&page).await.contains("Skip to content"), "{}", focused(&page).await);
     page.press("Enter").await;
@@ -175,7 +175,7 @@ async fn a_rebalance_needs_no_mouse() {
     page.go(&cluster.api("/#/partitions")).await;
     page.until_true("document.activeElement?.tagName === 'H1'").await;
     page.go(&origin).await;
-    page.until_contains("#verdict", "1 partition of 3").await;
+    page.until_contains("#verdict", "1 of 3 leaders").await;
     page.value("document.activeElement.blur()").await;
     tab_to(&page, "#rebalance").await;
     page.press("Enter").await;

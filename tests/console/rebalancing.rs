@@ -102,7 +102,7 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
     page.until_contains("#connection", "live").await;
 
     cluster.kill(1);
-    page.until_contains("#verdict", "Broker 1 is down").await;
+    page.until_contains("#verdict", "broker 1 is unreachable").await;
     cluster.wait_until_failed_over(1).await;
     page.until_contains("section[aria-labelledby=changes]", "broker 1").await;
     page.until_contains("#marks", "from broker 1").await;
@@ -123,7 +123,7 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
     cluster.wait_until_caught_up(1).await;
     linger(45).await;
     page.go(&origin).await;
-    page.until("#verdict", "unbalanced", |text| text.starts_with("Healthy, but 4 partitions of 12")).await;
+    page.until("#verdict", "unbalanced", |text| text.starts_with("Healthy, but 4 of 12 leaders")).await;
     page.click("#compare").await;
     until_planned(&page, "A rebalance now would move 4 partitions.").await;
     page.go(&cluster.api("/#/partitions")).await;
@@ -259,7 +259,7 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
 
     set_ownership(&cluster, "pause").await;
     page.go(&origin).await;
-    page.until_contains("#verdict", "rebalancing is paused").await;
+    page.until_contains("#verdict", "ownership is paused").await;
     page.click_until("#resume", "document.querySelector('#resume') === null").await;
     page.until_contains("section[aria-labelledby=under-way]", "Nothing").await;
 
@@ -288,7 +288,7 @@ async fn the_dialogs_shell_commands_do_the_same() {
         wait_until("a command that does it", async || {
             cluster.give(1, 1).await;
             page.go(&origin).await;
-            page.until_contains("#verdict", "1 partition of 3").await;
+            page.until_contains("#verdict", "1 of 3 leaders").await;
             page.click("#rebalance").await;
             until_planned(&page, "1 partition would move").await;
             let shown = page.until_contains("dialog", program).await;

@@ -23,7 +23,8 @@ pub const LARGE: &str = r#"(() => {
     const partitions = Array.from({ length: 1000 }, (_, i) => partition(i + 1, i % 5, 1));
     const brokers = [0, 1, 2, 3, 4].map((nodeId) => ({ nodeId, host: "b", port: 1, version: "1", uuid: "u", reachable: true, drained: false,
         stopping: false, leaders: 200, primaries: 200, replicas: 600, records: 1, replicatedBytesTotal: 0, diskFreeBytes: 1, diskSizeBytes: 2, diskFull: false, diskHangs: false, stateDamaged: false, certificateExpiresAt: null }));
-    const snapshot = { clusterSize: 5, partitionsCount: 1000, replicationFactor: 3, priorityElection: true, gatewayVersion: "1", systemLeader: 0, brokers, partitions };
+    const health = { state: "healthy", healthy: true, problems: [], warnings: [] };
+    const snapshot = { health, clusterSize: 5, partitionsCount: 1000, replicationFactor: 3, priorityElection: true, gatewayVersion: "1", systemLeader: 0, brokers, partitions };
     const real = window.fetch;
     window.fetch = (path, options) => {
         if (path !== "/cluster/v2/topology/events") return real(path, options);
@@ -38,17 +39,14 @@ pub const LARGE: &str = r#"(() => {
                 const send = (name, data) => stream.enqueue(encoder.encode(`event: ${name}\ndata: ${JSON.stringify(data)}\n\n`));
                 send("snapshot", snapshot);
                 window.comment = () => stream.enqueue(encoder.encode(":\n\n"));
-                window.change = (id, leader) => send("changed", { brokers: [], partitions: [partition(id, leader, 2)] });
+                window.change = (id, leader) => send("changed", { brokers: [], partitions: [partition(id, leader, 2)],
+                    health: { ...health, warnings: leader === (id - 1) % 5 ? [] : [{ kind: "UNBALANCED", what: "a leader is away", fix: "rebalance" }] } });
                 window.replica = (id, node, facts) => {
                     const one = partition(id, (id - 1) % 5, 1);
                     const replicas = one.replicas.map((held) => (held.nodeId === node ? { ...held, ...facts } : held));
                     send("changed", { brokers: [], partitions: [{ ...one, replicas }] });
                 };
-                const tell = (facts, nodes) => send("changed", { brokers: brokers.map((one) => (nodes.includes(one.nodeId) ? { ...one, ...facts } : one)), partitions: [] });
-                window.broker = (node, facts) => tell(facts, [node]);
-                window.fill = (nodes) => tell({ diskFull: true }, nodes);
-                window.hang = (nodes) => tell({ diskHangs: true }, nodes);
-                window.damage = (nodes, reachable) => tell({ stateDamaged: true, reachable }, nodes);
+                window.judge = (found) => send("changed", { brokers: [], partitions: [], health: { ...health, ...found } });
             },
         });
         return Promise.resolve(new Response(body));
@@ -108,34 +106,12 @@ async fn a_thousand_partitions_are_paged_and_redraw_only_what_changed() {
     page.until_contains("#shown", "2 of 1,000 partitions").await;
     page.value("change(500, 4)").await;
     page.until_contains("#shown", "1 of 1,000 partitions").await;
-    page.go(&cluster.api("/#/")).await;
-    page.until_contains("#verdict", "1 partition of 1,000").await;
-    page.value("replica(12, 2, { lagEntries: 900000, lagBytes: null })").await;
-    page.until_contains("#verdict", "broker 2 lags too much to lead 1 partition.").await;
-    page.until_contains(".remedy", "Wait until it has caught up, then rebalance.").await;
-    page.value("damage([3], true)").await;
-    page.until_contains("#verdict", "state database of broker 3").await;
-    page.value("damage([3], false)").await;
-    page.until_contains("#verdict", "is down").await;
-    let remedy = page.until_contains(".remedy", "See the log of broker 3").await;
-    assert!(!remedy.contains("Start broker"), "{remedy}");
-    page.value("hang([0])").await;
-    page.until_contains("#verdict", "The disk of broker 0 is not responding. Every partition is served")
-        .await;
-    page.value("hang([0, 1])").await;
-    page.value("replica(1, 0, { health: 'unhealthy' })").await;
-    let refuses = "1 partition of 1,000 accepts no writes (1). The disk";
-    page.until_contains("#verdict", &format!("{refuses}s of brokers 0 and 1 are not responding.")).await;
-    page.value("fill([0])").await;
-    page.until_contains("#verdict", &format!("{refuses} of broker 0 is full.")).await;
-    page.value("replica(1, 0, {})").await;
-    page.until_contains("#verdict", "The disk of broker 0 is full. Every partition is served").await;
     assert_clean(&page, &origin, |_| false);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn diverged_and_refused_brokers_are_reported() {
+async fn the_gateways_verdict_is_shown_as_text() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
@@ -143,17 +119,14 @@ async fn diverged_and_refused_brokers_are_reported() {
     page.go(&origin).await;
     page.until_contains("#verdict", "Healthy and balanced.").await;
 
-    for (node, field) in [(2, "quarantinedPartitions"), (3, "disputedPartitions")] {
-        page.value(&format!("broker({node}, {{ {field}: [7] }})")).await;
-        page.until_contains(".verdict.bad", &format!("Replicas on broker {node} have diverged")).await;
-        page.until_contains(".remedy", "EvenkeelReplicaDiverged.md").await;
+    for (state, tone) in [("degraded", "warn"), ("unhealthy", "bad")] {
+        let findings = "problems: [{ what: '<b>first</b>', fix: 'run `this`' }], warnings: [{ what: 'second', fix: 'wait' }]";
+        page.value(&format!("judge({{ state: '{state}', healthy: false, {findings} }})")).await;
+        page.until_contains(&format!(".verdict.{tone}"), "<b>first</b>").await;
+        page.until_contains(".remedy code", "this").await;
+        page.until_contains(".finding", "Second: wait.").await;
     }
-    // A refused broker is also unreachable, but starting it would not help.
-    page.value("broker(4, { reachable: false, refused: 'it belongs to another cluster' })").await;
-    page.until_contains(".verdict.bad", "The gateway ignores broker 4.").await;
-    page.until(".remedy", "the reason", |text| text == "it belongs to another cluster").await;
-
-    page.value("broker(4, { quarantinedPartitions: [], disputedPartitions: [], refused: null })").await;
+    page.value("judge({})").await;
     page.until_contains("#verdict", "Healthy and balanced.").await;
     assert_clean(&page, &origin, |_| false);
 }

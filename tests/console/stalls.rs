@@ -134,7 +134,7 @@ async fn a_hidden_page_closes_its_stream_until_shown() {
     page.go(&cluster.api("/")).await;
     page.until_contains("#connection", "live").await;
     page.value("change(500, 1)").await;
-    page.until_contains("#verdict", "1 partition of 1,000").await;
+    page.until_contains("#verdict", "a leader is away").await;
     // Nothing changes any more, and yet the page is as recent as what it hears.
     page.until_true(HEARD_SINCE).await;
     page.value(RECORD_STATUS).await;

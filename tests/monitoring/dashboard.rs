@@ -10,8 +10,18 @@ use super::read;
 use super::runbooks::documented_queries;
 
 const DASHBOARD: &str = "dashboards/evenkeel.json";
-const ROWS: [&str; 9] =
-    ["Cluster", "Raft", "Rebalancing", "Scaling", "Gateway", "Storage", "Exporters", "Pools", "Process"];
+const ROWS: [&str; 10] = [
+    "Cluster",
+    "Raft",
+    "Rebalancing",
+    "Scaling",
+    "Gateway",
+    "Storage",
+    "Compaction",
+    "Exporters",
+    "Pools",
+    "Process",
+];
 /// First the data source, then from the whole to its parts.
 const VARIABLES: [&str; 6] = ["datasource", "cluster", "namespace", "pod", "partition", "follower"];
 /// Grafana's own variables.

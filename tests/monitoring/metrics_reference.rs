@@ -74,6 +74,8 @@ const LABELS: &[(&str, &str)] = &[
     ("certificate", "evenkeel_certificate_expiry_timestamp_seconds"),
     ("component version", "evenkeel_build_info"),
     ("follower", "evenkeel_follower_log_reversions_total"),
+    ("kind", "evenkeel_data_bytes evenkeel_health_findings"),
+    ("peer", "evenkeel_peer_round_trip_seconds"),
     ("method", "evenkeel_gateway_request_seconds"),
     ("method status", "evenkeel_gateway_requests_total"),
     (
@@ -157,19 +159,15 @@ fn next_literal(code: &str) -> (String, &str) {
     }
 }
 
-/// Name, type and help text of each `describe_*!` call. The name is a literal, or a constant in `code`.
+/// Name, type and help text of each row of a `metric_table!`.
 fn described(code: &str) -> Vec<(String, &'static str, String)> {
     let mut found = Vec::new();
     for kind in ["counter", "gauge", "histogram"] {
-        for call in code.split(&format!("describe_{kind}!(")).skip(1) {
-            let (name, rest) = call.split_once(',').unwrap();
-            let definition = if name.contains('"') {
-                name
-            } else {
-                let constant = format!("const {}: &str", name.rsplit(':').next().unwrap().trim());
-                code.split_once(&constant).unwrap_or_else(|| panic!("the crate has no `{constant}`")).1
-            };
-            found.push((next_literal(definition).0, kind, next_literal(rest).0));
+        for row in
+            code.split(&format!("\n    {kind} ")).skip(1).filter(|row| row.starts_with(char::is_uppercase))
+        {
+            let (name, rest) = next_literal(row);
+            found.push((name, kind, next_literal(rest).0));
         }
     }
     found
@@ -242,16 +240,12 @@ async fn the_reference_is_up_to_date() {
 }
 
 #[test]
-fn definitions_are_read_from_literals_and_constants() {
+fn definitions_are_read_from_the_rows_of_a_table() {
     let code = r#"
-        const B: &str = "b";
-        describe_counter!("a_total", "One, \"two\".");
-        describe_gauge!(
-            names::B,
-            Unit::Bytes,
-            "Two \
-             lines"
-        );"#;
+    counter A = "a_total", "One, \"two\".";
+    gauge B = "b",
+        "Two \
+         lines";"#;
     let expected = [
         ("a_total".to_owned(), "counter", "One, \"two\".".to_owned()),
         ("b".to_owned(), "gauge", "Two lines".to_owned()),

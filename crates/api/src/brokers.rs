@@ -70,6 +70,13 @@ pub struct Broker {
     pub replicated_bytes_total: u64,
     pub disk_free_bytes: Option<u64>,
     pub disk_size_bytes: Option<u64>,
+    /// What its data directory holds; null while unknown.
+    pub disk_use: Option<DiskUse>,
+    /// The round trip to each broker that responds to it, in milliseconds, by node id.
+    #[serde(default)]
+    pub round_trips_ms: std::collections::BTreeMap<String, u32>,
+    /// Why this gateway's direct connection to it last failed; null while that works.
+    pub connection_error: Option<String>,
     /// It accepts no writes until space is freed.
     pub disk_full: bool,
     /// Its disk does not respond, so it can neither vote nor persist writes.
@@ -80,7 +87,7 @@ pub struct Broker {
     pub certificate_expires_at: Option<String>,
     /// The highest cluster version that it accepts; null while unknown.
     pub cluster_version_max: Option<String>,
-    /// Why the gateway ignores the process at its address, with the remedy.
+    /// Why the gateway ignores or cannot reach the process that runs at its address, with the remedy.
     pub refused: Option<String>,
     /// Its replicas of these partitions differ from the majority, and are out of service until rebuilt.
     #[serde(default)]
@@ -88,6 +95,18 @@ pub struct Broker {
     /// Its replicas of these partitions differ from others, and no majority agrees.
     #[serde(default)]
     pub disputed_partitions: Vec<u32>,
+}
+
+/// What a data directory holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DiskUse {
+    pub records_bytes: u64,
+    /// Changes that are retained for watchers.
+    pub changes_bytes: u64,
+    /// The files of the state database: records, changes, and what compaction has yet to free.
+    pub state_bytes: u64,
+    pub wal_bytes: u64,
 }
 
 /// What lets a drain finish.

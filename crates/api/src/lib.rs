@@ -17,6 +17,7 @@ pub mod audit;
 pub mod brokers;
 pub mod caller;
 pub mod changes;
+pub mod health;
 pub mod load;
 mod open;
 pub mod ownership;

@@ -55,6 +55,10 @@ pub struct RebalanceRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, examples("PT0.5S"))]
     pub pause_budget: Option<String>,
+    /// The longest pause of one partition's writes. A partition whose target is too far away for it stays.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, examples("PT0.1S"))]
+    pub max_pause: Option<String>,
     /// Start only if the plan still has this fingerprint.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -189,6 +193,10 @@ pub struct Run {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub note: Option<String>,
+    /// While the run waits for brokers that are catching up: for which, and how long at most. Absent otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub waiting: Option<String>,
 }
 
 /// How a rebalance ended.
@@ -229,6 +237,11 @@ pub struct RunPartition {
     pub to: Option<String>,
     /// How long writes were paused.
     pub gap_ms: Option<f64>,
+    /// In a dry run: how long the move will pause writes, going by the round trips between its brokers. Absent
+    /// otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub expected_pause_ms: Option<u64>,
     pub phases: Option<Phases>,
     /// For programs: why the partition moves, or why it does not.
     pub reason: Option<String>,

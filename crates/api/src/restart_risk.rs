@@ -11,7 +11,7 @@ use crate::Open;
 #[serde(rename_all = "camelCase")]
 pub struct RestartRisk {
     pub node_id: u64,
-    /// Whether no group would lose availability or durability.
+    /// Whether no group would lose availability or durability, and the broker could return.
     pub safe: bool,
     /// Whether all its replicas are active and caught up. After a restart, this means that the next broker
     /// may follow, if that is safe.

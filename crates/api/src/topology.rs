@@ -84,6 +84,8 @@ pub struct ClusterSnapshot {
     pub gateway_version: String,
     /// The leader of the system group. Without one, no rebalance can start.
     pub system_leader: Option<u64>,
+    /// As `GET /v1/health` returns it.
+    pub health: crate::health::Assessment,
     pub brokers: Vec<Broker>,
     pub partitions: Vec<Partition>,
 }
@@ -92,6 +94,10 @@ pub struct ClusterSnapshot {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterChanges {
+    /// Absent if it has not changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub health: Option<crate::health::Assessment>,
     pub brokers: Vec<Broker>,
     pub partitions: Vec<Partition>,
 }

@@ -31,10 +31,12 @@ mod registry;
 mod replica;
 mod replication;
 mod restart_risk;
+mod retention;
 mod service;
 mod status;
 mod stop;
 pub mod transfer;
+mod vitals;
 
 pub use broker::{Surroundings, run, run_on};
 pub use config::{Options, OptionsError, PARTITIONS_MAX, Validated};

@@ -7,6 +7,9 @@
 //! ([`FreeSpace::log_bytes_max`], [`ENTRIES_MAX`]), partitions that exceed their share are snapshotted and
 //! trimmed to half of it.
 //!
+//! A log that is much larger than its partition's records, after deletes or overwrites, is trimmed to their size:
+//! a snapshot would be cheaper to send.
+//!
 //! # Working with openraft
 //! openraft purges only what a snapshot covers. At startup it treats everything applied as a snapshot. Some
 //! of that is only in memory, so it is flushed before any purge. openraft also purges only after the next
@@ -29,10 +32,15 @@ use evenkeel_raft_storage::{GroupLog, StateStore};
 use futures::StreamExt;
 
 use crate::disk::free_space::FreeSpace;
+use crate::disk::shares::fair_share;
 use crate::registry::Registry;
 use crate::replica::{RaftMetrics, Replica};
+use crate::replication::peers::Peers;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Logs are compared with their records every 15 s, and trimmed if that frees enough to be worth a flush.
+const POLLS_PER_REVIEW: u32 = 30;
+const FREED_BYTES_MIN: u64 = 16 << 20;
 /// Partitions trimmed at once. Their snapshots wait for the same flush.
 const CONCURRENCY: usize = 64;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,7 +77,13 @@ impl Extent {
 }
 
 /// Never returns.
-pub async fn run(free_space: FreeSpace, log_entries_kept: u64, store: StateStore, registry: Registry) {
+pub async fn run(
+    free_space: FreeSpace,
+    log_entries_kept: u64,
+    store: StateStore,
+    registry: Registry,
+    peers: Peers,
+) {
     let purge = async {
         while let Err(error) = purge_after_start(&registry, &store, log_entries_kept).await {
             tracing::debug!(%error, "the logs were not purged");
@@ -86,11 +100,39 @@ pub async fn run(free_space: FreeSpace, log_entries_kept: u64, store: StateStore
         () = purge => {}
         () = free_up_space => {}
     }
-    let mut requested = BTreeMap::new();
-    loop {
+    let (mut requested, mut applied) = (BTreeMap::new(), BTreeMap::new());
+    for poll in (1..=POLLS_PER_REVIEW).cycle() {
         tokio::time::sleep(POLL_INTERVAL).await;
-        trim_long_logs(&registry.list(), &store, &free_space, &mut requested).await;
+        let replicas = registry.list();
+        let useful =
+            if poll == POLLS_PER_REVIEW { review(&replicas, &peers, &mut applied) } else { BTreeMap::new() };
+        trim_long_logs(&replicas, &store, &free_space, &useful, &mut requested).await;
     }
+}
+
+/// The bytes of each log that are worth keeping; nothing if trimming would free little. `applied` has each
+/// partition's position at the last review.
+fn review(
+    replicas: &[Arc<Replica>],
+    peers: &Peers,
+    applied: &mut BTreeMap<PartitionId, u64>,
+) -> BTreeMap<PartitionId, u64> {
+    let (before, mut useful, mut freed) = (std::mem::take(applied), BTreeMap::new(), 0);
+    for replica in replicas {
+        let (partition, log, metrics) = (replica.partition(), replica.log(), replica.raft_metrics());
+        applied.insert(partition, *replica.reader().applied().borrow());
+        // A follower that is catching up keeps what it needs, or it might never finish.
+        let set = replica.replica_set();
+        let followers =
+            set.with_learners().filter(|node| replica.leads().is_some() && peers.is_connected(*node));
+        let lags =
+            followers.map(|node| replica.lag_of(&metrics, node).and_then(|lag| lag.1).unwrap_or(u64::MAX));
+        let recent = log.bytes_after(before.get(&partition).copied());
+        let kept = lags.chain([recent, replica.reader().records_bytes()]).fold(KEPT.bytes, u64::max);
+        freed += log.bytes_after(None).saturating_sub(kept.saturating_mul(2));
+        useful.insert(partition, kept);
+    }
+    if freed < FREED_BYTES_MIN { BTreeMap::new() } else { useful }
 }
 
 /// The index up to which each replica was last asked to purge. A partition's next replica starts afresh.
@@ -100,6 +142,7 @@ async fn trim_long_logs(
     replicas: &[Arc<Replica>],
     store: &StateStore,
     free_space: &FreeSpace,
+    useful: &BTreeMap<PartitionId, u64>,
     requested: &mut Requested,
 ) {
     let (held, kept) = measure(replicas, free_space).await;
@@ -112,9 +155,13 @@ async fn trim_long_logs(
         (replica.partition(), (this, before.map_or(0, |(_, index)| *index)))
     };
     *requested = replicas.iter().map(carry_over).collect();
+    let kept = |replica: &Replica| Extent {
+        bytes: useful.get(&replica.partition()).map_or(kept.bytes, |bytes| kept.bytes.min(*bytes)),
+        ..kept
+    };
     // A quarantined replica is stopped, and cannot trim its log.
     let is_long = |replica: &Replica, held: Extent| {
-        held.exceeds(kept.map(|kept| kept.saturating_mul(2))) && !replica.is_quarantined()
+        held.exceeds(kept(replica).map(|kept| kept.saturating_mul(2))) && !replica.is_quarantined()
     };
     let all =
         replicas.iter().zip(requested.values_mut()).map(|(replica, (_, index))| (replica, index)).zip(held);
@@ -122,7 +169,7 @@ async fn trim_long_logs(
     store.hurry(!long.is_empty());
     futures::stream::iter(long)
         .for_each_concurrent(CONCURRENCY, |((replica, requested), held)| async move {
-            if let Err(error) = trim(replica, kept, held.exceeds(alone), requested).await {
+            if let Err(error) = trim(replica, kept(replica), held.exceeds(alone), requested).await {
                 tracing::debug!(partition = %replica.partition(), %error, "the log was not trimmed");
             }
         })
@@ -190,23 +237,9 @@ fn kept_of_each(held: &[Extent], most: Extent) -> Extent {
     Extent { bytes: bytes.max(KEPT.bytes), entries: entries.max(KEPT.entries) }
 }
 
-/// Divides half of `most` among the logs. Short logs leave their share to the others. Unbounded while the
-/// total is within `most`.
-fn share_of_each(mut held: Vec<u64>, most: u64) -> u64 {
-    if held.iter().sum::<u64>() <= most {
-        return u64::MAX;
-    }
-    held.sort_unstable();
-    let mut left = most / 2;
-    let mut sharers = held.len() as u64;
-    for held in held {
-        let share = left / sharers;
-        if held > share {
-            return share;
-        }
-        (left, sharers) = (left - held, sharers - 1);
-    }
-    u64::MAX
+/// Divides half of `most` among the logs. Unbounded while the total is within `most`.
+fn share_of_each(held: Vec<u64>, most: u64) -> u64 {
+    if held.iter().sum::<u64>() <= most { u64::MAX } else { fair_share(held, most / 2) }
 }
 
 async fn trim(

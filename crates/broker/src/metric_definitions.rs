@@ -5,17 +5,107 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use evenkeel_protocol::internal::v1::DiskUse;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::{ClusterVersion, NodeId, SYSTEM_GROUP};
-use evenkeel_raft_storage::DiskSpace;
-use metrics::{
-    Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge,
-    histogram,
-};
+use evenkeel_raft_storage::{Backlog, DiskSpace};
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
 
 use crate::clock;
+
+evenkeel_protocol::metric_table! {
+    gauge ROLE = "atomix_role", "Role of this broker's replica: 0 inactive, 1 follower, 2 candidate, 3 leader.";
+    gauge NON_REPLICATED_ENTRIES = "atomix_non_replicated_entries",
+        "The follower's lag in entries, as its leader sees it.";
+    gauge NON_REPLICATED_BYTES = "evenkeel_non_replicated_bytes",
+        "The follower's lag in bytes, as its leader sees it; +Inf if unknown.";
+    gauge NON_COMMITTED_ENTRIES = "atomix_non_committed_entries",
+        "Entries in the leader's log that are not committed yet.";
+    counter APPEND_ENTRIES_RATE = "atomix_append_entries_rate_total",
+        "Entries that the follower accepted from this leader.";
+    counter APPEND_ENTRIES_DATA_RATE = "atomix_append_entries_data_rate_total",
+        "Bytes that the follower accepted from this leader.";
+    histogram APPEND_ENTRIES_LATENCY = "atomix_append_entries_latency",
+        "Time from sending an append until the follower has it on disk.";
+    counter COMMIT_ENTRIES_RATE = "atomix_commit_entries_rate_total", "Entries committed while this broker led.";
+    gauge PARTITION_RAFT_COMMIT_INDEX = "atomix_partition_raft_commit_index",
+        "Index of the last committed entry known here.";
+    gauge PARTITION_RAFT_APPEND_INDEX = "atomix_partition_raft_append_index",
+        "Index of the last entry in the log here.";
+    histogram HEARTBEAT_TIME_IN_S = "atomix_heartbeat_time_in_s",
+        "Time between two heartbeats or appends from the leader.", HEARTBEAT_SECONDS;
+    counter HEARTBEAT_MISS_COUNT = "atomix_heartbeat_miss_count_total",
+        "Times a replica heard no leader for longer than the lease.";
+    gauge ELECTION_LATENCY_IN_MS = "atomix_election_latency_in_ms",
+        "Duration of the last election that this replica won.";
+    counter RAFT_MESSAGES_SEND = "atomix_raft_messages_send_total", "Raft messages sent.";
+    counter RAFT_MESSAGES_RECEIVED = "atomix_raft_messages_received_total", "Raft messages received.";
+    gauge SNAPSHOT_REPLICATION_COUNT = "atomix_snapshot_replication_count",
+        "Snapshots that this replica is receiving now.";
+    gauge SNAPSHOT_REPLICATION_DURATION_MILLISECONDS = "atomix_snapshot_replication_duration_milliseconds",
+        "Time taken to receive and install the last snapshot; 0 before the first.";
+    counter SNAPSHOTS_INSTALLED = "evenkeel_snapshots_installed_total",
+        "Snapshots that this replica received and installed.";
+    gauge HEALTH = "zeebe_health",
+        "Health of the replica: 1 healthy, 0 without leader or a leader that accepts no writes, -1 dead.";
+    gauge LEADER_TRANSITION_LATENCY = "zeebe_leader_transition_latency",
+        "Time from winning the last election until the leader could serve.";
+    counter READ_CONFIRMATIONS = "evenkeel_read_confirmations_total",
+        "Times this broker confirmed its leadership with a majority before reads, because it had no valid lease.";
+    gauge PARTITION_RECORDS = "evenkeel_partition_records", "Records in the partition, as applied here.";
+    gauge PARTITION_RESTING = "evenkeel_partition_resting",
+        "1 while this broker leads the partition and the partition is quiesced.";
+    gauge PARTITION_PRIORITY = "evenkeel_partition_priority", "Priority of this broker's replica.";
+    gauge REPLICA_REBUILDING = "evenkeel_replica_rebuilding",
+        "1 while this broker's replica is recovering from its peers and is not a voter; absent when it never was.";
+    gauge REPLICA_DIVERGED = "evenkeel_replica_diverged",
+        "Whether this broker's replica differs from others: 0 no, 1 and no majority decides, 2 it is quarantined.";
+    counter FOLLOWER_LOG_REVERSIONS = "evenkeel_follower_log_reversions_total",
+        "Times another replica was found without log entries that it had acknowledged.";
+    gauge CLUSTER_VERSION = "evenkeel_cluster_version", "Minor number of the active cluster version: 2 for 0.2.";
+    counter ROLE_CHANGES = "evenkeel_role_changes_total", "Role changes of this broker's replica.";
+    counter ELECTIONS_WON = "evenkeel_elections_won_total",
+        "Times this broker's replica became leader, by an election or by a transfer.";
+    gauge DATA_DISK_FREE_BYTES = "evenkeel_data_disk_free_bytes",
+        "Space available to the broker on the disk of its data directory.";
+    gauge DATA_DISK_FULL = "evenkeel_data_disk_full",
+        "1 while the broker refuses writes because less than data.free_bytes_min is free, else 0.";
+    gauge DATA_DISK_HANGS = "evenkeel_data_disk_hangs",
+        "1 while the disk has been busy with one operation for more than four leases, else 0.";
+    gauge DATA_DISK_SIZE_BYTES = "evenkeel_data_disk_size_bytes",
+        "Size of the disk with the broker's data directory.";
+    counter TRANSFERS = "evenkeel_transfers_total", "Transfers that this broker's leaders attempted, by result.";
+    histogram TRANSFER_FROZEN_SECONDS = "evenkeel_transfer_frozen_seconds", "How long a transfer paused writes.";
+    histogram TRANSFER_PHASE_SECONDS = "evenkeel_transfer_phase_seconds",
+        "How long transfers were in each phase: probe, catch_up, freeze, election.";
+    counter LEADERSHIPS_LOADED = "evenkeel_leaderships_loaded_total",
+        "Times this broker's replica started its leader-only services.";
+    counter LEADERSHIPS_UNLOADED = "evenkeel_leaderships_unloaded_total",
+        "Times this broker's replica stopped its leader-only services.";
+    gauge EXPORTER_POSITION = "evenkeel_exporter_position",
+        "Position up to which the exporter has exported the partition, as far as this broker knows.";
+    gauge EXPORTER_LAG_ENTRIES = "evenkeel_exporter_lag_entries",
+        "Entries applied and not exported yet, on the partition's leader; 0 elsewhere.";
+    counter EXPORTER_RECORDS = "evenkeel_exporter_records_total",
+        "Changes that the exporter's receiver has accepted.";
+    counter EXPORTER_FAILURES = "evenkeel_exporter_failures_total", "Attempts to export that failed and are retried.";
+    counter EXPORTER_LOST_POSITIONS = "evenkeel_exporter_lost_positions_total",
+        "Positions that the exporter skipped because their changes were no longer retained.";
+    gauge EXPORTING_PAUSED = "evenkeel_exporting_paused",
+        "1 while this broker's exporters are paused, softly or not, else 0.";
+    gauge L0_TABLES = "evenkeel_l0_tables",
+        "L0 tables of the state database. Writes are slowed as they accumulate.";
+    gauge COMPACTION_BACKLOG_BYTES = "evenkeel_compaction_backlog_bytes",
+        "Tables above the last level, which compactions have yet to rewrite.";
+    counter WRITE_THROTTLED_SECONDS = "evenkeel_write_throttled_seconds_total",
+        "Time in which this broker's leaders delayed writes because compaction lags.";
+    gauge DATA_BYTES = "evenkeel_data_bytes",
+        "What the data directory holds, by kind: records, changes, state (the files with both) and wal.";
+    gauge PEER_ROUND_TRIP_SECONDS = "evenkeel_peer_round_trip_seconds",
+        "The shortest recent round trip to another broker.";
+}
 
 /// The group name on every partition's metrics, as in Zeebe.
 const GROUP_NAME: &str = "raft-partition";
@@ -25,21 +115,15 @@ const SYSTEM_GROUP_NAME: &str = "system";
 const LATENCY_SECONDS: &[f64] =
     &[0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0];
 const HEARTBEAT_SECONDS: &[f64] = &[0.01, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 1.0, 2.0, 5.0];
-const BATCH_BYTES: &[f64] = &[256.0, 1e3, 4e3, 16e3, 64e3, 256e3, 1e6, 4e6, 16e6];
-const BATCH_FRAMES: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
 
 /// Installs the process's recorder. Every histogram gets explicit buckets: without them the exporter emits
 /// summaries, and `histogram_quantile` finds nothing.
 pub fn install() -> Result<PrometheusHandle, BuildError> {
-    let suffix = |s: &str| Matcher::Suffix(s.to_owned());
-    let full = |s: &str| Matcher::Full(s.to_owned());
-    let recorder = PrometheusBuilder::new()
-        .set_buckets(LATENCY_SECONDS)?
-        .set_buckets_for_metric(full("atomix_heartbeat_time_in_s"), HEARTBEAT_SECONDS)?
-        .set_buckets_for_metric(suffix("_bytes"), BATCH_BYTES)?
-        .set_buckets_for_metric(suffix("_frames"), BATCH_FRAMES)?
-        .set_buckets_for_metric(suffix("_partitions"), BATCH_FRAMES)?
-        .build_recorder();
+    let mut builder = PrometheusBuilder::new().set_buckets(LATENCY_SECONDS)?;
+    for &(name, buckets) in BUCKETS.iter().chain(evenkeel_raft_storage::metric_definitions::BUCKETS) {
+        builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), buckets)?;
+    }
+    let recorder = builder.build_recorder();
     let handle = recorder.handle();
     // Only tests have a second recorder in one process; the first one stays.
     if metrics::set_global_recorder(recorder).is_err() {
@@ -51,142 +135,13 @@ pub fn install() -> Result<PrometheusHandle, BuildError> {
 
 fn describe() {
     evenkeel_raft_storage::describe_metrics();
-    describe_gauge!(
-        "atomix_role",
-        "Role of this broker's replica: 0 inactive, 1 follower, 2 candidate, 3 leader."
-    );
-    describe_gauge!("atomix_non_replicated_entries", "The follower's lag in entries, as its leader sees it.");
-    describe_gauge!(
-        "evenkeel_non_replicated_bytes",
-        Unit::Bytes,
-        "The follower's lag in bytes, as its leader sees it; +Inf if unknown."
-    );
-    describe_gauge!(
-        "atomix_non_committed_entries",
-        "Entries in the leader's log that are not committed yet."
-    );
-    describe_counter!(
-        "atomix_append_entries_rate_total",
-        "Entries that the follower accepted from this leader."
-    );
-    describe_counter!(
-        "atomix_append_entries_data_rate_total",
-        Unit::Bytes,
-        "Bytes that the follower accepted from this leader."
-    );
-    describe_histogram!(
-        "atomix_append_entries_latency",
-        Unit::Seconds,
-        "Time from sending an append until the follower has it on disk."
-    );
-    describe_counter!("atomix_commit_entries_rate_total", "Entries committed while this broker led.");
-    describe_gauge!("atomix_partition_raft_commit_index", "Index of the last committed entry known here.");
-    describe_gauge!("atomix_partition_raft_append_index", "Index of the last entry in the log here.");
-    describe_histogram!(
-        "atomix_heartbeat_time_in_s",
-        Unit::Seconds,
-        "Time between two heartbeats or appends from the leader."
-    );
-    describe_counter!(
-        "atomix_heartbeat_miss_count_total",
-        "Times a replica heard no leader for longer than the lease."
-    );
-    describe_gauge!("atomix_election_latency_in_ms", "Duration of the last election that this replica won.");
-    describe_counter!("atomix_raft_messages_send_total", "Raft messages sent.");
-    describe_counter!("atomix_raft_messages_received_total", "Raft messages received.");
-    describe_gauge!("atomix_snapshot_replication_count", "Snapshots that this replica is receiving now.");
-    describe_gauge!(
-        "atomix_snapshot_replication_duration_milliseconds",
-        "Time taken to receive and install the last snapshot; 0 before the first."
-    );
-    describe_counter!(
-        "evenkeel_snapshots_installed_total",
-        "Snapshots that this replica received and installed."
-    );
-    describe_gauge!(
-        "zeebe_health",
-        "Health of the replica: 1 healthy, 0 without leader or a leader that accepts no writes, -1 dead."
-    );
-    describe_gauge!(
-        "zeebe_leader_transition_latency",
-        Unit::Seconds,
-        "Time from winning the last election until the leader could serve."
-    );
-    describe_counter!(
-        "evenkeel_read_confirmations_total",
-        "Times this broker confirmed its leadership with a majority before reads, because it had no valid lease."
-    );
-    describe_gauge!("evenkeel_partition_records", "Records in the partition, as applied here.");
-    describe_gauge!(
-        "evenkeel_partition_resting",
-        "1 while this broker leads the partition and the partition is quiesced."
-    );
-    describe_gauge!("evenkeel_partition_priority", "Priority of this broker's replica.");
-    describe_gauge!(
-        "evenkeel_replica_rebuilding",
-        "1 while this broker's replica is recovering from its peers and is not a voter; absent when it never was."
-    );
-    describe_gauge!(
-        "evenkeel_replica_diverged",
-        "Whether this broker's replica differs from others: 0 no, 1 and no majority decides, 2 it is quarantined."
-    );
-    describe_counter!(
-        "evenkeel_follower_log_reversions_total",
-        "Times another replica was found without log entries that it had acknowledged."
-    );
-    describe_gauge!("evenkeel_cluster_version", "Minor number of the active cluster version: 2 for 0.2.");
-    describe_counter!("evenkeel_role_changes_total", "Role changes of this broker's replica.");
-    describe_counter!(
-        "evenkeel_elections_won_total",
-        "Times this broker's replica became leader, by an election or by a transfer."
-    );
-    describe_gauge!(
-        "evenkeel_data_disk_free_bytes",
-        Unit::Bytes,
-        "Space available to the broker on the disk of its data directory."
-    );
-    describe_gauge!(
-        "evenkeel_data_disk_full",
-        "1 while the broker refuses writes because less than data.free_bytes_min is free, else 0."
-    );
-    describe_gauge!(
-        "evenkeel_data_disk_hangs",
-        "1 while the disk has been busy with one operation for more than four leases, else 0."
-    );
-    describe_gauge!(
-        "evenkeel_data_disk_size_bytes",
-        Unit::Bytes,
-        "Size of the disk with the broker's data directory."
-    );
-    describe_counter!(
-        "evenkeel_transfers_total",
-        "Transfers that this broker's leaders attempted, by result."
-    );
-    describe_histogram!(
-        "evenkeel_transfer_frozen_seconds",
-        Unit::Seconds,
-        "How long a transfer paused writes."
-    );
-    describe_histogram!(
-        "evenkeel_transfer_phase_seconds",
-        Unit::Seconds,
-        "How long transfers were in each phase: probe, catch_up, freeze, election."
-    );
-    describe_counter!(
-        "evenkeel_leaderships_loaded_total",
-        "Times this broker's replica started its leader-only services."
-    );
-    describe_counter!(
-        "evenkeel_leaderships_unloaded_total",
-        "Times this broker's replica stopped its leader-only services."
-    );
-    describe_exporter_metrics();
+    describe_all();
     // Present from the start, so that a rate over it begins at 0.
     let results = (StepDown::Transferred as i32..).map_while(|number| StepDown::try_from(number).ok());
     for result in results {
-        counter!("evenkeel_transfers_total", "result" => result.as_str_name()).increment(0);
+        counter!(TRANSFERS, "result" => result.as_str_name()).increment(0);
     }
-    drop(histogram!("evenkeel_transfer_frozen_seconds"));
+    drop(histogram!(TRANSFER_FROZEN_SECONDS));
 }
 
 fn partition_labels(partition: u32) -> [(&'static str, String); 2] {
@@ -222,9 +177,9 @@ impl FollowerMetrics {
         Self {
             partition,
             appends_sent: messages_sent(partition, &to, "AppendRequest"),
-            entries: counter!("atomix_append_entries_rate_total", &labels()),
-            bytes: counter!("atomix_append_entries_data_rate_total", &labels()),
-            latency: histogram!("atomix_append_entries_latency", &labels()),
+            entries: counter!(APPEND_ENTRIES_RATE, &labels()),
+            bytes: counter!(APPEND_ENTRIES_DATA_RATE, &labels()),
+            latency: histogram!(APPEND_ENTRIES_LATENCY, &labels()),
             to,
         }
     }
@@ -251,10 +206,7 @@ impl FollowerMetrics {
 
 fn messages_sent(partition: u32, to: &str, kind: &'static str) -> Counter {
     let [group, part] = partition_labels(partition);
-    counter!(
-        "atomix_raft_messages_send_total",
-        &[group, part, ("to", to.to_owned()), ("type", kind.to_owned())]
-    )
+    counter!(RAFT_MESSAGES_SEND, &[group, part, ("to", to.to_owned()), ("type", kind.to_owned())])
 }
 
 /// What a replica counts for each message that reaches it; handles are looked up once.
@@ -276,11 +228,11 @@ impl ReplicaMetrics {
         Self {
             partition,
             appends_received: messages_received(partition, "AppendRequest"),
-            heartbeat_gap: histogram!("atomix_heartbeat_time_in_s", &labels),
-            read_confirmations: counter!("evenkeel_read_confirmations_total", &labels),
-            snapshots_in_flight: gauge!("atomix_snapshot_replication_count", &labels),
-            snapshot_milliseconds: gauge!("atomix_snapshot_replication_duration_milliseconds", &labels),
-            snapshots_installed: counter!("evenkeel_snapshots_installed_total", &labels),
+            heartbeat_gap: histogram!(HEARTBEAT_TIME_IN_S, &labels),
+            read_confirmations: counter!(READ_CONFIRMATIONS, &labels),
+            snapshots_in_flight: gauge!(SNAPSHOT_REPLICATION_COUNT, &labels),
+            snapshot_milliseconds: gauge!(SNAPSHOT_REPLICATION_DURATION_MILLISECONDS, &labels),
+            snapshots_installed: counter!(SNAPSHOTS_INSTALLED, &labels),
             campaigned_at: Mutex::default(),
         }
     }
@@ -315,10 +267,10 @@ impl ReplicaMetrics {
 
     pub fn election_won(&self) {
         let labels = partition_labels(self.partition);
-        counter!("evenkeel_elections_won_total", &labels).increment(1);
+        counter!(ELECTIONS_WON, &labels).increment(1);
         if let Some(campaigned_at) = self.campaigned_at.lock().take() {
             let took = clock::now() - campaigned_at;
-            gauge!("atomix_election_latency_in_ms", &labels).set(took.as_secs_f64() * 1e3);
+            gauge!(ELECTION_LATENCY_IN_MS, &labels).set(took.as_secs_f64() * 1e3);
         }
     }
 }
@@ -342,43 +294,42 @@ impl Drop for SnapshotInFlight<'_> {
 
 fn messages_received(partition: u32, kind: &'static str) -> Counter {
     let [group, part] = partition_labels(partition);
-    counter!("atomix_raft_messages_received_total", &[group, part, ("type", kind.to_owned())])
+    counter!(RAFT_MESSAGES_RECEIVED, &[group, part, ("type", kind.to_owned())])
 }
 
 pub fn heartbeat_missed(partition: u32) {
-    counter!("atomix_heartbeat_miss_count_total", &partition_labels(partition)).increment(1);
+    counter!(HEARTBEAT_MISS_COUNT, &partition_labels(partition)).increment(1);
 }
 
 pub fn leader_transition(partition: u32, took: Duration) {
-    gauge!("zeebe_leader_transition_latency", &partition_labels(partition)).set(took.as_secs_f64());
+    gauge!(LEADER_TRANSITION_LATENCY, &partition_labels(partition)).set(took.as_secs_f64());
 }
 
 pub fn role_changed(partition: u32) {
-    counter!("evenkeel_role_changes_total", &partition_labels(partition)).increment(1);
+    counter!(ROLE_CHANGES, &partition_labels(partition)).increment(1);
 }
 
 pub fn committed(partition: u32, entries: u64) {
-    counter!("atomix_commit_entries_rate_total", &partition_labels(partition)).increment(entries);
+    counter!(COMMIT_ENTRIES_RATE, &partition_labels(partition)).increment(entries);
 }
 
 pub fn leader_scope_opened(partition: u32) {
-    counter!("evenkeel_leaderships_loaded_total", &partition_labels(partition)).increment(1);
+    counter!(LEADERSHIPS_LOADED, &partition_labels(partition)).increment(1);
 }
 
 /// Whether this broker's replica is recovering, and so is not a voter.
 pub fn rebuilding(partition: u32, is_recovering: bool) {
-    gauge!("evenkeel_replica_rebuilding", &partition_labels(partition))
-        .set(f64::from(u8::from(is_recovering)));
+    gauge!(REPLICA_REBUILDING, &partition_labels(partition)).set(f64::from(u8::from(is_recovering)));
 }
 
 pub fn diverged(partition: u32, is_disputed: bool, is_quarantined: bool) {
     let state = if is_quarantined { 2 } else { u8::from(is_disputed) };
-    gauge!("evenkeel_replica_diverged", &partition_labels(partition)).set(state);
+    gauge!(REPLICA_DIVERGED, &partition_labels(partition)).set(state);
 }
 
 /// Counts and logs that a replica no longer has the entry at `index`, which it had on disk.
 pub fn log_went_backwards(partition: u32, follower: NodeId, index: u64) {
-    counter!("evenkeel_follower_log_reversions_total", "follower" => follower.to_string()).increment(1);
+    counter!(FOLLOWER_LOG_REVERSIONS, "follower" => follower.to_string()).increment(1);
     tracing::warn!(
         partition, %follower, index,
         "a follower's log went backwards: its disk was emptied, rebuilt or put back to an earlier state; if nobody intended \
@@ -387,35 +338,11 @@ pub fn log_went_backwards(partition: u32, follower: NodeId, index: u64) {
 }
 
 pub fn cluster_version(version: ClusterVersion) {
-    gauge!("evenkeel_cluster_version").set(version.to_wire());
+    gauge!(CLUSTER_VERSION).set(version.to_wire());
 }
 
 pub fn leader_scope_closed(partition: u32) {
-    counter!("evenkeel_leaderships_unloaded_total", &partition_labels(partition)).increment(1);
-}
-
-fn describe_exporter_metrics() {
-    describe_gauge!(
-        "evenkeel_exporter_position",
-        "Position up to which the exporter has exported the partition, as far as this broker knows."
-    );
-    describe_gauge!(
-        "evenkeel_exporter_lag_entries",
-        "Entries applied and not exported yet, on the partition's leader; 0 elsewhere."
-    );
-    describe_counter!(
-        "evenkeel_exporter_records_total",
-        "Changes that the exporter's receiver has accepted."
-    );
-    describe_counter!("evenkeel_exporter_failures_total", "Attempts to export that failed and are retried.");
-    describe_counter!(
-        "evenkeel_exporter_lost_positions_total",
-        "Positions that the exporter skipped because their changes were no longer retained."
-    );
-    describe_gauge!(
-        "evenkeel_exporting_paused",
-        "1 while this broker's exporters are paused, softly or not, else 0."
-    );
+    counter!(LEADERSHIPS_UNLOADED, &partition_labels(partition)).increment(1);
 }
 
 fn exporter_labels(partition: u32, exporter: &str) -> Vec<metrics::Label> {
@@ -426,8 +353,8 @@ fn exporter_labels(partition: u32, exporter: &str) -> Vec<metrics::Label> {
 
 pub fn set_exporter_gauges(partition: u32, exporter: &str, position: u64, lag_entries: u64) {
     let labels = exporter_labels(partition, exporter);
-    gauge!("evenkeel_exporter_position", labels.clone()).set(position as f64);
-    gauge!("evenkeel_exporter_lag_entries", labels).set(lag_entries as f64);
+    gauge!(EXPORTER_POSITION, labels.clone()).set(position as f64);
+    gauge!(EXPORTER_LAG_ENTRIES, labels).set(lag_entries as f64);
     // Present from the first scrape, so that the first failure shows as a rise.
     exported(partition, exporter, 0);
     exports_failed(partition, exporter, 0);
@@ -435,48 +362,64 @@ pub fn set_exporter_gauges(partition: u32, exporter: &str, position: u64, lag_en
 }
 
 pub fn set_exporting_paused(paused: bool) {
-    gauge!("evenkeel_exporting_paused").set(f64::from(u8::from(paused)));
+    gauge!(EXPORTING_PAUSED).set(f64::from(u8::from(paused)));
 }
 
 pub fn exported(partition: u32, exporter: &str, records: u64) {
-    counter!("evenkeel_exporter_records_total", exporter_labels(partition, exporter)).increment(records);
+    counter!(EXPORTER_RECORDS, exporter_labels(partition, exporter)).increment(records);
 }
 
 pub fn exports_failed(partition: u32, exporter: &str, times: u64) {
-    counter!("evenkeel_exporter_failures_total", exporter_labels(partition, exporter)).increment(times);
+    counter!(EXPORTER_FAILURES, exporter_labels(partition, exporter)).increment(times);
 }
 
 pub fn export_lost(partition: u32, exporter: &str, positions: u64) {
-    counter!("evenkeel_exporter_lost_positions_total", exporter_labels(partition, exporter))
-        .increment(positions);
+    counter!(EXPORTER_LOST_POSITIONS, exporter_labels(partition, exporter)).increment(positions);
 }
 
 /// Gauges of the disk with the data directory. What the system does not report is shown as unknown, not as its
 /// last value.
 pub fn set_disk_gauges(space: Option<DiskSpace>) {
     let shown = |bytes: fn(&DiskSpace) -> u64| space.as_ref().map_or(f64::NAN, |space| bytes(space) as f64);
-    gauge!("evenkeel_data_disk_free_bytes").set(shown(|space| space.free_bytes));
-    gauge!("evenkeel_data_disk_size_bytes").set(shown(|space| space.size_bytes));
+    gauge!(DATA_DISK_FREE_BYTES).set(shown(|space| space.free_bytes));
+    gauge!(DATA_DISK_SIZE_BYTES).set(shown(|space| space.size_bytes));
+}
+
+pub fn storage(
+    backlog: Backlog,
+    throttled_total: Duration,
+    DiskUse { records, changes, state, wal }: DiskUse,
+) {
+    gauge!(L0_TABLES).set(backlog.l0_tables as f64);
+    gauge!(COMPACTION_BACKLOG_BYTES).set(backlog.uncompacted_bytes as f64);
+    counter!(WRITE_THROTTLED_SECONDS).absolute(throttled_total.as_secs());
+    for (kind, bytes) in [("records", records), ("changes", changes), ("state", state), ("wal", wal)] {
+        gauge!(DATA_BYTES, "kind" => kind).set(bytes as f64);
+    }
+}
+
+pub fn round_trip(peer: NodeId, round_trip: Duration) {
+    gauge!(PEER_ROUND_TRIP_SECONDS, "peer" => peer.to_string()).set(round_trip);
 }
 
 /// 1 while the disk hangs. A sync that never returns is in no histogram.
 pub fn disk_hangs(hangs: bool) {
-    gauge!("evenkeel_data_disk_hangs").set(f64::from(u8::from(hangs)));
+    gauge!(DATA_DISK_HANGS).set(f64::from(u8::from(hangs)));
 }
 
 /// Whether writes are refused for lack of disk space.
 pub fn disk_full(is_full: bool) {
-    gauge!("evenkeel_data_disk_full").set(f64::from(u8::from(is_full)));
+    gauge!(DATA_DISK_FULL).set(f64::from(u8::from(is_full)));
 }
 
 pub fn transfer_ended(result: &'static str) {
-    counter!("evenkeel_transfers_total", "result" => result).increment(1);
+    counter!(TRANSFERS, "result" => result).increment(1);
 }
 
 pub fn transfer_took(paused: Duration, phases: [(&'static str, Duration); 4]) {
-    histogram!("evenkeel_transfer_frozen_seconds").record(paused.as_secs_f64());
+    histogram!(TRANSFER_FROZEN_SECONDS).record(paused.as_secs_f64());
     for (phase, took) in phases.into_iter().filter(|(_, took)| !took.is_zero()) {
-        histogram!("evenkeel_transfer_phase_seconds", "phase" => phase).record(took.as_secs_f64());
+        histogram!(TRANSFER_PHASE_SECONDS, "phase" => phase).record(took.as_secs_f64());
     }
 }
 
@@ -498,21 +441,21 @@ pub struct ReplicaGauges {
 
 pub fn set_replica_gauges(partition: u32, replica: &ReplicaGauges, others: impl Iterator<Item = u64>) {
     let labels = partition_labels(partition);
-    gauge!("atomix_role", &labels).set(replica.role);
-    gauge!("zeebe_health", &labels).set(replica.health);
-    gauge!("atomix_partition_raft_commit_index", &labels).set(replica.commit_index as f64);
-    gauge!("atomix_partition_raft_append_index", &labels).set(replica.append_index as f64);
-    gauge!("evenkeel_partition_resting", &labels).set(f64::from(u8::from(replica.quiesced)));
-    gauge!("evenkeel_partition_records", &labels).set(replica.records as f64);
-    gauge!("evenkeel_partition_priority", &labels).set(f64::from(replica.priority));
-    gauge!("atomix_non_committed_entries", &labels).set(replica.non_committed as f64);
+    gauge!(ROLE, &labels).set(replica.role);
+    gauge!(HEALTH, &labels).set(replica.health);
+    gauge!(PARTITION_RAFT_COMMIT_INDEX, &labels).set(replica.commit_index as f64);
+    gauge!(PARTITION_RAFT_APPEND_INDEX, &labels).set(replica.append_index as f64);
+    gauge!(PARTITION_RESTING, &labels).set(f64::from(u8::from(replica.quiesced)));
+    gauge!(PARTITION_RECORDS, &labels).set(replica.records as f64);
+    gauge!(PARTITION_PRIORITY, &labels).set(f64::from(replica.priority));
+    gauge!(NON_COMMITTED_ENTRIES, &labels).set(replica.non_committed as f64);
     for other in others {
         // A former leader reports zero, not its last values.
         let lag = replica.followers.iter().find(|f| f.0 == other);
         let [group, part] = labels.clone();
         let labels = [group, part, ("follower", other.to_string())];
-        gauge!("atomix_non_replicated_entries", &labels).set(lag.map_or(0.0, |l| l.1 as f64));
-        gauge!("evenkeel_non_replicated_bytes", &labels).set(lag.map_or(0.0, |l| l.2));
+        gauge!(NON_REPLICATED_ENTRIES, &labels).set(lag.map_or(0.0, |l| l.1 as f64));
+        gauge!(NON_REPLICATED_BYTES, &labels).set(lag.map_or(0.0, |l| l.2));
     }
 }
 

@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
     use crate::config::Options;
-    use crate::replication::peer::Peers;
+    use crate::replication::peers::Peers;
 
     #[tokio::test]
     async fn replicas_start_and_stop_while_others_run() {

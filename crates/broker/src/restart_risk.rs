@@ -4,7 +4,7 @@
 //! All other brokers are asked at once, and one that times out counts as down. A refusal makes the risk
 //! unknown: that broker may be healthy, but its replicas cannot be seen.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use evenkeel_cluster::{RestartRisk, health_of_groups, restart_risk};
 use evenkeel_protocol::NodeId;
@@ -12,7 +12,8 @@ use evenkeel_protocol::internal::v1::{BrokerStatus, WatchStatusRequest};
 use futures::StreamExt;
 use tonic::Code;
 
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peer;
+use crate::replication::peers::Peers;
 use crate::status::StatusHub;
 
 /// How long the other brokers may take to report their status.
@@ -40,8 +41,9 @@ pub async fn own_restart_risk(
     lag_bytes_max: u64,
 ) -> Result<RestartRisk, RiskUnknown> {
     let own = status.now();
-    let others = ask_others(&own, peers).await?;
-    Ok(judge(own, others, lag_bytes_max))
+    let (node, mut statuses) = (NodeId(own.node_id), ask_others(&own, peers).await?);
+    statuses.push(own);
+    Ok(evenkeel_cluster::restart_risk_among(node, &statuses, lag_bytes_max, SystemTime::now()))
 }
 
 /// Returns once the others can do without this broker, which has already reported that it is damaged.

@@ -1,10 +1,10 @@
 //! The state that a client's handles share, and its retry loop: a call repeats one request until a response,
 //! a refusal or the deadline.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use evenkeel_protocol::v1::{
@@ -14,10 +14,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::backoff::Backoff;
-use crate::error::{
-    ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, is_timeout, retry_advice,
-};
+use crate::attempts::{Attempts, GivenUp};
+use crate::error::{ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, retry_advice};
 use crate::gateways::{Gateways, Link, Route};
 use crate::lanes::{LANES_MAX, Lanes};
 use crate::options::Options;
@@ -142,18 +140,15 @@ impl Core {
     {
         let attempt_timeout = self.options.attempt_timeout;
         let bytes = message.encoded_len() + response_bytes;
-        // Time spent on attempts without a response.
-        let mut silence = Duration::ZERO;
-        let mut backoff = Backoff::default();
-        let mut attempts = 0u32;
-        let mut in_doubt = false;
-        // Gateways where a certificate was rejected, and why.
-        let mut tls_failure = BTreeMap::new();
+        let (mut attempts, mut in_doubt) = (Attempts::among(self.gateways.count()), false);
         loop {
-            attempts += 1;
             let sent = Instant::now();
-            let timeout =
-                timeout_of_attempt(attempt_timeout, bytes, silence, deadline.saturating_duration_since(sent));
+            let timeout = timeout_of_attempt(
+                attempt_timeout,
+                bytes,
+                attempts.silence,
+                deadline.saturating_duration_since(sent),
+            );
             let request = self.request(message.clone(), timeout);
             let result = tokio::time::timeout(timeout, send(self.gateways.link(*route), request)).await;
             let status = match result {
@@ -164,26 +159,14 @@ impl Core {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded(format!("no response within {timeout:?}")),
             };
-            if is_timeout(&status) {
-                silence += sent.elapsed();
+            // A gateway that rejects a call unread does not know the outcome of an earlier attempt. Another one may.
+            if retry_advice(&status) == Retry::Never && !(in_doubt && is_rejected_unread(&status)) {
+                return Err(ClientError::refused(call, &status));
             }
-            let asked = match retry_advice(&status) {
-                Retry::After(asked) => asked,
-                // A gateway that rejects a call unread does not know the outcome of an earlier attempt.
-                // Another one may.
-                Retry::Never if in_doubt && is_rejected_unread(&status) => None,
-                Retry::Never => return Err(ClientError::refused(call, &status)),
-            };
-            match self.gateways.tls_failure(*route, &status) {
-                Some(problem) => {
-                    tls_failure.insert(route.gateway, problem);
-                }
-                None => in_doubt |= !did_nothing(&status),
-            }
-            // An overloaded gateway asks the client to wait, whichever gateway is next. A gateway that cannot
-            // reach a leader may be the only one that cannot.
-            let is_exhausted = is_exhausted(&status);
-            if !is_exhausted {
+            let problem = self.gateways.tls_failure(*route, &status);
+            in_doubt |= problem.is_none() && !did_nothing(&status);
+            let trusts_none = problem.is_some_and(|problem| attempts.distrust(route.gateway, problem));
+            if !is_exhausted(&status) {
                 self.gateways.failed(*route);
             }
             // A call with little time left says nothing about the connection.
@@ -191,26 +174,13 @@ impl Core {
                 self.gateways.silent(*route, attempt_timeout);
             }
             *route = self.gateways.next(*route);
-            // Another gateway may answer at once: only a full round without success is a reason to wait.
-            let untried = (attempts as usize) < self.gateways.count() && !is_exhausted;
-            let wait = if untried { Duration::ZERO } else { backoff.next_delay(rand::random(), asked) };
-            let is_over = Instant::now() + wait + ATTEMPT_MIN >= deadline;
-            // One gateway's certificate says nothing about the others', nor about earlier attempts.
-            if let Some((_, problem)) = tls_failure.first_key_value()
-                && !in_doubt
-                && (is_over || tls_failure.len() == self.gateways.count())
-            {
-                return Err(ClientError::NotTrusted { call, detail: problem.clone() });
+            let wait = attempts.failed(&status, sent.elapsed(), rand::random());
+            if trusts_none && !in_doubt || Instant::now() + wait + ATTEMPT_MIN >= deadline {
+                let (tls_failure, last) = (attempts.tls_failure(), Some(&status));
+                let given_up = GivenUp { attempts: attempts.count, in_doubt, tls_failure, last };
+                return Err(given_up.error(call, self.options.call_timeout));
             }
-            if is_over && is_exhausted && !in_doubt {
-                return Err(ClientError::refused(call, &status));
-            }
-            if is_over {
-                let last = format!("{:?}: {}", status.code(), status.message());
-                let timeout = self.options.call_timeout;
-                return Err(ClientError::DeadlineExceeded { call, timeout, attempts, in_doubt, last });
-            }
-            tracing::debug!(call, attempts, ?wait, %status, "retrying");
+            tracing::debug!(call, attempts.count, ?wait, %status, "retrying");
             self.retries.fetch_add(1, Relaxed);
             tokio::time::sleep(wait).await;
         }

@@ -24,7 +24,7 @@
 //! # }
 //! ```
 
-mod backoff;
+mod attempts;
 mod call;
 mod client;
 mod credentials;
@@ -42,14 +42,13 @@ mod shared_writes;
 mod watch;
 mod watch_topology;
 
-pub use backoff::{BACKOFF_INITIAL, BACKOFF_MAX, Backoff};
 pub use call::CARRIED_BYTES_PER_S_MIN;
 pub use client::{Client, ListQuery};
 pub use credentials::{NotAToken, Token};
 pub use error::{ClientError, Refusal};
+pub use evenkeel_protocol::backoff::{BACKOFF_INITIAL, BACKOFF_MAX, Backoff};
 pub use evenkeel_protocol::v1::{Fence, Grant};
-pub use evenkeel_protocol::{ClusterUuid, NotARevision, Revision, v1};
-pub use evenkeel_protocol::{Cursor, NotACursor, NotAFence};
+pub use evenkeel_protocol::{ClusterUuid, Cursor, NotACursor, NotAFence, NotARevision, Revision, v1};
 pub use evenkeel_transport::{ClientTls, ClientTlsError};
 pub use expect::{Condition, Expect};
 pub use mirror::Mirror;

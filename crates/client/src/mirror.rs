@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::Cursor;
+use evenkeel_protocol::backoff::Backoff;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{Record, WatchEvent};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tonic::{Code, Status};
 
-use crate::backoff::Backoff;
 use crate::client::{Client, ListQuery};
 use crate::error::ClientError;
 use crate::watch::{Watch, WatchQuery};

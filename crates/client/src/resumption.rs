@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use evenkeel_protocol::backoff::Backoff;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::backoff::Backoff;
 use crate::error::{ClientError, Retry, is_exhausted, retry_advice};
 
 /// The interruption of one stream. Forget it once the stream delivers again.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{BatchOperation, batch_operation};
+use evenkeel_protocol::v1::{BatchOperation, StreamedWrite, StreamedWrites, batch_operation};
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -49,4 +49,17 @@ pub(crate) fn bytes_of(operation: &BatchOperation) -> usize {
 pub(crate) fn without_deadline<M>(mut request: Request<M>) -> Request<M> {
     request.metadata_mut().remove("grpc-timeout");
     request
+}
+
+/// Takes writes, each with its size, until a message is full. `None` if there are none.
+pub(crate) fn pack(mut waiting: impl Iterator<Item = (StreamedWrite, usize)>) -> Option<StreamedWrites> {
+    let (mut writes, mut bytes) = (Vec::new(), 0);
+    while writes.len() < MESSAGE_WRITES_MAX
+        && bytes < MESSAGE_BYTES_MAX
+        && let Some((write, size)) = waiting.next()
+    {
+        bytes += size;
+        writes.push(write);
+    }
+    (!writes.is_empty()).then_some(StreamedWrites { writes })
 }

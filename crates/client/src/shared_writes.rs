@@ -28,7 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::{is_exhausted, status_of_write};
-use crate::rpc::{AttemptTimeout, MESSAGE_BYTES_MAX, MESSAGE_WRITES_MAX, bytes_of, records};
+use crate::rpc::{AttemptTimeout, bytes_of, pack, records};
 
 /// A larger write is sent as a call: others on the stream would have to wait for it.
 const WRITE_BYTES_MAX: usize = 64 << 10;
@@ -285,23 +285,13 @@ impl State {
 
     /// The next message; `None` if nothing is waiting to be sent.
     fn next_message(&mut self) -> Option<StreamedWrites> {
-        let mut writes = Vec::with_capacity(self.queue.len().min(MESSAGE_WRITES_MAX));
-        let mut bytes = 0;
-        while writes.len() < MESSAGE_WRITES_MAX
-            && bytes < MESSAGE_BYTES_MAX
-            && let Some(write) = self.queue.pop_front()
-        {
-            if let Some(in_flight) = self.in_flight.get_mut(&write.tag) {
-                in_flight.is_sent = true;
-                bytes += in_flight.bytes;
-                writes.push(write);
-            }
-        }
-        if writes.is_empty() {
-            return None;
-        }
+        let message = pack(std::iter::from_fn(|| self.queue.pop_front()).filter_map(|write| {
+            let in_flight = self.in_flight.get_mut(&write.tag)?;
+            in_flight.is_sent = true;
+            Some((write, in_flight.bytes))
+        }))?;
         self.silent_since.get_or_insert_with(Instant::now);
-        Some(StreamedWrites { writes })
+        Some(message)
     }
 }
 

@@ -51,6 +51,13 @@ impl Load {
         requests.saturating_add(self.bytes / BYTES_PER_WORK)
     }
 
+    /// How many writes and bytes arrive in this time.
+    pub fn during(self, time: Duration) -> (u64, u64) {
+        let count =
+            |rate: u64| u64::try_from(u128::from(rate) * time.as_millis() / 1_000_000).unwrap_or(u64::MAX);
+        (count(self.writes), count(self.bytes))
+    }
+
     /// The load of both.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {

@@ -14,16 +14,19 @@
 //! Groups that the broker leads always pause for a failover; that is no reason against a restart.
 
 use std::collections::BTreeSet;
+use std::time::SystemTime;
 
 use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
+use evenkeel_protocol::internal::v1::BrokerStatus;
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
 use crate::advice::{Action, Advice, Brokers, Goal, advise};
 use crate::group_health::{GroupHealth, ReplicaHealth};
+use crate::health::why_unable_to_return;
+use crate::health_of_groups;
 use crate::quorum::Quorum;
+use crate::words::{PARTITIONS_NAMED_MAX, shortened};
 
-/// How many partitions a sentence lists before it only says how many more there are.
-const PARTITIONS_NAMED_MAX: usize = 8;
 /// How many different remedies a verdict lists. Each group has its own.
 const DETAILS_NAMED_MAX: usize = 4;
 
@@ -50,6 +53,29 @@ pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
         )
     });
     RestartRisk { node_id: node.0, safe, recovered: behind == 0, verdict, recovery, partitions }
+}
+
+/// [`restart_risk`] from the statuses of the brokers that respond. A restart is not safe either if the broker could
+/// not return, or if it runs and cannot be seen.
+#[must_use]
+pub fn restart_risk_among(
+    node: NodeId,
+    statuses: &[BrokerStatus],
+    lag_bytes_max: u64,
+    now: SystemTime,
+) -> RestartRisk {
+    let mut risk = restart_risk(node, &health_of_groups(statuses, lag_bytes_max));
+    let mut heard = statuses.iter().flat_map(|status| &status.vitals).flat_map(|vitals| &vitals.peers);
+    let objection = match statuses.iter().find(|status| status.node_id == node.0) {
+        Some(own) => own.vitals.as_ref().and_then(|vitals| why_unable_to_return(vitals, now)),
+        None => heard
+            .any(|peer| peer.node_id == node.0)
+            .then(|| "it does not answer, although other brokers reach it: see `evenkeel health`".to_owned()),
+    };
+    if let Some(why) = objection.filter(|_| risk.safe) {
+        (risk.safe, risk.verdict) = (false, format!("broker {node} is not safe to restart: {why}"));
+    }
+    risk
 }
 
 fn group_risk(node: NodeId, group: &GroupHealth, brokers: &Brokers) -> Option<GroupRisk> {
@@ -177,11 +203,7 @@ fn named(groups: &[&GroupRisk]) -> String {
         SYSTEM_GROUP => "the system group".to_owned(),
         id => id.to_string(),
     };
-    let mut names: Vec<String> = groups.iter().take(PARTITIONS_NAMED_MAX).map(name).collect();
-    if groups.len() > PARTITIONS_NAMED_MAX {
-        names.push(format!("{} more", groups.len() - PARTITIONS_NAMED_MAX));
-    }
-    names.join(", ")
+    shortened(groups.iter().map(name), PARTITIONS_NAMED_MAX)
 }
 
 #[cfg(test)]

@@ -120,7 +120,7 @@ fn the_verdict_names_partitions_and_remedies() {
         restart_risk(NodeId(0), &groups[..2]).verdict.contains("would lose availability and durability; no")
     );
     let many: Vec<_> = (1..=20).map(|id| group(id, Some(0), &[ok])).collect();
-    assert!(restart_risk(NodeId(0), &many).verdict.contains("(1, 2, 3, 4, 5, 6, 7, 8, 12 more)"));
+    assert!(restart_risk(NodeId(0), &many).verdict.contains("(1, 2, 3, 4, 5, 6, 7, 8 and 12 more)"));
 }
 
 #[test]

@@ -82,6 +82,12 @@ fn replacement(stored: Option<&Backup>, reported: Backup, now: u64) -> Option<Ba
     (!stored.is_some_and(is_later)).then_some(Backup { begun_at_unix_seconds: began, ..reported })
 }
 
+/// `None` if no backup is recorded.
+pub(crate) async fn last_begun_at(store: &SystemStore) -> Result<Option<SystemTime>, SystemStoreError> {
+    let last = store.get::<Backup>(LAST_KEY).await?;
+    Ok(last.and_then(|last| UNIX_EPOCH.checked_add(Duration::from_secs(last.value.begun_at_unix_seconds))))
+}
+
 /// Keeps the metrics current until the topology closes. They are absent until the first read, so that 0 always
 /// means that there was no backup.
 pub(crate) async fn run_gauges(store: SystemStore, mut topology: watch::Receiver<SharedTopology>) {

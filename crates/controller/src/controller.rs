@@ -12,6 +12,7 @@ use crate::audit::Audit;
 use crate::changes::Changes;
 use crate::cluster::Cluster;
 use crate::maps::{MapStore, push_to_brokers};
+use crate::operations::OperationsReader;
 use crate::pools::Pools;
 use crate::runs::Rebalancer;
 use crate::steps::outcome::PartitionResult;
@@ -20,6 +21,7 @@ use crate::triggers::automatic::decisions::Skipped;
 use crate::triggers::automatic::{self, AutomaticRebalancer};
 use crate::triggers::drain::Drains;
 use crate::triggers::esc::EscOwnership;
+use crate::triggers::first_layout::spread_over_zones;
 use crate::triggers::healing::Healing;
 use crate::upkeep::Upkeep;
 use crate::{backups, metric_definitions, pause_gauge};
@@ -41,6 +43,8 @@ pub struct Controller {
     pub audit: Audit,
     /// Reads and writes the system group.
     pub store: SystemStore,
+    /// Reads what health depends on.
+    pub operations: OperationsReader,
 }
 
 impl Controller {
@@ -85,7 +89,10 @@ impl Controller {
         background.spawn(push_to_brokers(Arc::clone(&cluster)));
         let upkeep = Upkeep::new(Arc::clone(&cluster), maps, changes.clone()).run();
         let healing = Healing::new(Arc::clone(&cluster), changes.clone(), audit.clone()).run();
-        for task in [pause_gauge.boxed(), backup_gauges.boxed(), upkeep.boxed(), healing.boxed()] {
+        let layout = spread_over_zones(Arc::clone(&cluster), changes.clone(), audit.clone());
+        for task in
+            [pause_gauge.boxed(), backup_gauges.boxed(), upkeep.boxed(), healing.boxed(), layout.boxed()]
+        {
             background.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
         }
         let ownership = EscOwnership::new(
@@ -96,7 +103,9 @@ impl Controller {
             tasks.clone(),
         );
         let pools = Pools::start(cluster, audit.clone(), stopping.clone(), background);
-        Self { rebalancer, changes, drains, ownership, pools, audit, store }
+        let operations =
+            OperationsReader::new(store.clone(), rebalancer.clone(), changes.clone(), pools.clone());
+        Self { rebalancer, changes, drains, ownership, pools, audit, store, operations }
     }
 }
 

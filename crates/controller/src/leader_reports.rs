@@ -118,6 +118,10 @@ pub(crate) fn cluster_view(topology: &Topology, reports: &LeaderReports) -> Clus
         node: broker.node,
         healthy: broker.reachable,
         drained: broker.stopping || broker.is_deprioritized() || is_leaving(topology, broker.node),
+        zone_rank: topology.map.as_ref().map_or(0, |map| {
+            let zone = map.brokers.get(&broker.node).map(|entry| &entry.zone);
+            map.head.leader_zones.iter().take_while(|preferred| Some(*preferred) != zone).count()
+        }),
     };
     let partitions =
         topology.partitions.iter().map(|partition| partition_state(topology, reports, partition));

@@ -32,6 +32,7 @@ mod leader_reports;
 mod maps;
 mod metric_definitions;
 mod moves;
+pub mod operations;
 mod pause_gauge;
 pub mod planner;
 pub mod pools;
@@ -41,7 +42,6 @@ mod steps;
 pub mod system_store;
 pub mod triggers;
 mod upkeep;
-mod wording;
 
 pub use controller::{Controller, register_metrics};
-pub use metric_definitions::HISTOGRAM_BUCKETS;
+pub use metric_definitions::BUCKETS as HISTOGRAM_BUCKETS;

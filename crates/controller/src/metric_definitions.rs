@@ -2,38 +2,60 @@
 
 use evenkeel_api::changes::{Change, MoveState};
 use evenkeel_cluster::map::{ClusterMap, MemberState};
-use metrics::{
-    Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
-    histogram,
-};
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-const REBALANCE_RUNS: &str = "evenkeel_rebalance_runs_total";
-const REBALANCE_PARTITIONS: &str = "evenkeel_rebalance_partition_results_total";
-const REBALANCE_RUN_SECONDS: &str = "evenkeel_rebalance_run_seconds";
-const REBALANCE_GAP_SECONDS: &str = "evenkeel_rebalance_gap_seconds";
-const AUTOMATIC_ROUNDS: &str = "evenkeel_rebalance_automatic_rounds_total";
-const APPEND_RATE: &str = "evenkeel_replicated_bytes_per_second";
-const OWNERSHIP_PAUSED: &str = "evenkeel_ownership_paused";
-const REBALANCE_ACTIVE: &str = "evenkeel_rebalance_active";
-const AUDIT_ENTRIES: &str = "evenkeel_audit_entries_total";
-const OWNERSHIP_REBALANCES: &str = "evenkeel_ownership_rebalances_total";
-const MAP_VERSION: &str = "evenkeel_cluster_map_version";
-const BROKERS: &str = "evenkeel_cluster_brokers";
-const CHANGE_ACTIVE: &str = "evenkeel_cluster_change_active";
-const CHANGE_STALLED: &str = "evenkeel_cluster_change_stalled";
-const CHANGE_MOVES: &str = "evenkeel_cluster_change_moves";
-const CHANGE_BYTES_REMAINING: &str = "evenkeel_cluster_change_bytes_remaining";
-const CHANGES: &str = "evenkeel_cluster_changes_total";
-const REPLICA_MOVES: &str = "evenkeel_replica_moves_total";
-const LAST_BACKUP: &str = "evenkeel_backup_last_success_timestamp_seconds";
-const LAST_BACKUP_RECORDS: &str = "evenkeel_backup_last_success_records";
-const POOLS: &str = "evenkeel_pools";
-const POOL_MEMBERS: &str = "evenkeel_pool_members";
-const POOL_SHARDS: &str = "evenkeel_pool_shards";
-const POOL_HEARTBEATS: &str = "evenkeel_pool_heartbeats_total";
-const POOL_EXPIRIES: &str = "evenkeel_pool_expiries_total";
-const POOL_GRANTS: &str = "evenkeel_pool_grants_total";
-const POOL_REBALANCES: &str = "evenkeel_pool_rebalances_total";
+evenkeel_protocol::metric_table! {
+    counter REBALANCE_RUNS = "evenkeel_rebalance_runs_total",
+        "Rebalance requests that were refused or had nothing to do, and finished runs, by result; those that \
+         found a run active are not counted";
+    counter REBALANCE_PARTITIONS = "evenkeel_rebalance_partition_results_total",
+        "What became of the partitions that rebalance runs were to move, by result";
+    histogram REBALANCE_RUN_SECONDS = "evenkeel_rebalance_run_seconds",
+        "Duration of rebalance runs, as far as this gateway executed them", &RUN_SECONDS_BUCKETS;
+    histogram REBALANCE_GAP_SECONDS = "evenkeel_rebalance_gap_seconds",
+        "How long old leaders froze a partition's writes while it was rebalanced", &GAP_SECONDS_BUCKETS;
+    counter AUTOMATIC_ROUNDS = "evenkeel_rebalance_automatic_rounds_total",
+        "Rounds of automatic rebalancing by outcome: started, or why nothing was";
+    gauge APPEND_RATE = "evenkeel_replicated_bytes_per_second",
+        "What all leaders together replicate, as automatic rebalancing sees it; absent when it is off";
+    gauge OWNERSHIP_PAUSED = "evenkeel_ownership_paused", "1 when rebalancing is paused in the whole cluster";
+    gauge REBALANCE_ACTIVE = "evenkeel_rebalance_active",
+        "1 while a rebalance run is active in the cluster, whichever gateway owns it";
+    counter AUDIT_ENTRIES = "evenkeel_audit_entries_total",
+        "Audit entries by outcome: stored in the system group, or lost, and then only in the log";
+    counter OWNERSHIP_REBALANCES = "evenkeel_ownership_rebalances_total",
+        "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed";
+    gauge LAST_BACKUP = "evenkeel_backup_last_success_timestamp_seconds",
+        "When the cluster's last successful backup began; 0 if none is recorded, and absent below cluster version 0.3";
+    gauge LAST_BACKUP_RECORDS = "evenkeel_backup_last_success_records",
+        "Records that the cluster's last successful backup listed";
+    gauge MAP_VERSION = "evenkeel_cluster_map_version",
+        "Version of the cluster map that this gateway has; 0 without one";
+    gauge BROKERS = "evenkeel_cluster_brokers",
+        "Brokers in the cluster map by state: waiting, active, leaving or left";
+    gauge CHANGE_ACTIVE = "evenkeel_cluster_change_active",
+        "1 while a membership change is active, whichever gateway owns it";
+    gauge CHANGE_STALLED = "evenkeel_cluster_change_stalled",
+        "1 while the active membership change makes no progress";
+    gauge CHANGE_MOVES = "evenkeel_cluster_change_moves",
+        "Moves of the active membership change by state: pending, copying, switching or done";
+    gauge CHANGE_BYTES_REMAINING = "evenkeel_cluster_change_bytes_remaining",
+        "Estimated bytes that the active membership change has yet to copy";
+    counter CHANGES = "evenkeel_cluster_changes_total",
+        "Membership changes that ended on this gateway, by status: completed or cancelled";
+    counter REPLICA_MOVES = "evenkeel_replica_moves_total",
+        "Moves that this gateway finished. Each adds a replica, removes one, or both";
+    gauge POOLS = "evenkeel_pools", "Pools in the cluster";
+    gauge POOL_MEMBERS = "evenkeel_pool_members", "Members of all pools";
+    gauge POOL_SHARDS = "evenkeel_pool_shards",
+        "Shards of all pools, by state: owned, unloading, unowned, or idle if their pool's last member has left by \
+         itself";
+    counter POOL_HEARTBEATS = "evenkeel_pool_heartbeats_total", "Heartbeats of members that this gateway has written";
+    counter POOL_EXPIRIES = "evenkeel_pool_expiries_total", "Members that this gateway has expired";
+    counter POOL_GRANTS = "evenkeel_pool_grants_total", "Shards that this gateway has given to an owner";
+    counter POOL_REBALANCES = "evenkeel_pool_rebalances_total",
+        "Rebalances of pools that asked for shards, by trigger: request or automatic";
+}
 
 /// From a target that has caught up to one that uses up its freeze several times.
 const GAP_SECONDS_BUCKETS: [f64; 12] =
@@ -56,55 +78,9 @@ const OWNERSHIP_OUTCOMES: [&str; 10] = [
     "refused_system_group",
 ];
 
-/// The buckets that the recorder must use for each of the controller's histograms.
-pub const HISTOGRAM_BUCKETS: [(&str, &[f64]); 2] =
-    [(REBALANCE_GAP_SECONDS, &GAP_SECONDS_BUCKETS), (REBALANCE_RUN_SECONDS, &RUN_SECONDS_BUCKETS)];
-
 /// Describes the metrics, and creates each counter at 0 so that a rate sees its first increment.
 pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'static str]) {
-    describe_counter!(
-        REBALANCE_RUNS,
-        "Rebalance requests that were refused or had nothing to do, and finished runs, by result; those that \
-         found a run active are not counted"
-    );
-    describe_counter!(
-        REBALANCE_PARTITIONS,
-        "What became of the partitions that rebalance runs were to move, by result"
-    );
-    describe_histogram!(
-        REBALANCE_RUN_SECONDS,
-        "Duration of rebalance runs, as far as this gateway executed them"
-    );
-    describe_histogram!(
-        REBALANCE_GAP_SECONDS,
-        "How long old leaders froze a partition's writes while it was rebalanced"
-    );
-    describe_counter!(
-        AUTOMATIC_ROUNDS,
-        "Rounds of automatic rebalancing by outcome: started, or why nothing was"
-    );
-    describe_gauge!(
-        APPEND_RATE,
-        "What all leaders together replicate, as automatic rebalancing sees it; absent when it is off"
-    );
-    describe_gauge!(OWNERSHIP_PAUSED, "1 when rebalancing is paused in the whole cluster");
-    describe_gauge!(
-        REBALANCE_ACTIVE,
-        "1 while a rebalance run is active in the cluster, whichever gateway owns it"
-    );
-    describe_counter!(
-        AUDIT_ENTRIES,
-        "Audit entries by outcome: stored in the system group, or lost, and then only in the log"
-    );
-    describe_counter!(
-        OWNERSHIP_REBALANCES,
-        "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed"
-    );
-    describe_gauge!(
-        LAST_BACKUP,
-        "When the cluster's last successful backup began; 0 if none is recorded, and absent below cluster version 0.3"
-    );
-    describe_gauge!(LAST_BACKUP_RECORDS, "Records that the cluster's last successful backup listed");
+    describe_all();
     register_membership();
     register_pools();
     for outcome in ["stored", "lost"] {
@@ -126,26 +102,6 @@ pub(crate) fn register(skip_reasons: &[&'static str], partition_results: &[&'sta
 }
 
 fn register_membership() {
-    describe_gauge!(MAP_VERSION, "Version of the cluster map that this gateway has; 0 without one");
-    describe_gauge!(BROKERS, "Brokers in the cluster map by state: waiting, active, leaving or left");
-    describe_gauge!(CHANGE_ACTIVE, "1 while a membership change is active, whichever gateway owns it");
-    describe_gauge!(CHANGE_STALLED, "1 while the active membership change makes no progress");
-    describe_gauge!(
-        CHANGE_MOVES,
-        "Moves of the active membership change by state: pending, copying, switching or done"
-    );
-    describe_gauge!(
-        CHANGE_BYTES_REMAINING,
-        "Estimated bytes that the active membership change has yet to copy"
-    );
-    describe_counter!(
-        CHANGES,
-        "Membership changes that ended on this gateway, by status: completed or cancelled"
-    );
-    describe_counter!(
-        REPLICA_MOVES,
-        "Moves that this gateway finished. Each adds a replica, removes one, or both"
-    );
     cluster_map(None, 0);
     active_change(None);
     for status in ["completed", "cancelled"] {
@@ -191,20 +147,6 @@ pub(crate) fn replica_moves() -> Counter {
 }
 
 fn register_pools() {
-    describe_gauge!(POOLS, "Pools in the cluster");
-    describe_gauge!(POOL_MEMBERS, "Members of all pools");
-    describe_gauge!(
-        POOL_SHARDS,
-        "Shards of all pools, by state: owned, unloading, unowned, or idle if their pool's last member has left by \
-         itself"
-    );
-    describe_counter!(POOL_HEARTBEATS, "Heartbeats of members that this gateway has written");
-    describe_counter!(POOL_EXPIRIES, "Members that this gateway has expired");
-    describe_counter!(POOL_GRANTS, "Shards that this gateway has given to an owner");
-    describe_counter!(
-        POOL_REBALANCES,
-        "Rebalances of pools that asked for shards, by trigger: request or automatic"
-    );
     pool_gauges(&PoolGauges::default());
     let rebalances = ["request", "automatic"].map(pool_rebalances);
     for counter in [pool_heartbeats(), pool_expiries(), pool_grants()].into_iter().chain(rebalances) {

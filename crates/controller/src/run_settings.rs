@@ -35,6 +35,12 @@ pub struct RunSettings {
     /// For [`Policy::Load`]; `None` for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) load_tolerance_percent: Option<u32>,
+    /// How long one partition's writes may be frozen, whatever the load and the distance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) pause_max: Option<Duration>,
+    /// The request has set limits for catching up, so the run does not wait beyond them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_own_limits: bool,
 }
 
 /// A gateway before 0.3.0 could read no run at all once one named the policy `load`. So such a run is stored
@@ -71,6 +77,8 @@ impl Default for RunSettings {
             targets: BTreeMap::new(),
             pause_budget: None,
             is_drain: false,
+            pause_max: None,
+            has_own_limits: false,
             load_tolerance_percent: None,
         }
     }

@@ -9,3 +9,4 @@ pub mod demo;
 pub mod dev;
 mod load;
 mod local_cluster;
+pub mod slow_link;

@@ -89,6 +89,7 @@ function shown(view, broker, risk, busy, act) {
     facts(["Leads", `${count(broker.leaders)} of ${plural(broker.replicas, "replica")}`], ["Preferred for", count(broker.primaries)], ["Load", rate(broker.load?.work)], ["Records led", count(broker.records)],
       ["Replicated since start", bytes(broker.replicatedBytesTotal)],
       used !== null && ["Disk", [`${bytes(broker.diskFreeBytes)} free of ${bytes(broker.diskSizeBytes)}`, bar(used, broker.diskSizeBytes)], broker.diskFreeBytes * 10 < broker.diskSizeBytes ? "warn" : null],
+      ...Object.entries(broker.roundTripsMs ?? {}).map(([peer, ms]) => [`Round trip to broker ${peer}`, ms === 0 ? "under 1 ms" : `${count(ms)} ms`]),
       certificate(broker), ["Version", broker.version || "–"], ["Id", h("code", null, broker.uuid || "–")]),
     // One that is away cannot be restarted, only started.
     risk && broker.reachable && restart(risk),

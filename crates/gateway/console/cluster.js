@@ -56,6 +56,7 @@ function take(name, data) {
   const before = cluster.view?.partitions ?? [];
   if (name === "snapshot") cluster.view = data;
   else if (name === "changed") {
+    cluster.view.health = data.health ?? cluster.view.health;
     cluster.view.brokers = merged(cluster.view.brokers, data.brokers, "nodeId");
     cluster.view.partitions = merged(cluster.view.partitions, data.partitions, "partitionId");
   } else return;

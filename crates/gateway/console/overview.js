@@ -48,11 +48,12 @@ export function show(content) {
     const { view, operations, heardAt, live } = cluster;
     if (view === null) return fill(above, h("h1", { tabindex: "-1" }, "Overview"), h("p", { class: "loading" }, "Waiting for the gateway…"));
     if (plan && plannedFor !== leaders()) plan = null;
-    const { tone, headline, remedy } = verdict(view, operations);
+    const { tone, headline, remedy, rest } = verdict(view, operations);
     fill(above,
       h("h1", { class: "unseen", tabindex: "-1" }, "Overview"),
       h("section", { class: `verdict ${live ? tone : "warn"}`, "aria-label": "Verdict" },
-        h("p", { class: "headline", id: "verdict" }, !live && `No update since ${clock(heardAt)}. Last known state: `, headline), remedy && h("p", { class: "remedy" }, remedy)),
+        h("p", { class: "headline", id: "verdict" }, !live && `No update since ${clock(heardAt)}. Last known state: `, headline), remedy && h("p", { class: "remedy" }, withCode(remedy)),
+        rest.map((finding) => h("p", { class: "finding" }, withCode(finding)))),
       numbers(view),
       h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, operations, resume), resumeError && trouble(resumeError)));
     fill(below,
@@ -130,4 +131,8 @@ function changes() {
   const time = ({ since, at }) => (since ? `between ${clock(since)} and ${clock(at)}` : clock(at));
   return table("Leader changes", ["Time", "Partition", "From", "To", { title: "Term", n: true }],
     cluster.changes.slice(0, CHANGES_SHOWN).map((change) => [time(change), partitionLink(change.partitionId), by(change.from), by(change.to), count(change.term)]), "None.");
+}
+
+function withCode(text) {
+  return text.split("`").map((part, at) => (at % 2 ? h("code", null, part) : part));
 }

@@ -143,7 +143,9 @@ function inWords(moves) {
 function shown(plan, balance, request, pause) {
   const { moves, skips } = split(plan);
   const { running } = cluster.operations;
-  const wait = moves.length === 0 ? null : !pause
+  const expected = Math.max(0, ...moves.map((move) => move.expectedPauseMs ?? 0));
+  const wait = moves.length === 0 ? null : expected > 100
+    ? `Because of distance, writes to a partition pause for up to about ${millis(expected)} while it moves. None fails.` : !pause
     ? `Writes to a partition pause while it moves, usually for a few milliseconds. None fails.${pause === null ? " There is no earlier transfer to estimate from." : ""}`
     : `Writes to a partition pause for about ${millis(pause.median)} while it moves, ${millis(pause.median * moves.length)} in total. None fails. In rebalance ${pause.rebalanceId}, ${plural(pause.transfers, "transfer")} took ${millis(pause.worst)} at most.`;
   const lag = Math.max(0, ...moves.map((move) => move.lagBytes ?? 0));

@@ -93,6 +93,7 @@ function shown(run, cancelling, cancel) {
   return [
     h("section", { class: `verdict ${ended ? TONES[run.result] : "note"}`, "aria-label": "Progress" },
       h("p", { class: "headline", id: "run-state" }, ended ? `${outcome(run)}.` : `${run.cancelRequested ? "Cancelling" : "Running"}: ${progress(run)}.`),
+      run.waiting && h("p", { id: "run-waiting" }, `${run.waiting[0].toUpperCase()}${run.waiting.slice(1)}.`),
       h("progress", { max: Math.max(1, run.partitions.length), value: done(run), "aria-label": "Partitions done" }),
       !ended && h("div", { class: "actions" }, h("button", { type: "button", class: "danger", id: "cancel", onclick: cancel, ...operating(stopping) }, stopping ? "Cancelling…" : "Cancel"),
         h("span", { class: "hint" }, "Transfers in flight finish, and no others start."))),

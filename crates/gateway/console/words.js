@@ -51,62 +51,15 @@ const LAG_BYTES_MAX = 8 * 1024 * 1024;
 export const lags = (replica) => !replica.learner && (replica.lagBytes === null ? replica.lagEntries > 0 : replica.lagBytes > LAG_BYTES_MAX);
 
 // The cluster in one sentence, what would help in another, and how bad it is: good, note, warn or bad.
-export function verdict(view, operations) {
-  const { brokers, partitions } = view;
-  const away = brokers.filter((broker) => !broker.reachable).map((broker) => broker.nodeId);
-  const leaderless = partitions.filter((partition) => partition.leader === null).map((partition) => partition.partitionId);
-  const off = partitions.filter((partition) => partition.leader !== null && !partition.balanced);
-  const full = brokers.filter((broker) => broker.reachable && broker.diskFull).map((broker) => broker.nodeId);
-  const hanging = brokers.filter((broker) => broker.reachable && broker.diskHangs).map((broker) => broker.nodeId);
-  const ill = [
-    [full, "is full", "are full", "Free some space, or enlarge the disks."],
-    [hanging, "is not responding", "are not responding", "See docs/runbooks/EvenkeelDiskHangs.md."],
-  ].filter(([nodes]) => nodes.length);
-  const disks = ill.map(([nodes, one, many]) => (nodes.length === 1 ? `The disk of broker ${nodes[0]} ${one}.` : `The disks of brokers ${some(nodes)} ${many}.`)).join(" ");
-  const mend = ill.map(([, , , remedy]) => remedy).join(" ");
-  // Their leaders say so by calling themselves unhealthy.
-  const unwritable = partitions.filter((partition) => partition.replicas.some((replica) => replica.role === "leader" && replica.health === "unhealthy"));
-  const damaged = brokers.filter((broker) => broker.stateDamaged).map((broker) => broker.nodeId);
-  const margin = quorumMargin(view);
-  const told = (tone, headline, remedy = "") => ({ tone, headline, remedy });
-  const look = damaged.length ? `See the log of broker ${some(damaged)} and docs/runbooks/EvenkeelStateDamaged.md before you start or restart it.` : "";
-  const startable = away.filter((node) => !damaged.includes(node));
-  const start = away.length ? `${look} ${startable.length ? `Start ${startable.length === 1 ? "broker" : "brokers"} ${some(startable)}.` : ""}`.trim() : "";
-  if (away.length === brokers.length) return told("bad", "No broker is reachable.", "Check that the brokers are running and that this gateway's cluster.brokers lists them.");
-  if (partitions.length === 0) return told("warn", "No partition is known yet.", "Wait for the brokers to report.");
-  const diverged = brokers.filter((broker) => broker.quarantinedPartitions?.length || broker.disputedPartitions?.length).map((broker) => broker.nodeId);
-  if (diverged.length) return told("bad", `Replicas on broker ${some(diverged)} have diverged from their peers.`, "Run evenkeel health, and see docs/runbooks/EvenkeelReplicaDiverged.md.");
-  const refused = brokers.find((broker) => broker.refused);
-  if (refused) return told("bad", `The gateway ignores broker ${refused.nodeId}.`, refused.refused);
-  if (leaderless.length) {
-    const which = leaderless.length === partitions.length ? "No partition has a leader" : `${plural(leaderless.length, "partition")} of ${count(partitions.length)} ${leaderless.length === 1 ? "has" : "have"} no leader (${some(leaderless)})`;
-    return told("bad", `${which}: reads and writes wait.`, start || "An election is probably in progress. If this persists, check the brokers' logs.");
-  }
-  if (unwritable.length) {
-    const which = unwritable.length === partitions.length ? "No partition accepts writes" : `${plural(unwritable.length, "partition")} of ${count(partitions.length)} ${unwritable.length === 1 ? "accepts" : "accept"} no writes (${some(unwritable.map((p) => p.partitionId))})`;
-    return told("bad", `${which}. ${disks}`, `${mend} ${start}`.trim());
-  }
-  if (view.systemLeader === null) return told("bad", "The system group has no leader: records are served, but nothing can be rebalanced.", start || "Check the brokers' logs.");
-  if (away.length) {
-    const spare = margin > 0 ? `${plural(margin, "more replica")} of any partition may fail` : "one more failure stops some of them";
-    return told("warn", `${away.length === 1 ? "Broker" : "Brokers"} ${some(away)} ${away.length === 1 ? "is" : "are"} down. Every partition is served; ${spare}.`, start);
-  }
-  if (disks) return told("warn", `${disks} Every partition is served by other brokers.`, mend);
-  if (damaged.length) return told("warn", `Damage was found in the state database of ${damaged.length === 1 ? "broker" : "brokers"} ${some(damaged)}.`, look);
-  const sick = partitions.filter((partition) => partition.replicas.some((replica) => !replica.learner && replica.health !== "healthy"));
-  if (sick.length) return told("warn", `All brokers are up, but ${plural(sick.length, "partition")} ${sick.length === 1 ? "has" : "have"} an unhealthy replica (${some(sick.map((p) => p.partitionId))}).`, "This is temporary after a restart.");
-  const behind = partitions.filter((partition) => partition.replicas.some(lags));
-  if (behind.length) {
-    const nodes = brokers.map((broker) => broker.nodeId).filter((node) => behind.some((partition) => partition.replicas.some((replica) => replica.nodeId === node && lags(replica))));
-    const [who, has] = nodes.length === 1 ? ["broker", "it has"] : ["brokers", "they have"];
-    return told("warn", `Every partition is served, but ${who} ${some(nodes)} ${nodes.length === 1 ? "lags" : "lag"} too much to lead ${plural(behind.length, "partition")}.`, `Wait until ${has} caught up${off.length ? ", then rebalance" : ""}.`);
-  }
-  if (operations.running) return told("note", "A rebalance is running. Every partition is served.");
-  if (operations.paused) return told("note", "Healthy; rebalancing is paused.", "Resume it when maintenance is over.");
-  if (off.length) return told("note", `Healthy, but ${plural(off.length, "partition")} of ${count(partitions.length)} ${off.length === 1 ? "is" : "are"} not on ${off.length === 1 ? "its" : "their"} preferred leader.`, `A rebalance moves ${off.length === 1 ? "it" : "them"} back.`);
-  const drained = brokers.filter((broker) => broker.drained).map((broker) => broker.nodeId);
-  if (drained.length) return told("note", `Healthy; ${drained.length === 1 ? "broker" : "brokers"} ${some(drained)} ${drained.length === 1 ? "is" : "are"} drained and ${drained.length === 1 ? "leads" : "lead"} nothing.`, "Undrain when maintenance is over.");
-  return told("good", "Healthy and balanced.");
+export function verdict({ health }, operations) {
+  const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+  const [first, ...others] = [...health.problems, ...health.warnings];
+  const rest = others.map(({ what, fix }) => sentence(`${what}: ${fix}`));
+  const routine = first?.kind === "UNBALANCED" || first?.kind === "MAINTENANCE";
+  if (!health.healthy) return { tone: health.state === "degraded" ? "warn" : "bad", headline: sentence(`${health.state}: ${first.what}`), remedy: sentence(first.fix), rest };
+  if (operations.running && (!first || routine)) return { tone: "note", headline: "A rebalance is running. Every partition is served.", rest };
+  if (first) return { tone: "note", headline: `Healthy, but ${first.what}.`, remedy: sentence(first.fix), rest };
+  return { tone: "good", headline: "Healthy and balanced.", rest };
 }
 
 // Without a margin the next loss stops a partition; one with two replicas never has any.

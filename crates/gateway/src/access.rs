@@ -1,6 +1,5 @@
-//! Which role each request to a gateway requires. Pure. Anything not named here requires the highest.
+//! Which role each gRPC call to a gateway requires. Pure. Anything not named here requires the highest.
 
-use axum::http::Method;
 use evenkeel_transport::{Need, Role};
 
 /// The call whose request is a stream.
@@ -48,33 +47,12 @@ pub(crate) fn stays_open(path: &str) -> bool {
     path == WRITE_STREAM
 }
 
-/// The role that a request to the API or the monitoring port requires. Probes have no credentials, and health
-/// reveals nothing worth hiding.
-pub(crate) fn http_need(method: &Method, path: &str) -> Need {
-    let is_read = matches!(*method, Method::GET | Method::HEAD);
-    match path {
-        _ if is_read && (path == "/actuator/health" || path.starts_with("/actuator/health/")) => {
-            Need::Nothing
-        }
-        // Neither reveals anything about the cluster; the console then asks for a token.
-        _ if is_read && (path == "/" || path.starts_with("/console/")) => Need::Nothing,
-        "/cluster/v2/audit" => Need::Role(Role::Operate),
-        _ if is_read => Need::Role(Role::Read),
-        // It only asks other restarts to wait for a moment, and supervisors have no more than this role.
-        _ if path.starts_with("/cluster/v2/brokers/") && path.ends_with("/restart-risk") => {
-            Need::Role(Role::Read)
-        }
-        _ if path.starts_with("/v1/records/") || path.starts_with("/v2/records/") => Need::Role(Role::Write),
-        // Members post; operators put and delete.
-        _ if path.starts_with("/v1/pools/") && method == Method::POST => Need::Role(Role::Write),
-        "/v1/fence" => Need::Role(Role::Write),
-        _ => Need::Role(Role::Operate),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use axum::http::Method;
+
     use super::*;
+    use crate::http::http_need;
 
     const READ: Need = Need::Role(Role::Read);
     const WRITE: Need = Need::Role(Role::Write);

@@ -141,7 +141,14 @@ impl SystemGroup for ControllerAdapter {
         operations: Vec<BatchOperation>,
         deadline: Instant,
     ) -> Result<Written, Unavailable> {
-        match self.router.write(SYSTEM_GROUP, None, operations, deadline).await {
+        match self
+            .router
+            .write(
+                SYSTEM_GROUP,
+                crate::records::writes::Write { operations, request_id: None, fence: None, deadline },
+            )
+            .await
+        {
             Ok(applied) => {
                 Ok(Written::Applied(applied.results.iter().map(|result| result.version).collect()))
             }

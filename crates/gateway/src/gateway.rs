@@ -15,13 +15,13 @@ use tokio_util::sync::CancellationToken;
 use tonic_health::server::HealthReporter;
 
 use crate::control_plane::ControlPlane;
+use crate::grpc_server;
 use crate::health::report_health;
 use crate::http::{api_routes, monitoring_routes};
 use crate::memory::Memory;
 use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};
 use crate::wiring::Wired;
-use crate::{access, grpc_server};
 
 /// How long requests in flight may take once the gateway has been asked to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -175,7 +175,7 @@ impl Gateway {
         let mut wired = Wired::start(
             &options,
             memory,
-            &dialer,
+            (&dialer, security.clone()),
             prometheus.clone(),
             stopping.clone(),
             progress.clone(),
@@ -197,7 +197,7 @@ impl Gateway {
                 listener,
                 names,
                 security,
-                access::http_need,
+                crate::http::http_need,
                 memory.bodies,
                 routes,
                 until,

@@ -80,8 +80,8 @@ pub(crate) fn routes(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
     Ok(add_reflection(health_routes(health, stopping), &bodies)?
-        .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper))
-        .add_service(BodyLimiter::new(pools, bodies.clone(), message_bytes_max))
+        .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()))
+        .add_service(BodyLimiter::new(pools, bodies.clone(), message_bytes_max).guarded(gatekeeper))
         .add_service(BodyLimiter::new(
             ClusterServer::new(topology()),
             bodies.clone(),

@@ -35,6 +35,7 @@ mod pools;
 mod records;
 mod refusals;
 mod topology;
+mod verdict;
 mod verify;
 mod wiring;
 

@@ -3,30 +3,46 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use evenkeel_api::Open;
+use evenkeel_api::health::{Assessment, FindingKind};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{NodeId, PartitionId};
-use metrics::{
-    Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
-    histogram,
-};
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tonic::Code;
 
 use crate::latency;
 
-const PARTITION_ROLES: &str = "zeebe_gateway_topology_partition_roles";
-const REQUESTS: &str = "evenkeel_gateway_requests_total";
-const REQUEST_SECONDS: &str = "evenkeel_gateway_request_seconds";
-const PARKED: &str = "evenkeel_gateway_parked_requests";
-const MEMORY_BUDGET: &str = "evenkeel_gateway_memory_budget_bytes";
-const REPLAYS: &str = "evenkeel_gateway_replays_total";
-const FENCED_WRITES: &str = "evenkeel_fenced_writes_total";
-const PARTITION_BALANCED: &str = "evenkeel_partition_balanced";
-const PARTITION_LEADER: &str = "evenkeel_partition_leader";
-const PARTITION_WORK: &str = "evenkeel_partition_work";
-const QUORUM_MARGIN: &str = "evenkeel_partition_quorum_margin";
-const BROKER_REACHABLE: &str = "evenkeel_broker_reachable";
-const BROKER_DRAINED: &str = "evenkeel_broker_drained";
+evenkeel_protocol::metric_table! {
+    gauge PARTITION_ROLES = "zeebe_gateway_topology_partition_roles",
+        "Role of a broker's replica as the gateway sees it: 0 inactive, 1 follower, 2 candidate, 3 leader";
+    counter REQUESTS = "evenkeel_gateway_requests_total", "Completed requests, by method and gRPC status";
+    histogram REQUEST_SECONDS = "evenkeel_gateway_request_seconds",
+        "Time from a request's arrival to its response, parking included", &REQUEST_SECONDS_BUCKETS;
+    gauge PARKED = "evenkeel_gateway_parked_requests", "Requests that wait for a partition's leader";
+    gauge MEMORY_BUDGET = "evenkeel_gateway_memory_budget_bytes",
+        "Size of each of the gateway's memory budgets, in bytes";
+    counter REPLAYS = "evenkeel_gateway_replays_total", "Attempts that failed and were retried, by reason";
+    counter FENCED_WRITES = "evenkeel_fenced_writes_total",
+        "Writes that were refused because their shard had passed to another owner";
+    gauge PARTITION_BALANCED = "evenkeel_partition_balanced",
+        "1 when the partition is led by its preferred leader, or by anybody where priorities do not decide or \
+         rebalance.policy is not primary; else 0";
+    gauge PARTITION_LEADER = "evenkeel_partition_leader", "Node id of the partition's leader; -1 while it has none";
+    gauge PARTITION_WORK = "evenkeel_partition_work",
+        "The partition's load per second, averaged over 30 s: a read counts 1, a write 2, and every 4 KiB another 1; \
+         0 if no leader reports it";
+    gauge QUORUM_MARGIN = "evenkeel_partition_quorum_margin",
+        "How many more replicas the partition can lose and still have a majority; below 0 it has none";
+    gauge BROKER_REACHABLE = "evenkeel_broker_reachable", "1 when the gateway receives the broker's status, else 0";
+    gauge BROKER_DRAINED = "evenkeel_broker_drained", "1 when an operator has drained the broker, else 0";
+    gauge VERDICT = "evenkeel_verdict",
+        "The worst condition by GET /v1/health: 0 to 2 are healthy, 3 to 5 degraded, 6 to 8 unhealthy";
+    gauge HEALTH_FINDINGS = "evenkeel_health_findings",
+        "Problems and warnings of GET /v1/health, by kind";
+    gauge GATEWAY_RELAYED_BROKERS = "evenkeel_gateway_relayed_brokers",
+        "Brokers that this gateway reaches only through another broker";
+}
 
 /// From a write's fastest path, through three fsyncs, to the longest time that one may be parked.
 const REQUEST_SECONDS_BUCKETS: [f64; 18] = [
@@ -54,44 +70,13 @@ pub fn install_recorder() -> Result<PrometheusHandle, RecorderError> {
 }
 
 fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError> {
-    let mut builder = PrometheusBuilder::new()
-        .set_buckets(&DEFAULT_BUCKETS)?
-        .set_buckets_for_metric(Matcher::Full(REQUEST_SECONDS.into()), &REQUEST_SECONDS_BUCKETS)?;
-    for (name, buckets) in evenkeel_controller::HISTOGRAM_BUCKETS {
+    let mut builder = PrometheusBuilder::new().set_buckets(&DEFAULT_BUCKETS)?;
+    for &(name, buckets) in BUCKETS.iter().chain(evenkeel_controller::HISTOGRAM_BUCKETS) {
         builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), buckets)?;
     }
     let handle = builder.install_recorder()?;
     evenkeel_controller::register_metrics();
-    describe_gauge!(
-        PARTITION_ROLES,
-        "Role of a broker's replica as the gateway sees it: 0 inactive, 1 follower, 2 candidate, 3 leader"
-    );
-    describe_counter!(REQUESTS, "Completed requests, by method and gRPC status");
-    describe_histogram!(REQUEST_SECONDS, "Time from a request's arrival to its response, parking included");
-    describe_gauge!(PARKED, "Requests that wait for a partition's leader");
-    describe_gauge!(MEMORY_BUDGET, "Size of each of the gateway's memory budgets, in bytes");
-    describe_counter!(REPLAYS, "Attempts that failed and were retried, by reason");
-    describe_counter!(
-        FENCED_WRITES,
-        "Writes that were refused because their shard had passed to another owner"
-    );
-    describe_gauge!(
-        PARTITION_BALANCED,
-        "1 when the partition is led by its preferred leader, or by anybody where priorities do not decide or \
-         rebalance.policy is not primary; else 0"
-    );
-    describe_gauge!(PARTITION_LEADER, "Node id of the partition's leader; -1 while it has none");
-    describe_gauge!(
-        PARTITION_WORK,
-        "The partition's load per second, averaged over 30 s: a read counts 1, a write 2, and every 4 KiB another 1; \
-         0 if no leader reports it"
-    );
-    describe_gauge!(
-        QUORUM_MARGIN,
-        "How many more replicas the partition can lose and still have a majority; below 0 it has none"
-    );
-    describe_gauge!(BROKER_REACHABLE, "1 when the gateway receives the broker's status, else 0");
-    describe_gauge!(BROKER_DRAINED, "1 when an operator has drained the broker, else 0");
+    describe_all();
     // Created at the start, so that a rate over it begins at 0.
     gauge!(PARKED).set(0.0);
     fenced_writes().absolute(0);
@@ -130,6 +115,17 @@ pub(crate) fn role_number(role: Role) -> f64 {
 
 pub(crate) fn partition_role(partition: PartitionId, broker: NodeId) -> Gauge {
     gauge!(PARTITION_ROLES, "partition" => partition.to_string(), "broker" => broker.to_string())
+}
+
+pub(crate) fn verdict(before: &Assessment, now: &Assessment) {
+    let count = |kind: &Open<FindingKind>| now.findings().filter(|found| found.kind == *kind).count() as f64;
+    gauge!(VERDICT).set(evenkeel_cluster::health::severity(now));
+    gauge!(GATEWAY_RELAYED_BROKERS).set(count(&FindingKind::Relayed.into()));
+    // An alert reads this kind, so it always has a series.
+    let always = FindingKind::LinkCut.into();
+    for kind in before.findings().chain(now.findings()).map(|found| &found.kind).chain([&always]) {
+        gauge!(HEALTH_FINDINGS, "kind" => kind.to_string()).set(count(kind));
+    }
 }
 
 pub(crate) fn parked() -> Gauge {

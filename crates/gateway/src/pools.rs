@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use evenkeel_controller::pools::{Pools, Refused};
 use evenkeel_protocol::NotAFence;
-use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
     Assignment, AwaitAssignmentRequest, BatchRequest, BatchResponse, Fence, FencedWrite, HeartbeatRequest,
     JoinRequest, Pool, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest, pools_server,
@@ -38,17 +37,12 @@ impl PoolsService {
         Self { pools, records, watchers, join, heartbeat, watch, raise }
     }
 
-    /// Makes the records service send this write with a fence.
-    pub(crate) async fn with_fence<T>(
-        &self,
-        mut write: Request<T>,
-        fence: Fence,
-    ) -> Result<Request<T>, Refusal> {
+    /// The fence of a write, if a pool has granted it.
+    pub(crate) async fn checked(&self, fence: Fence) -> Result<Fence, Refusal> {
         // Until the fence is checked the write waits here, so it counts as in flight.
         let _permit = self.records.admit()?;
         Box::pin(self.pools.check_fence(&fence)).await?;
-        write.extensions_mut().insert(fence);
-        Ok(write)
+        Ok(fence)
     }
 
     /// Holds a large assignment against the budget of unread responses.
@@ -124,7 +118,7 @@ impl pools_server::Pools for PoolsService {
     async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {
         let (metadata, extensions, FencedWrite { fence, operations, request_id }) = request.into_parts();
         let batch = Request::from_parts(metadata, extensions, BatchRequest { operations, request_id });
-        self.records.batch(self.with_fence(batch, required(fence)?).await?).await
+        self.records.batch_fenced(batch, Some(self.checked(required(fence)?).await?)).await
     }
 
     async fn raise_fence(

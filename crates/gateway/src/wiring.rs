@@ -9,6 +9,7 @@ use evenkeel_protocol::Dialer;
 use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_server::supervision::Progress;
+use evenkeel_transport::Security;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -28,6 +29,7 @@ use crate::records::router::Router;
 use crate::records::service::RecordsService;
 use crate::topology::leaderships::Leaderships;
 use crate::topology::{discovery, feed};
+use crate::verdict::Verdicts;
 
 /// How many statuses may wait to be merged.
 const TOPOLOGY_EVENTS_MAX: usize = 1_024;
@@ -47,7 +49,7 @@ impl Wired {
     pub(crate) fn start(
         options: &Options,
         memory: Memory,
-        dialer: &Dialer,
+        (dialer, security): (&Dialer, Security),
         prometheus: PrometheusHandle,
         stopping: CancellationToken,
         progress: Progress,
@@ -62,6 +64,9 @@ impl Wired {
         let (publish, topology) = watch::channel(SharedTopology::new(initial));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;
+        if options.routing.relay {
+            background.spawn(crate::links::relay::run(links.clone(), topology.clone()));
+        }
         let state = ClusterState::new(&contacts).pinned_to(options.pinned_cluster()?);
         background.spawn(feed::run(state, received, publish, links.clone(), progress.clone()));
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
@@ -70,7 +75,7 @@ impl Wired {
         background.spawn(discovery::run(topology.clone(), router.links.clone(), events.clone()));
         let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
         let automatic = options.rebalance.config()?;
-        let Controller { rebalancer, changes, drains, ownership, pools, audit, store } =
+        let Controller { rebalancer, changes, drains, ownership, pools, audit, store, operations } =
             Controller::start(adapter, automatic, &runs, &stopping, &mut background);
         let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
         let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
@@ -79,7 +84,10 @@ impl Wired {
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
         let records = Arc::new(records);
+        let verdicts = Verdicts { topology: topology.clone(), operations, security };
+        background.spawn(verdicts.clone().export());
         let http = HttpState {
+            verdicts,
             topology,
             rebalancer,
             changes,
@@ -119,7 +127,16 @@ impl InProcess {
         // Not what this machine has, so that the same happens on all machines.
         let memory =
             Memory::within(options.memory_bytes_max().unwrap_or(u64::MAX), options.message_bytes_max());
-        Wired::start(options, memory, dialer, prometheus, stopping, progress, &Handle::current()).map(Self)
+        Wired::start(
+            options,
+            memory,
+            (dialer, Security::off()),
+            prometheus,
+            stopping,
+            progress,
+            &Handle::current(),
+        )
+        .map(Self)
     }
 
     /// The service that clients call.

@@ -41,7 +41,8 @@ fn measure<M: Message + Default>(criterion: &mut Criterion, name: &str, frame: &
 }
 
 fn frames(criterion: &mut Criterion) {
-    let writes = (0..WRITES).map(|n| Write { tag: n, partition_id: n as u32 % 12, command: command(n) });
+    let writes =
+        (0..WRITES).map(|n| Write { tag: n, partition_id: n as u32 % 12, command: command(n), bulk: false });
     measure(criterion, "write_frame", &WriteFrame { writes: writes.collect() });
     let log_id = |index| Some(LogId { term: 3, node_id: 1, index });
     let entry = |n| Entry { log_id: log_id(n), payload: Some(entry::Payload::Command(command(n))) };

@@ -4,6 +4,7 @@
 //! maps keys to partitions.
 
 mod agent_prefix;
+pub mod backoff;
 mod cluster_uuid;
 mod cluster_version;
 mod cursor;
@@ -12,12 +13,14 @@ mod fence;
 mod ids;
 #[cfg(feature = "known-bugs")]
 pub mod known_bugs;
+mod metric_table;
 mod revision;
 mod routing;
 pub mod unclaimed;
 pub mod wire_version;
 
 pub use agent_prefix::{AgentPrefix, PrefixedChannel};
+pub use backoff::Backoff;
 pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
 pub use cursor::{Cursor, NotACursor};

@@ -20,11 +20,16 @@ pub const OLDEST: u32 = 1;
 pub const NEWEST: u32 = 4;
 
 const PRODUCT: &str = "evenkeel-wire/";
-const ADDRESSEE: &str = "evenkeel-to/";
+/// Precedes the node id of the broker that a call is meant for.
+pub const ADDRESSEE: &str = "evenkeel-to/";
 /// Precedes the caller's cluster UUID.
 pub const CLUSTER: &str = "evenkeel-cluster/";
 /// Precedes the UUID of a broker's data directory.
 pub const FOLDER: &str = "evenkeel-folder/";
+/// Marks a call that the receiver should pass on to its addressee. The relay adds [`RELAYED`].
+pub const RELAY: &str = "evenkeel-relay/1";
+/// Marks a call that has made its one hop.
+pub const RELAYED: &str = "evenkeel-relayed/1";
 /// Precedes the checksum of a broker's layout.
 pub const LAYOUT: &str = "evenkeel-layout/";
 

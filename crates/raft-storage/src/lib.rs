@@ -35,7 +35,7 @@ pub mod wal;
 
 pub use data_dir::{DataDirectory, DataDirectoryError, ExportingPhase, RecoveringReplicas};
 pub use disk::DiskSpace;
-pub use lsm::{Damage, DamagedFile};
+pub use lsm::{Backlog, Damage, DamagedFile};
 pub use metric_definitions::describe_metrics;
 pub use offload::Offload;
 pub use rebuild::{Rebuild, RebuildError, Wiped};
@@ -43,11 +43,11 @@ pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
     EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, OpenPartitionError, OpenStoreError,
     PartitionReader, PartitionStateMachine, RecordsHasher, Snapshot, SnapshotBuilder, SnapshotChunks,
-    SnapshotReceiver, StateStore, entry_checksum, forget_replica,
+    SnapshotReceiver, StateStore, Trim, entry_checksum, forget_replica,
 };
 pub use store_options::StoreOptions;
 pub use type_config::{Command, GroupId, TypeConfig};
 pub use wal::{
-    Affected, CommitterDriver, GroupLog, OpenWalError, Wal, WalFailure, WalOptions, WalUnavailable,
-    last_write,
+    Affected, CommitterDriver, GroupLog, OpenWalError, SLOW_SYNC, Syncs, Wal, WalFailure, WalOptions,
+    WalUnavailable, last_write,
 };

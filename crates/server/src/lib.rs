@@ -10,6 +10,7 @@
 //!
 //! TLS and authentication come from [`evenkeel_transport`].
 
+pub mod descriptors;
 pub mod http;
 pub mod log_queue;
 pub mod process_metrics;

@@ -2,23 +2,14 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
+use metrics::{Counter, counter, gauge};
 
-const CERTIFICATE_EXPIRY: &str = "evenkeel_certificate_expiry_timestamp_seconds";
-const RELOADS: &str = "evenkeel_security_reloads_total";
-const CONNECTIONS_REFUSED: &str = "evenkeel_tls_connections_refused_total";
-const REQUESTS_DENIED: &str = "evenkeel_requests_denied_total";
-
-/// Registers the help texts with the installed recorder.
-pub(crate) fn describe() {
-    describe_gauge!(
-        CERTIFICATE_EXPIRY,
-        Unit::Seconds,
-        "When a certificate that this process uses expires, in Unix time: its own, or the earliest of the CA's."
-    );
-    describe_counter!(RELOADS, Unit::Count, "Reloads of changed certificate or token files, by outcome.");
-    describe_counter!(CONNECTIONS_REFUSED, Unit::Count, "Connections refused by TLS, by reason.");
-    describe_counter!(REQUESTS_DENIED, Unit::Count, "Requests without sufficient credentials, by reason.");
+evenkeel_protocol::metric_table! {
+    gauge CERTIFICATE_EXPIRY = "evenkeel_certificate_expiry_timestamp_seconds",
+        "When a certificate that this process uses expires, in Unix time: its own, or the earliest of the CA's.";
+    counter RELOADS = "evenkeel_security_reloads_total", "Reloads of changed certificate or token files, by outcome.";
+    counter CONNECTIONS_REFUSED = "evenkeel_tls_connections_refused_total", "Connections refused by TLS, by reason.";
+    counter REQUESTS_DENIED = "evenkeel_requests_denied_total", "Requests without sufficient credentials, by reason.";
 }
 
 pub(crate) fn set_certificate_expiry(certificate: &'static str, at: SystemTime) {

@@ -27,6 +27,8 @@ pub struct Security {
     options: Checked,
     role: Option<ClusterRole>,
     watched: Arc<Mutex<Watched>>,
+    /// Apart from `watched`, which is locked while files are read.
+    unusable: Arc<Mutex<Option<String>>>,
 }
 
 #[derive(Default)]
@@ -107,7 +109,15 @@ impl Security {
             Arc::new(Guard::new(tokens, options.client_certificates, options.certificate_roles.clone()))
         });
         let peer_guard = tls.is_some().then(Arc::default);
-        Ok(Self { tls, guard, peer_guard, options, role: Some(role), watched: Arc::new(Mutex::new(watched)) })
+        Ok(Self {
+            tls,
+            guard,
+            peer_guard,
+            options,
+            role: Some(role),
+            unusable: Arc::default(),
+            watched: Arc::new(Mutex::new(watched)),
+        })
     }
 
     fn acceptor(&self, audience: Audience) -> Acceptor {
@@ -162,9 +172,22 @@ impl Security {
         Some(self.tls.as_ref()?.material().own.not_after)
     }
 
+    /// When the first certificate that it uses expires: its own, or a CA's. `None` without TLS.
+    #[must_use]
+    pub fn certificates_expire_at(&self) -> Option<SystemTime> {
+        let material = self.tls.as_ref()?.material();
+        Some(material.own.not_after.min(material.ca_not_after))
+    }
+
+    /// Why a changed file cannot be loaded, if there is one. The process could not start with it.
+    #[must_use]
+    pub fn unusable_file(&self) -> Option<String> {
+        self.unusable.lock().clone()
+    }
+
     /// Reloads changed files, forever. The metrics recorder must be installed first.
     pub async fn watch_files(self) {
-        metric_definitions::describe();
+        metric_definitions::describe_all();
         self.export_expiry();
         if self.tls.is_none() && self.options.tokens.is_none() {
             return std::future::pending().await;
@@ -196,6 +219,10 @@ impl Security {
         if let (Some(path), Some(guard)) = (&self.options.tokens, &self.guard) {
             watched.tokens.refresh(Fingerprint::of([path.as_path()]), || reload_tokens(path, guard));
         }
+        *self.unusable.lock() = [&watched.tls, &watched.tokens]
+            .into_iter()
+            .filter(|files| files.polled != files.read)
+            .find_map(|files| files.logged.clone());
     }
 
     fn reload_tls(

@@ -6,6 +6,7 @@ mod cluster;
 mod config;
 mod exits;
 mod exports;
+pub mod faulty_syncs;
 mod held_run;
 mod http;
 mod joining;

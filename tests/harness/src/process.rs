@@ -102,7 +102,7 @@ pub struct Process {
     pub name: String,
     /// What precedes the binary on the command line: a program that turns into it, and that program's
     /// arguments.
-    launcher: Vec<OsString>,
+    pub launcher: Vec<OsString>,
     /// The binary that the process runs when it is started again.
     pub binary: PathBuf,
     args: Vec<OsString>,

@@ -82,8 +82,8 @@ pub fn run(plan: Plan) -> anyhow::Result<Report> {
     let needs_other = shape.disks == Disks::Foreign;
     let mut folders = prepare(shape.machines() * if needs_other { 2 } else { 1 })?;
     process::simulate(plan.seed);
-    if shape.has_losses {
-        return run_losses(plan, shape, folders);
+    if shape.has_losses || shape.has_half_failures {
+        return run_scripted(plan, shape, folders);
     }
     let (mut foreign, mut began_at) = (Vec::new(), Duration::ZERO);
     if needs_other {
@@ -247,11 +247,15 @@ fn host_brokers(
     (sim, machines)
 }
 
-fn run_losses(plan: Plan, shape: Shape, folders: Vec<TempDir>) -> anyhow::Result<Report> {
+fn run_scripted(plan: Plan, shape: Shape, folders: Vec<TempDir>) -> anyhow::Result<Report> {
     let shared: Shared = Arc::new(Mutex::new(Checker::new(&shape, plan.loud)));
     shared.lock().note(&format!("seed {}: {shape:?}", plan.seed));
     let (mut sim, machines) = host_brokers(plan, shape, folders, &shared);
-    losses::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated)?;
+    if shape.has_losses {
+        losses::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated)?;
+    } else {
+        crate::half_failures::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated);
+    }
     Ok(Report::of(&shared.lock(), Duration::ZERO))
 }
 

@@ -18,7 +18,7 @@ const REPLICAS_MAX: u32 = 8;
 const CHANGES_PERCENT: u64 = 33;
 /// The last of so many seeds has a pool.
 const POOL_SEEDS: u64 = 16;
-/// The fourth of so many seeds has losses.
+/// The fourth of so many seeds has losses, and the sixth half-failures.
 const LOSS_SEEDS: u64 = 8;
 
 /// How accurate the clocks are in a run.
@@ -70,16 +70,19 @@ pub enum Focus {
     Pools,
     /// A cluster changes shape, and then loses disks and files: see [`crate::losses`].
     Losses,
+    /// Lasting cuts, slow disks and distance: see [`crate::half_failures`].
+    HalfFailures,
 }
 
 impl Focus {
-    pub const ALL: [(Self, &str); 6] = [
+    pub const ALL: [(Self, &str); 7] = [
         (Self::Fixed, "fixed"),
         (Self::Changes, "changes"),
         (Self::Moves, "moves"),
         (Self::SoleMoves, "sole-moves"),
         (Self::Pools, "pools"),
         (Self::Losses, "losses"),
+        (Self::HalfFailures, "half-failures"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -103,6 +106,8 @@ pub struct Shape {
     pub has_pool: bool,
     /// Whether the run is one of [`crate::losses`].
     pub has_losses: bool,
+    /// Whether the run is one of [`crate::half_failures`].
+    pub has_half_failures: bool,
 }
 
 impl Shape {
@@ -111,6 +116,7 @@ impl Shape {
         let drawn = if rng.percent(CHANGES_PERCENT) { Focus::Changes } else { Focus::Fixed };
         let drawn = if (seed % POOL_SEEDS) + 1 == POOL_SEEDS { Focus::Pools } else { drawn };
         let drawn = if seed % LOSS_SEEDS == 3 { Focus::Losses } else { drawn };
+        let drawn = if seed % LOSS_SEEDS == 5 { Focus::HalfFailures } else { drawn };
         let (brokers, replication_factor, partitions) = match focus.unwrap_or(drawn) {
             Focus::Fixed => return fixed,
             Focus::Pools => {
@@ -125,6 +131,22 @@ impl Shape {
                 let replication_factor = 1 + rng.index(brokers) as u32;
                 let founded = Self { brokers, replication_factor, partitions: 3, changes, ..fixed };
                 return Self { clocks: Clocks::Right, disks: Disks::Kept, has_losses: true, ..founded };
+            }
+            Focus::HalfFailures => {
+                let (brokers, replication_factor) = [(3, 3), (3, 3), (4, 3), (5, 5)][rng.index(4)];
+                let founded = Self {
+                    brokers,
+                    replication_factor,
+                    partitions: 3,
+                    lease: Duration::from_millis(500),
+                    ..fixed
+                };
+                return Self {
+                    clocks: Clocks::Right,
+                    disks: Disks::Kept,
+                    has_half_failures: true,
+                    ..founded
+                };
             }
             Focus::Changes => (fixed.brokers.min(5), fixed.replication_factor, fixed.partitions.min(3)),
             Focus::Moves => (3, 3, 1),
@@ -167,6 +189,7 @@ impl Shape {
             changes: None,
             has_pool: false,
             has_losses: false,
+            has_half_failures: false,
         }
     }
 

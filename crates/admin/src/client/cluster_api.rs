@@ -195,6 +195,12 @@ impl ClusterApi {
         Ok(read::<Cancelled>(&url, &response)?.was_running)
     }
 
+    /// The gateway's verdict. Gateways before release 0.4 have none.
+    pub async fn health(&self) -> Result<evenkeel_api::health::Assessment, Failure> {
+        let (url, response) = self.get("/v1/health").await?;
+        read(&url, &response)
+    }
+
     /// Every broker.
     pub async fn brokers(&self) -> Result<Vec<Broker>, Failure> {
         let (url, response) = self.get(BROKERS_PATH).await?;

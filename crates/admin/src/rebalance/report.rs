@@ -65,7 +65,7 @@ pub fn decision(partition: &RunPartition) -> String {
 }
 
 /// Whether the partition has its desired leader. Others may stay because no better replica can lead now.
-fn is_balanced(partition: &RunPartition) -> bool {
+fn needs_no_move(partition: &RunPartition) -> bool {
     let has_desired_leader =
         matches!(partition.reason.as_deref(), None | Some("ALREADY_LEADER" | "EVEN_ALREADY"));
     has_desired_leader && decision(partition) == "stay"
@@ -75,7 +75,7 @@ fn is_balanced(partition: &RunPartition) -> bool {
 pub fn without_balanced(plan: &Run, request: &RebalanceRequest, output: Output) -> Run {
     let mut shown = plan.clone();
     if request.partitions.is_none() && output != Output::Wide {
-        shown.partitions.retain(|partition| !is_balanced(partition));
+        shown.partitions.retain(|partition| !needs_no_move(partition));
     }
     shown
 }
@@ -128,7 +128,7 @@ fn wide_plan_table(plan: &Run) -> Table {
 pub fn plan_summary(plan: &Run, request: &RebalanceRequest) -> String {
     let moves = plan.partitions.iter().filter(|partition| partition.result.is_none()).count();
     let left = plan.partitions.iter().filter(|p| decision(p) == "skip").count();
-    let mut text = match plan.partitions.iter().all(is_balanced) {
+    let mut text = match plan.partitions.iter().all(needs_no_move) {
         true => "balanced: nothing to move".to_owned(),
         false => format!("would move {moves} of {} partitions", plan.partitions.len()),
     };
@@ -145,7 +145,12 @@ pub fn plan_summary(plan: &Run, request: &RebalanceRequest) -> String {
         text.push_str(&format!("\nrun just this plan: {}", suggestions::command(&command)));
     }
     let brokers = if request.policy == Some(Policy::Load) { brokers_table(plan) } else { String::new() };
-    format!("{brokers}{}{text}", notes(plan))
+    let longest = plan.partitions.iter().filter_map(|partition| partition.expected_pause_ms).max();
+    let pause = longest.filter(|ms| *ms > evenkeel_cluster::FREEZE_MS_MAX).map_or_else(String::new, |ms| {
+format!("because of distance, a partition's writes will pause for up to about {ms} ms; --max-pause caps that\n")
+});
+    let waiting = plan.waiting.as_ref().map_or_else(String::new, |what| format!("{what}\n"));
+    format!("{brokers}{}{waiting}{pause}{text}", notes(plan))
 }
 
 /// A plan depends on the request, so the command repeats all its parameters.
@@ -166,9 +171,11 @@ fn flags_for(request: &RebalanceRequest) -> String {
     if let Some(most) = request.max_concurrent {
         command.push_str(&format!(" --max-concurrent {most}"));
     }
-    for (flag, duration) in
-        [("--pause-budget", &request.pause_budget), ("--leader-wait", &request.leader_wait_timeout)]
-    {
+    for (flag, duration) in [
+        ("--pause-budget", &request.pause_budget),
+        ("--max-pause", &request.max_pause),
+        ("--leader-wait", &request.leader_wait_timeout),
+    ] {
         if let Some(duration) = duration.as_deref().and_then(parse_iso_8601) {
             // Without spaces, so that it is one word for the shell.
             let duration = humantime::format_duration(duration).to_string().replace(' ', "");
@@ -231,7 +238,8 @@ pub fn outcome_sentence(run: &Run) -> String {
     if !run.is_finished() {
         let done = run.partitions.iter().filter(|partition| partition.result.is_some()).count();
         let how = if run.cancel_requested { "is being cancelled" } else { "is running" };
-        return format!("rebalance {id} {how}: {done} of {all} partitions are done");
+        let waiting = run.waiting.as_ref().map_or_else(String::new, |what| format!("; {what}"));
+        return format!("rebalance {id} {how}: {done} of {all} partitions are done{waiting}");
     }
     if run.succeeded() {
         let moved = run.transferred().count();
@@ -290,6 +298,7 @@ fn named(partitions: &[u32]) -> String {
 pub fn remedy(partition: &RunPartition) -> &'static str {
     let known_reason = match partition.reason.as_deref() {
         Some("BUDGET_SPENT") => "give a larger --pause-budget, or run it again for the rest",
+        Some("TOO_FAR") => "that broker is too far away for --max-pause; raise it, or leave it out",
         Some("PAUSED") => "ownership is paused; `evenkeel resume` and run it again",
         Some("CAPPED") => "raise --max-leaders-per-broker, or leave it out",
         Some("DRAINED") if result_of(partition) == Some(PartitionResult::Cancelled) => {

@@ -196,8 +196,12 @@ impl Cluster {
     }
 
     async fn write_command(&self, leader: usize, command: &pb::Command) -> write_result::Result {
-        let writes =
-            vec![pb::Write { tag: 1, partition_id: PARTITION, command: command.encode_to_vec().into() }];
+        let writes = vec![pb::Write {
+            bulk: false,
+            tag: 1,
+            partition_id: PARTITION,
+            command: command.encode_to_vec().into(),
+        }];
         let asked = once(ready(pb::WriteFrame { writes })).chain(pending());
         let responses = BrokerClient::new(self.channel(leader)).write(asked).await;
         let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
@@ -212,7 +216,8 @@ impl Cluster {
     /// Keeps sending this command to each partition that the broker leads, before the previous one completes.
     fn keep_busy(&self, leader: usize, partitions: u32, command: &pb::Command) {
         let command: Bytes = command.encode_to_vec().into();
-        let write = move |partition_id| pb::Write { tag: 1, partition_id, command: command.clone() };
+        let write =
+            move |partition_id| pb::Write { bulk: false, tag: 1, partition_id, command: command.clone() };
         let frame = pb::WriteFrame { writes: (1..=partitions).map(write).collect() };
         let asked = unfold(frame, |frame| async move {
             sleep(Duration::from_millis(40)).await;
@@ -227,7 +232,12 @@ impl Cluster {
 
     /// From now on `count` such commands are in flight to the partition, until another broker leads it.
     fn keep_full(&self, leader: usize, count: usize, command: &pb::Command) {
-        let write = pb::Write { tag: 1, partition_id: PARTITION, command: command.encode_to_vec().into() };
+        let write = pb::Write {
+            bulk: false,
+            tag: 1,
+            partition_id: PARTITION,
+            command: command.encode_to_vec().into(),
+        };
         let frame = pb::WriteFrame { writes: vec![write] };
         let (ask, asked) = mpsc::unbounded_channel();
         let ask_for = move |count| (0..count).for_each(|_| drop(ask.send(frame.clone())));

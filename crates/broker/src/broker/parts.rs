@@ -10,6 +10,7 @@ use evenkeel_transport::Security;
 
 use crate::change_feed::ChangeFeeds;
 use crate::config::{Options, Validated};
+use crate::disk::flow_control::FlowControl;
 use crate::disk::free_space::FreeSpace;
 use crate::disk::inventory::Inventory;
 use crate::disk::layout::{ConfiguredLayout, LayoutFingerprint};
@@ -31,7 +32,7 @@ use crate::membership::recovery::Promoter;
 use crate::registry::Registry;
 use crate::replica::start::Host;
 use crate::replication::catch_up::CatchUpLimiter;
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 use crate::status::{Identity, StatusHub};
 use crate::transfer::step_down::Transfers;
 
@@ -76,6 +77,7 @@ pub struct Parts {
     pub transfers: Transfers,
     pub drained: Drained,
     pub free_space: FreeSpace,
+    pub flow: FlowControl,
     pub feeds: Arc<ChangeFeeds>,
     pub exporting: Exporting,
     pub bootstrap: Bootstrap,
@@ -160,6 +162,7 @@ impl Parts {
                 .map_err(|source| BrokerError::ReadExporting { directory: directory(), source })?;
         Ok(Self {
             transfers: Transfers::new(&options, peers.clone()),
+            flow: FlowControl::default(),
             free_space: FreeSpace::new(
                 data.clone(),
                 storage.store.clone(),

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_cluster::map::{ClusterMap, Exporting, GroupEntry, Refounding};
-use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::{Backoff, PartitionId};
 use evenkeel_raft_storage::{ExportingPhase, RecoveringReplicas, forget_replica};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -232,10 +232,9 @@ impl Reconciler {
             self.parts.registry.get(partition.0).filter(|_| !self.confirming.contains_key(&partition));
         let (Some(replica), peers) = (replica, self.parts.peers.clone()) else { return };
         let asking = self.work.spawn(async move {
-            let mut pause = CONFIRM_INTERVAL_MIN;
+            let mut backoff = Backoff::new(CONFIRM_INTERVAL_MIN, CONFIRM_INTERVAL_MAX);
             while !removal::is_confirmed(&replica, &peers).await {
-                sleep(pause).await;
-                pause = (pause * 2).min(CONFIRM_INTERVAL_MAX);
+                sleep(backoff.next_delay(rand::random(), None)).await;
             }
             Done::Released(partition)
         });

@@ -24,15 +24,19 @@ use crate::membership::claims;
 use crate::membership::sponsor::Sponsor;
 use crate::observer::Observer;
 use crate::replica::proposal_permits::ProposalPermits;
+use crate::retention::Retention;
 use crate::service::admission::InFlightLimits;
 use crate::service::broker::BrokerService;
 use crate::service::grpc::Services;
 use crate::service::integrity::IntegrityService;
 use crate::service::membership::MembershipService;
-use crate::service::monitoring::{self, MonitoringPort, Running};
-use crate::service::raft::RaftService;
+use crate::service::monitoring::{self, MonitoringPort};
+use crate::service::raft_service::RaftService;
+use crate::service::relay::Relay;
+use crate::service::running::Running;
 use crate::stop::Stop;
 use crate::transfer::{evacuate, shutdown};
+use crate::vitals::Monitor;
 use crate::{log_trimming, restart_risk};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,7 +100,24 @@ impl Broker {
         tasks.spawn(parts.manage_free_space());
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
-        tasks.spawn(log_trimming::run(free_space, options.raft.log_entries_kept, store, registry.clone()));
+        tasks.spawn(Retention::new(options, registry.clone(), store.clone(), free_space.clone()).run());
+        tasks.spawn(log_trimming::run(
+            free_space,
+            options.raft.log_entries_kept,
+            store.clone(),
+            registry.clone(),
+            peers.clone(),
+        ));
+        let monitor = Monitor {
+            scheme: parts.options.partitioning.scheme,
+            store,
+            wal: parts.storage.log.clone(),
+            flow: parts.flow.clone(),
+            elector: elector.clone(),
+            status: status.clone(),
+        };
+        tasks.spawn(monitor.run());
+        tasks.spawn(evacuate::while_storage_lags(elector.clone(), registry.clone(), parts.transfers.clone()));
     }
 
     /// Makes the monitoring port report on the running replicas.
@@ -124,6 +145,7 @@ impl Broker {
             feeds: parts.feeds.clone(),
             proposal_permits: Arc::new(ProposalPermits::new(threads)),
             free_space: parts.free_space.clone(),
+            flow: parts.flow.clone(),
             identity: parts.identity.clone(),
         };
         let raft = RaftService {
@@ -132,6 +154,7 @@ impl Broker {
             peers: parts.peers.clone(),
             store: parts.storage.store.clone(),
             free_space: parts.free_space.clone(),
+            flow: parts.flow.clone(),
             inbound: Default::default(),
             bootstrap: parts.bootstrap.clone(),
         };
@@ -145,6 +168,7 @@ impl Broker {
                 status: parts.status.clone(),
                 transfers: parts.transfers.clone(),
             },
+            relay: Relay::new(parts.peers.clone(), parts.peering.dialer.clone()),
             sponsor: Sponsor { handshake: parts.handshake.clone(), peering: parts.peering.clone() },
         }
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use evenkeel_protocol::{NodeId, parse_broker};
 use evenkeel_transport::is_loopback;
 
-use super::validate::{quoted, refuse};
+use super::error::{quoted, refuse};
 use super::{ClusterOptions, Options, OptionsError};
 
 /// Where a broker is reached.

@@ -10,8 +10,9 @@ use http::uri::Scheme;
 use http::{HeaderMap, Uri};
 use serde::{Deserialize, Serialize};
 
+use super::error;
+use super::error::{DURATION_MAX, OptionsError};
 use super::exporter_headers::{self, HeadersError};
-use super::validate::{self, DURATION_MAX, OptionsError};
 
 const KEY: &str = "exporters";
 /// A smaller limit would create a file for every few records.
@@ -225,7 +226,7 @@ fn check_one(exporter: &ExporterOptions) -> Result<(), OptionsError> {
 }
 
 fn refuse(value: impl ToString, problem: impl Into<String>, remedy: impl Into<String>) -> OptionsError {
-    validate::refuse(KEY, value, problem, remedy)
+    error::refuse(KEY, value, problem, remedy)
 }
 
 #[cfg(test)]

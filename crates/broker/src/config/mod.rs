@@ -5,6 +5,7 @@
 
 mod addresses;
 pub(crate) mod drift;
+mod error;
 pub mod exporter_headers;
 pub mod exporters;
 pub(crate) mod shared;
@@ -19,9 +20,10 @@ use evenkeel_transport::{AuthOptions, TlsOptions};
 use serde::{Deserialize, Serialize};
 
 pub use self::addresses::BrokerAddress;
+pub use self::error::{DURATION_MAX, OptionsError};
 use self::exporters::ExporterOptions;
 pub(crate) use self::validate::is_name;
-pub use self::validate::{DURATION_MAX, OptionsError, PARTITIONS_MAX, Validated};
+pub use self::validate::{PARTITIONS_MAX, Validated};
 
 /// All settings of a broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -146,6 +148,11 @@ pub struct DataOptions {
     pub log_cache_bytes_max: u64,
     /// Changes kept per partition for watchers that resume.
     pub changes_retained_max: u64,
+    /// Bytes of changes that all partitions of this broker keep together.
+    pub changes_retained_bytes_max: u64,
+    /// Older changes are dropped; zero for no limit.
+    #[serde(with = "evenkeel_input::serde_duration")]
+    pub changes_retained_for: Duration,
     /// Writes are refused when less disk space than this is free.
     pub free_bytes_min: u64,
 }
@@ -157,6 +164,8 @@ impl Default for DataOptions {
             segment_bytes_max: 64 << 20,
             log_cache_bytes_max: 64 << 20,
             changes_retained_max: 100_000,
+            changes_retained_bytes_max: 1 << 30,
+            changes_retained_for: Duration::from_secs(7 * 24 * 3600),
             free_bytes_min: 512 << 20,
         }
     }
@@ -272,8 +281,10 @@ pub struct PartitioningOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scheme {
-    /// Computed from the brokers' ids.
+    /// Round-robin, after which a gateway spreads the new cluster over its founders' zones.
     #[default]
+    Auto,
+    /// Computed from the brokers' ids.
     RoundRobin,
     /// Computed so that a failed broker's leaderships go evenly to all others.
     Spread,
@@ -285,6 +296,7 @@ impl Scheme {
     /// As it is written in the settings.
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::Auto => "auto",
             Self::RoundRobin => "round-robin",
             Self::Spread => "spread",
             Self::Fixed => "fixed",
@@ -380,6 +392,14 @@ impl Settings for Options {
         ("data.log_cache_bytes_max", "Maximum memory for recent log entries of all partitions, in bytes"),
         ("data.changes_retained_max", "Changes kept per partition for watchers that resume"),
         (
+            "data.changes_retained_bytes_max",
+            "Bytes of changes kept by all partitions of this broker; less while disk space is short",
+        ),
+        (
+            "data.changes_retained_for",
+            "How long changes are kept, unless an exporter needs them; 0s: no limit",
+        ),
+        (
             "data.free_bytes_min",
             "Writes are refused while fewer bytes than this are free on the disk; 0: no check",
         ),
@@ -426,7 +446,7 @@ impl Settings for Options {
         ),
         (
             "partitioning.scheme",
-            "A new cluster's layout: round-robin, spread (failover loads all survivors evenly), or fixed as in partitioning.fixed",
+            "A new cluster's layout: auto (round-robin, then spread over zones), round-robin, spread (failover loads all survivors evenly), or fixed as in partitioning.fixed",
         ),
         (
             "partitioning.fixed",

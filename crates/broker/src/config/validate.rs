@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use evenkeel_cluster::placement::{Distribution, DistributionError, FixedPartition};
+use evenkeel_cluster::placement::{Distribution, FixedPartition};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, Priority};
 use evenkeel_server::http::HostNames;
 use evenkeel_settings::THREADS_MAX;
 use evenkeel_transport::{Checked, ClusterRole, Security};
 
+use super::error::{DURATION_MAX, OptionsError, quoted, refuse};
 use super::{
     BrokerAddress, ClusterOptions, FixedPartitionOptions, NetworkOptions, Options, PartitioningOptions,
     Scheme, exporters,
@@ -25,21 +26,8 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 const LOG_ENTRIES_MAX: u64 = 4_000_000;
 /// Most partitions of one cluster.
 pub const PARTITIONS_MAX: u32 = 100_000;
-/// Longest interval or time-out that makes sense in a cluster that fails over in milliseconds.
-pub const DURATION_MAX: Duration = Duration::from_secs(600);
 const REPLACE_AFTER_MIN: Duration = Duration::from_secs(1);
 const REPLACE_AFTER_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-
-/// An invalid setting.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OptionsError {
-    /// One key.
-    #[error(transparent)]
-    Setting(#[from] evenkeel_transport::OptionsError),
-    /// The replicas as a whole.
-    #[error(transparent)]
-    Distribution(#[from] DistributionError),
-}
 
 /// What valid options amount to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -180,6 +168,7 @@ impl Options {
             ("data.segment_bytes_max", data.segment_bytes_max, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
             ("data.log_cache_bytes_max", data.log_cache_bytes_max, 1, SIZE_MAX),
             ("data.changes_retained_max", data.changes_retained_max, 1, SIZE_MAX),
+            ("data.changes_retained_bytes_max", data.changes_retained_bytes_max, 1 << 20, SIZE_MAX),
             ("data.free_bytes_min", data.free_bytes_min, 0, SIZE_MAX),
             ("raft.snapshot_after_entries", raft.snapshot_after_entries, 1, LOG_ENTRIES_MAX),
             ("raft.log_entries_kept", raft.log_entries_kept, 1, LOG_ENTRIES_MAX),
@@ -238,7 +227,7 @@ impl Options {
             return Err(refuse("partitioning.scheme", quoted(scheme.name()), problem, remedy));
         }
         match scheme {
-            Scheme::RoundRobin => {
+            Scheme::Auto | Scheme::RoundRobin => {
                 return Ok(Distribution::round_robin(&nodes, partitions, replication_factor)?);
             }
             Scheme::Spread => return Ok(Distribution::spread(&nodes, partitions, replication_factor)?),
@@ -274,21 +263,6 @@ fn parse_fixed(entry: &FixedPartitionOptions) -> Result<FixedPartition, OptionsE
     };
     let nodes = entry.nodes.iter().map(parse).collect::<Result<_, _>>()?;
     Ok(FixedPartition { partition: PartitionId(entry.partition_id), nodes })
-}
-
-pub(crate) fn refuse(
-    key: &'static str,
-    value: impl ToString,
-    problem: impl Into<String>,
-    remedy: impl Into<String>,
-) -> OptionsError {
-    let (value, problem, remedy) = (value.to_string(), problem.into(), remedy.into());
-    evenkeel_transport::OptionsError { key, value, problem, remedy }.into()
-}
-
-/// Quotes and escapes, so that the message stays one line.
-pub(super) fn quoted(value: &str) -> String {
-    format!("{value:?}")
 }
 
 fn text(duration: Duration) -> String {
@@ -375,7 +349,7 @@ mod tests {
             ("transfer.probe_timeout = 20m: is out of range", |o| o.transfer.probe_timeout = ms(1_200_000)),
             ("transfer.lag_bytes_max = 0: is out of range; set 1", |o| o.transfer.lag_bytes_max = 0),
             ("limits.in_flight_writes_max = 0: is out of range", |o| o.limits.in_flight_writes_max = 0),
-            ("partitioning.scheme = \"round-robin\": leaves the 1 entries", |o| {
+            ("partitioning.scheme = \"auto\": leaves the 1 entries", |o| {
                 o.partitioning.fixed = vec![FixedPartitionOptions { partition_id: 1, nodes: vec![] }];
             }),
             ("partitioning.fixed: partition 2 has no entry; add", |o| {

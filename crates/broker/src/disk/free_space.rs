@@ -55,6 +55,10 @@ const LOG_BYTES_MAX: u64 = 8 << 30;
 /// Trimming takes time, and some space itself.
 const TRIM_MARGIN_BYTES_MIN: u64 = 128 << 20;
 
+/// Retained changes may use this fraction of the disk, and always enough for watchers that keep up.
+const CHANGES_SHARE: u64 = 8;
+const CHANGES_BYTES_MIN: u64 = 16 << 20;
+
 /// How much disk space is left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Headroom {
@@ -106,14 +110,24 @@ fn log_bytes_max(headroom: Headroom, space: Option<DiskSpace>, least: u64, held:
     let hardly_any = (least / LOG_SHARE).min(LOG_BYTES_MAX);
     match (headroom, space) {
         (Headroom::Enough, Some(space)) => {
-            // Trim early, so that no write is refused because of entries that are no longer needed.
-            let spared = least.saturating_add((least / 4).max(TRIM_MARGIN_BYTES_MIN));
-            let left = held.saturating_add(space.free_bytes).saturating_sub(spared);
+            let left = spare_bytes(space, least, held);
             (space.size_bytes / LOG_SHARE).min(LOG_BYTES_MAX).min(left.max(hardly_any))
         }
         (Headroom::Enough, None) => LOG_BYTES_MAX,
         (Headroom::Low | Headroom::Exhausted, _) => hardly_any,
     }
+}
+
+/// The budget for retained changes, given that they take `held`. They go before any write is refused. Pure.
+fn changes_bytes_max(space: Option<DiskSpace>, least: u64, held: u64) -> u64 {
+    let Some(space) = space else { return u64::MAX };
+    (space.size_bytes / CHANGES_SHARE).min(spare_bytes(space, least, held)).max(CHANGES_BYTES_MIN)
+}
+
+/// What a user of `held` bytes may take, and still be trimmed before writes are refused. Pure.
+fn spare_bytes(space: DiskSpace, least: u64, held: u64) -> u64 {
+    let spared = least.saturating_add((least / 4).max(TRIM_MARGIN_BYTES_MIN));
+    held.saturating_add(space.free_bytes).saturating_sub(spared)
 }
 
 /// Cheap handle.
@@ -168,10 +182,22 @@ impl FreeSpace {
     /// The WAL's budget in bytes, given that it holds `held`. With `u64::MAX`, the budget shrinks only once
     /// headroom is low.
     pub async fn log_bytes_max(&self, held: u64) -> u64 {
-        let (space, borrowed) = self.space().await;
-        let space =
-            space.map(|space| DiskSpace { free_bytes: space.free_bytes.saturating_add(borrowed), ..space });
+        let space = self.lasting_space().await;
         log_bytes_max(self.headroom(), space, self.free_bytes_min, held)
+    }
+
+    /// The budget for retained changes in bytes, given that they take `held`.
+    pub async fn changes_bytes_max(&self, held: u64) -> u64 {
+        if self.free_bytes_min == 0 {
+            return u64::MAX;
+        }
+        changes_bytes_max(self.lasting_space().await, self.free_bytes_min, held)
+    }
+
+    /// The disk's space once compactions have returned what they borrowed.
+    async fn lasting_space(&self) -> Option<DiskSpace> {
+        let (space, borrowed) = self.space().await;
+        space.map(|space| DiskSpace { free_bytes: space.free_bytes.saturating_add(borrowed), ..space })
     }
 
     /// The disk's space, and how much of it compactions have borrowed.

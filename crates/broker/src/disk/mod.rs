@@ -3,10 +3,12 @@
 //! are not voters, [`free_space`] keeps the disk from filling, and [`vanished`] notices when the directory
 //! disappears.
 
+pub mod flow_control;
 pub mod free_space;
 pub mod inventory;
 pub mod layout;
 pub mod map_cache;
 pub mod marks;
 pub mod open;
+pub mod shares;
 pub mod vanished;

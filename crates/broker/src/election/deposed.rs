@@ -22,7 +22,7 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::replica::Replica;
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 use crate::replication::wire;
 
 /// A candidate that wins usually does so within this time, and is heard a round trip later. In total, a
@@ -49,7 +49,7 @@ pub async fn lead_again(replica: Arc<Replica>, peers: Peers, epoch: Epoch) {
     loop {
         let round_trip = peers.get(candidate(&replica)).map_or(Duration::ZERO, |peer| peer.round_trip());
         // Under load, an election takes as long as a write does. A probe may have been lucky.
-        let round_trip = round_trip.max(replica.write_latency());
+        let round_trip = round_trip.max(replica.write_latency()).max(replica.quorum_distance());
         if !stays_leaderless(successor.as_mut(), round_trip, || may_win(&replica, &peers)).await {
             return;
         }
@@ -57,7 +57,7 @@ pub async fn lead_again(replica: Arc<Replica>, peers: Peers, epoch: Epoch) {
             biased;
             // A slow candidate has won after all. Campaigning now could take the leadership back.
             () = successor.as_mut() => return,
-            _ = timeout(RELEASE_TIMEOUT, release_lease(&replica, &peers, epoch)) => {}
+            _ = timeout(RELEASE_TIMEOUT + replica.longest_distance(), release_lease(&replica, &peers, epoch)) => {}
         }
         if !replica.is_voting() {
             break;

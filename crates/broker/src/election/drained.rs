@@ -105,7 +105,7 @@ mod tests {
     use crate::config::Options;
     use crate::election::schedule::{ElectionTimes, Order};
     use crate::registry::Registry;
-    use crate::replication::peer::Peers;
+    use crate::replication::peers::Peers;
     use crate::status::Identity;
 
     async fn until(holds: impl Fn() -> bool) {

@@ -33,6 +33,8 @@ pub enum Impediment {
     /// Its state database is damaged, so it may be unable to send a snapshot.
     Damaged,
     DiskHangs,
+    /// Its syncs or compactions are much slower than the other brokers'.
+    StorageLags,
     /// No other broker connects to it.
     Unreachable,
 }
@@ -48,6 +50,7 @@ struct Inner {
     state: Mutex<State>,
     wake: Notify,
     times: ElectionTimes,
+    order: Order,
 }
 
 struct State {
@@ -58,6 +61,8 @@ struct State {
     campaigned_at: HashMap<PartitionId, Instant>,
     /// When each replica voted for a candidate that has not been heard since.
     voted: HashMap<PartitionId, Instant>,
+    /// The replicas that have waited for distant higher ranks since they last heard a leader.
+    deferred: HashSet<PartitionId>,
     /// Why this broker is deprioritized.
     impediments: HashSet<Impediment>,
     /// A stopping broker no longer campaigns.
@@ -82,11 +87,12 @@ impl Elector {
             heard: HashMap::new(),
             campaigned_at: HashMap::new(),
             voted: HashMap::new(),
+            deferred: HashSet::new(),
             impediments: HashSet::new(),
             is_stopping: false,
             broker_heard_at: None,
         };
-        Self(Arc::new(Inner { state: Mutex::new(state), wake: Notify::new(), times }))
+        Self(Arc::new(Inner { state: Mutex::new(state), wake: Notify::new(), times, order }))
     }
 
     /// Watches a replica; `new` if its partition has had no leader yet, as far as this disk knows.
@@ -101,6 +107,7 @@ impl Elector {
         state.schedule.remove(partition.0);
         state.heard.remove(&partition);
         state.campaigned_at.remove(&partition);
+        state.deferred.remove(&partition);
         state.voted.remove(&partition);
     }
 
@@ -138,6 +145,7 @@ impl Elector {
         if state.schedule.heard(partition.0, now) {
             self.0.wake.notify_one();
         }
+        state.deferred.remove(&partition);
         state.heard.insert(partition, now).map(|before| now - before)
     }
 
@@ -189,9 +197,9 @@ impl Elector {
     }
 
     /// This replica granted a pre-vote, so campaigning now would only split the vote. Under load, the stagger
-    /// alone does not keep candidates apart.
-    pub fn promised(&self, partition: PartitionId) {
-        let until = clock::now() + self.0.times.stagger;
+    /// alone does not keep candidates apart. The request for the vote follows a round trip later.
+    pub fn promised(&self, partition: PartitionId, distance: Duration) {
+        let until = clock::now() + self.0.times.stagger + distance * 3 / 2;
         self.0.state.lock().schedule.hold(partition.0, Some(until));
     }
 
@@ -229,6 +237,7 @@ impl Elector {
         {
             let mut state = self.0.state.lock();
             state.schedule.leading(partition.0, leads, clock::now());
+            state.deferred.remove(&partition);
             // While it led, there was nobody to hear.
             state.heard.remove(&partition);
         }
@@ -252,6 +261,10 @@ impl Elector {
     /// Whether leadership should come here only if nobody else can take it.
     pub fn is_deprioritized(&self) -> bool {
         !self.0.state.lock().impediments.is_empty()
+    }
+
+    pub fn has_impediment(&self, why: Impediment) -> bool {
+        self.0.state.lock().impediments.contains(&why)
     }
 
     /// Whether this broker could not lead, even if nobody else can.
@@ -289,13 +302,31 @@ impl Elector {
     fn may_campaign(&self, replica: &Replica) -> bool {
         let now = clock::now();
         let voting = replica.raft_metrics().state == ServerState::Candidate;
+        let in_flight =
+            replica.quorum_distance() * 3 / 2 + if voting { self.0.times.lease } else { Duration::ZERO };
         let mut state = self.0.state.lock();
         let last = state.campaigned_at.get(&replica.partition());
-        if voting && last.is_some_and(|at| now - *at < self.0.times.lease) {
+        if last.is_some_and(|at| now - *at < in_flight) {
             return false;
         }
         state.campaigned_at.insert(replica.partition(), now);
         true
+    }
+
+    /// A distant replica heard the leader later than this one, and its pre-vote takes as long again to arrive. So
+    /// the first campaign waits for distant higher ranks. Returns whether it does. Only the order of candidates
+    /// depends on the measurement.
+    fn defer_for_distance(&self, replica: &Replica) -> bool {
+        let (partition, distance) =
+            (replica.partition(), replica.distance_to_higher_ranks(self.is_deprioritized()));
+        let mut state = self.0.state.lock();
+        let defers = self.0.order == Order::ByRank && !distance.is_zero() && state.deferred.insert(partition);
+        if defers {
+            state.schedule.skip_campaign(partition.0);
+            state.schedule.hold(partition.0, Some(clock::now() + distance * 3 / 2));
+            self.0.wake.notify_one();
+        }
+        defers
     }
 
     /// Postpones the campaign of a replica that waits for its disk. Its leader, if any, is waiting too,
@@ -327,7 +358,7 @@ impl Elector {
                     self.0.wake.notify_one();
                 } else if replica.awaits_disk() {
                     self.postpone(replica);
-                } else if self.may_campaign(replica) {
+                } else if !self.defer_for_distance(replica) && self.may_campaign(replica) {
                     tokio::spawn(campaign(replica.clone(), failures));
                 }
             }
@@ -374,7 +405,7 @@ mod tests {
     async fn a_voter_campaigns_only_after_a_refusal_or_timeout() {
         let elector = overdue().await;
         let until = elector.votes(PARTITION);
-        elector.promised(PARTITION);
+        elector.promised(PARTITION, Duration::ZERO);
         tokio::time::advance(LEASE - Duration::from_millis(1)).await;
         assert_eq!(due(&elector), 0, "a pre-vote does not shorten the hold");
         elector.refused(PARTITION, until);
@@ -392,7 +423,7 @@ mod tests {
         elector.set_impediment(Impediment::Drained, true);
         let mut campaigns = 0;
         for _ in 0..10 {
-            elector.promised(PARTITION);
+            elector.promised(PARTITION, Duration::ZERO);
             elector.votes(PARTITION);
             tokio::time::advance(LEASE + Duration::from_millis(50)).await;
             campaigns += due(&elector);

@@ -9,11 +9,10 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::deposed;
 use super::elector::Elector;
-use crate::clock;
-use crate::metric_definitions as metric;
 use crate::replica::{Replica, role_of};
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 use crate::status::StatusHub;
+use crate::{clock, metric_definitions as metric};
 
 /// A new leader that cannot serve within this time is no longer timed.
 const TRANSITION_MAX: Duration = Duration::from_secs(30);

@@ -23,7 +23,7 @@ use crate::config::RaftOptions;
 use crate::registry::{Registry, ReplicaList};
 use crate::replica::Replica;
 use crate::replica::quiescence::{Action, Facts};
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 
 /// Parts of a heartbeat interval.
 const SLOTS: u32 = 8;
@@ -205,6 +205,7 @@ impl Ticker {
                     rests,
                     stuck,
                     process: self.process,
+                    sent_at_us: None,
                 });
             }
         }
@@ -275,6 +276,7 @@ pub fn respond(registry: &Registry, elector: &Elector, heartbeat: pb::Pulse) -> 
             .filter(|request| !heartbeat.stuck && quiesce(request).is_some())
             .collect(),
         lease_ms: u32::try_from(registry.lease().as_millis()).unwrap_or(u32::MAX),
+        sent_at_us: heartbeat.sent_at_us,
         yields: elector.is_deprioritized(),
         unfit: elector.is_ineligible(),
         disk_hangs: registry.disk_hangs(),

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_cluster::words::listed;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{ClusterVersion, NodeId};
 use evenkeel_raft_storage::Command;
@@ -21,7 +22,8 @@ use crate::identity::LocalIdentity;
 use crate::metric_definitions as metric;
 use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peer;
+use crate::replication::peers::Peers;
 use crate::status::StatusHub;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -204,8 +206,4 @@ impl PeerState {
             metric::log_went_backwards(theirs.group, self.peer.node, durable);
         }
     }
-}
-
-fn listed(nodes: &BTreeSet<NodeId>) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }

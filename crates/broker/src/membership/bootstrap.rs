@@ -30,7 +30,8 @@ use crate::error::BrokerError;
 use crate::identity::LocalIdentity;
 use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peer;
+use crate::replication::peers::Peers;
 
 /// How long to wait for brokers that are down.
 pub const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -20,7 +20,8 @@ use crate::disk::map_cache::MapCache;
 use crate::identity::{LocalIdentity, rules};
 use crate::metric_definitions as metric;
 use crate::registry::Registry;
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peer;
+use crate::replication::peers::Peers;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between rounds. A gateway's push usually arrives meanwhile.

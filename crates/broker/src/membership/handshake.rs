@@ -30,7 +30,8 @@ use crate::identity::LocalIdentity;
 use crate::identity::rules::{self, Action, Facts, Member, Replies, Reply};
 use crate::metric_definitions as metric;
 use crate::registry::Registry;
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peer;
+use crate::replication::peers::Peers;
 use crate::status::StatusHub;
 
 /// The key of [`Record`] in the system group.

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
+use evenkeel_protocol::{Backoff, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
 
@@ -44,21 +44,20 @@ fn duty(members: pb::GroupMembers, me: NodeId) -> Option<Duty> {
 /// Runs until the replica stops.
 pub async fn finish(replica: Arc<Replica>, transfers: Transfers) {
     let mut changes = replica.raft().server_metrics();
-    let mut pause = RETRY_MIN;
+    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     loop {
         let due = replica
             .leads()
             .and_then(|epoch| Some((epoch.term, duty(replica.logged_members()?, replica.node())?)));
         let changed = if let Some((term, duty)) = due {
             // With slow disks or links, no transfer of a busy partition fits into the usual pause.
-            let transfers = if pause < RETRY_MAX { transfers.clone() } else { transfers.with_long_pause() };
+            let transfers = if backoff.is_at_max() { transfers.with_long_pause() } else { transfers.clone() };
             // Boxed, because every replica has this task and few ever get here.
             Box::pin(attempt(&replica, &transfers, term, duty)).await;
-            let wait = pause + pause.mul_f64(rand::random_range(0.0..0.5));
-            pause = (pause * 2).min(RETRY_MAX);
+            let wait = backoff.next_delay(rand::random(), None);
             timeout(wait, changes.changed()).await.unwrap_or(Ok(()))
         } else {
-            pause = RETRY_MIN;
+            backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
             changes.changed().await
         };
         if changed.is_err() || !replica.await_full_metrics(&changes).await {

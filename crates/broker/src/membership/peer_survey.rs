@@ -20,7 +20,8 @@ use crate::config::{OptionsError, Validated};
 use crate::disk::open::{Hosted, hosted};
 use crate::error::BrokerError;
 use crate::identity::agent_prefix;
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peer;
+use crate::replication::peers::Peers;
 use crate::restart_risk;
 
 /// How long another broker may take to respond.

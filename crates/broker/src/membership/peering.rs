@@ -10,7 +10,8 @@ use evenkeel_protocol::{AgentPrefix, Dialer, NodeId};
 use crate::config::{BrokerAddress, Validated};
 use crate::disk::layout::LayoutFingerprint;
 use crate::error::BrokerError;
-use crate::replication::peer::{Peer, Peers};
+use crate::replication::peer::Peer;
+use crate::replication::peers::Peers;
 
 /// How this broker reaches the others.
 #[derive(Clone)]
@@ -19,7 +20,7 @@ pub struct Peering {
     overrides: BTreeMap<NodeId, BrokerAddress>,
     layout: LayoutFingerprint,
     prefix: AgentPrefix,
-    dialer: Dialer,
+    pub dialer: Dialer,
 }
 
 impl Peering {

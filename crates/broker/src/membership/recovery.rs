@@ -22,7 +22,7 @@ use crate::election::elector::Elector;
 use crate::replica::Replica;
 use crate::replica::fence::{Report, vote_order};
 use crate::replication::network::VOTE_TIMEOUT;
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 use crate::replication::wire;
 use crate::status::StatusHub;
 use crate::{clock, metric_definitions as metric};

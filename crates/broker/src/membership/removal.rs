@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 
 use super::hard_state;
 use crate::replica::Replica;
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 
 /// Whether the replica is empty, or a current leader of its group has a committed membership without it or knows
 /// of its successor. Asks once, and returns within about a second.

@@ -66,6 +66,16 @@ impl Replica {
             && !self.has_quorum(!hangs, Peer::is_writable)
     }
 
+    /// The lowest storage pressure that the followers of some quorum stay within. One that is behind does not count.
+    pub fn pressure_of_majority(&self) -> f32 {
+        let members = self.members();
+        let pressure_of = |peer: &Peer| peer.storage().map_or(0.0, |storage| storage.pressure);
+        let pressures = std::iter::once(0.0).chain(members.voters.iter().map(|peer| pressure_of(peer)));
+        let is_enough =
+            |limit: &f32| self.has_quorum(true, |peer| peer.is_connected() && pressure_of(peer) <= *limit);
+        pressures.filter(is_enough).reduce(f32::min).unwrap_or(0.0)
+    }
+
     /// Whether hung or full disks prevent any commit.
     pub fn lacks_disks(&self) -> bool {
         self.waits_for_disks() || self.full_follower().is_some()
@@ -162,7 +172,7 @@ impl Replica {
         (!self.reaches_quorum_with_space()).then_some(full.node)
     }
 
-    fn commit_index(&self) -> u64 {
+    pub fn commit_index(&self) -> u64 {
         self.raft.metrics().borrow_watched().local_committed.as_ref().map_or(0, |id| id.index())
     }
 }

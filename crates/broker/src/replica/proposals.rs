@@ -19,11 +19,21 @@ use crate::clock;
 /// The error for writes that a stalled leader abandons.
 const ABANDONED: &str = "no majority of the partition's replicas accepts entries from its leader; the write may still take effect";
 
+/// A write, and the tag by which its gateway knows it.
+pub struct TaggedWrite {
+    pub tag: u64,
+    pub command: Command,
+}
+
+/// The bytes of their commands.
+pub fn bytes_of<'a>(writes: impl IntoIterator<Item = &'a TaggedWrite>) -> usize {
+    writes.into_iter().map(|write| write.command.0.len()).sum()
+}
+
 /// Writes of one partition that came in one frame.
 pub struct Writes {
-    /// The gateway's tags of the writes that have no response yet.
-    pub tags: VecDeque<u64>,
-    pub commands: Vec<Command>,
+    /// Those that have no response yet.
+    pub unanswered: VecDeque<TaggedWrite>,
     /// Receives the responses.
     pub results: mpsc::Sender<pb::WriteResult>,
     /// Held until all responses are sent.
@@ -32,8 +42,7 @@ pub struct Writes {
 
 /// Queues the writes for the partition's next batch.
 pub fn propose(replica: Arc<Replica>, permits: &Arc<ProposalPermits>, arrived: Writes) {
-    let bytes = arrived.commands.iter().map(|command| command.0.len()).sum();
-    let count = arrived.tags.len();
+    let (count, bytes) = (arrived.unanswered.len(), bytes_of(&arrived.unanswered));
     replica.batcher.add(arrived, count, bytes);
     propose_next(replica, permits.clone());
 }
@@ -62,7 +71,8 @@ async fn propose_batch(replica: &Arc<Replica>, permits: &Arc<ProposalPermits>) {
     // Writes that did not fit need not wait for this batch.
     propose_next(replica.clone(), permits.clone());
     let mut commands = Vec::with_capacity(batch.count);
-    arrived.iter_mut().for_each(|arrived| commands.append(&mut arrived.commands));
+    let writes = arrived.iter_mut().flat_map(|arrived| &mut arrived.unanswered);
+    commands.extend(writes.map(|write| Command(std::mem::take(&mut write.command.0))));
     let bytes = commands.iter().map(|command| command.0.len()).sum();
     let spans = LeaderSpans::begin(replica.partition().0, &mut commands);
     let mut proposed = Proposed::new(arrived, spans);
@@ -120,18 +130,20 @@ impl Proposed {
 
     /// Sends the next write's outcome to its gateway.
     fn respond(&mut self, response: WriteResponse) {
-        let Some(Writes { tags, results, .. }) = self.arrived.front_mut() else { return };
+        let Some(Writes { unanswered, results, .. }) = self.arrived.front_mut() else { return };
         self.spans.end(self.number, &response);
         self.number += 1;
         self.applied += usize::from(matches!(response, WriteResponse::Outcome(_)));
-        let result = tags.pop_front().map(|tag| pb::WriteResult { tag, result: Some(response) });
+        let result = unanswered
+            .pop_front()
+            .map(|TaggedWrite { tag, .. }| pb::WriteResult { tag, result: Some(response) });
         // A gateway that has disconnected retries elsewhere.
         if let Some(result) = result
             && let Err(TrySendError::Full(result)) = results.try_send(result)
         {
             self.late.push(result);
         }
-        if tags.is_empty()
+        if unanswered.is_empty()
             && let Some(Writes { results, permits, .. }) = self.arrived.pop_front()
             && !self.late.is_empty()
         {
@@ -168,7 +180,16 @@ mod tests {
 
     fn arrived(tags: std::ops::Range<u64>, results_max: usize) -> (Writes, mpsc::Receiver<pb::WriteResult>) {
         let (results, responses) = mpsc::channel(results_max);
-        (Writes { tags: tags.collect(), commands: Vec::new(), results, permits: None }, responses)
+        (
+            Writes {
+                unanswered: tags
+                    .map(|tag| TaggedWrite { tag, command: Command(Default::default()) })
+                    .collect(),
+                results,
+                permits: None,
+            },
+            responses,
+        )
     }
 
     fn proposed(arrived: Vec<Writes>) -> Proposed {

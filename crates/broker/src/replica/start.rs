@@ -26,7 +26,7 @@ use crate::config::Options;
 use crate::error::BrokerError;
 use crate::metric_definitions::ReplicaMetrics;
 use crate::replication::network::Network;
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 use crate::replication::snapshot_sender::SnapshotPermits;
 use crate::replication::state::ReplicationState;
 

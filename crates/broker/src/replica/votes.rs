@@ -30,10 +30,39 @@ impl Replica {
     pub(super) async fn await_election(&self) {
         let is_decided = |metrics: &RaftMetrics| metrics.state != ServerState::Candidate;
         if !is_decided(&self.raft.metrics().borrow_watched()) {
-            let timeout = Some(Duration::from_millis(FREEZE_MS_MAX));
+            let timeout = Some(Duration::from_millis(FREEZE_MS_MAX) + self.quorum_distance());
             // The caller's next request to openraft shows the result.
             let _ = self.raft.wait(timeout).metrics(is_decided, "the election is decided").await;
         }
+    }
+
+    /// The distance within which a majority responds; zero if none does.
+    pub fn quorum_distance(&self) -> Duration {
+        let (members, now) = (self.members(), clock::now());
+        let live = members.voters.iter().filter(|peer| peer.responded_within(now, self.lease));
+        let mut distances: Vec<_> = live.map(|peer| (peer.node, peer.distance())).collect();
+        distances.push((self.node, Duration::ZERO));
+        let reaches_quorum = |limit: &Duration| {
+            members
+                .set
+                .quorum()
+                .is_met(|voter| distances.iter().any(|(node, far)| *node == voter && far <= limit))
+        };
+        distances.iter().map(|(_, far)| *far).filter(reaches_quorum).min().unwrap_or_default()
+    }
+
+    /// The sum of the distances to the live voters that should campaign before this one.
+    pub fn distance_to_higher_ranks(&self, is_deprioritized: bool) -> Duration {
+        let (members, now) = (self.members(), clock::now());
+        let own = (is_deprioritized, members.set.rank(self.node));
+        let higher =
+            members.voters.iter().filter(|peer| (peer.is_deprioritized(), members.set.rank(peer.node)) < own);
+        higher.filter(|peer| peer.responded_within(now, self.lease)).map(|peer| peer.distance()).sum()
+    }
+
+    /// The distance to the farthest voter.
+    pub fn longest_distance(&self) -> Duration {
+        self.members().voters.iter().map(|peer| peer.distance()).max().unwrap_or_default()
     }
 
     /// Whether the replica had never voted when it started, so that it knows of no earlier leader.

@@ -31,8 +31,9 @@ use tokio::time::timeout;
 use self::pipeline::Pipeline;
 pub use self::vote::VOTE_TIMEOUT;
 use super::catch_up::Throttle;
-use super::peer::{Peer, Peers};
+use super::peer::Peer;
 use super::peer_stream::{AppendStream, Enqueued};
+use super::peers::Peers;
 use super::progress::Backoff;
 pub use super::progress::IN_FLIGHT_REQUESTS_MAX;
 use super::snapshot_sender::SnapshotPermits;
@@ -181,7 +182,8 @@ impl Client {
 
 impl NetBackoff<C> for Box<Client> {
     fn backoff(&self) -> Option<openraft::network::Backoff> {
-        let pauses = std::iter::successors(Some(RETRY_MIN), |pause| Some((*pause * 2).min(RETRY_MAX)));
+        let mut backoff = evenkeel_protocol::Backoff::new(RETRY_MIN, RETRY_MAX);
+        let pauses = std::iter::repeat_with(move || backoff.next_delay(rand::random(), None));
         Some(openraft::network::Backoff::new(pauses))
     }
 }

@@ -13,7 +13,7 @@ use evenkeel_protocol::internal::v1::handshake_client::HandshakeClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::{
-    AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, wire_version,
+    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, wire_version,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -24,15 +24,15 @@ use tonic::{Code, Status, Streaming};
 use super::duplicate_id::{DuplicateDetector, Process};
 use super::in_flight::InFlightCounter;
 use super::peer_stream::{AppendStream, Frames, PeerStream};
-pub use super::peers::Peers;
 use crate::clock;
+use crate::replication::round_trips::RoundTrips;
 use crate::stop::Stop;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A paused process or a cut link is detected within two of these.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
-const RECONNECT_MS_MIN: u64 = 20;
-const RECONNECT_MS_MAX: u64 = 500;
+const RECONNECT_MIN: Duration = Duration::from_millis(30);
+const RECONNECT_MAX: Duration = Duration::from_millis(750);
 /// Consecutive failed attempts to connect before a warning. Most peers that restart are back sooner.
 const FAILURES_BEFORE_WARNING: u32 = 15;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
@@ -62,7 +62,7 @@ pub struct Peer {
     pub(super) in_flight_bytes: InFlightCounter,
     pub(super) created_at: Instant,
     responded_at: Mutex<Option<Instant>>,
-    round_trip: Mutex<Duration>,
+    round_trips: Mutex<RoundTrips>,
     // From its last response to a node heartbeat.
     deprioritized: AtomicBool,
     ineligible: AtomicBool,
@@ -70,6 +70,7 @@ pub struct Peer {
     disk_hangs: AtomicBool,
     writable_peers: Mutex<Vec<u64>>,
     lease_ms: AtomicU32,
+    storage: Mutex<Option<pb::StorageLoad>>,
 }
 
 /// The peer stream is down.
@@ -119,7 +120,8 @@ impl Peer {
             in_flight_bytes: InFlightCounter::default(),
             created_at: clock::now(),
             responded_at: Mutex::new(None),
-            round_trip: Mutex::default(),
+            round_trips: Mutex::default(),
+            storage: Mutex::default(),
             deprioritized: AtomicBool::new(false),
             ineligible: AtomicBool::new(false),
             full: AtomicBool::new(false),
@@ -158,7 +160,7 @@ impl Peer {
         HandshakeClient::new(self.channel())
     }
 
-    /// Completes once the broker has been removed from [`Peers`], or has another address there.
+    /// Completes once the broker has been removed from [`super::peers::Peers`], or has another address there.
     pub async fn retired(&self) {
         self.retired.cancelled().await;
     }
@@ -258,20 +260,31 @@ impl Peer {
         Duration::from_millis(self.lease_ms.load(Ordering::Relaxed).into())
     }
 
-    /// The round-trip time of the probe before the last transfer to the peer; zero before the first.
+    /// The shortest recent round trip; zero before the first. Timeouts may rest on it, and safety never.
     pub fn round_trip(&self) -> Duration {
-        *self.round_trip.lock()
+        self.round_trips.lock().shortest()
     }
 
-    /// Records the round-trip time of a probe.
-    pub fn set_round_trip(&self, round_trip: Duration) {
-        *self.round_trip.lock() = round_trip;
+    /// See [`evenkeel_cluster::distance`].
+    pub fn distance(&self) -> Duration {
+        evenkeel_cluster::distance(self.round_trip())
+    }
+
+    /// How well its storage keeps up; `None` if it is not connected, or runs a release before 0.4.0.
+    pub fn storage(&self) -> Option<pb::StorageLoad> {
+        self.storage.lock().filter(|_| self.is_connected())
+    }
+
+    /// Records the round trip of a node heartbeat or a probe. Only probes measure a release before 0.4.0.
+    pub fn record_round_trip(&self, took: Duration) {
+        self.round_trips.lock().record(took);
     }
 
     /// Sends this broker's node heartbeat. It is dropped if the queue is full or the peer stream is down.
     pub fn send_node_heartbeat(&self, heartbeat: pb::Pulse) {
         if let Some(stream) = self.stream.lock().as_ref() {
-            stream.send_node_heartbeat(heartbeat);
+            let sent_at_us = u64::try_from((clock::now() - self.created_at).as_micros()).ok();
+            stream.send_node_heartbeat(pb::Pulse { sent_at_us, ..heartbeat });
         }
     }
 
@@ -291,21 +304,22 @@ impl Peer {
         on_response: impl Fn(&pb::PulseAnswer),
         mut stop: Stop,
     ) {
-        let mut pause_ms = RECONNECT_MS_MIN;
+        let fresh = Backoff::new(RECONNECT_MIN, RECONNECT_MAX);
+        let mut backoff = fresh;
         loop {
             tokio::select! {
-                connected = self.run_stream(&on_response) => if connected { pause_ms = RECONNECT_MS_MIN },
+                connected = self.run_stream(&on_response) => if connected { backoff = fresh },
                 () = stop.requested() => return,
                 () = self.retired() => return,
             }
-            let jitter = rand::random_range(0..=pause_ms / 2);
+            let pause = backoff.next_delay(rand::random(), None);
             tokio::select! {
-                () = tokio::time::sleep(Duration::from_millis(pause_ms + jitter)) => {}
+                () = tokio::time::sleep(pause) => {}
                 () = self.retry.notified() => {}
                 () = stop.requested() => return,
                 () = self.retired() => return,
             }
-            pause_ms = (pause_ms * 2).min(RECONNECT_MS_MAX);
+
             if self.responded_at.lock().is_none_or(|at| clock::now() - at > lease) {
                 self.lease_ms.store(LEASE_IRRELEVANT, Ordering::Relaxed);
             }
@@ -390,6 +404,10 @@ impl Peer {
         self.full.store(response.full, Ordering::Relaxed);
         self.disk_hangs.store(response.disk_hangs, Ordering::Relaxed);
         self.lease_ms.store(response.lease_ms, Ordering::Relaxed);
+        *self.storage.lock() = response.storage;
+        if let Some(sent_at) = response.sent_at_us.map(Duration::from_micros) {
+            self.record_round_trip((clock::now() - self.created_at).saturating_sub(sent_at));
+        }
     }
 
     /// Makes the peer stream available until the result is dropped.

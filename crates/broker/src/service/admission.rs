@@ -2,16 +2,19 @@
 
 use std::sync::Arc;
 
-use evenkeel_protocol::internal::v1::{self as pb, refused::Reason};
+use evenkeel_protocol::internal::v1::refused::Reason;
+use evenkeel_protocol::internal::v1::{self as pb};
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
-use evenkeel_raft_storage::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::registry::Registry;
+use crate::replica::proposals::{TaggedWrite, bytes_of};
 use crate::replica::{ReadRefusal, Replica, refused};
 
 /// Maximum bytes of commands in flight.
 pub const WRITES_BYTES_MAX: usize = 256 << 20;
+/// Bulk writes leave one part in this many to others.
+const RESERVED_SHARE: usize = 8;
 /// Maximum gets and lists that are reading or waiting for a thread.
 pub const READS_MAX: usize = 4_096;
 /// Additional gets of cached records, because the others may all be waiting for the disk.
@@ -21,6 +24,7 @@ const CACHED_READS_MAX: usize = 1_024;
 /// overload.
 #[derive(Clone)]
 pub struct InFlightLimits {
+    writes_max: usize,
     writes: Arc<Semaphore>,
     /// A permit for each byte.
     write_bytes: Arc<Semaphore>,
@@ -32,6 +36,7 @@ impl InFlightLimits {
     /// Allows `writes_max` writes in flight.
     pub fn new(writes_max: usize) -> Self {
         Self {
+            writes_max,
             writes: Arc::new(Semaphore::new(writes_max)),
             write_bytes: Arc::new(Semaphore::new(WRITES_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(READS_MAX)),
@@ -59,22 +64,26 @@ impl InFlightLimits {
     pub fn for_writes(
         &self,
         partition: PartitionId,
-        commands: &[Command],
+        writes: &[TaggedWrite],
+        is_bulk: bool,
     ) -> (usize, Option<[OwnedSemaphorePermit; 2]>) {
         if partition == SYSTEM_GROUP {
-            return (commands.len(), None);
+            return (writes.len(), None);
         }
-        let take = |semaphore: &Arc<Semaphore>, count: usize| {
-            Arc::clone(semaphore).try_acquire_many_owned(u32::try_from(count).unwrap_or(u32::MAX)).ok()
+        let take = |semaphore: &Arc<Semaphore>, count: usize, max: usize| {
+            let reserved = if is_bulk { max / RESERVED_SHARE } else { 0 };
+            let permit =
+                Arc::clone(semaphore).try_acquire_many_owned(u32::try_from(count).unwrap_or(u32::MAX)).ok();
+            permit.filter(|_| semaphore.available_permits() >= reserved)
         };
-        let mut bytes: usize = commands.iter().map(|command| command.0.len()).sum();
-        for count in (1..=commands.len()).rev() {
-            if let Some(writes) = take(&self.writes, count)
-                && let Some(bytes) = take(&self.write_bytes, bytes)
+        let mut bytes = bytes_of(writes);
+        for count in (1..=writes.len()).rev() {
+            if let Some(writes) = take(&self.writes, count, self.writes_max)
+                && let Some(bytes) = take(&self.write_bytes, bytes, WRITES_BYTES_MAX)
             {
                 return (count, Some([writes, bytes]));
             }
-            bytes -= commands[count - 1].0.len();
+            bytes -= writes[count - 1].command.0.len();
         }
         (0, None)
     }
@@ -111,11 +120,11 @@ mod tests {
 
     #[test]
     fn writes_are_limited_by_number_and_size() {
-        let commands = [1, 2, 3, 4].map(|bytes| Command(vec![0; bytes << 20].into()));
+        let commands = [1, 2, 3, 4].map(|bytes| write_of(bytes << 20));
         for (writes_max, mib_taken, fit) in [(9, 0, 4), (3, 0, 3), (9, 247, 3), (9, 252, 2), (0, 0, 0)] {
             let limits = InFlightLimits::new(writes_max);
             let _taken = limits.write_bytes.try_acquire_many(mib_taken << 20).unwrap();
-            let (admitted, taken) = limits.for_writes(PartitionId(1), &commands);
+            let (admitted, taken) = limits.for_writes(PartitionId(1), &commands, false);
             assert_eq!(admitted, fit);
             assert_eq!(limits.writes.available_permits(), writes_max - fit);
             drop(taken);
@@ -126,14 +135,25 @@ mod tests {
     #[test]
     fn the_system_group_is_exempt() {
         let limits = InFlightLimits::new(1);
-        let commands = [Command(vec![1; 10].into()), Command(vec![2; 10].into())];
-        let (admitted, _taken) = limits.for_writes(PartitionId(1), &commands);
+        let commands = [10, 10].map(write_of);
+        let (admitted, _taken) = limits.for_writes(PartitionId(1), &commands, false);
         assert_eq!(admitted, 1);
-        assert_eq!(limits.for_writes(PartitionId(2), &commands).0, 0);
-        assert_eq!(limits.for_writes(SYSTEM_GROUP, &commands).0, 2);
+        assert_eq!(limits.for_writes(PartitionId(2), &commands, false).0, 0);
+        assert_eq!(limits.for_writes(SYSTEM_GROUP, &commands, false).0, 2);
 
         let _taken = limits.for_reads(1, READS_MAX, || false).unwrap();
         assert_eq!(limits.for_reads(2, 1, || false).unwrap_err().reason(), Reason::Overloaded);
         assert!(limits.for_reads(SYSTEM_GROUP.0, 1, || false).is_ok());
+    }
+
+    fn write_of(bytes: usize) -> TaggedWrite {
+        TaggedWrite { tag: 0, command: evenkeel_raft_storage::Command(vec![0; bytes].into()) }
+    }
+
+    #[test]
+    fn bulk_writes_leave_capacity_for_others() {
+        let (limits, writes) = (InFlightLimits::new(16), [1; 16].map(write_of));
+        let (admitted, _taken) = limits.for_writes(PartitionId(1), &writes, true);
+        assert_eq!((admitted, limits.for_writes(PartitionId(1), &writes, false).0), (14, 2));
     }
 }

@@ -21,8 +21,9 @@ use tonic::{Status, Streaming};
 
 use super::append_budget::{Admitted, AppendBudget, Request as AppendRequest};
 use super::newest_streams::{NewestStreams, Replaced, StreamKind, StreamNumber};
-use super::raft::{RaftService, not_hosted};
+use super::raft_service::{RaftService, not_hosted};
 use crate::clock;
+use crate::disk::flow_control::FlowControl;
 use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::election::elector::Elector;
 use crate::election::ticker;
@@ -32,7 +33,7 @@ use crate::replica::spans::FollowerSpans;
 use crate::replication::coalesce::coalesce;
 use crate::replication::duplicate_id::Process;
 use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 use crate::replication::wire;
 
 /// Results waiting for the connection. A full queue slows the reading of requests.
@@ -54,6 +55,7 @@ pub fn receive(
         elector: service.elector.clone(),
         peers: service.peers.clone(),
         free_space: service.free_space.clone(),
+        flow: service.flow.clone(),
         results,
         node_heartbeats,
         newest: service.inbound.newest.clone(),
@@ -66,13 +68,6 @@ pub fn receive(
     };
     tokio::spawn(receiver.run(inbound));
     result_frames(results_rx, node_heartbeats_rx)
-}
-
-/// What the inbound streams of all peers share.
-#[derive(Default)]
-pub struct Inbound {
-    newest: NewestStreams,
-    budget: AppendBudget,
 }
 
 /// A replication stream that a leader has opened. Dropping it cancels it.
@@ -124,6 +119,7 @@ struct Receiver {
     elector: Elector,
     peers: Peers,
     free_space: FreeSpace,
+    flow: FlowControl,
     results: mpsc::Sender<pb::AppendResult>,
     node_heartbeats: mpsc::Sender<pb::PulseAnswer>,
     newest: NewestStreams,
@@ -206,7 +202,12 @@ impl Receiver {
         let full = self.free_space.headroom() == Headroom::Exhausted;
         let takers = self.peers.writable();
         let response = ticker::respond(&self.registry, &self.elector, heartbeat);
-        let _ = self.node_heartbeats.try_send(pb::PulseAnswer { full, takers, ..response });
+        let _ = self.node_heartbeats.try_send(pb::PulseAnswer {
+            full,
+            takers,
+            storage: Some(self.flow.load()),
+            ..response
+        });
     }
 
     /// Completes when the other broker has opened a newer stream.

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::internal::v1::{broker_server, refused::Reason};
+use evenkeel_protocol::internal::v1::broker_server;
+use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::{NodeId, v1};
 use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader};
 use futures::StreamExt;
@@ -16,6 +17,7 @@ use super::admission::{InFlightLimits, readable, unknown_partition};
 use super::writes::Writer;
 use super::{gets, watches};
 use crate::change_feed::ChangeFeeds;
+use crate::disk::flow_control::FlowControl;
 use crate::disk::free_space::FreeSpace;
 use crate::election::drained::Drained;
 use crate::export::exporter::Exporting;
@@ -39,6 +41,7 @@ pub struct BrokerService {
     pub feeds: Arc<ChangeFeeds>,
     pub proposal_permits: Arc<ProposalPermits>,
     pub free_space: FreeSpace,
+    pub flow: FlowControl,
     pub identity: LocalIdentity,
 }
 
@@ -59,6 +62,7 @@ impl broker_server::Broker for BrokerService {
             limits,
             permits: self.proposal_permits.clone(),
             free_space: self.free_space.clone(),
+            flow: self.flow.clone(),
         };
         Ok(Response::new(writer.serve(request.into_inner())))
     }

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::export::exporter::{ExportReport, Exporting};
 use crate::replica::{Replica, role_of};
-use crate::service::monitoring::{Running, starting};
+use crate::service::running::{Running, starting};
 
 /// Set once the replicas run.
 type Exporters = Arc<OnceLock<Running>>;

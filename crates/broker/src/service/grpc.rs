@@ -28,7 +28,8 @@ use crate::membership::handshake::Handshake;
 use crate::membership::lobby::Lobby;
 use crate::membership::sponsor::Sponsor;
 use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
-use crate::service::raft::RaftService;
+use crate::service::raft_service::RaftService;
+use crate::service::relay::Relay;
 use crate::stop::Stop;
 
 /// Requests and watches on one connection: a client's watch takes one stream for each partition that is led
@@ -49,11 +50,14 @@ const FRAME_BYTES_MAX: u32 = 60 << 10;
 /// A peer that vanished is noticed within two of these.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// Replication, handshakes and joining are for brokers only, the rest of this port for gateways too.
+/// Gateways may call these services. Everything else is for brokers only.
 fn need(path: &str) -> Need {
-    let services =
-        ["/evenkeel.internal.v1.Raft/", "/evenkeel.internal.v1.Handshake/", "/evenkeel.internal.v1.Joining/"];
-    if services.iter().any(|service| path.starts_with(service)) { Need::Broker } else { Need::Nothing }
+    let service = path.strip_prefix("/evenkeel.internal.v1.").and_then(|call| call.split_once('/'));
+    if matches!(service, Some(("Broker" | "Membership" | "Integrity", _))) {
+        Need::Nothing
+    } else {
+        Need::Broker
+    }
 }
 
 /// The names of gateways' reads in traces. Writes are named by their commands, and the other calls belong to
@@ -108,13 +112,14 @@ pub struct Services {
     pub integrity: IntegrityService,
     pub membership: MembershipService,
     pub sponsor: Sponsor,
+    pub relay: Relay,
 }
 
 pub async fn serve<I, C, E>(
     incoming: I,
     guard: Option<Arc<Guard>>,
     layout: LayoutFingerprint,
-    Services { raft, broker, handshake, integrity, membership, sponsor }: Services,
+    Services { raft, broker, handshake, integrity, membership, sponsor, relay }: Services,
     mut stop: Stop,
 ) -> Result<(), tonic::transport::Error>
 where
@@ -145,9 +150,9 @@ where
         .add_service(InterceptedService::new(raft, move |request| {
             of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)
         }))
-        .add_service(InterceptedService::new(broker, of_cluster.clone()))
-        .add_service(InterceptedService::new(membership, of_cluster.clone()))
-        .add_service(InterceptedService::new(IntegrityServer::new(integrity), of_cluster))
+        .add_service(relay.before(InterceptedService::new(broker, of_cluster.clone())))
+        .add_service(relay.before(InterceptedService::new(membership, of_cluster.clone())))
+        .add_service(relay.before(InterceptedService::new(IntegrityServer::new(integrity), of_cluster)))
         .add_service(InterceptedService::new(handshake, of_any_cluster))
         .add_service(InterceptedService::new(JoiningServer::new(sponsor), of_any_cluster))
         .serve_with_incoming(incoming);

@@ -10,7 +10,7 @@ use crate::integrity::checksums::Checksums;
 use crate::integrity::hashing::hash_records;
 use crate::integrity::quarantine::Quarantine;
 use crate::replica::Replica;
-use crate::service::raft::not_hosted;
+use crate::service::raft_service::not_hosted;
 
 pub struct IntegrityService {
     checksums: Checksums,

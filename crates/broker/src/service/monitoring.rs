@@ -24,11 +24,9 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::export::exporter::Exporting;
-use crate::membership::bootstrap::Bootstrap;
+use super::running::{Running, starting};
 use crate::metric_definitions;
 use crate::restart_risk::own_restart_risk;
-use crate::status::StatusHub;
 use crate::stop::Stop;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,16 +44,6 @@ struct Monitoring {
     lag_bytes_max: u64,
     /// Whether every replica has caught up at least once since this start.
     recovered: Arc<AtomicBool>,
-}
-
-/// What the routes need from a running broker.
-#[derive(Clone)]
-pub struct Running {
-    pub status: StatusHub,
-    pub exporting: Exporting,
-    pub bootstrap: Bootstrap,
-    /// False while a new cluster is about to get its UUID and version.
-    pub handshake_settled: Arc<AtomicBool>,
 }
 
 /// The monitoring port. It serves until it is dropped or stopped.
@@ -184,12 +172,6 @@ impl Monitoring {
         }
         text + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
     }
-}
-
-/// The response to a request that needs running replicas.
-pub fn starting(uri: &Uri) -> Response {
-    let detail = "the broker is still replaying its WAL; retry when /actuator/health/startup is UP";
-    problem(StatusCode::SERVICE_UNAVAILABLE, uri, detail.to_owned())
 }
 
 /// Responds with 200 whether or not a restart is safe. The body's `safe` says which.

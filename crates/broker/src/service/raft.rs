@@ -10,31 +10,17 @@ use futures::stream::BoxStream;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::appends::{self, Inbound};
-use super::snapshots;
+use super::raft_service::{RaftService, not_hosted};
+use super::{appends, snapshots};
 use crate::clock;
-use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::disk::free_space::Headroom;
 use crate::election::deposed::SLOW_SUCCESSOR_MAX;
-use crate::election::elector::Elector;
-use crate::membership::bootstrap::Bootstrap;
 use crate::membership::hard_state;
-use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replication::peer::Peers;
 use crate::replication::wire;
 
 /// The refusal of a transfer to a stopping broker.
 const IS_STOPPING: &str = "this broker is stopping and accepts no leadership";
-
-pub struct RaftService {
-    pub registry: Registry,
-    pub elector: Elector,
-    pub peers: Peers,
-    pub store: evenkeel_raft_storage::StateStore,
-    pub free_space: FreeSpace,
-    pub inbound: Inbound,
-    pub bootstrap: Bootstrap,
-}
 
 impl RaftService {
     fn replica(&self, group: u32) -> Result<Arc<Replica>, Status> {
@@ -117,10 +103,6 @@ fn may_lead(replica: &Replica) -> bool {
     !replica.is_learner()
 }
 
-pub fn not_hosted(group: u32) -> String {
-    format!("partition {group} has no replica on this broker")
-}
-
 /// An error rather than a rejection, from which openraft would read a vote.
 fn has_no_vote(group: u32) -> Status {
     Status::unavailable(format!("the replica of partition {group} is not a voter yet and has no vote"))
@@ -166,7 +148,7 @@ impl raft_server::Raft for RaftService {
         };
         let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
         match (response.vote_granted, votes_until) {
-            (true, None) => elector.promised(replica.partition()),
+            (true, None) => elector.promised(replica.partition(), replica.longest_distance()),
             (true, Some(_)) => elector.voted(replica.partition(), clock::now() - asked_at),
             (false, None) => {}
             (false, Some(until)) => elector.refused(replica.partition(), until),

@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use evenkeel_protocol::COMMAND_BYTES_MAX;
-use evenkeel_protocol::internal::v1::{self as pb, refused::Reason};
+use evenkeel_protocol::internal::v1::refused::Reason;
+use evenkeel_protocol::internal::v1::{self as pb};
+use evenkeel_protocol::{COMMAND_BYTES_MAX, SYSTEM_GROUP};
 use evenkeel_raft_storage::Command;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -12,12 +14,14 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::admission::{InFlightLimits, unknown_partition};
+use crate::disk::flow_control::FlowControl;
 use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::registry::Registry;
 use crate::replica::proposal_permits::ProposalPermits;
 use crate::replica::proposals::{self, Writes};
 use crate::replica::{WriteResponse, refused};
 use crate::replication::coalesce::coalesce;
+use crate::service::writes::proposals::{TaggedWrite, bytes_of};
 
 /// Results that wait for one gateway's connection.
 const RESULTS_MAX: usize = 16_384;
@@ -30,6 +34,7 @@ pub struct Writer {
     pub limits: InFlightLimits,
     pub permits: Arc<ProposalPermits>,
     pub free_space: FreeSpace,
+    pub flow: FlowControl,
 }
 
 impl Writer {
@@ -51,56 +56,61 @@ impl Writer {
     /// Ends with the connection. Writes in flight then get no response, and their senders retry them.
     async fn run(self, mut inbound: Streaming<pb::WriteFrame>, results: Results) {
         while let Ok(Some(frame)) = inbound.message().await {
-            let mut by_partition: HashMap<u32, (Vec<u64>, Vec<Command>)> = HashMap::new();
-            for write in frame.writes {
-                if write.command.len() > COMMAND_BYTES_MAX {
-                    refuse(&results, &[write.tag], &too_large(write.command.len())).await;
+            let mut by_partition: HashMap<(u32, bool), Vec<TaggedWrite>> = HashMap::new();
+            for pb::Write { tag, partition_id, command, bulk } in frame.writes {
+                let (bytes, write) = (command.len(), TaggedWrite { tag, command: Command(command) });
+                if bytes > COMMAND_BYTES_MAX {
+                    refuse(&results, &[write], &too_large(bytes)).await;
                     continue;
                 }
-                let (tags, commands) = by_partition.entry(write.partition_id).or_default();
-                tags.push(write.tag);
-                commands.push(Command(write.command));
+                by_partition.entry((partition_id, bulk)).or_default().push(write);
             }
-            for (partition, (tags, commands)) in by_partition {
-                self.propose(partition, tags, commands, &results).await;
+            for ((partition, is_bulk), writes) in by_partition {
+                self.propose(partition, writes, is_bulk, &results).await;
             }
         }
     }
 
-    async fn propose(
-        &self,
-        partition: u32,
-        mut tags: Vec<u64>,
-        mut commands: Vec<Command>,
-        results: &Results,
-    ) {
+    async fn propose(&self, partition: u32, mut writes: Vec<TaggedWrite>, is_bulk: bool, results: &Results) {
         let Some(replica) = self.registry.get(partition) else {
-            return refuse(results, &tags, &unknown_partition(partition)).await;
+            return refuse(results, &writes, &unknown_partition(partition)).await;
         };
         let headroom = self.free_space.headroom();
         if headroom != Headroom::Enough {
-            let (accepted, others): (Vec<_>, Vec<_>) = std::iter::zip(tags, commands)
-                .partition(|(_, command)| headroom.accepts(replica.partition(), command));
-            let others: Vec<u64> = others.into_iter().map(|(tag, _)| tag).collect();
+            let others: Vec<_> = writes
+                .extract_if(.., |write| !headroom.accepts(replica.partition(), &write.command))
+                .collect();
             refuse(results, &others, &refused(Reason::DiskFull, self.free_space.refusal())).await;
-            (tags, commands) = accepted.into_iter().unzip();
         }
-        let (admitted, permits) = self.limits.for_writes(replica.partition(), &commands);
-        let too_many = tags.split_off(admitted);
-        commands.truncate(admitted);
+        let (admitted, permits) = self.limits.for_writes(replica.partition(), &writes, is_bulk);
+        let too_many = writes.split_off(admitted);
         if !too_many.is_empty() {
             let detail = "too many writes in flight, by number ([limits] in_flight_writes_max) or by size; retry later";
             refuse(results, &too_many, &refused(Reason::Overloaded, detail)).await;
         }
-        if !tags.is_empty() {
-            let writes = Writes { tags: tags.into(), commands, results: results.clone(), permits };
-            proposals::propose(replica, &self.permits, writes);
+        if writes.is_empty() {
+            return;
         }
+        let delay = match replica.partition() {
+            // Pools and locks depend on it, and it is small.
+            SYSTEM_GROUP => Duration::ZERO,
+            _ => self.flow.delay(writes.len(), bytes_of(&writes), replica.pressure_of_majority(), is_bulk),
+        };
+        let writes = Writes { unanswered: writes.into(), results: results.clone(), permits };
+        if delay.is_zero() {
+            return proposals::propose(replica, &self.permits, writes);
+        }
+        // The writes' permits bound these tasks.
+        let permits = self.permits.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            proposals::propose(replica, &permits, writes);
+        });
     }
 }
 
-async fn refuse(results: &Results, tags: &[u64], why: &pb::Refused) {
-    for tag in tags {
+async fn refuse(results: &Results, writes: &[TaggedWrite], why: &pb::Refused) {
+    for TaggedWrite { tag, .. } in writes {
         let result = pb::WriteResult { tag: *tag, result: Some(WriteResponse::Refused(why.clone())) };
         if results.send(result).await.is_err() {
             return;

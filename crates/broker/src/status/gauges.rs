@@ -11,12 +11,13 @@ use super::StatusHub;
 use crate::metric_definitions::{self as metric, ReplicaGauges};
 use crate::replica::Replica;
 
-const LAG_GAUGES: [&str; 2] = ["atomix_non_replicated_entries", "evenkeel_non_replicated_bytes"];
+const LAG_GAUGES: [&str; 2] = [metric::NON_REPLICATED_ENTRIES, metric::NON_REPLICATED_BYTES];
 
 impl StatusHub {
     /// Updates the gauges. Called for each scrape.
     pub fn refresh_gauges(&self) {
         metric::disk_hangs(self.0.registry.disk_hangs());
+        self.0.peers.iter().for_each(|peer| metric::round_trip(peer.node, peer.round_trip()));
         for replica in self.0.registry.list().iter() {
             let metrics = replica.raft_metrics();
             let append_index = metrics.last_log_index.unwrap_or(0);
@@ -62,6 +63,9 @@ impl StatusHub {
             return metrics;
         }
         let followers = |replica: Arc<Replica>| (replica.partition().0, replica.others().collect());
+        let is_peer =
+            |line: &&str| label(line, "peer=\"").is_none_or(|node| self.0.peers.get(NodeId(node)).is_some());
+        let metrics: String = metrics.split_inclusive('\n').filter(is_peer).collect();
         retain_series(&metrics, &self.0.registry.iter().map(followers).collect())
     }
 }

@@ -31,11 +31,11 @@ pub use self::published::Published;
 use crate::config::{self, Options, Validated};
 use crate::disk::free_space::Headroom;
 use crate::identity::LocalIdentity;
-use crate::metric_definitions as metric;
 use crate::registry::Registry;
-use crate::replica::Replica;
-use crate::replication::peer::Peers;
+use crate::replica::{CUT_OFF_LEASES, Replica};
+use crate::replication::peers::Peers;
 use crate::stop::Stop;
+use crate::{clock, metric_definitions as metric};
 
 /// Lag changes with every write; it is pushed this often.
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
@@ -111,6 +111,7 @@ struct Inner {
     drained: AtomicBool,
     disk: Mutex<(Option<DiskSpace>, Headroom)>,
     state_damaged: AtomicBool,
+    vitals: Mutex<pb::Vitals>,
     published: watch::Sender<Arc<Published>>,
 }
 
@@ -124,6 +125,7 @@ impl StatusHub {
             identity,
             map: Mutex::new(map),
             joiners: Joiners::default(),
+            vitals: Mutex::default(),
             changed,
             follower_changed,
             stale,
@@ -203,6 +205,11 @@ impl StatusHub {
         *self.0.disk.lock() = (space, headroom);
     }
 
+    /// Sent with the next status, too.
+    pub fn set_vitals(&self, vitals: pb::Vitals) {
+        *self.0.vitals.lock() = vitals;
+    }
+
     /// Publishes until `stop`. Each round counts as progress for the liveness probe: it visits every replica,
     /// and waits for no disk and no other process.
     pub async fn run(self, progress: Progress, mut stop: Stop) {
@@ -240,7 +247,7 @@ impl StatusHub {
             let Some(&group) = groups.first() else { return Vec::new() };
             let mut client = peer.client();
             let request = pb::ProbeRequest { group, groups: groups.clone() };
-            let response = tokio::time::timeout(timeout, client.probe(request)).await;
+            let response = tokio::time::timeout(timeout + 2 * peer.distance(), client.probe(request)).await;
             // A peer that hangs could lead none of them.
             let unready =
                 response.ok().and_then(Result::ok).map_or(groups, |response| response.into_inner().unready);
@@ -317,9 +324,25 @@ impl StatusHub {
         let (Identity { base, security, cluster, .. }, map) = (&self.0.identity, self.map());
         let expires = security.certificate_expires_at();
         let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs());
+        let lease = self.0.registry.lease();
+        let peers =
+            self.0.peers.iter().filter(|peer| peer.responded_within(clock::now(), lease * CUT_OFF_LEASES));
+        let vitals = pb::Vitals {
+            peers: peers
+                .map(|peer| pb::PeerLink {
+                    node_id: peer.node.0,
+                    round_trip_ms: peer.round_trip().as_millis() as u32,
+                })
+                .collect(),
+            lease_ms: lease.as_millis() as u32,
+            unusable_file: security.unusable_file().unwrap_or_default(),
+            certificates_expire_at: security.certificates_expire_at().and_then(seconds),
+            ..self.0.vitals.lock().clone()
+        };
         let mut base = base.clone();
         cluster.describe(&mut base);
         pb::BrokerStatus {
+            vitals: Some(vitals),
             settings: self.settings(),
             cluster_id: map.head.cluster_id.clone(),
             partitions_count: map.partitions_count(),

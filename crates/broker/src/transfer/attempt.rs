@@ -134,7 +134,7 @@ async fn probe(peer: &Arc<Peer>, replica: &Replica, timeout: Duration) -> Done {
     let asked_at = clock::now();
     Done::Event(match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => {
-            peer.set_round_trip(clock::now() - asked_at);
+            peer.record_round_trip(clock::now() - asked_at);
             match response.into_inner() {
                 response if response.ready => Event::ProbeReady,
                 response => Event::ProbeFailed(response.reason),

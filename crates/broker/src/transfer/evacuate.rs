@@ -1,13 +1,16 @@
-//! Moves leaderships off a broker that keeps running with a full or damaged disk.
+//! Moves leaderships off a broker that keeps running with a full, slow or damaged disk.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_protocol::Backoff;
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
 use super::step_down::{Purpose, Transfers};
 use crate::disk::free_space::{FreeSpace, Headroom, POLL_INTERVAL};
+use crate::election::elector::{Elector, Impediment};
 use crate::registry::Registry;
 use crate::replica::Replica;
 
@@ -15,6 +18,7 @@ use crate::replica::Replica;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FULL_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const DAMAGED_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
+const SLOW_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const CONCURRENCY: usize = 8;
 
 /// Transfers all leaderships to brokers with space whenever this disk is short of it.
@@ -23,11 +27,13 @@ pub async fn while_disk_is_full(free_space: &FreeSpace, registry: &Registry, tra
         transfers.peers().iter().map(|peer| (peer.is_deprioritized(), peer.is_writable())).collect::<Vec<_>>()
     };
     let mut headroom = free_space.subscribe();
-    let mut interval = RETRY_INTERVAL;
+    let fresh = Backoff::new(RETRY_INTERVAL, FULL_RETRY_INTERVAL_MAX);
+    let mut backoff = fresh;
     while headroom.wait_for(|headroom| *headroom != Headroom::Enough).await.is_ok() {
         let before = peer_states();
-        let is_done = transfer_all(registry, transfers).await;
-        interval = if is_done { RETRY_INTERVAL } else { (interval * 2).min(FULL_RETRY_INTERVAL_MAX) };
+        if transfer_all(registry.iter().collect(), transfers).await {
+            backoff = fresh;
+        }
         // Gateways wait only a second for a leader with space, so a change is acted on at once.
         let changed = async {
             loop {
@@ -40,20 +46,40 @@ pub async fn while_disk_is_full(free_space: &FreeSpace, registry: &Registry, tra
                 }
             }
         };
-        if timeout(interval, changed).await.is_ok() {
-            interval = RETRY_INTERVAL;
+        if timeout(backoff.next_delay(rand::random(), None), changed).await.is_ok() {
+            backoff = fresh;
         }
     }
 }
 
+/// Transfers leaderships to faster brokers whenever this one's storage lags. Never returns.
+pub async fn while_storage_lags(elector: Elector, registry: Registry, transfers: Transfers) {
+    // One pause costs clients less than a leader that stays slow.
+    let transfers = transfers.with_long_pause();
+    let fresh = Backoff::new(RETRY_INTERVAL, SLOW_RETRY_INTERVAL_MAX);
+    let mut backoff = fresh;
+    loop {
+        if !elector.has_impediment(Impediment::StorageLags)
+            || transfer_all(
+                registry.iter().filter(|replica| transfers.has_successor(replica)).collect(),
+                &transfers,
+            )
+            .await
+        {
+            backoff = fresh;
+        }
+        sleep(backoff.next_delay(rand::random(), None)).await;
+    }
+}
+
 /// Returns whether all leaderships were transferred.
-async fn transfer_all(registry: &Registry, transfers: &Transfers) -> bool {
-    let led = futures::stream::iter(registry.iter().filter(|replica| replica.leads().is_some()));
+async fn transfer_all(replicas: Vec<Arc<Replica>>, transfers: &Transfers) -> bool {
+    let led = futures::stream::iter(replicas.into_iter().filter(|replica| replica.leads().is_some()));
     let transferred = led.map(|replica| async move {
         let is_transferred =
             transfers.step_down(&replica, 0, Purpose::Evacuate).await.result() == Code::Transferred;
         if is_transferred {
-            tracing::info!(partition = %replica.partition(), "disk full: leadership transferred");
+            tracing::info!(partition = %replica.partition(), "leadership transferred to a broker with a better disk");
         }
         is_transferred
     });
@@ -66,7 +92,7 @@ pub async fn after_damage(registry: &Registry, transfers: &Transfers) {
         let mut peers = replica.others().filter_map(|node| transfers.peers().get(node));
         peers.any(|peer| peer.is_connected() && !peer.is_deprioritized())
     };
-    let mut interval = RETRY_INTERVAL;
+    let (backoff, mut tries) = (Backoff::new(RETRY_INTERVAL, DAMAGED_RETRY_INTERVAL_MAX), 0);
     loop {
         let mut has_tried = false;
         for replica in registry.iter() {
@@ -74,10 +100,10 @@ pub async fn after_damage(registry: &Registry, transfers: &Transfers) {
                 has_tried |= transfers.step_down(&replica, 0, Purpose::Evacuate).await.to.is_some();
             }
         }
-        sleep(interval).await;
+        sleep(backoff.delay_after(tries, rand::random())).await;
         if has_tried {
             // Two damaged brokers may pass a leadership back and forth. Snapshots must get through in between.
-            interval = (interval * 2).min(DAMAGED_RETRY_INTERVAL_MAX);
+            tries += 1;
         }
     }
 }

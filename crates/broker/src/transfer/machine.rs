@@ -25,7 +25,8 @@
 //! bytes would predict less: on a slow disk even a few small entries take long.
 //!
 //! Meanwhile the batcher keeps few writes in flight. That shortens a round to one round trip, but on a saturated
-//! machine even that is slow. So the budget is multiplied by [`Limits::freeze_scale`].
+//! machine even that is slow. So the budget is multiplied by [`Limits::freeze_scale`]. Distance raises
+//! that factor too. It is measured by node heartbeats, so a slow disk or lag does not pass for distance.
 //!
 //! A step-down may try several targets. They share one pause budget ([`Attempts`]), so bad targets pause a
 //! partition for at most [`FREEZE_MS_MAX`] in total. A stopping leader that finds no target that keeps up
@@ -177,21 +178,45 @@ impl AddAssign for Spent {
 #[derive(Debug)]
 pub struct Attempts {
     limits: Limits,
+    /// To the next target.
+    distance: Duration,
+    /// The operator's cap on all pauses together.
+    pause_max: Duration,
+    /// The pauses so far, each divided by its scale.
+    charged: Duration,
     spent: Spent,
 }
 
 impl Attempts {
     pub fn new(limits: Limits) -> Self {
-        Self { limits, spent: Spent::default() }
+        Self {
+            limits,
+            distance: Duration::ZERO,
+            pause_max: Duration::MAX,
+            charged: Duration::ZERO,
+            spent: Spent::default(),
+        }
+    }
+
+    pub fn capped_at(self, pause_max: Duration) -> Self {
+        Self { pause_max, ..self }
+    }
+
+    /// Sets the distance that the next attempt has to cover.
+    pub fn set_distance(&mut self, distance: Duration) {
+        self.distance = distance;
     }
 
     /// The limits of the next attempt; `None` if the pause budget is spent.
     pub fn next_limits(&self) -> Option<Limits> {
-        let scale = self.limits.freeze_scale;
-        let left = freeze_left(self.limits.freeze, self.spent.paused / scale)?;
+        let scale = self.freeze_scale();
+        let left = freeze_left(self.limits.freeze, self.charged)?;
         // The longer budget of a stopping leader is not scaled.
         let freeze = left.max(left.min(Duration::from_millis(FREEZE_MS_MAX)) * scale);
-        Some(Limits { freeze, ..self.limits })
+        let freeze = freeze.min(freeze_left(self.pause_max, self.spent.paused)?);
+        // A probe may have to connect first.
+        let probe = self.limits.probe + 3 * self.distance;
+        Some(Limits { probe, freeze, freeze_scale: scale, ..self.limits })
     }
 
     /// Scales the limits for a partition whose writes take this long.
@@ -201,7 +226,7 @@ impl Attempts {
     }
 
     pub fn freeze_scale(&self) -> u32 {
-        self.limits.freeze_scale
+        self.limits.freeze_scale.max(evenkeel_cluster::distance_scale(self.distance))
     }
 
     /// Sets the pause budget of all attempts together.
@@ -211,6 +236,7 @@ impl Attempts {
 
     pub fn add(&mut self, spent: Spent) {
         self.spent += spent;
+        self.charged += spent.paused / self.freeze_scale();
     }
 
     /// What all attempts so far have cost.

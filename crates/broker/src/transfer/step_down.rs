@@ -15,7 +15,7 @@ use super::{attempt, response};
 use crate::config::{DURATION_MAX, Options};
 use crate::replica::penalties::{PENALTY_DURATION, TRIES_WHILE_IDLE};
 use crate::replica::{RaftMetrics, Replica};
-use crate::replication::peer::Peers;
+use crate::replication::peers::Peers;
 use crate::{clock, metric_definitions as metric};
 
 /// How long a step-down waits until few writes are in flight.
@@ -24,6 +24,9 @@ const FEW_WRITES_TIMEOUT: Duration = Duration::from_millis(500);
 const TRIES_BEFORE_DEPRIORITIZED: usize = 4;
 /// How long penalties count for an evacuating leader, which tries again at once.
 const EVACUATION_PENALTY_DURATION: Duration = Duration::from_secs(10);
+
+/// An evacuating leader tries farther targets last: the pause would be longer than a failover.
+const EVACUATION_DISTANCE_MAX: Duration = Duration::from_millis(250);
 
 /// Which successor a step-down looks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +42,7 @@ pub enum Purpose {
 pub struct Transfers {
     peers: Peers,
     limits: Limits,
+    pause_max: Duration,
     policy: Policy,
     /// Cancelled when the broker begins to stop. No transfer may wait for long after that.
     stopping: CancellationToken,
@@ -74,7 +78,7 @@ impl Transfers {
             priority_election: options.raft.priority_election,
             lag_bytes_max: transfer.lag_bytes_max,
         };
-        Self { peers, limits, policy, stopping: CancellationToken::new() }
+        Self { peers, limits, pause_max: Duration::MAX, policy, stopping: CancellationToken::new() }
     }
 
     pub fn limits(&self) -> Limits {
@@ -104,6 +108,7 @@ impl Transfers {
         own.limits.catch_up = request.catch_up_ms.map_or(own.limits.catch_up, bounded);
         own.limits.leader_wait = request.leader_wait_ms.map_or(own.limits.leader_wait, bounded);
         own.limits.freeze = request.freeze_ms_max.map_or(own.limits.freeze, bounded).min(own.limits.freeze);
+        own.pause_max = request.pause_ms_max.map_or(own.pause_max, bounded);
         own
     }
 
@@ -119,7 +124,7 @@ impl Transfers {
         if purpose == Purpose::Evacuate {
             limits.catch_up = limits.catch_up.min(STOPPING_CATCH_UP);
         }
-        let mut attempts = Attempts::new(limits);
+        let mut attempts = Attempts::new(limits).capped_at(self.pause_max);
         let writes_before = replica.writes_received();
         let mut response = match leadership_to_transfer(replica, term, &purpose) {
             Ok(epoch) => {
@@ -173,10 +178,13 @@ impl Transfers {
         let (partition, views) = (replica.partition(), self.views(replica));
         let (mut candidates, window) = match purpose {
             Purpose::Evacuate => {
-                let nodes = targets::successor(partition, replica.node(), &views, &self.policy)?;
+                let mut nodes = targets::successor(partition, replica.node(), &views, &self.policy)?;
                 let deprioritized =
                     views.iter().filter(|view| view.deprioritized && nodes.contains(&view.node));
                 let last_resorts: Vec<NodeId> = deprioritized.map(|view| view.node).collect();
+                nodes.sort_by_key(|node| {
+                    (last_resorts.contains(node), self.distance_to(*node) > EVACUATION_DISTANCE_MAX)
+                });
                 let tries = if last_resorts.is_empty() { 1 } else { TRIES_BEFORE_DEPRIORITIZED };
                 (
                     Candidates { nodes, last_resorts, tries, passed_over: Vec::new() },
@@ -222,6 +230,7 @@ impl Transfers {
             if is_evacuating && is_last && self.stopping.is_cancelled() {
                 attempts.freeze_for(STOPPING_FREEZE);
             }
+            attempts.set_distance(self.distance_to(target).max(replica.quorum_distance()));
             let Some(limits) = attempts.next_limits() else {
                 last.detail.push_str("; no other target was tried, since writes had waited long enough");
                 break;
@@ -279,6 +288,10 @@ impl Transfers {
         }
         let willing: Vec<_> = self.views(replica).into_iter().filter(|view| !view.deprioritized).collect();
         targets::successor(replica.partition(), replica.node(), &willing, &self.policy).is_ok()
+    }
+
+    fn distance_to(&self, node: NodeId) -> Duration {
+        self.peers.get(node).map_or(Duration::ZERO, |peer| peer.distance())
     }
 
     fn views(&self, replica: &Replica) -> Vec<ReplicaView> {

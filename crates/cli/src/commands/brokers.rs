@@ -1,19 +1,32 @@
-//! `evenkeel brokers`: each broker's address, version, state, leaders and disk.
+//! `evenkeel brokers`: each broker's address, version, state, leaders, round trips and disk.
 
 use bytesize::ByteSize;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::health::status_table::broker_state;
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::tables::{Table, right_align, table};
-use evenkeel_api::brokers::Broker;
+use evenkeel_admin::status_table::broker_state;
+use evenkeel_api::brokers::{Broker, DiskUse};
 use evenkeel_protocol::v1;
 use serde_json::json;
 
 /// The columns, of which only `--output wide` shows the last three.
-const HEADER: [&str; 9] =
-    ["broker", "address", "version", "state", "leaders", "disk free", "primaries", "replicas", "records led"];
-const NARROW_COLUMNS: usize = 6;
+const HEADER: [&str; 13] = [
+    "broker",
+    "address",
+    "version",
+    "state",
+    "leaders",
+    "round trip",
+    "disk free",
+    "records",
+    "changes",
+    "WAL",
+    "primaries",
+    "replicas",
+    "records led",
+];
+const NARROW_COLUMNS: usize = 10;
 
 pub async fn run(PrintArgs { output }: PrintArgs, connection: &Connection) -> Result<(), Failure> {
     let brokers = connection.cluster_api()?.brokers().await?;
@@ -24,26 +37,43 @@ fn to_table(brokers: &[Broker], output: Output) -> Table {
     let columns = if output == Output::Wide { HEADER.len() } else { NARROW_COLUMNS };
     let mut rows = table(HEADER.into_iter().take(columns));
     for broker in brokers {
+        let used = |part: fn(DiskUse) -> u64| {
+            broker.disk_use.map_or_else(|| "?".to_owned(), |used| ByteSize(part(used)).to_string())
+        };
         let row = [
             broker.node_id.to_string(),
             address(broker),
             if broker.version.is_empty() { "?".to_owned() } else { broker.version.clone() },
             state(broker),
             broker.leaders.to_string(),
+            round_trip(broker),
             disk(broker),
+            used(|used| used.records_bytes),
+            used(|used| used.changes_bytes),
+            used(|used| used.wal_bytes),
             broker.primaries.to_string(),
             broker.replicas.to_string(),
             broker.records.to_string(),
         ];
         rows.add_row(&row[..columns]);
     }
-    right_align(&mut rows, &[0, 4, 5, 6, 7, 8]);
+    right_align(&mut rows, &[0, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
     rows
 }
 
 fn address(Broker { host, port, .. }: &Broker) -> String {
     let is_bare_ipv6 = host.contains(':') && !host.starts_with('[');
     if is_bare_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// To the nearest other broker and to the farthest.
+fn round_trip(broker: &Broker) -> String {
+    let all = || broker.round_trips_ms.values();
+    match all().min().zip(all().max()) {
+        Some((nearest, farthest)) if nearest < farthest => format!("{nearest}-{farthest} ms"),
+        Some((only, _)) => format!("{only} ms"),
+        None => "?".to_owned(),
+    }
 }
 
 /// In the words of `evenkeel status`.
@@ -84,6 +114,7 @@ mod tests {
             leaders: 12,
             disk_free_bytes: Some(3 << 30),
             disk_size_bytes: Some(8 << 30),
+            round_trips_ms: [("1".to_owned(), 1), ("2".to_owned(), 70)].into(),
             ..Broker::default()
         };
         let down = Broker {
@@ -92,15 +123,16 @@ mod tests {
             reachable: false,
             drained: true,
             leaders: 0,
+            round_trips_ms: Default::default(),
             ..up.clone()
         };
         let expected = "\
-╭────────┬────────────────┬─────────┬───────────────┬─────────┬────────────────────╮
-│ broker ┆ address        ┆ version ┆ state         ┆ leaders ┆          disk free │
-╞════════╪════════════════╪═════════╪═══════════════╪═════════╪════════════════════╡
-│      0 ┆ broker-0:26501 ┆ 0.2.0   ┆ up            ┆      12 ┆ 3.0 GiB of 8.0 GiB │
-│      1 ┆ [::1]:26501    ┆ 0.2.0   ┆ down, drained ┆       0 ┆                  ? │
-╰────────┴────────────────┴─────────┴───────────────┴─────────┴────────────────────╯";
+╭────────┬────────────────┬─────────┬───────────────┬─────────┬────────────┬────────────────────┬─────────┬─────────┬─────╮
+│ broker ┆ address        ┆ version ┆ state         ┆ leaders ┆ round trip ┆          disk free ┆ records ┆ changes ┆ WAL │
+╞════════╪════════════════╪═════════╪═══════════════╪═════════╪════════════╪════════════════════╪═════════╪═════════╪═════╡
+│      0 ┆ broker-0:26501 ┆ 0.2.0   ┆ up            ┆      12 ┆    1-70 ms ┆ 3.0 GiB of 8.0 GiB ┆       ? ┆       ? ┆   ? │
+│      1 ┆ [::1]:26501    ┆ 0.2.0   ┆ down, drained ┆       0 ┆          ? ┆                  ? ┆       ? ┆       ? ┆   ? │
+╰────────┴────────────────┴─────────┴───────────────┴─────────┴────────────┴────────────────────┴─────────┴─────────┴─────╯";
         let brokers = [up, down];
         assert_eq!(to_table(&brokers, Output::Table).unwrapped(), expected);
         assert!(to_table(&brokers, Output::Wide).unwrapped().contains("records led"));

@@ -3,8 +3,8 @@
 use clap::{ArgMatches, Args, ValueEnum};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TIMED_OUT, EXIT_UNBALANCED, EXIT_UNHEALTHY, EXIT_UNREACHABLE, Failure};
-use evenkeel_admin::health::assessment::{Assessment, State, assess};
 use evenkeel_admin::output::print;
+use evenkeel_cluster::health::{Assessment, State};
 use serde_json::json;
 
 use crate::commands::view::fetch_settled_view;
@@ -53,9 +53,7 @@ impl CheckArgs {
 }
 
 pub async fn run(args: CheckArgs, connection: &Connection) -> Result<(), Failure> {
-    let assessment = fetch_settled_view(connection)
-        .await
-        .map(|assessment| assess(&assessment.topology, &assessment.intent));
+    let assessment = fetch_settled_view(connection).await.map(|assessment| assessment.health);
     match args.format {
         Format::Nagios => report_to_nagios(assessment.as_ref()),
         Format::Prometheus => {
@@ -64,7 +62,7 @@ pub async fn run(args: CheckArgs, connection: &Connection) -> Result<(), Failure
         }
         Format::Json => {
             let found = assessment?;
-            print(found.to_json())?;
+            print(json!(found))?;
             exit_status(&found)
         }
     }
@@ -72,7 +70,7 @@ pub async fn run(args: CheckArgs, connection: &Connection) -> Result<(), Failure
 
 fn exit_status(found: &Assessment) -> Result<(), Failure> {
     match found.state {
-        State::Healthy if found.is_balanced() => Ok(()),
+        State::Healthy if found.balanced => Ok(()),
         State::Healthy => Err(Failure::new(EXIT_UNBALANCED, format!("not balanced: {}", found.verdict))),
         state => Err(Failure::new(EXIT_UNHEALTHY, format!("{}: {}", state.name(), found.verdict))),
     }
@@ -99,7 +97,7 @@ fn nagios(assessment: Result<&Assessment, &Failure>) -> (String, u8) {
         }
     };
     let (word, code) = match found.state {
-        State::Healthy if found.is_balanced() => ("OK", 0),
+        State::Healthy if found.balanced => ("OK", 0),
         State::Healthy | State::Degraded => ("WARNING", NAGIOS_WARNING),
         State::Unhealthy => ("CRITICAL", NAGIOS_CRITICAL),
     };
@@ -138,7 +136,7 @@ fn prometheus(assessment: Result<&Assessment, &Failure>) -> String {
     let Ok(found) = assessment else { return text };
     gauge("healthy", "Whether everything works on every broker", (found.state == State::Healthy).into());
     gauge("serving", "Whether everything can be read and written", (found.state != State::Unhealthy).into());
-    gauge("balanced", "Whether every partition has its preferred leader", found.is_balanced().into());
+    gauge("balanced", "Whether every partition has its preferred leader", found.balanced.into());
     gauge("brokers", "Configured brokers", found.brokers as f64);
     gauge("brokers_reachable", "Reachable brokers", found.brokers_reachable as f64);
     gauge("partitions", "Partitions", found.partitions as f64);
@@ -157,8 +155,9 @@ fn prometheus(assessment: Result<&Assessment, &Failure>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_admin::health::summary::Intent;
     use evenkeel_admin::testing::topology;
+    use evenkeel_cluster::health::assessment::assess;
+    use evenkeel_cluster::health::summary::Intent;
     use evenkeel_protocol::v1::TopologyResponse;
 
     use super::*;

@@ -5,8 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_UNBALANCED, EXIT_UNHEALTHY, Failure};
-use evenkeel_admin::health::assessment::{Assessment, State, assess};
 use evenkeel_admin::output::format::Output;
+use evenkeel_cluster::health::summary::is_summarized;
+use evenkeel_cluster::health::{Assessment, State};
+use serde_json::json;
 
 use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
 use crate::commands::view::fetch_settled_view;
@@ -28,13 +30,13 @@ pub struct HealthArgs {
 }
 
 pub async fn run(args: HealthArgs, connection: &Connection) -> Result<(), Failure> {
-    let ask = async || fetch_settled_view(connection).await.map(|view| assess(&view.topology, &view.intent));
+    let ask = async || fetch_settled_view(connection).await.map(|view| view.health);
     let awaited = |found: &Assessment| {
         objection(&args, found).map(|_| format!("{}: {}", found.state.name(), found.verdict))
     };
     match poll_until(args.wait_healthy.then_some(args.timeout), ask, awaited).await {
         Ok(found) => {
-            args.output.show(|| to_text(&found), || found.to_json())?;
+            args.output.show(|| to_text(&found), || json!(found))?;
             objection(&args, &found).map_or(Ok(()), |objection| Err(ended(&args, objection)))
         }
         Err(failure) if failure.is_transient() => Err(ended(&args, failure)),
@@ -48,7 +50,7 @@ fn objection(args: &HealthArgs, found: &Assessment) -> Option<Failure> {
         let message = format!("{}: {}", found.state.name(), problems.join("; "));
         return Some(Failure::new(EXIT_UNHEALTHY, message));
     }
-    (args.balanced && !found.is_balanced())
+    (args.balanced && !found.balanced)
         .then(|| Failure::new(EXIT_UNBALANCED, format!("not balanced: {}", found.verdict)))
 }
 
@@ -66,6 +68,9 @@ fn to_text(found: &Assessment) -> String {
     let mut text = format!("{}: {}", found.state.name(), found.verdict);
     for problem in &found.problems {
         text.push_str(&format!("\n  {}: {}", problem.what, problem.fix));
+    }
+    for warning in found.warnings.iter().filter(|warning| !is_summarized(warning)) {
+        text.push_str(&format!("\n  warning: {}: {}", warning.what, warning.fix));
     }
     text
 }

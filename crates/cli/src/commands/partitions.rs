@@ -3,13 +3,13 @@
 use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::health::summary::advice;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{Table, right_align, table};
-use evenkeel_admin::topology::{
+use evenkeel_api::rebalance::RebalanceRequest;
+use evenkeel_cluster::health::queries::{
     Lead, active_replicas, health_name, lead, max_lag, quorum_margin, replicas, role_name,
 };
-use evenkeel_api::rebalance::RebalanceRequest;
+use evenkeel_cluster::health::summary::advice;
 use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
@@ -120,7 +120,7 @@ fn list_table(topology: &TopologyResponse, partitions: &[&Partition]) -> Table {
     rows
 }
 
-fn to_json(ClusterView { topology, intent }: &ClusterView, partition: &Partition) -> Value {
+fn to_json(ClusterView { topology, intent, .. }: &ClusterView, partition: &Partition) -> Value {
     let mut json = partition_json(topology, partition);
     json["replicasWorking"] = active_replicas(topology, partition).0.into();
     json["quorumMargin"] = quorum_margin(topology, partition, &intent.joint).into();
@@ -145,7 +145,7 @@ fn unknown(partition: u32, count: u32) -> Failure {
     ))
 }
 
-fn description(ClusterView { topology, intent }: &ClusterView, partition: &Partition) -> String {
+fn description(ClusterView { topology, intent, .. }: &ClusterView, partition: &Partition) -> String {
     let (active, all) = active_replicas(topology, partition);
     let broker = |node: Option<u64>| node.map_or_else(|| "none".to_owned(), |node| format!("broker {node}"));
     let mut rows = table(["broker", "role", "priority", "health", "lag entries", "lag bytes", "reachable"]);
@@ -206,8 +206,8 @@ async fn transfer(args: &TransferArgs, connection: &Connection) -> Result<(), Fa
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_admin::health::summary::Intent;
     use evenkeel_admin::testing::topology;
+    use evenkeel_cluster::health::summary::Intent;
 
     use super::*;
 
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn description_lists_replicas_and_next_command() {
-        let view_of = |topology| ClusterView { topology, intent: Intent::default() };
+        let view_of = |topology| ClusterView::new(topology, Intent::default());
         let view = topology(&[Some(0), Some(0), Some(2)]);
         let text = description(&view_of(view.clone()), &view.partitions[1]);
         assert!(text.contains("leader     broker 0 (not primary)\nprimary    broker 1"), "{text}");

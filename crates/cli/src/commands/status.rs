@@ -5,13 +5,14 @@ use std::time::Duration;
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::health::findings;
-use evenkeel_admin::health::status_table::{status_table, wide_table, wrap_summary};
-use evenkeel_admin::health::summary::{Intent, summarize};
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::topology::{
+use evenkeel_admin::status_table::{status_table, wide_table, wrap_summary};
+use evenkeel_api::health::FindingKind;
+use evenkeel_cluster::health::findings;
+use evenkeel_cluster::health::queries::{
     Lead, health_name, is_balanced, lead, leaders_per_broker, replicas, role_name,
 };
+use evenkeel_cluster::health::summary::{Intent, is_summarized, summarize};
 use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
@@ -41,16 +42,21 @@ pub async fn run(args: StatusArgs, connection: &Connection) -> Result<(), Failur
     args.output.show(|| text, || data)
 }
 
-fn frame(output: Output, ClusterView { topology, intent }: &ClusterView) -> Frame {
+fn frame(output: Output, ClusterView { topology, intent, health }: &ClusterView) -> Frame {
     let table = match output {
         Output::Wide => wide_table(topology).to_string(),
         _ => status_table(topology),
     };
     let identity = findings::identity(topology).map(|line| line + "\n").unwrap_or_default();
-    Frame {
-        text: format!("{table}\n{identity}{}", wrap_summary(&summarize(topology, intent))),
-        data: status_json(topology, intent),
-    }
+    // The table shows each replica's lag.
+    let others =
+        health.findings().filter(|found| !is_summarized(found) && found.kind != FindingKind::ReplicaLag);
+    let others: String = others
+        .map(|found| format!("\n{}", wrap_summary(&format!("{}: {}", found.what, found.fix))))
+        .collect();
+    let mut data = status_json(topology, intent);
+    data["health"] = json!(health);
+    Frame { text: format!("{table}\n{identity}{}{others}", wrap_summary(&summarize(topology, intent))), data }
 }
 
 fn unless_empty(text: &str) -> Option<&str> {
@@ -129,10 +135,10 @@ mod tests {
 
     use axum::routing::get;
     use axum::{Json, Router};
-    use evenkeel_admin::health::assessment::assess;
     use evenkeel_admin::process::free_ports::free_ports;
     use evenkeel_admin::testing::{FakeGateway, serve_http, topology};
-    use evenkeel_admin::topology::lags_are_known;
+    use evenkeel_cluster::health::assessment::assess;
+    use evenkeel_cluster::health::queries::lags_are_known;
     use evenkeel_protocol::v1::{Broker, Replica, Role};
 
     use super::*;
@@ -215,10 +221,10 @@ mod tests {
         let ownership = || async { Json(json!({"paused": null})) };
         let api = serve_http(Router::new().route(OWNERSHIP, get(ownership))).await;
         let connection = Connection { gateway, ..Connection::to_api(api) };
-        let ClusterView { topology, intent } = fetch_view(&connection).await.unwrap();
+        let ClusterView { topology, intent, .. } = fetch_view(&connection).await.unwrap();
         let found = assess(&topology, &intent);
         assert!(found.verdict.contains("whether ownership is paused is unknown: "), "{}", found.verdict);
-        let json = found.to_json();
+        let json = json!(found);
         assert!(json["paused"].is_null(), "{json}");
     }
 

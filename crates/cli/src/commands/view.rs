@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::health::summary::Intent;
 use evenkeel_admin::rebalance::RunExt;
-use evenkeel_admin::topology::{lags_are_known, misplaced};
 use evenkeel_client::Client;
+use evenkeel_cluster::health::Assessment;
+use evenkeel_cluster::health::assessment::assess;
+use evenkeel_cluster::health::queries::{lags_are_known, misplaced};
+use evenkeel_cluster::health::summary::Intent;
 use evenkeel_protocol::v1::{Role, TopologyResponse};
 
 use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
@@ -24,6 +26,14 @@ const LAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct ClusterView {
     pub topology: TopologyResponse,
     pub intent: Intent,
+    pub health: Assessment,
+}
+
+impl ClusterView {
+    /// Judges the cluster here, from what any gateway reports.
+    pub fn new(topology: TopologyResponse, intent: Intent) -> Self {
+        Self { health: assess(&topology, &intent), topology, intent }
+    }
 }
 
 /// Fetches the view.
@@ -70,13 +80,15 @@ pub async fn fetch_view_with<T>(
     let running = running.map(|run| run.rebalance_id);
     let unknown = paused.as_ref().err().map(ToString::to_string);
     let paused = paused.unwrap_or(false);
-    Ok((
-        ClusterView {
-            topology,
-            intent: Intent { paused, running, unknown, joint: joint.unwrap_or_default() },
-        },
-        other,
-    ))
+    let mut view =
+        ClusterView::new(topology, Intent { paused, running, unknown, joint: joint.unwrap_or_default() });
+    // The gateway's own verdict counts, unless it is too old to have one or another gateway sees more.
+    if let Ok(health) = with_timeout(timeout, api.health()).await
+        && health.brokers_reachable >= view.health.brokers_reachable
+    {
+        view.health = health;
+    }
+    Ok((view, other))
 }
 
 /// The topology from the gateway that reaches the most brokers: another one may miss some that run.

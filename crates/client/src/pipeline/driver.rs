@@ -1,7 +1,6 @@
 //! Drives the stream that carries the writes: which gateway it goes to, how long a response may take, and
 //! when to move on to another gateway.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -10,9 +9,9 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::shared::{CALL, Outgoing, Retries, Shared, TICK_INTERVAL};
-use crate::backoff::Backoff;
+use crate::attempts::Attempts;
 use crate::call::{Core, transfer_time};
-use crate::error::{ClientError, Retry, did_nothing, is_exhausted, is_timeout, retry_advice};
+use crate::error::{ClientError, Retry, did_nothing, is_exhausted, retry_advice};
 use crate::gateways::Route;
 use crate::rpc::records;
 
@@ -44,13 +43,9 @@ impl Drop for Driver {
 impl Driver {
     pub(super) async fn run(self) {
         let core = &self.core;
-        let mut backoff = Backoff::default();
+
         let mut route = core.gateways.first();
-        let mut failures = 0;
-        // Time spent on streams without a response.
-        let mut silence = Duration::ZERO;
-        // Gateways where a certificate was rejected.
-        let mut tls_failure = BTreeSet::new();
+        let mut attempts = Attempts::among(core.gateways.count());
         loop {
             while self.shared.is_idle() {
                 if self.shared.is_over() {
@@ -58,33 +53,27 @@ impl Driver {
                 }
                 self.shared.driver.notified().await;
             }
-            let timeout = self.timeout(silence);
+            let timeout = self.timeout(attempts.silence);
             let Some(Ended { status, opened, responded }) = self.stream(route, timeout).await else {
                 // Lets the sending half end, too.
                 self.shared.sender.wake();
                 continue;
             };
             if responded {
-                (failures, backoff, silence) = (0, Backoff::default(), Duration::ZERO);
-                tls_failure.clear();
-            } else if is_timeout(&status) {
-                silence += timeout;
+                attempts = Attempts::among(core.gateways.count());
             }
-            failures += 1;
-            let advice = retry_advice(&status);
+            let wait =
+                attempts.failed(&status, if responded { Duration::ZERO } else { timeout }, rand::random());
             let problem = core.gateways.tls_failure(route, &status);
             let nothing_done = problem.is_some() || !opened && did_nothing(&status);
             self.shared.state.lock().end_stream(&status, nothing_done);
             self.shared.sender.wake();
             if let Some(problem) = problem {
-                tls_failure.insert(route.gateway);
                 self.shared.state.lock().tls_failure = Some(problem.clone());
-                // One gateway's certificate says nothing about the others'.
-                if tls_failure.len() == core.gateways.count() {
+                if attempts.distrust(route.gateway, problem.clone()) {
                     self.shared.refuse_all(&ClientError::NotTrusted { call: CALL, detail: problem });
-                    tls_failure.clear();
                 }
-            } else if advice == Retry::Never {
+            } else if retry_advice(&status) == Retry::Never {
                 self.shared.refuse_all(&ClientError::refused(CALL, &status));
             }
             if !is_exhausted(&status) {
@@ -93,12 +82,10 @@ impl Driver {
             let in_flight = self.shared.state.lock().in_flight as u64;
             core.retries.fetch_add(in_flight, Relaxed);
             route = core.gateways.next(route);
-            let asked = if let Retry::After(asked) = advice { asked } else { None };
-            // Another gateway may accept it at once: only a full round without success is a reason to wait.
-            if failures >= core.gateways.count() {
+            if !wait.is_zero() {
                 tracing::debug!(%status, "write stream ended; opening another");
-                let pause = backoff.next_delay(rand::random(), asked);
-                self.shared.tick_during(tokio::time::sleep(pause)).await;
+
+                self.shared.tick_during(tokio::time::sleep(wait)).await;
             }
         }
     }

@@ -14,7 +14,8 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::state::{State, Write, WriteResult};
-use crate::error::{ClientError, Retry, is_exhausted, retry_advice_of_write, status_of_write};
+use crate::attempts::GivenUp;
+use crate::error::{ClientError, Retry, retry_advice_of_write, status_of_write};
 
 pub(super) const CALL: &str = "write";
 /// How often to check for passed deadlines, silence, and writes that are due to be sent again.
@@ -100,19 +101,9 @@ impl Shared {
                     // The write's own last error says more than how a stream ended.
                     let last = write.last.take().map(status_of_write).or_else(|| state.ended.clone());
                     let in_doubt = write.in_doubt || write.is_sent;
-                    let error = match (&state.tls_failure, last) {
-                        (Some(problem), _) if !in_doubt => {
-                            ClientError::NotTrusted { call: CALL, detail: problem.clone() }
-                        }
-                        (_, Some(last)) if !in_doubt && is_exhausted(&last) => {
-                            ClientError::refused(CALL, &last)
-                        }
-                        (_, last) => {
-                            let text = |last: Status| format!("{:?}: {}", last.code(), last.message());
-                            let last = last.map_or_else(|| "no response".into(), text);
-                            timed_out(self.call_timeout, write.attempts, in_doubt, last)
-                        }
-                    };
+                    let (attempts, tls_failure) = (write.attempts, state.tls_failure.as_deref());
+                    let error = GivenUp { attempts, in_doubt, tls_failure, last: last.as_ref() }
+                        .error(CALL, self.call_timeout);
                     responses.push((write, Err(error)));
                 }
             }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use evenkeel_protocol::backoff::Backoff;
 use evenkeel_protocol::v1::{
     BatchOperation, BatchResponse, RequestId, StreamedWrite, StreamedWrites, WriteError,
 };
@@ -9,10 +10,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::backoff::Backoff;
 use crate::error::ClientError;
 use crate::lanes::LANES_MAX;
-use crate::rpc::{MESSAGE_BYTES_MAX, MESSAGE_WRITES_MAX};
+use crate::rpc::pack;
 
 /// A tag's lower bits are the lane's index, the upper ones its sequence, so a late response matches nothing.
 const LANE_BITS: u32 = 16;
@@ -138,24 +138,20 @@ impl State {
 
     /// The next message; `None` if nothing is waiting to be sent.
     pub(super) fn next_message(&mut self) -> Option<StreamedWrites> {
-        let mut writes = Vec::with_capacity(self.queue.len().min(MESSAGE_WRITES_MAX));
-        let mut bytes = 0;
-        while writes.len() < MESSAGE_WRITES_MAX && bytes < MESSAGE_BYTES_MAX {
-            let Some(index) = self.queue.pop_front() else { break };
+        pack(std::iter::from_fn(|| self.queue.pop_front()).filter_map(|index| {
             let Some(Lane { client_id, sequence, write: Some(write) }) = self.lanes.get_mut(index) else {
-                continue;
+                return None;
             };
             write.attempts += 1;
             write.is_sent = true;
-            bytes += write.bytes;
-            writes.push(StreamedWrite {
+            let streamed = StreamedWrite {
                 tag: *sequence << LANE_BITS | index as u64,
                 operations: write.operations.clone(),
                 request_id: Some(RequestId { client_id: *client_id, sequence: *sequence }),
                 timeout_ms: 0,
-            });
-        }
-        (!writes.is_empty()).then_some(StreamedWrites { writes })
+            };
+            Some((streamed, write.bytes))
+        }))
     }
 
     /// Begins a new stream, on which every write without a response is to be sent. Returns its number.

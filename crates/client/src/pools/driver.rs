@@ -5,6 +5,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_protocol::backoff::Backoff;
 use evenkeel_protocol::v1::{
     Assignment, AwaitAssignmentRequest, Fence, Grant, HeartbeatRequest, JoinRequest,
 };
@@ -18,7 +19,6 @@ use tonic::Status;
 
 use super::fenced::FencedClient;
 use super::membership::{Action, Heartbeat, Membership, Unload};
-use crate::backoff::Backoff;
 use crate::call::Core;
 use crate::client::Client;
 use crate::error::ClientError;

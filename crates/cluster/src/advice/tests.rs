@@ -311,7 +311,7 @@ fn each_fault_has_its_own_words() {
             "start broker 1 and wait until broker 2 has caught up",
         ),
         (Some(0), &[READY, Stopping, READY], "start broker 1 again once it has stopped"),
-        (Some(0), &[READY, Refused, READY], "correct the address, settings or volume of broker 1"),
+        (Some(0), &[READY, Refused, READY], "correct the address, network, settings or volume of broker 1"),
         (Some(0), &[READY, DiskLow(LagVerdict::WithinLimit), READY], "free space on broker 1"),
         (
             None,

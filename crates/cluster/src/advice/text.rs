@@ -6,6 +6,7 @@ use std::fmt::{self, Display};
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::{Action, Advice, Rebuild};
+use crate::words::listed;
 
 /// More partitions than this are written as ranges.
 const SINGLE_PARTITIONS_MAX: usize = 10;
@@ -47,7 +48,7 @@ fn step(action: Action, nodes: &BTreeSet<NodeId>) -> String {
     match action {
         Action::Start => format!("start broker {all}"),
         Action::StartAgain => format!("start broker {all} again once it has stopped"),
-        Action::Reconfigure => format!("correct the address, settings or volume of broker {all}"),
+        Action::Reconfigure => format!("correct the address, network, settings or volume of broker {all}"),
         Action::RepairDamage => {
             format!("repair broker {all} as docs/runbooks/EvenkeelStateDamaged.md describes")
         }
@@ -102,8 +103,4 @@ pub fn ranges(partitions: &BTreeSet<PartitionId>) -> String {
         single => listed(single),
     };
     ids.chunk_by(|id, next| id + 1 == *next).map(range).collect::<Vec<_>>().join(",")
-}
-
-fn listed<T: Display>(items: impl IntoIterator<Item = T>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }

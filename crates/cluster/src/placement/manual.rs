@@ -11,8 +11,8 @@ use super::facts::Facts;
 use super::outcome::{GroupPlan, Refusal, RefusalKind, Swap};
 use super::request::{check_receiver, known};
 use super::swaps::{holds, members_of, swapped};
-use super::words;
 use crate::map::{ClusterMap, MemberState};
+use crate::words;
 
 /// Leaves room to raise priorities within the signed 32 bits in which Zeebe's API reports them.
 const PRIORITY_MAX: u32 = 1_000_000_000;

@@ -32,10 +32,9 @@ mod search;
 mod swaps;
 #[cfg(test)]
 mod tests;
-mod words;
 
 pub use self::distribution::{Distribution, DistributionError, FixedPartition, SYSTEM_REPLICAS_MAX};
 pub use self::facts::{BrokerFacts, Facts};
 pub use self::outcome::{GroupPlan, Plan, Refusal, RefusalKind, Swap};
 pub use self::planner::plan;
-pub use self::risks::warnings;
+pub use self::risks::{warnings, zone_risks};

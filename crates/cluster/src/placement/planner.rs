@@ -6,12 +6,13 @@ use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
 use super::distribution::SYSTEM_REPLICAS_MAX;
 use super::draft::{Draft, Group, brokers_of};
 use super::facts::Facts;
+use super::manual;
 use super::outcome::{GroupPlan, Plan, Refusal, RefusalKind};
 use super::request::{Goal, places_replicas};
 use super::risks::{critical_zone, warnings};
 use super::swaps::{check_majorities, check_swaps, members_of, plan_group, with_priorities};
-use super::{manual, words};
 use crate::map::ClusterMap;
+use crate::words;
 
 /// Plans the change that `request` asks for. The same arguments always give the same plan.
 ///

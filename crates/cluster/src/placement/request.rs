@@ -7,8 +7,8 @@ use evenkeel_protocol::NodeId;
 
 use super::facts::Facts;
 use super::outcome::{Refusal, RefusalKind};
-use super::words;
 use crate::map::{BrokerEntry, ClusterMap, MemberState};
+use crate::words;
 
 /// The cluster after a change, apart from its replicas.
 pub(super) struct Goal {

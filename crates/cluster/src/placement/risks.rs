@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
-use super::words;
-use crate::Quorum;
 use crate::map::{ClusterMap, MemberState};
+use crate::{Quorum, words};
 
 /// The zone without which the replicas on `nodes` have no majority.
 pub(super) fn critical_zone(map: &ClusterMap, nodes: impl Iterator<Item = NodeId> + Clone) -> Option<&str> {
@@ -44,10 +43,38 @@ pub fn warnings(map: &ClusterMap) -> Vec<String> {
     warnings
 }
 
+fn zones_of(map: &ClusterMap) -> BTreeSet<&str> {
+    let active = map.members().filter(|(_, broker)| broker.state == MemberState::Active);
+    active.map(|(_, broker)| broker.zone.as_str()).filter(|zone| !zone.is_empty()).collect()
+}
+
+/// The zones whose loss would cost groups their majority, each in words and with the remedy.
+#[must_use]
+pub fn zone_risks(map: &ClusterMap) -> Vec<(String, &'static str)> {
+    let zones = zones_of(map);
+    let mut exposed: BTreeMap<&str, Vec<PartitionId>> = BTreeMap::new();
+    // Fewer than three replicas survive no failure at all, and a single zone offers no choice.
+    for (id, group) in map.groups().filter(|(_, group)| group.replicas.len() >= 3 && zones.len() > 1) {
+        if let Some(zone) = critical_zone(map, group.replicas.iter().map(|placed| placed.node)) {
+            exposed.entry(zone).or_default().push(id);
+        }
+    }
+    let remedy = if zones.len() < 3 {
+        "add brokers in a third zone"
+    } else {
+        "run `evenkeel cluster even-out`, which needs an odd replication factor and enough brokers in each zone"
+    };
+    exposed
+        .iter()
+        .map(|(zone, ids)| {
+            (format!("losing zone {zone:?} would cost {} the majority", words::groups(ids)), remedy)
+        })
+        .collect()
+}
+
 fn zone_warnings(map: &ClusterMap) -> Vec<String> {
     let active = || map.members().filter(|(_, broker)| broker.state == MemberState::Active);
-    let zones: BTreeSet<&str> =
-        active().map(|(_, broker)| broker.zone.as_str()).filter(|zone| !zone.is_empty()).collect();
+    let zones = zones_of(map);
     let mut warnings = Vec::new();
     let unzoned: Vec<NodeId> =
         active().filter(|(_, broker)| broker.zone.is_empty()).map(|(node, _)| node).collect();
@@ -57,25 +84,7 @@ fn zone_warnings(map: &ClusterMap) -> Vec<String> {
             words::brokers(unzoned)
         ));
     }
-    let mut exposed: BTreeMap<&str, Vec<PartitionId>> = BTreeMap::new();
-    // Fewer than three replicas survive no failure at all, and a single zone offers no choice.
-    for (id, group) in map.groups().filter(|(_, group)| group.replicas.len() >= 3 && zones.len() > 1) {
-        if let Some(zone) = critical_zone(map, group.replicas.iter().map(|placed| placed.node)) {
-            exposed.entry(zone).or_default().push(id);
-        }
-    }
-    let remedy = if zones.len() < 3 {
-        "add brokers in a third zone".to_owned()
-    } else {
-        let example = active().next().map(|(node, _)| node.to_string()).unwrap_or_default();
-        format!(
-            "use an odd replication factor and enough brokers in each zone, and spread the replicas again by \
-             adding any member: `evenkeel cluster add {example}`"
-        )
-    };
-    warnings.extend(exposed.iter().map(|(zone, ids)| {
-        format!("losing zone {zone:?} would cost {} the majority; {remedy}", words::groups(ids))
-    }));
+    warnings.extend(zone_risks(map).into_iter().map(|(what, remedy)| format!("{what}; {remedy}")));
     for zone in map.head.leader_zones.iter().filter(|zone| !zones.contains(zone.as_str())) {
         warnings
             .push(format!("leader zone {zone:?} has no broker; add one there, or set other leader zones"));

@@ -6,9 +6,8 @@ use evenkeel_protocol::{NodeId, PartitionId, Priority};
 
 use super::facts::Facts;
 use super::outcome::{GroupPlan, Refusal, RefusalKind, Swap};
-use super::words;
 use crate::map::{ClusterMap, GroupEntry};
-use crate::{Member, Quorum};
+use crate::{Member, Quorum, words};
 
 pub(super) fn members_of(entry: &GroupEntry) -> Vec<Member> {
     entry.replicas.iter().copied().map(Member::from).collect()

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evenkeel_protocol::internal::v1::ReplicaStatus;
+use evenkeel_protocol::internal::v1::{ReplicaStatus, Vitals};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 
 use super::directory::{Contact, Listed};
 use super::identity::ForeignBroker;
 use super::reported_status::ReportedStatus;
-use super::view::{BrokerView, HostFacts, Integrity};
+use super::view::{BrokerView, HostFacts, Integrity, Route};
 
 /// A broker without a status for longer than this counts as unreachable. Brokers report at least once a
 /// second.
@@ -82,6 +82,9 @@ pub(super) struct BrokerState {
     pub(super) refused: Option<StatusRefused>,
     /// When its last status arrived; `None` while its stream is down.
     pub(super) last_status_at: Option<Instant>,
+    /// When it last reported, or when the first attempt to reach it failed.
+    pub(super) seen_at: Option<Instant>,
+    pub(super) route: Route,
     /// Whether it should lead nothing; `None` until that is known.
     pub(super) desired_drained: Option<bool>,
 }
@@ -97,6 +100,8 @@ impl BrokerState {
             refused: None,
             last_status_at: None,
             desired_drained: None,
+            seen_at: None,
+            route: Route::default(),
         }
     }
 
@@ -115,7 +120,22 @@ impl BrokerState {
 
     /// The same as [`BrokerView::is_deprioritized`].
     pub(super) fn is_deprioritized(&self) -> bool {
-        self.is_drained() || self.status.as_ref().is_some_and(|status| status.head.state_damaged)
+        let lags = self.last_status_at.is_some() && self.vitals().is_some_and(|vitals| vitals.storage_lags);
+        self.is_drained() || self.status.as_ref().is_some_and(|status| status.head.state_damaged) || lags
+    }
+
+    fn vitals(&self) -> Option<&Vitals> {
+        self.status.as_ref()?.head.vitals.as_ref()
+    }
+
+    /// Whether this broker has heard from `other` well after the gateway last did.
+    fn has_heard(&self, other: &Self) -> bool {
+        let is_later =
+            self.last_status_at.zip(other.seen_at).is_some_and(|(at, seen_at)| at > seen_at + STATUS_TIMEOUT);
+        is_later
+            && self.vitals().is_some_and(|vitals| {
+                vitals.peers.iter().any(|peer| peer.node_id == other.listed.contact.node.0)
+            })
     }
 
     pub(super) fn is_reachable(&self, now: Instant) -> bool {
@@ -130,7 +150,7 @@ impl BrokerState {
     }
 
     /// Everything but its replicas.
-    pub(super) fn view(&self, now: Instant) -> BrokerView {
+    pub(super) fn view<'a>(&self, mut members: impl Iterator<Item = &'a Self>, now: Instant) -> BrokerView {
         let head = self.status.as_ref().map(|status| &status.head);
         let advertised = head.filter(|head| !head.host.is_empty());
         let (contact, reachable) = (&self.listed.contact, self.is_reachable(now));
@@ -138,10 +158,14 @@ impl BrokerState {
             let replicas = self.status.iter().flat_map(|status| &status.replicas);
             replicas.filter(|replica| wanted(replica)).map(|replica| replica.partition_id).collect()
         };
+        let is_cut_off = !reachable && members.any(|other| other.is_reachable(now) && other.has_heard(self));
+        let cut_off = is_cut_off.then(|| format!("broker {} is running, but this gateway cannot reach it ({}); check the network between them, its address and its certificate", contact.node, self.route.error.replace("; ", ", ")));
         BrokerView {
+            vitals: self.vitals().filter(|_| self.last_status_at.is_some()).cloned().unwrap_or_default(),
+            route: self.route.clone(),
             integrity: Integrity {
                 version_max: head.map(|head| ClusterVersion::from_wire(head.cluster_version_max)),
-                refused: self.refused.as_ref().map(ToString::to_string),
+                refused: self.refused.as_ref().map(ToString::to_string).or(cut_off),
                 quarantined: partitions(|replica| replica.quarantined),
                 disputed: if reachable {
                     partitions(|replica| !replica.differs_from.is_empty())

@@ -19,7 +19,7 @@ use super::delta::{Cluster, Group, TopologyDelta};
 use super::directory::{self, Contact, Listed};
 use super::identity::{Accepted, Identity};
 use super::reported_status::ReportedStatus;
-use super::view::Topology;
+use super::view::{Route, Topology};
 use super::{disagreements, group};
 use crate::map::{ClusterMap, GroupEntry};
 
@@ -30,6 +30,8 @@ pub enum Event {
     Status(Box<ReportedStatus>),
     /// A broker's status stream broke.
     Lost(NodeId),
+    /// The way to a broker has changed, or has failed for another reason.
+    Route(NodeId, Route),
     /// A broker sends no status, because it has not entered a cluster. The text has the cause and the remedy.
     Unclaimed(NodeId, String),
     /// Exactly these brokers are drained, whatever they report: the flag of one that was down may be
@@ -99,6 +101,7 @@ impl ClusterState {
                 }
                 if let Some(broker) = self.brokers.get_mut(&node) {
                     broker.refused = admitted.clone().err();
+                    broker.seen_at = Some(now);
                     if matches!(admitted, Err(StatusRefused::ForeignBroker(_) | StatusRefused::NotPinned(..)))
                     {
                         broker.last_status_at = None;
@@ -121,6 +124,13 @@ impl ClusterState {
                 if let Some(broker) = self.brokers.get_mut(&node) {
                     broker.last_status_at = None;
                     broker.refused.take_if(|refused| matches!(refused, StatusRefused::Unclaimed(_)));
+                }
+                Ok(())
+            }
+            Event::Route(node, route) => {
+                if let Some(broker) = self.brokers.get_mut(&node) {
+                    broker.route = route;
+                    broker.seen_at.get_or_insert(now);
                 }
                 Ok(())
             }
@@ -439,8 +449,8 @@ impl ClusterState {
             replication_factor,
             priority_election: heads.clone().any(|head| head.priority_election),
             map: self.map.clone(),
-            brokers: self.members().map(|broker| broker.view(now)).collect(),
-            standby: standby.map(|broker| broker.view(now)).collect(),
+            brokers: self.members().map(|broker| broker.view(self.members(), now)).collect(),
+            standby: standby.map(|broker| broker.view(self.members(), now)).collect(),
             joiners: self.joiners(now),
         }
     }

@@ -55,6 +55,16 @@ impl TopologyDelta {
         &self.cluster.brokers
     }
 
+    /// Where a partition's leader is once this is applied to `before`.
+    pub fn lead(&self, before: &Topology, partition: &PartitionView) -> crate::Lead {
+        crate::Lead::of(
+            partition.leader,
+            partition.preferred_leader,
+            self.cluster.priority_election,
+            before.any_leader,
+        )
+    }
+
     /// Whether any reachable broker elects by priority.
     pub fn priority_election(&self) -> bool {
         self.cluster.priority_election
@@ -65,8 +75,11 @@ impl Group {
     /// How many more replicas it can lose and still have a majority; below 0 it has none now.
     pub fn quorum_margin(&self) -> i64 {
         // Replicas of unreachable brokers are shown as inactive.
-        let is_up =
-            |node| self.replicas.iter().any(|(n, replica)| *n == node && replica.role != Role::Inactive);
+        let is_up = |node| {
+            self.replicas
+                .iter()
+                .any(|(n, replica)| *n == node && replica.role != Role::Inactive && !replica.cut_off)
+        };
         self.view.quorum().margin(is_up)
     }
 
@@ -94,7 +107,16 @@ impl BrokerView {
         let names = (*node, host, *port, version, uuid);
         let state = (*reachable, *stopping, *drained, *reports_drained);
         let settings = (&self.zone, self.map_version, self.replace_after);
-        (names, state, settings, self.replicated_bytes_total, self.facts, &self.integrity)
+        (
+            names,
+            state,
+            settings,
+            self.replicated_bytes_total,
+            self.facts,
+            &self.integrity,
+            &self.vitals,
+            &self.route,
+        )
     }
 }
 

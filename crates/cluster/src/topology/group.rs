@@ -80,8 +80,9 @@ pub(super) fn assemble(
         let reachable = broker.is_reachable(now);
         let learner = !leads && voter.is_none() && (entry.is_some() || status.is_some_and(|s| s.learner));
         let lag = leader.and_then(|(_, status)| status.followers.iter().find(|lag| lag.node_id == node.0));
-        // The leader's figure is stale, and nothing else shows that the link between the two is cut.
-        let lag = lag.filter(|lag| !(reachable && lag.unreachable));
+        let cut_off = reachable && lag.is_some_and(|lag| lag.unreachable);
+        // The leader's figure is stale.
+        let lag = lag.filter(|_| !cut_off);
         let replica = ReplicaView {
             partition: view.id,
             role: if leads {
@@ -104,6 +105,7 @@ pub(super) fn assemble(
                 applied: status.applied_index,
             }),
             learner,
+            cut_off,
             recovering: status.map_or(learner, |status| status.recovering),
             received_bytes: status.map_or(0, |status| status.received_bytes),
             since: status.map_or(0, |status| status.since),

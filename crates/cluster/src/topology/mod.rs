@@ -5,9 +5,11 @@ mod cluster_state;
 mod delta;
 mod directory;
 mod disagreements;
+mod distances;
 mod group;
 mod identity;
 pub(crate) mod members;
+pub mod published;
 mod reported_status;
 mod view;
 
@@ -18,6 +20,6 @@ pub use directory::{Contact, Listed};
 pub use identity::ForeignBroker;
 pub use reported_status::ReportedStatus;
 pub use view::{
-    BrokerView, HostFacts, Indices, Integrity, PartitionView, ReplicaView, SeenLeader, SharedTopology,
+    BrokerView, HostFacts, Indices, Integrity, PartitionView, ReplicaView, Route, SeenLeader, SharedTopology,
     Topology,
 };

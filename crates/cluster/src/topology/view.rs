@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::internal::v1::{GroupMembers, JoinRequest};
+use evenkeel_protocol::internal::v1::{GroupMembers, JoinRequest, Vitals};
 use evenkeel_protocol::v1::{Disagreement, Health, Role};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
+use crate::Lead;
 use crate::load::Load;
 use crate::map::ClusterMap;
 use crate::quorum::Quorum;
@@ -29,6 +30,8 @@ pub struct ReplicaView {
     pub lag_entries: Option<u64>,
     /// How many bytes it lags by, as the leader sees it.
     pub lag_bytes: Option<u64>,
+    /// Its broker runs, but its leader has no connection to it.
+    pub cut_off: bool,
     /// How far its log has got.
     pub indices: Indices,
     /// It does not vote: a move is adding it, or has just removed it.
@@ -54,6 +57,7 @@ impl ReplicaView {
             lag_bytes: None,
             indices: Indices::default(),
             learner: false,
+            cut_off: false,
             recovering: false,
             received_bytes: 0,
             since: 0,
@@ -103,6 +107,15 @@ pub struct Integrity {
     pub disputed: Vec<u32>,
 }
 
+/// The way from a gateway to a broker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Route {
+    /// The broker that relays the gateway's calls, if they do not get through directly.
+    pub via: Option<NodeId>,
+    /// Why the direct connection last failed. Empty while it works.
+    pub error: String,
+}
+
 /// One broker as the gateway sees it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BrokerView {
@@ -134,6 +147,10 @@ pub struct BrokerView {
     pub replicated_bytes_total: u64,
     /// About its machine.
     pub facts: HostFacts,
+    /// What it measures about itself. Empty while it is unreachable, and before release 0.4.0.
+    pub vitals: Vitals,
+    /// How this gateway reaches it, or why not.
+    pub route: Route,
     /// About its data.
     pub integrity: Integrity,
     /// In order of partition, with learners. Copies that a move has left behind are omitted.
@@ -148,7 +165,7 @@ impl BrokerView {
 
     /// Whether it should lead only if no other broker can.
     pub fn is_deprioritized(&self) -> bool {
-        self.drained || self.facts.state_damaged
+        self.drained || self.facts.state_damaged || self.vitals.storage_lags
     }
 
     /// For tests: a broker that can be reached and has no replicas.
@@ -169,6 +186,8 @@ impl BrokerView {
             replicated_bytes_total: 0,
             facts: HostFacts::default(),
             integrity: Integrity::default(),
+            vitals: Vitals::default(),
+            route: Route::default(),
             replicas: Vec::new(),
         }
     }
@@ -234,8 +253,8 @@ impl PartitionView {
         self.preferred_leader.filter(|_| by_priority).or(self.leader)
     }
 
-    /// Whether the partition is led by its [desired leader](Self::desired_leader).
-    pub fn is_balanced(&self, by_priority: bool) -> bool {
+    /// Whether it is led by its [desired leader](Self::desired_leader), whatever the policy. Zeebe's API asks this.
+    pub fn is_on_primary(&self, by_priority: bool) -> bool {
         self.leader.is_some() && self.leader == self.desired_leader(by_priority)
     }
 
@@ -305,6 +324,12 @@ impl Topology {
             return self.system.as_ref();
         }
         self.partitions.get((id.0 as usize).checked_sub(1)?)
+    }
+
+    /// Where a partition's leader is, by this gateway's policy.
+    #[must_use]
+    pub fn lead(&self, partition: &PartitionView) -> Lead {
+        Lead::of(partition.leader, partition.preferred_leader, self.priority_election, self.any_leader)
     }
 
     /// The broker, if it is a member.

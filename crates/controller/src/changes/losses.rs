@@ -9,6 +9,7 @@ use std::time::Duration;
 use evenkeel_api::changes::AcceptedLoss;
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, Placed, Refounding};
 use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::words;
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP};
 use tokio::time::timeout;
@@ -18,7 +19,6 @@ use super::{ChangeError, Changes};
 use crate::maps::Seeds;
 use crate::moves::replica_on;
 use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX};
-use crate::wording;
 
 /// How long a request waits for the first leaders.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ impl Changes {
                 self.store_refounding(groups).await?;
             }
             for id in groups {
-                tracing::warn!("an operator has accepted the loss of {}", wording::group(*id));
+                tracing::warn!("an operator has accepted the loss of {}", words::group(*id));
             }
             let mut updates = self.cluster.topology().clone();
             drop(
@@ -86,7 +86,7 @@ fn leaderless(topology: &Topology, groups: &BTreeSet<PartitionId>) -> Vec<u32> {
 
 /// Refuses unless every voter itself reports that it cannot serve the group. Pure.
 fn check_lost(topology: &Topology, id: PartitionId) -> Result<(), ChangeError> {
-    let name = wording::group(id);
+    let name = words::group(id);
     let Some(group) = topology.partition(id) else {
         let count = topology.partitions_count;
         return Err(ChangeError::Invalid(format!("{name} does not exist: the cluster has 1 to {count}")));
@@ -128,7 +128,7 @@ fn refounded(
             let is_current =
                 replica_on(topology, id, node).is_some_and(|seen| seen.since >= since.min(last_version));
             let Some(broker) = topology.broker(node).filter(|broker| broker.reachable && is_current) else {
-                let name = wording::group(id);
+                let name = words::group(id);
                 return Err(ChangeError::Refused(format!(
                     "{name} may be beginning again already; see `evenkeel health`"
                 )));

@@ -2,9 +2,8 @@
 
 use evenkeel_cluster::placement::{BrokerFacts, Facts};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
+use evenkeel_cluster::words;
 use evenkeel_protocol::{ClusterVersion, NodeId};
-
-use crate::wording;
 
 /// Why no change can be stored now. The system group could not respond to say so.
 pub(super) fn refused_by_topology(topology: &Topology) -> Option<String> {
@@ -45,7 +44,7 @@ pub(super) fn too_old(topology: &Topology, needed: ClusterVersion) -> Option<Str
             old.join(", ")
         )
     } else if !down.is_empty() {
-        format!("{cause}, which rises only while all brokers run; start {}", wording::brokers(down))
+        format!("{cause}, which rises only while all brokers run; start {}", words::brokers(down))
     } else {
         format!("{cause}, which is about to rise; retry")
     })
@@ -60,8 +59,8 @@ fn lost_majority(topology: &Topology, group: &PartitionView) -> Option<String> {
     Some(format!(
         "{} has lost its majority, so its members cannot change; start {}, or if their data is gone, follow \
          `evenkeel health`, which prints the `evenkeel broker rebuild --rely-on` commands",
-        wording::group(group.id),
-        wording::brokers(group.replicas.iter().copied().filter(|node| !is_up(*node)))
+        words::group(group.id),
+        words::brokers(group.replicas.iter().copied().filter(|node| !is_up(*node)))
     ))
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
-use evenkeel_cluster::placement;
 use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_cluster::{placement, words};
 use evenkeel_protocol::NodeId;
 use tokio::time::timeout;
 
@@ -16,7 +16,6 @@ use crate::clock::timestamp;
 use crate::jobs::{Journal, KeyUse};
 use crate::maps::Seeds;
 use crate::system_store::{CHANGE_ATTEMPTS_MAX, Versioned};
-use crate::wording;
 
 /// How long a broker that has just joined may take to appear in the topology.
 const JOINER_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -111,7 +110,7 @@ impl Changes {
             return Err(ChangeError::Refused(format!(
                 "a move of {} is left over from an earlier change, and is being finished; retry, and if that \
                  lasts, `evenkeel health` names the remedy",
-                wording::group(moving)
+                words::group(moving)
             )));
         }
         if dry_run {

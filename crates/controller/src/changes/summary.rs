@@ -1,14 +1,13 @@
 //! Puts a request into words. Pure.
 
 use evenkeel_api::changes::{ChangeRequest, PriorityChange, ReplicaMove};
+use evenkeel_cluster::words;
 use evenkeel_input::escape;
 use evenkeel_protocol::{NodeId, PartitionId};
 
-use crate::wording;
-
 /// Such as `add brokers 3, 4`.
 pub(super) fn summary(request: &ChangeRequest) -> String {
-    let brokers = |nodes: &[u64]| wording::brokers(nodes.iter().map(|node| NodeId(*node)));
+    let brokers = |nodes: &[u64]| words::brokers(nodes.iter().map(|node| NodeId(*node)));
     let mut parts = Vec::new();
     match (&request.add[..], &request.remove[..]) {
         ([], []) => {}
@@ -31,7 +30,7 @@ pub(super) fn summary(request: &ChangeRequest) -> String {
     match &request.priorities[..] {
         [] => {}
         [PriorityChange { partition_id, node_id, priority }] => {
-            let group = wording::group(PartitionId(*partition_id));
+            let group = words::group(PartitionId(*partition_id));
             parts.push(format!("give broker {node_id} priority {priority} in {group}"));
         }
         priorities => parts.push(format!("set {} priorities", priorities.len())),
@@ -40,7 +39,7 @@ pub(super) fn summary(request: &ChangeRequest) -> String {
 }
 
 fn one_move(only: &ReplicaMove) -> String {
-    let group = wording::group(PartitionId(only.partition_id));
+    let group = words::group(PartitionId(only.partition_id));
     match (only.from, only.to) {
         (Some(from), Some(to)) => format!("move {group} from broker {from} to broker {to}"),
         (None, Some(to)) => format!("add a replica of {group} on broker {to}"),

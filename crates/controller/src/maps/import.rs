@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::words;
 use evenkeel_protocol::internal::v1::GetMapRequest;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 use futures::future::try_join_all;
@@ -16,7 +17,6 @@ use tokio::time::timeout;
 
 use super::store::{MapStore, StoredMap};
 use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX, SystemStoreError};
-use crate::wording;
 
 const GET_MAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A restored map skips this many versions. A broker that is down may have cached a few more than anybody
@@ -112,10 +112,7 @@ impl MapStore {
         };
         let (up, down): (Vec<_>, Vec<_>) = topology.brokers.iter().partition(|broker| broker.reachable);
         if seeds == Seeds::OfAll && !down.is_empty() {
-            return not_yet(format!(
-                "waiting for {}",
-                wording::brokers(down.iter().map(|broker| broker.node))
-            ));
+            return not_yet(format!("waiting for {}", words::brokers(down.iter().map(|broker| broker.node))));
         }
         // A map tells brokers that every group has begun, so that an empty replica has lost its data.
         if let Some(unborn) = topology.partitions.iter().find(|partition| partition.epoch.is_none())
@@ -164,7 +161,7 @@ fn common_seed(seeds: &BTreeMap<NodeId, ClusterMap>, uuid: ClusterUuid) -> Resul
         return Err(NoMap::SeedsDiffer(format!(
             "the priorities configured on {} differ from those on broker {first_node}; give all brokers the same \
              [partitioning] settings, and restart those that you change",
-            wording::brokers(differing)
+            words::brokers(differing)
         )));
     }
     let mut map = first.clone();

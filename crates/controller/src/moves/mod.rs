@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
 use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::words;
 use evenkeel_protocol::internal::v1::change_members_request::Step as WireStep;
 use evenkeel_protocol::internal::v1::change_members_response::Result as StepResult;
 use evenkeel_protocol::internal::v1::{ChangeMembersRequest, GroupMembers, MembershipId, Swap};
-use evenkeel_protocol::{Epoch, NodeId, PartitionId};
+use evenkeel_protocol::{Backoff, Epoch, NodeId, PartitionId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -25,7 +26,7 @@ pub(crate) use self::stall::{OBSTACLE_STALLS_AFTER, cannot_receive, leaderless};
 pub(crate) use self::step::{Direction, Newcomer, replica_on};
 use self::step::{Step, Wait, adopted, is_settled, next_step};
 use crate::cluster::Cluster;
-use crate::{metric_definitions, wording};
+use crate::metric_definitions;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const CALLS_IN_FLIGHT_MAX: usize = 256;
@@ -53,7 +54,7 @@ struct Tracked {
     since: Instant,
     /// The last step that was sent. Until that time, nothing else is decided on the same basis.
     sent: Option<(Basis, Instant)>,
-    backoff: Duration,
+    backoff: Backoff,
     refusal: Option<String>,
 }
 
@@ -211,8 +212,7 @@ impl Mover {
         let wait = if matches!(result, StepResult::Committed | StepResult::Unknown) {
             REPORT_TIMEOUT
         } else {
-            tracked.backoff = (tracked.backoff * 2).clamp(RETRY_MIN, RETRY_MAX);
-            tracked.backoff.mul_f64(rand::random_range(0.75..=1.0))
+            tracked.backoff.next_delay(rand::random(), None)
         };
         tracked.sent = Some((basis, Instant::now() + wait));
         tracked.refusal = (result != StepResult::Committed).then_some(detail);
@@ -228,7 +228,16 @@ impl Mover {
 impl Tracked {
     fn new(entry: GroupEntry, seen_at: u64) -> Self {
         let (step, since) = (Step::Settled, Instant::now());
-        Self { entry, seen_at, step, progress: 0, since, sent: None, backoff: Duration::ZERO, refusal: None }
+        Self {
+            entry,
+            seen_at,
+            step,
+            progress: 0,
+            since,
+            sent: None,
+            backoff: Backoff::new(RETRY_MIN, RETRY_MAX),
+            refusal: None,
+        }
     }
 
     /// Decides the step. Returns the leader's report, if there is one that is recent enough.
@@ -258,7 +267,7 @@ impl Tracked {
         let progress = copy.map_or(0, |copy| copy.received_bytes.saturating_add(copy.indices.last_log));
         if (step, progress) != (self.step, self.progress) {
             (self.step, self.progress, self.since) = (step, progress, Instant::now());
-            (self.backoff, self.refusal) = (Duration::ZERO, None);
+            (self.backoff, self.refusal) = (Backoff::new(RETRY_MIN, RETRY_MAX), None);
         }
         report.map(|(epoch, members)| ((epoch, members.id), members))
     }
@@ -284,7 +293,7 @@ impl Tracked {
                 if members.voters.is_empty() || !voters().all(is_known) {
                     return None;
                 }
-                let (group, brokers) = (wording::group(id), wording::brokers(voters()));
+                let (group, brokers) = (words::group(id), words::brokers(voters()));
                 tracing::warn!("the voters of {group} are {brokers}: correcting the cluster map");
                 Some(adopted(&self.entry, members, |node| {
                     replica_on(topology, id, node).map_or(0, |r| r.since)

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::words;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::step::{Newcomer, Step, Wait};
-use crate::wording;
 
 /// An obstacle that the topology shows is named after this long. An election takes less.
 pub(crate) const OBSTACLE_STALLS_AFTER: Duration = Duration::from_secs(3);
@@ -35,7 +35,7 @@ pub(super) fn explain(
     let Some(leader) = topology.partition(id).and_then(|view| view.leader) else {
         return Some(leaderless(topology, id));
     };
-    let group = wording::group(id);
+    let group = words::group(id);
     let is_slow = waited >= SILENCE_STALLS_AFTER;
     let start = |down: String| format!("start {down}");
     let down = unreachable_voters(topology, id);
@@ -79,11 +79,11 @@ pub(crate) fn cannot_receive(topology: &Topology, node: NodeId) -> Option<String
 pub(crate) fn leaderless(topology: &Topology, id: PartitionId) -> String {
     let start =
         unreachable_voters(topology, id).map(|down| format!("start {down}, or else ")).unwrap_or_default();
-    format!("{} has no leader; {start}`evenkeel health` names the remedy", wording::group(id))
+    format!("{} has no leader; {start}`evenkeel health` names the remedy", words::group(id))
 }
 
 fn unreachable_voters(topology: &Topology, id: PartitionId) -> Option<String> {
     let is_down = |node: &NodeId| !topology.any_broker(*node).is_some_and(|broker| broker.reachable);
     let down: Vec<NodeId> = topology.partition(id)?.replicas.iter().copied().filter(is_down).collect();
-    (!down.is_empty()).then(|| wording::brokers(down))
+    (!down.is_empty()).then(|| words::brokers(down))
 }

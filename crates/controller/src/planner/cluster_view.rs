@@ -33,6 +33,8 @@ pub struct BrokerState {
     pub healthy: bool,
     /// It should lead nothing: it is drained, stopping or damaged.
     pub drained: bool,
+    /// The position of its zone among those preferred for leaders. Other zones come last, together.
+    pub zone_rank: usize,
 }
 
 impl BrokerState {

@@ -39,6 +39,13 @@ impl Brokers {
         self.index.get(&node).copied()
     }
 
+    /// The brokers among which policies even out: those that may lead, in the best zone that has any.
+    pub(super) fn sharing(&self) -> impl Iterator<Item = usize> {
+        let may_lead = (0..self.len()).filter(|broker| self.states[*broker].may_lead());
+        let best = may_lead.clone().map(|broker| self.states[broker].zone_rank).min();
+        may_lead.filter(move |broker| Some(self.states[*broker].zone_rank) == best)
+    }
+
     pub(super) fn healthy(&self, node: NodeId) -> bool {
         self.find(node).is_some_and(|i| self.states[i].healthy)
     }
@@ -107,6 +114,8 @@ pub(super) struct Constraints<'a> {
     pub(super) successors: Vec<usize>,
     /// How many of them have a higher priority than the leader.
     pub(super) leader_rank: usize,
+    /// The eligible brokers that the policy passes over, because one in a better zone can lead.
+    pub(super) outranked: Vec<usize>,
     /// The broker that an override requests.
     pub(super) named: Option<NodeId>,
 }
@@ -130,9 +139,18 @@ impl<'a> Constraints<'a> {
             must_leave: partition.leader.is_some_and(|node| brokers.drained(node)),
             successors: eligible.iter().filter_map(|replica| brokers.find(replica.node)).collect(),
             leader_rank,
+            outranked: Vec::new(),
             named: request.targets.get(&partition.id).copied(),
         };
         constraints.mobility = constraints.mobility(brokers, request);
+        // Priorities follow the preferred zones already.
+        if request.policy != Policy::Primary {
+            let (mut eligible, rank) =
+                (constraints.candidates(), |broker: &usize| brokers.at(*broker).zone_rank);
+            let best = eligible.iter().map(rank).min();
+            eligible.retain(|broker| Some(rank(broker)) > best);
+            constraints.outranked = eligible;
+        }
         constraints
     }
 
@@ -203,6 +221,7 @@ impl<'a> Constraints<'a> {
         if let Some(leader) = self.leader.filter(|_| !self.must_leave) {
             candidates.insert(self.leader_rank, leader);
         }
+        candidates.retain(|broker| !self.outranked.contains(broker));
         candidates
     }
 }

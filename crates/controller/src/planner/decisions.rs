@@ -73,7 +73,7 @@ pub struct PartitionDecision {
 
 impl PartitionDecision {
     /// Whether the desired leader leads. If no broker in particular is desired, any leader will do.
-    pub(crate) fn is_balanced(&self) -> bool {
+    pub(crate) fn needs_no_move(&self) -> bool {
         match self.decision {
             Decision::Stay => true,
             Decision::Skip => matches!(self.reason, Reason::NoPrimary | Reason::PriorityElectionDisabled),

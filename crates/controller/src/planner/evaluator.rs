@@ -4,8 +4,7 @@ use evenkeel_cluster::Load;
 use evenkeel_protocol::NodeId;
 
 use super::constraints::{Brokers, Constraints, Mobility, Obstacle, obstacle};
-use super::decisions::{Blocker, Decision, PartitionDecision, Reason};
-use super::explanation::Explanation;
+use super::decisions::{Blocker, Decision, Reason};
 use super::load::{self, Share};
 use super::placement::Placement;
 use super::plan_request::{PlanRequest, Policy};
@@ -65,42 +64,7 @@ pub(super) struct Evaluator<'a> {
 }
 
 impl Evaluator<'_> {
-    /// Decides about the `i`th partition. `headroom` is how many more partitions each broker may take as an
-    /// alternative target. `projected` has the loads as they would be if the blocked moves succeeded too.
-    pub(super) fn decide(
-        &self,
-        i: usize,
-        constraints: &Constraints<'_>,
-        headroom: &mut [u32],
-        projected: &mut Loads,
-    ) -> PartitionDecision {
-        let (decision, desired, reason) = self.choose(i, constraints, headroom, projected);
-        let (decision, reason) = match decision {
-            Decision::Move { .. } if self.paused => (Decision::Skip, Reason::Paused),
-            decided => (decided, reason),
-        };
-        let partition = constraints.partition;
-        let replica = partition.replicas.iter().find(|replica| Some(replica.node) == desired);
-        let (lag_entries, lag_bytes) = match desired {
-            Some(node) if Some(node) == partition.leader => (Some(0), Some(0)),
-            _ => replica.map_or((None, None), |replica| (replica.lag_entries, replica.lag_bytes)),
-        };
-        let explanation = Explanation { evaluator: self, constraints, desired };
-        let detail = explanation.sentence(&decision, reason);
-        PartitionDecision {
-            partition: partition.id,
-            current: partition.leader,
-            desired,
-            lag_entries,
-            lag_bytes,
-            decision,
-            reason,
-            blocker: self.blocker(constraints, reason),
-            detail,
-        }
-    }
-
-    fn blocker(&self, constraints: &Constraints<'_>, reason: Reason) -> Option<Blocker> {
+    pub(super) fn blocker(&self, constraints: &Constraints<'_>, reason: Reason) -> Option<Blocker> {
         let partition = constraints.partition;
         let others = partition.replicas.iter().filter(|replica| Some(replica.node) != partition.leader);
         let obstacles = others
@@ -120,7 +84,7 @@ impl Evaluator<'_> {
         self.after.leaders.iter().map(|leaders| cap.saturating_sub(*leaders)).collect()
     }
 
-    fn choose(
+    pub(super) fn choose(
         &self,
         i: usize,
         constraints: &Constraints<'_>,
@@ -183,6 +147,9 @@ impl Evaluator<'_> {
             // No broker has headroom for the excess.
             return (Decision::Skip, Some(node), Reason::Capped);
         }
+        if let Some(wanted) = self.lagging_in_better_zone(constraints, leader) {
+            return (Decision::Skip, Some(wanted), Reason::TargetLagging);
+        }
         match self.request.policy {
             Policy::Primary => match self.preferred_obstacle(constraints) {
                 Some((wanted, reason)) if wanted != node => (Decision::Skip, Some(wanted), reason),
@@ -207,6 +174,17 @@ impl Evaluator<'_> {
                 }
             }
         }
+    }
+
+    /// A replica that will outrank the leader once it has caught up.
+    fn lagging_in_better_zone(&self, constraints: &Constraints<'_>, leader: usize) -> Option<NodeId> {
+        let (brokers, request) = (self.brokers, self.request);
+        let is_better = |broker: usize| brokers.at(broker).zone_rank < brokers.at(leader).zone_rank;
+        let lagging = constraints.partition.replicas.iter().filter(|replica| {
+            request.policy != Policy::Primary
+                && obstacle(replica, brokers, request.replication_lag_bytes_max) == Some(Obstacle::Lag)
+        });
+        lagging.map(|replica| replica.node).filter(|node| brokers.find(*node).is_some_and(is_better)).min()
     }
 
     /// The broker that would even out the loads by taking this partition but is not eligible yet, and why
@@ -235,6 +213,7 @@ impl Evaluator<'_> {
         let cap = self.request.leaders_per_broker_max.unwrap_or(u32::MAX);
         let improves = |to: usize| {
             projected.leaders[to] < cap
+                && brokers.at(to).zone_rank <= brokers.at(leader).zone_rank
                 && load(to).saturating_add(weight).saturating_add(worth) < load(leader)
         };
         let there = partition.replicas.iter().filter(|replica| brokers.healthy(replica.node));
@@ -265,9 +244,7 @@ impl Evaluator<'_> {
 
     /// The fewest leaders that a broker which may lead has after the plan.
     pub(super) fn least_led(&self) -> u32 {
-        let brokers = self.brokers.iter().zip(&self.after.leaders);
-        let may_lead = brokers.filter(|(broker, _)| broker.may_lead());
-        may_lead.map(|(_, leaders)| *leaders).min().unwrap_or(0)
+        self.brokers.sharing().map(|broker| self.after.leaders[broker]).min().unwrap_or(0)
     }
 
     /// The replica with the highest priority, if its broker is drained.
@@ -338,7 +315,9 @@ impl Evaluator<'_> {
         let may_take = |broker: usize| broker != to && (constraints.must_leave || has_headroom(broker));
         let mut others: Vec<usize> = better.iter().copied().filter(|broker| may_take(*broker)).collect();
         // Stable: equals stay in order of priority.
-        others.sort_by_key(|broker| (!has_headroom(*broker), load(*broker)));
+        others.sort_by_key(|broker| {
+            (constraints.outranked.contains(broker), !has_headroom(*broker), load(*broker))
+        });
         for broker in &others {
             headroom[*broker] = headroom[*broker].saturating_sub(1);
         }

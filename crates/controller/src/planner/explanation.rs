@@ -6,9 +6,47 @@ use evenkeel_protocol::NodeId;
 
 use super::constraints::{Constraints, Mobility, Obstacle, highest_priority, obstacle};
 use super::decisions::{Decision, Reason};
-use super::evaluator::Evaluator;
+use super::evaluator::{Evaluator, Loads};
 use super::load::{shown, work};
 use super::plan_request::Policy;
+use crate::planner::PartitionDecision;
+
+impl Evaluator<'_> {
+    /// Decides about the `i`th partition. `headroom` is how many more partitions each broker may take as an
+    /// alternative target. `projected` has the loads as they would be if the blocked moves succeeded too.
+    pub(super) fn decide(
+        &self,
+        i: usize,
+        constraints: &Constraints<'_>,
+        headroom: &mut [u32],
+        projected: &mut Loads,
+    ) -> PartitionDecision {
+        let (decision, desired, reason) = self.choose(i, constraints, headroom, projected);
+        let (decision, reason) = match decision {
+            Decision::Move { .. } if self.paused => (Decision::Skip, Reason::Paused),
+            decided => (decided, reason),
+        };
+        let partition = constraints.partition;
+        let replica = partition.replicas.iter().find(|replica| Some(replica.node) == desired);
+        let (lag_entries, lag_bytes) = match desired {
+            Some(node) if Some(node) == partition.leader => (Some(0), Some(0)),
+            _ => replica.map_or((None, None), |replica| (replica.lag_entries, replica.lag_bytes)),
+        };
+        let explanation = Explanation { evaluator: self, constraints, desired };
+        let detail = explanation.sentence(&decision, reason);
+        PartitionDecision {
+            partition: partition.id,
+            current: partition.leader,
+            desired,
+            lag_entries,
+            lag_bytes,
+            decision,
+            reason,
+            blocker: self.blocker(constraints, reason),
+            detail,
+        }
+    }
+}
 
 /// What a sentence is based on.
 pub(super) struct Explanation<'a, 'b> {
@@ -47,6 +85,13 @@ impl Explanation<'_, '_> {
                 None => format!("broker {from} is drained; {takes_over}"),
             },
             Reason::Override => format!("the request names broker {to}; {takes_over}"),
+            _ if self
+                .constraints
+                .leader
+                .is_some_and(|leader| self.constraints.outranked.contains(&leader)) =>
+            {
+                format!("broker {to} is in a preferred zone; {takes_over}")
+            }
             Reason::Uneven | Reason::Overloaded | Reason::Capped => {
                 format!("{}; {takes_over}", self.loads_of(from, to, reason))
             }
@@ -277,7 +322,5 @@ fn lag_text(lag: (Option<u64>, Option<u64>)) -> String {
 }
 
 fn list(nodes: impl IntoIterator<Item = NodeId>) -> String {
-    let nodes: BTreeSet<NodeId> = nodes.into_iter().collect();
-    let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-    nodes.join(", ")
+    evenkeel_cluster::words::listed(BTreeSet::from_iter(nodes))
 }

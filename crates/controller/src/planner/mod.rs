@@ -15,6 +15,7 @@
 //!
 //! - A move goes to a replica that is reachable and within the lag limit, on a healthy broker that is not
 //!   drained.
+//! - Counts, records and load are evened out within the best preferred zone that can lead a partition.
 //! - A drained broker keeps a leadership only if nobody can take it over or the request left it out.
 //! - No broker is given more leaderships than the cap, except to drain another.
 //! - A move that evens out counts, records or load has no alternative targets: any other would leave them uneven.
@@ -132,7 +133,7 @@ fn spread_out(moves: impl Iterator<Item = Transfer>) -> Vec<Transfer> {
 
 fn records_optimal(before: &Loads, brokers: &Brokers) -> u64 {
     let total = before.records.iter().fold(0_u64, |sum, owned| sum.saturating_add(*owned));
-    let owners = brokers.iter().filter(|broker| broker.may_lead()).count() as u64;
+    let owners = brokers.sharing().count() as u64;
     total.div_ceil(owners.max(1))
 }
 

@@ -171,6 +171,17 @@ impl Pools {
         check(&*self.current().await?)
     }
 
+    /// The names of the pools whose work is not being done.
+    pub(crate) async fn with_unowned_shards(&self) -> Result<Vec<String>, Refused> {
+        let state = self.committer.current().await?;
+        Ok(state
+            .pools
+            .iter()
+            .filter(|(_, pool)| !pool.head.idle && pool.unowned() > 0)
+            .map(|(name, _)| name.to_string())
+            .collect())
+    }
+
     pub(super) async fn current(&self) -> Result<Arc<State>, Refused> {
         self.check_version().await?;
         self.committer.current().await

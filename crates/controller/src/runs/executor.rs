@@ -3,14 +3,14 @@
 //! Some partitions are deferred until the others are done: those that the plan had to leave open, and those
 //! whose step is stale by its turn. The usual cause is a broker that has just died or returned. The executor
 //! plans them again until the obstacle is gone or has proved lasting, and waits for an election as long as
-//! the run allows.
+//! the run allows. Last come the partitions whose target was still catching up: see [`catch_up`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_cluster::topology::Topology;
-use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::{NodeId, PartitionId};
 use futures::StreamExt;
 use futures::stream::iter;
 use parking_lot::Mutex;
@@ -21,19 +21,26 @@ use super::debounce::Debouncer;
 use super::limiter::Limiter;
 use super::model::{Run, RunHead, RunResult, Transition};
 use super::step_runner::StepRunner;
+use super::store::RunStore;
 use crate::cluster::Cluster;
 use crate::jobs::{Journal, OwnershipLost};
 use crate::metric_definitions;
 use crate::planner::Reason;
+use crate::runs::catch_up;
+use crate::runs::catch_up::Wait;
 use crate::steps::outcome::Outcome;
 use crate::steps::planned::PlannedPartition;
-use crate::steps::{Context, Sent, Step, TOPOLOGY_TIMEOUT};
+use crate::steps::{Context, Sent, TOPOLOGY_TIMEOUT, TransferLeader};
+use crate::system_store::SystemStore;
 
 /// How many partitions are journalled before their turn. They share one write, and their steps need not wait
 /// for it.
 const JOURNALLED_AHEAD: usize = 16;
 /// How often deferred partitions are planned again.
 const REPLAN_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Brokers report their lag this often.
+const LAG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Executes a run that this gateway owns.
 pub(super) struct Executor<'a> {
@@ -46,6 +53,8 @@ pub(super) struct Executor<'a> {
     outcomes: Mutex<BTreeMap<PartitionId, Outcome>>,
     /// Partitions whose step was stale at its turn. `None` once nothing is deferred any more.
     stale: Mutex<Option<Vec<PlannedPartition>>>,
+    /// Partitions that get a second turn, each with the broker that it waits for and its first outcome.
+    postponed: Mutex<BTreeMap<PartitionId, (NodeId, Outcome)>>,
 }
 
 impl<'a> Executor<'a> {
@@ -66,6 +75,7 @@ impl<'a> Executor<'a> {
             stopping,
             steps: StepRunner::new(cx, limiter, journal.clone()),
             outcomes: Mutex::default(),
+            postponed: Mutex::default(),
             stale: Mutex::new(Some(Vec::new())),
         }
     }
@@ -79,6 +89,7 @@ impl<'a> Executor<'a> {
         ready.sort_by_key(|planned| run.sent(planned.partition) == Sent::No);
         self.run_all(ready).await;
         self.run_deferred(deferred).await;
+        self.run_postponed().await;
 
         let mut ended = run.clone();
         for (partition, outcome) in std::mem::take(&mut *self.outcomes.lock()) {
@@ -160,6 +171,55 @@ impl<'a> Executor<'a> {
         self.run_all(deferred).await;
     }
 
+    async fn run_postponed(&self) {
+        let cx = &self.steps.cx;
+        let postponed = self.postponed.lock().clone();
+        let mut waits: BTreeMap<NodeId, Wait> =
+            postponed.values().map(|(node, _)| (*node, Wait::new(Instant::now()))).collect();
+        let (runs, mut shown) = (RunStore::new(SystemStore::new(Arc::clone(&cx.cluster))), None);
+        while !waits.is_empty() && !self.stopping.is_cancelled() {
+            let waiting = catch_up::describe(waits.keys().copied().collect());
+            if waiting != shown && runs.set_waiting(self.run.head.id, waiting.clone()).await.is_ok() {
+                tracing::info!(run = self.run.head.id, waiting, "rebalance waits");
+                shown = waiting;
+            }
+            self.journal.cancelled.run_until_cancelled(sleep(LAG_POLL_INTERVAL)).await;
+            let (topology, is_halted) = (cx.cluster.topology().borrow().clone(), self.steps.halt().is_some());
+            let mut due = BTreeSet::new();
+            waits.retain(|node, wait| {
+                let is_over = is_halted || wait.is_over(catch_up::lag_of(&topology, *node), Instant::now());
+                due.extend(
+                    postponed
+                        .iter()
+                        .filter(|(_, (awaited, _))| is_over && awaited == node)
+                        .map(|(id, _)| *id),
+                );
+                !is_over
+            });
+            if !due.is_empty() {
+                let mut replanned = cx.replan(due).await;
+                replanned.iter_mut().filter(|_| is_halted).for_each(|planned| planned.result = None);
+                self.run_all(replanned).await;
+            }
+        }
+    }
+
+    /// The partition's final outcome; `None` if it gets a second turn.
+    fn unless_postponed(&self, partition: PartitionId, outcome: Outcome) -> Option<Outcome> {
+        let (cx, mut postponed) = (&self.steps.cx, self.postponed.lock());
+        if let Some((_, first)) = postponed.remove(&partition) {
+            let frozen_us = first.frozen_us.into_iter().chain(outcome.frozen_us).reduce(u64::saturating_add);
+            return Some(Outcome { frozen_us, from: first.from, ..outcome });
+        }
+        let Some(node) =
+            catch_up::awaited(partition, &outcome, &cx.settings, &cx.cluster.topology().borrow())
+        else {
+            return Some(outcome);
+        };
+        postponed.insert(partition, (node, outcome));
+        None
+    }
+
     async fn run_all(&self, partitions: Vec<PlannedPartition>) {
         let window = self.steps.cx.settings.concurrent_max as usize + JOURNALLED_AHEAD;
         iter(partitions).for_each_concurrent(window, |planned| self.run_and_record(planned)).await;
@@ -169,6 +229,7 @@ impl<'a> Executor<'a> {
     async fn run_and_record(&self, planned: PlannedPartition) {
         let partition = planned.partition;
         let Ok(Some(outcome)) = self.run_one(planned).await else { return };
+        let Some(outcome) = self.unless_postponed(partition, outcome) else { return };
         report(self.run.head.id, partition, &outcome);
         let earlier = self.outcomes.lock().insert(partition, outcome.clone());
         debug_assert!(earlier.is_none(), "partition {partition} was run twice");
@@ -184,7 +245,7 @@ impl<'a> Executor<'a> {
             return Ok(Some(outcome));
         }
         let (cx, partition) = (&self.steps.cx, planned.partition);
-        let (step, sent) = (Step::new(planned), self.run.sent(partition));
+        let (step, sent) = (TransferLeader::new(planned), self.run.sent(partition));
         if sent != Sent::No {
             // The previous owner's command may have left it leaderless for a moment. All of them share this
             // deadline.

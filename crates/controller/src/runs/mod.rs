@@ -10,6 +10,7 @@
 //!
 //! [`Rebalancer`] is the entry point. `response` and `events` present runs to the HTTP API.
 
+mod catch_up;
 mod debounce;
 mod events;
 mod executor;

@@ -38,6 +38,9 @@ pub(crate) struct RunHead {
     /// What limited the plan as a whole. Earlier versions do not store it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) note: Option<String>,
+    /// What the run is waiting for. Earlier versions do not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) waiting: Option<String>,
 }
 
 impl Summary for RunHead {
@@ -62,6 +65,7 @@ impl RunHead {
             result: None,
             results: BTreeMap::new(),
             note: None,
+            waiting: None,
         }
     }
 
@@ -204,6 +208,7 @@ impl Run {
         self.head.finished_at = Some(timestamp(at));
         self.head.result = Some(result);
         self.head.results = results;
+        self.head.waiting = None;
         result
     }
 

@@ -15,6 +15,7 @@ fn head() -> RunHead {
         result: None,
         results: BTreeMap::new(),
         note: None,
+        waiting: None,
     }
 }
 

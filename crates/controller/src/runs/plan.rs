@@ -92,7 +92,7 @@ pub(super) fn note(plan: &Plan, topology: &Topology, policy: Policy) -> Option<S
 
 /// The partitions that take part in a run, in the order of their steps. Empty if the cluster is balanced.
 pub(super) fn unbalanced(plan: &Plan, topology: &Topology) -> Vec<PlannedPartition> {
-    let unbalanced = plan.in_execution_order().filter(|decided| !decided.is_balanced());
+    let unbalanced = plan.in_execution_order().filter(|decided| !decided.needs_no_move());
     let planned = unbalanced.map(|decided| PlannedPartition::new(topology, decided));
     // A transient result is no result yet: the partition is deferred.
     planned
@@ -106,7 +106,7 @@ pub(super) fn unbalanced(plan: &Plan, topology: &Topology) -> Vec<PlannedPartiti
 /// The requested partitions that are balanced already.
 pub(super) fn unchanged(plan: &Plan) -> Vec<Unchanged> {
     let mut groups: BTreeMap<(NodeId, Reason), Vec<PartitionId>> = BTreeMap::new();
-    for decided in plan.decisions.iter().filter(|decided| decided.is_balanced()) {
+    for decided in plan.decisions.iter().filter(|decided| decided.needs_no_move()) {
         if let Some(leader) = decided.current {
             groups.entry((leader, decided.reason)).or_default().push(decided.partition);
         }

@@ -54,6 +54,10 @@ impl Rebalancer {
         &self.events
     }
 
+    pub(crate) async fn is_running(&self) -> Result<bool, SystemStoreError> {
+        Ok(self.runs().ledger.active().await?.is_some())
+    }
+
     /// Partitions that an automatic round should leave alone because of runs that ended within `cool_down`.
     pub(crate) async fn cooling_down(
         &self,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use evenkeel_api::rebalance as api;
-use evenkeel_cluster::Load;
+use evenkeel_cluster::{ATTEMPT_MS_MIN, Load};
 use evenkeel_input::{Lenient, decode, escape, parse_duration};
 use evenkeel_protocol::{NodeId, PartitionId};
 
@@ -92,6 +92,12 @@ impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
                 "loadTolerancePercent: only the policy load has a tolerance; choose it, or leave the field out".into(),
             ));
         }
+        let pause_max = duration("maxPause", body.max_pause.as_deref())?;
+        if pause_max.is_some_and(|pause| pause < Duration::from_millis(ATTEMPT_MS_MIN)) {
+            return Err(BadRequest(format!(
+                "maxPause: give at least {ATTEMPT_MS_MIN} ms, which an election may take"
+            )));
+        }
         let default = RunSettings::default();
         let settings = RunSettings {
             policy: match body.policy.unwrap_or_default() {
@@ -122,6 +128,10 @@ impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
             leaders_per_broker_max: body.max_leaders_per_broker,
             targets: body.targets.into_iter().map(|(id, node)| (PartitionId(id), NodeId(node))).collect(),
             pause_budget: duration("pauseBudget", body.pause_budget.as_deref())?,
+            pause_max,
+            has_own_limits: body.replication_lag_threshold.is_some()
+                || body.replication_timeout.is_some()
+                || body.max_transfer_attempts.is_some(),
             ..default
         };
         let concurrent_max = count("maxConcurrent", body.max_concurrent, CONCURRENT_MAX)?;
@@ -224,6 +234,8 @@ mod tests {
             "maxLeadersPerBroker": 5, "targets": {"3": 2}, "pauseBudget": "PT0.5S", "plan": "00000000000000ff"}"#;
         let request = RebalanceRequest::parse(body.as_bytes()).unwrap();
         let expected = RunSettings {
+            has_own_limits: true,
+            pause_max: None,
             policy: Policy::EvenCount,
             replication_lag_bytes_max: 1024,
             replication_timeout: Duration::from_secs(2),

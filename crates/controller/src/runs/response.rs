@@ -4,6 +4,7 @@
 
 use evenkeel_api::load::PlannedBroker;
 use evenkeel_api::rebalance as api;
+use evenkeel_cluster::expected_pause;
 use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_protocol::{NodeId, PartitionId};
 
@@ -12,7 +13,7 @@ use crate::planner::{BrokerLoad, Policy, Reason};
 use crate::run_settings::RunSettings;
 use crate::steps::Sent;
 use crate::steps::outcome::{PartitionResult, Phases};
-use crate::steps::planned::PlannedPartition;
+use crate::steps::planned::{PlannedPartition, TOO_FAR};
 
 /// How balanced the cluster is, with the active run and the last one.
 pub(super) fn balance(topology: &Topology, running: Option<&Run>, last: Option<&Run>) -> api::Balance {
@@ -22,7 +23,7 @@ pub(super) fn balance(topology: &Topology, running: Option<&Run>, last: Option<&
     let partition = |partition: &PartitionView| {
         let state = if is_transferring(partition) {
             api::PartitionState::Transferring
-        } else if partition.is_balanced(by_priority) {
+        } else if partition.is_on_primary(by_priority) {
             api::PartitionState::Balanced
         } else {
             api::PartitionState::Unbalanced
@@ -37,7 +38,7 @@ pub(super) fn balance(topology: &Topology, running: Option<&Run>, last: Option<&
     };
     let state = if running.is_some_and(|run| run.head.finished_at.is_none()) {
         api::BalanceState::Balancing
-    } else if topology.partitions.iter().all(|p| p.is_balanced(by_priority) && !is_transferring(p)) {
+    } else if topology.partitions.iter().all(|p| p.is_on_primary(by_priority) && !is_transferring(p)) {
         api::BalanceState::Balanced
     } else {
         api::BalanceState::Unbalanced
@@ -83,7 +84,23 @@ pub(super) fn run(run: &Run) -> api::Run {
         plan: head.fingerprint.clone(),
         brokers: Vec::new(),
         note: head.note.clone(),
+        waiting: head.waiting.clone(),
     }
+}
+
+/// A run that has not begun, with the pause that each move will cause.
+pub(super) fn dry_run(planned: &Run, topology: &Topology) -> api::Run {
+    let mut shown = api::Run { dry_run: true, ..run(planned) };
+    for step in &planned.plan {
+        if let Some((partition, target)) = topology.partition(step.partition).zip(step.candidates.first())
+            && let Ok(at) =
+                shown.partitions.binary_search_by_key(&step.partition.0, |shown| shown.partition_id)
+        {
+            let pause = expected_pause(topology.transfer_round_trip(partition, *target));
+            shown.partitions[at].expected_pause_ms = pause.as_millis().try_into().ok();
+        }
+    }
+    shown
 }
 
 pub(super) fn planned_broker(broker: &BrokerLoad) -> PlannedBroker {
@@ -118,6 +135,8 @@ fn planned_partition(run: &Run, planned: &PlannedPartition) -> api::RunPartition
         Some(StepState::Begun) => api::Progress::Transferring,
         Some(StepState::Ended(_)) => api::Progress::Completed,
     };
+    let reason = outcome.and_then(|outcome| outcome.reason).unwrap_or(planned.reason);
+    let is_too_far = outcome.is_some_and(|outcome| (outcome.result, reason) == TOO_FAR);
     let detail = outcome.map_or(&planned.detail, |outcome| &outcome.detail);
     api::RunPartition {
         partition_id: planned.partition.0,
@@ -132,7 +151,8 @@ fn planned_partition(run: &Run, planned: &PlannedPartition) -> api::RunPartition
         to: outcome.map_or(planned.candidates.first().copied(), |outcome| outcome.to).map(text),
         gap_ms: outcome.and_then(|outcome| outcome.frozen_us).map(millis),
         phases: outcome.and_then(|outcome| outcome.phases).map(phases),
-        reason: Some(outcome.and_then(|outcome| outcome.reason).unwrap_or(planned.reason).name().to_owned()),
+        reason: Some(if is_too_far { "TOO_FAR" } else { reason.name() }.to_owned()),
+        expected_pause_ms: None,
         detail: (!detail.is_empty()).then(|| detail.clone()),
     }
 }

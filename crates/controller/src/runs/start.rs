@@ -13,13 +13,13 @@ use super::plan::{RefusedBecause, check_plan, check_policy, note, unbalanced, un
 use super::rebalancer::Rebalancer;
 use super::request::RebalanceRequest;
 use super::response;
-use crate::jobs::Journal;
-use crate::jobs::{KeyUse, UnusedKey};
+use crate::jobs::{Journal, KeyUse, UnusedKey};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::leader_reports::{LeaderReports, cluster_view};
 use crate::metric_definitions;
 use crate::planner::{self, ClusterView, Plan, Policy};
 use crate::run_settings::RunSettings;
+use crate::runs::catch_up;
 use crate::steps::planned::{PlannedPartition, all_planned};
 use crate::system_store::{Batch, SystemStoreError};
 
@@ -123,9 +123,12 @@ impl Rebalancer {
         let poll = if request.plan.is_some() { Poll::LeadersWithProbes } else { Poll::Leaders };
         let (topology, plan) = self.checked_plan(request, poll, false).await?;
         let head = RunHead::new(0, &request.settings_for(topology.partitions_count), &plan.fingerprint, now);
+        let prepare = |planned: PlannedPartition| {
+            catch_up::defer(planned.within(&request.settings, &topology), &request.settings, &topology)
+        };
         let mut run = Run::assemble(
             RunHead { note: note(&plan, &topology, request.settings.policy), ..head },
-            unbalanced(&plan, &topology),
+            unbalanced(&plan, &topology).into_iter().map(prepare).collect(),
             [],
         );
         run.unchanged = unchanged(&plan);
@@ -225,12 +228,20 @@ impl Rebalancer {
         self.runs().ledger.store.not_paused().await?.ok_or(NotStarted::Paused)
     }
 
-    /// What a run would plan from now, if it could start.
+    /// What a run would plan from now, if it could start. Entries in flight do not count as lag.
     pub(crate) async fn view_now(&self, policy: Policy) -> Result<ClusterView, NotStarted> {
         check_policy(&self.owner.topology(), policy)?;
         self.check_may_start().await?;
         let reports = poll_leaders(&*self.owner.cluster, Poll::LeadersWithProbes).await;
-        Ok(cluster_view(&self.owner.topology(), &reports))
+        let topology = self.owner.topology();
+        let mut view = cluster_view(&topology, &reports);
+        for partition in &mut view.partitions {
+            for replica in partition.replicas.iter_mut().filter(|replica| replica.lag_bytes.is_some()) {
+                let (in_flight, _) = topology.in_flight(partition.id, replica.node);
+                replica.lag_entries = replica.lag_entries.map(|lag| lag.saturating_sub(in_flight));
+            }
+        }
+        Ok(view)
     }
 
     /// Whether a run would move anything, judging by the topology alone.
@@ -263,11 +274,16 @@ impl Rebalancer {
         let paused = self.runs().ledger.store.ownership().await?.paused;
         let (topology, plan) = self.checked_plan(request, Poll::LeadersWithProbes, paused).await?;
         let head = RunHead::new(0, &request.settings, &plan.fingerprint, SystemTime::now());
-        let run = response::run(&Run::assemble(head, all_planned(&topology, &plan), []));
+        let steps: Vec<_> = all_planned(&topology, &plan)
+            .into_iter()
+            .map(|planned| planned.within(&request.settings, &topology))
+            .collect();
+        let waiting = catch_up::forecast(&steps, &request.settings, &topology);
+        let run = response::dry_run(&Run::assemble(head, steps, []), &topology);
         let brokers = plan.brokers.iter().map(response::planned_broker).collect();
         let note = note(&plan, &topology, request.settings.policy);
         Ok(api::Balance {
-            running_rebalance: Some(api::Run { dry_run: true, brokers, note, ..run }),
+            running_rebalance: Some(api::Run { brokers, note, waiting, ..run }),
             ..self.balance(None).await?
         })
     }

@@ -1,10 +1,10 @@
-//! Drives one [`Step`] through its attempts, whatever its kind.
+//! Drives one leader transfer through its attempts.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::{Epoch, PartitionId};
+use evenkeel_protocol::{Backoff, Epoch, PartitionId};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
@@ -13,7 +13,7 @@ use super::model::RunHead;
 use crate::jobs::Journal;
 use crate::planner::Reason;
 use crate::steps::outcome::{Outcome, PartitionResult};
-use crate::steps::{Attempt, Context, Sent, Step, TOPOLOGY_TIMEOUT};
+use crate::steps::{Attempt, Context, Sent, TOPOLOGY_TIMEOUT, TransferLeader};
 use crate::system_store::SystemStore;
 
 /// Backoff before the second attempt. It doubles with each attempt, and jitter takes off up to half.
@@ -39,7 +39,7 @@ pub(super) struct StepRunner {
 
 /// A step, and how far its attempts have got.
 struct Running {
-    step: Step,
+    step: TransferLeader,
     sent: Sent,
     /// Counts from 1.
     attempt: u32,
@@ -62,7 +62,12 @@ impl StepRunner {
 
     /// Runs a step to its outcome. `sent` is about previous owners of the run. `permit` is for the first
     /// attempt.
-    pub(super) async fn run<'a>(&'a self, step: Step, sent: Sent, mut permit: Permit<'a>) -> Outcome {
+    pub(super) async fn run<'a>(
+        &'a self,
+        step: TransferLeader,
+        sent: Sent,
+        mut permit: Permit<'a>,
+    ) -> Outcome {
         let partition = step.planned().partition;
         let mut running = Running { step, sent, attempt: 1, has_waited: false };
         let outcome = loop {
@@ -122,7 +127,7 @@ impl StepRunner {
         *has_waited |= failure.result == PartitionResult::TransferInProgress;
         let attempts_max = cx.settings.transfer_attempts_max.saturating_add((*has_waited).into());
         if failure.result.is_retryable() && *attempt < attempts_max {
-            let Some(veto) = step.retry_veto() else {
+            let Some(veto) = step.retry_veto(cx) else {
                 // Keep the permit until there is a leader, so that only a few partitions are leaderless at
                 // once.
                 cx.wait_for_leader(partition, None, Instant::now() + TOPOLOGY_TIMEOUT).await;
@@ -138,7 +143,7 @@ impl StepRunner {
 
     /// The outcome of a step that is not sent because of `halt`. If it may have been sent before, this waits
     /// for that command first, so that the outcome stays true.
-    pub(super) async fn skip(&self, step: &Step, halt: Halt, sent: Sent) -> Outcome {
+    pub(super) async fn skip(&self, step: &TransferLeader, halt: Halt, sent: Sent) -> Outcome {
         let partition = step.planned().partition;
         if sent != Sent::No
             && let Some(epoch) = self.cx.epoch(partition)
@@ -152,7 +157,7 @@ impl StepRunner {
 
     /// The reason and the words for a halt. Operators need to know about a pause, since it also refuses the
     /// next run.
-    async fn explain(&self, halt: Halt, step: &Step) -> (Option<Reason>, &'static str) {
+    async fn explain(&self, halt: Halt, step: &TransferLeader) -> (Option<Reason>, &'static str) {
         if halt == Halt::BudgetSpent {
             return (Some(Reason::BudgetSpent), "the run's pauseBudget was spent");
         }
@@ -197,8 +202,8 @@ impl StepRunner {
 
     /// Ends early if the leader changes or the run is cancelled.
     async fn back_off(&self, partition: PartitionId, epoch: Epoch, attempt: u32) {
-        let backoff = BACKOFF.saturating_mul(1 << (attempt - 1).min(5)).min(BACKOFF_MAX);
-        let deadline = Instant::now() + backoff.mul_f64(0.5 + rand::random::<f64>() / 2.0);
+        let deadline =
+            Instant::now() + Backoff::new(BACKOFF, BACKOFF_MAX).delay_after(attempt - 1, rand::random());
         tokio::select! {
             _ = self.cx.wait_for_leader(partition, Some(epoch), deadline) => {}
             () = self.journal.cancelled.cancelled() => {}
@@ -206,7 +211,7 @@ impl StepRunner {
     }
 }
 
-fn leaderless(step: &Step) -> Outcome {
+fn leaderless(step: &TransferLeader) -> Outcome {
     let detail = "the partition has no leader; wait for its election".to_owned();
     Outcome { reason: Some(Reason::NoLeader), ..step.outcome(PartitionResult::NoLeader, detail) }
 }

@@ -137,6 +137,15 @@ impl RunStore {
         Ok(Some((run, journal.next)))
     }
 
+    /// Shows what a run is waiting for, unless it has ended.
+    pub(crate) async fn set_waiting(&self, id: u64, waiting: Option<String>) -> Result<(), SystemStoreError> {
+        let changed = |head: Option<&RunHead>| {
+            let head = head.filter(|head| head.finished_at.is_none())?;
+            Some(RunHead { waiting: waiting.clone(), ..head.clone() })
+        };
+        self.ledger.store.change(&self.ledger.head_key(id), changed).await.map(drop)
+    }
+
     /// The head of a run.
     pub(crate) async fn head(&self, id: u64) -> Result<Option<RunHead>, SystemStoreError> {
         Ok(self.ledger.store.get(&self.ledger.head_key(id)).await?.map(|head| head.value))

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use evenkeel_cluster::expected_pause;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -9,6 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::outcome::{Outcome, PartitionResult};
 use crate::planner::{Blocker, ClusterView, Decision, PartitionDecision, Plan, PlanRequest, Reason, plan};
 use crate::run_settings::RunSettings;
+
+/// How a target that is too far away is stored. Earlier versions could not read a new [`Reason`].
+pub(crate) const TOO_FAR: (PartitionResult, Reason) = (PartitionResult::PauseFailed, Reason::BudgetSpent);
 
 /// What a run has to do with one partition. Stored, so the field names are fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +44,7 @@ impl PlannedPartition {
             Decision::Stay | Decision::Skip => Vec::new(),
         };
         let preferred =
-            partition.and_then(|partition| partition.preferred_leader).filter(|_| !decided.is_balanced());
+            partition.and_then(|partition| partition.preferred_leader).filter(|_| !decided.needs_no_move());
         Self {
             partition: decided.partition,
             leader: decided.current,
@@ -53,6 +57,28 @@ impl PlannedPartition {
             reason: decided.reason,
             detail: decided.detail.clone(),
         }
+    }
+
+    /// Drops the targets that are too far away for the run's cap on a pause.
+    pub(crate) fn within(mut self, settings: &RunSettings, topology: &Topology) -> Self {
+        let (Some(cap), Some(partition), Some(&first)) =
+            (settings.pause_max, topology.partition(self.partition), self.candidates.first())
+        else {
+            return self;
+        };
+        let round_trip = |target| topology.transfer_round_trip(partition, target);
+        self.candidates.retain(|target| expected_pause(round_trip(*target)) <= cap);
+        if self.candidates.contains(&first) || self.reason == Reason::Drained && !self.candidates.is_empty() {
+            return self;
+        }
+        let detail = format!(
+            "partition {}: broker {first} is too far away for maxPause: at a round trip of {} ms, writes would pause for about {} ms",
+            self.partition,
+            round_trip(first).as_millis(),
+            expected_pause(round_trip(first)).as_millis()
+        );
+        let (result, reason) = TOO_FAR;
+        Self { candidates: Vec::new(), result: Some(result), reason, detail, ..self }
     }
 
     /// Whether a transient obstacle kept the planner from deciding. The run plans the partition again later.
@@ -84,7 +110,7 @@ pub(crate) fn plan_partitions(
     settings: &RunSettings,
 ) -> Vec<PlannedPartition> {
     let plan = plan(view, &PlanRequest { partitions: Some(partitions), ..settings.plan_request() });
-    all_planned(topology, &plan)
+    all_planned(topology, &plan).into_iter().map(|planned| planned.within(settings, topology)).collect()
 }
 
 /// Every partition that a plan was requested for, as a dry run shows it.
@@ -93,7 +119,7 @@ pub(crate) fn all_planned(topology: &Topology, plan: &Plan) -> Vec<PlannedPartit
 }
 
 fn result_without_move(decided: &PartitionDecision) -> PartitionResult {
-    if decided.is_balanced() {
+    if decided.needs_no_move() {
         return PartitionResult::AlreadyLeader;
     }
     match decided.reason {

@@ -39,15 +39,17 @@ pub(crate) struct TransferLeader {
 }
 
 impl TransferLeader {
-    pub(super) fn new(planned: PlannedPartition) -> Self {
+    pub(crate) fn new(planned: PlannedPartition) -> Self {
         Self { planned, frozen_us: None, phases: None, writes_waited: Duration::ZERO }
     }
 
-    pub(super) fn planned(&self) -> &PlannedPartition {
+    pub(crate) fn planned(&self) -> &PlannedPartition {
         &self.planned
     }
 
-    pub(super) fn is_stale(&self, cx: &Context) -> bool {
+    /// Whether the cluster has changed so much that the partition should be planned again before the step
+    /// begins.
+    pub(crate) fn is_stale(&self, cx: &Context) -> bool {
         let planned = &self.planned;
         let is_foreseen = |leader| planned.leader == Some(leader) || planned.candidates.contains(&leader);
         !cx.leader(planned.partition).is_some_and(is_foreseen) || !self.has_valid_candidates(cx)
@@ -62,7 +64,7 @@ impl TransferLeader {
 
     /// The step is finished when the desired candidate leads. Another candidate may have been elected before
     /// the desired one was asked, so it counts only if the partition had to leave a drained broker.
-    pub(super) fn finished(&self, cx: &Context, leader: NodeId, sent: Sent) -> Option<Outcome> {
+    pub(crate) fn finished(&self, cx: &Context, leader: NodeId, sent: Sent) -> Option<Outcome> {
         let planned = &self.planned;
         let any_will_do = sent == Sent::Yes && planned.reason == Reason::Drained;
         let is_finished =
@@ -90,7 +92,11 @@ impl TransferLeader {
         review_transfer(moved, &self.planned, None, &[])
     }
 
-    pub(super) async fn check(&mut self, cx: &Context, leader: NodeId) -> Result<(), Box<Outcome>> {
+    /// Checks that the command may be sent to `leader`.
+    ///
+    /// # Errors
+    /// The outcome of this attempt, if it may not.
+    pub(crate) async fn check(&mut self, cx: &Context, leader: NodeId) -> Result<(), Box<Outcome>> {
         let partition = self.planned.partition;
         let is_planned_leader = self.planned.leader == Some(leader);
         let may_lead = cx.broker_is(leader, |broker| broker.is_healthy() && !broker.is_deprioritized())
@@ -117,7 +123,8 @@ impl TransferLeader {
         }
     }
 
-    pub(super) async fn send(&mut self, cx: &Context, epoch: Epoch) -> Attempt {
+    /// Sends the command to the leader of `epoch`, and waits until the topology shows its effect.
+    pub(crate) async fn send(&mut self, cx: &Context, epoch: Epoch) -> Attempt {
         let response = match self.step_down(cx, epoch).await {
             Ok(response) => response,
             Err((result, problem)) => {
@@ -175,6 +182,7 @@ impl TransferLeader {
             catch_up_ms: Some(millis(settings.replication_timeout)),
             leader_wait_ms: Some(millis(settings.leader_wait_timeout)),
             freeze_ms_max: self.freeze_left().map(millis),
+            pause_ms_max: settings.pause_max.map(|cap| millis(cap.saturating_sub(self.frozen()))),
         };
         let per_candidate = settings.replication_timeout + settings.leader_wait_timeout;
         let limit = per_candidate * u32::try_from(planned.candidates.len()).unwrap_or(1) + STEP_DOWN_MARGIN;
@@ -217,18 +225,24 @@ impl TransferLeader {
         }
     }
 
+    fn frozen(&self) -> Duration {
+        Duration::from_micros(self.frozen_us.unwrap_or(0))
+    }
+
     /// How long another attempt may freeze writes; `None` if there may be no other.
     fn freeze_left(&self) -> Option<Duration> {
         freeze_left(Duration::from_millis(FREEZE_MS_MAX), self.writes_waited)
     }
 
-    pub(super) fn retry_veto(&self) -> Option<&'static str> {
-        self.freeze_left().is_none().then_some("writes had waited long enough")
+    /// Why a failed attempt must not be retried although the run allows more, if there is such a reason.
+    pub(crate) fn retry_veto(&self, cx: &Context) -> Option<&'static str> {
+        let is_capped = cx.settings.pause_max.is_some_and(|cap| freeze_left(cap, self.frozen()).is_none());
+        (is_capped || self.freeze_left().is_none()).then_some("writes had waited long enough")
     }
 
     /// Returns once the leader is no longer transferring and the topology shows who leads then, or after the
     /// longest time that a transfer may take.
-    pub(super) async fn wait_for_in_flight(&self, cx: &Context, epoch: Epoch) {
+    pub(crate) async fn wait_for_in_flight(&self, cx: &Context, epoch: Epoch) {
         let deadline = Instant::now() + cx.settings.replication_timeout + cx.settings.leader_wait_timeout;
         // A transfer to the leader itself changes nothing, and is refused while another is in flight.
         let probe = StepDownRequest {
@@ -248,7 +262,8 @@ impl TransferLeader {
         cx.wait_for_successor(self.planned.partition, epoch).await;
     }
 
-    pub(super) fn outcome(&self, result: PartitionResult, detail: String) -> Outcome {
+    /// An outcome with this result, and with what the attempts have cost so far.
+    pub(crate) fn outcome(&self, result: PartitionResult, detail: String) -> Outcome {
         let PlannedPartition { reason, leader: from, desired, .. } = self.planned;
         let (frozen_us, phases) = (self.frozen_us, self.phases);
         Outcome {
@@ -264,7 +279,9 @@ impl TransferLeader {
         }
     }
 
-    pub(super) fn give_up(&self, cx: &Context, failure: Outcome, sent: Sent) -> Outcome {
+    /// The final outcome of a step that the executor gives up: `failure`, unless the goal was reached after
+    /// all.
+    pub(crate) fn give_up(&self, cx: &Context, failure: Outcome, sent: Sent) -> Outcome {
         let planned = &self.planned;
         let leader = cx.leader(planned.partition);
         let success = leader.and_then(|leader| {

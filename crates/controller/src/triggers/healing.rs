@@ -1,5 +1,5 @@
-//! Self-healing: decommissions a broker that has stayed down for `cluster.replace_after`, so that its replicas
-//! are rebuilt on the others.
+//! Self-healing: decommissions a broker that has stayed down, or whose disk has hung, for
+//! `cluster.replace_after`, so that its replicas are rebuilt on the others.
 //!
 //! Every gateway keeps its own timer, and the first to start the change wins. A gateway that restarts begins
 //! its timer again.
@@ -36,7 +36,7 @@ struct Outage {
 /// copying would make worse, such as a network partition. The last of them to return gets the whole wait.
 fn outage_after(before: Option<Outage>, topology: &Topology, now: Instant) -> Option<Outage> {
     topology.map.as_ref()?;
-    let mut down = topology.brokers.iter().filter(|broker| !broker.reachable);
+    let mut down = topology.brokers.iter().filter(|broker| !broker.reachable || broker.facts.disk_hangs);
     let node = down.next().filter(|_| down.next().is_none())?.node;
     before.filter(|before| before.node == node).or(Some(Outage { node, since: now }))
 }
@@ -98,7 +98,9 @@ impl Healing {
             return Ok(());
         }
         // Only this gateway may be cut off from it.
-        if poll_leaders(&*self.cluster, Poll::LeadersWithProbes).await.is_reached(outage.node) {
+        let hangs =
+            topology.broker(outage.node).is_some_and(|broker| broker.reachable && broker.facts.disk_hangs);
+        if !hangs && poll_leaders(&*self.cluster, Poll::LeadersWithProbes).await.is_reached(outage.node) {
             self.outage = None;
             return Ok(());
         }

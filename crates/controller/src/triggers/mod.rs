@@ -5,4 +5,5 @@
 pub mod automatic;
 pub mod drain;
 pub mod esc;
+pub(crate) mod first_layout;
 pub(crate) mod healing;

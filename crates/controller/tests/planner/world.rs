@@ -13,7 +13,7 @@ use proptest::prelude::*;
 const LAG_AFTER_RETURN: (Option<u64>, Option<u64>) = (Some(1 << 20), Some(64 << 20));
 
 pub fn broker(node: u64) -> BrokerState {
-    BrokerState { node: NodeId(node), healthy: true, drained: false }
+    BrokerState { node: NodeId(node), healthy: true, drained: false, zone_rank: 0 }
 }
 
 pub fn replica(node: u64, priority: u32) -> ReplicaState {
@@ -189,7 +189,7 @@ pub fn clusters(
     partitions: std::ops::Range<usize>,
 ) -> impl Strategy<Value = ClusterView> {
     let broker = (prop::bool::weighted(0.85), prop::bool::weighted(0.15))
-        .prop_map(|(healthy, drained)| BrokerState { node: NodeId(0), healthy, drained });
+        .prop_map(|(healthy, drained)| BrokerState { node: NodeId(0), healthy, drained, zone_rank: 0 });
     proptest::collection::vec(broker, brokers).prop_flat_map(move |mut brokers| {
         for (node, broker) in brokers.iter_mut().enumerate() {
             broker.node = NodeId(node as u64);

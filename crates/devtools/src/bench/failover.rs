@@ -15,8 +15,8 @@ use clap::Args;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_admin::topology::lags_are_known;
 use evenkeel_client::{Client, ClientError};
+use evenkeel_cluster::health::queries::lags_are_known;
 use evenkeel_protocol::v1::TopologyResponse;
 use serde_json::json;
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ use crate::bench::own_cluster::{
 };
 use crate::bench::spread::Spread;
 use crate::load::{Keys, Load, LoadPlan, keys_by_partition};
-use crate::local_cluster::LocalCluster;
+use crate::local_cluster::{LocalCluster, Plan};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 /// A replica that lags by up to this many entries counts as caught up: under load something is always being
@@ -43,6 +43,9 @@ pub struct FailoverBenchArgs {
     /// Total writes per second [default: as fast as the cluster responds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     per_second: Option<u32>,
+    /// Round trip to add between the last broker and the others, in milliseconds
+    #[arg(long, default_value_t = 0, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=200))]
+    round_trip_ms: u64,
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
@@ -50,7 +53,14 @@ pub struct FailoverBenchArgs {
 
 pub async fn run(args: FailoverBenchArgs) -> Result<(), Failure> {
     let measure = async |cluster: &mut LocalCluster| measure(&args, cluster).await;
-    let measured = on_own_cluster(args.on.brokers, args.on.partitions, LocalCluster::start, measure).await?;
+    let start = |mut plan: Plan| {
+        let way = Duration::from_millis(args.round_trip_ms) / 2;
+        for (port, _) in plan.ports.brokers.iter().filter(|_| !way.is_zero()) {
+            plan.relays.push(crate::slow_link::relay_to(*port, way, f64::INFINITY)?);
+        }
+        LocalCluster::start(plan)
+    };
+    let measured = on_own_cluster(args.on.brokers, args.on.partitions, start, measure).await?;
     args.output.show(|| measured.to_text(), || measured.to_json())?;
     match measured.failed {
         0 => Ok(()),
@@ -64,6 +74,8 @@ struct Measured {
     gaps_ms: Spread,
     /// The gap of the worst partition of each kill.
     worst_ms: Spread,
+    /// How long each transfer back to a restarted broker paused writes.
+    pauses_ms: Option<Spread>,
     acknowledged: u64,
     failed: u64,
     retried: u64,
@@ -78,11 +90,12 @@ impl Measured {
             )
         };
         format!(
-            "{} kills; gap: from a write being sent to a partition until one is acknowledged\n{}\n{}\n\
+            "{} kills; gap: from a write being sent to a partition until one is acknowledged\n{}\n{}\n{}\
              {} writes acknowledged, {} failed; retries: {}",
             self.kills,
             line("each partition", &self.gaps_ms),
             line("worst of a kill", &self.worst_ms),
+            self.pauses_ms.map_or_else(String::new, |pauses| line("transfer back", &pauses) + "\n"),
             self.acknowledged,
             self.failed,
             self.retried
@@ -92,6 +105,7 @@ impl Measured {
     fn to_json(&self) -> serde_json::Value {
         json!({
             "kills": self.kills, "gap_ms": self.gaps_ms.json(), "worst_gap_ms": self.worst_ms.json(),
+            "transfer_pause_ms": self.pauses_ms.map(|pauses| pauses.json()),
             "acknowledged": self.acknowledged, "failed": self.failed, "retried": self.retried,
         })
     }
@@ -116,6 +130,7 @@ async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result
     let keys = keys_by_partition("bench-failover-each-", args.on.partitions);
     tokio::time::sleep(WARM_UP).await;
     let (mut gaps_ms, mut worst_ms, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    let mut pauses_ms = Vec::new();
     // With fewer partitions than brokers, the last brokers lead nothing.
     let leading = args.on.brokers.min(args.on.partitions);
     for kill in 0..args.kills {
@@ -130,6 +145,7 @@ async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result
         gaps_ms.extend(gaps);
         failures.extend(failed);
         worst_ms.push(worst);
+        pauses_ms.extend(balance_leaders(cluster, &client).await?);
     }
     let report = load.stop().await?;
     let last_failure = report.last_failure.or_else(|| failures.last().map(ClientError::to_string));
@@ -141,13 +157,14 @@ async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result
         kills: args.kills,
         gaps_ms: spread(&gaps_ms)?,
         worst_ms: spread(&worst_ms)?,
+        pauses_ms: Spread::of(&pauses_ms),
         acknowledged: report.acknowledged,
         failed: report.failed + failures.len() as u64,
         retried: client.retries(),
     })
 }
 
-/// Kills a broker and restores everything. Returns the gaps of the partitions that it led, and the errors of
+/// Kills a broker and restarts it. Returns the gaps of the partitions that it led, and the errors of
 /// failed writes to them.
 async fn one_kill(
     cluster: &mut LocalCluster,
@@ -177,7 +194,6 @@ async fn one_kill(
             && lags.iter().all(|lag| lag.is_some_and(|lag| lag <= CAUGHT_UP_ENTRIES_MAX))
     };
     cluster.wait_for(client, "the broker to catch up", |_| true, caught_up).await?;
-    balance_leaders(cluster, client).await?;
     Ok((gaps, failures))
 }
 

@@ -44,6 +44,9 @@ struct Step {
     records: u64,
     /// While filling up to this size.
     streamed_writes_per_s: f64,
+    fill_longest_wait_ms: f64,
+    /// The rate of its worst 5 s, divided by that of the minute around them.
+    fill_worst_share: Option<f64>,
     reads: Sampled,
     overwrites: Sampled,
     /// Of broker 0, as are the next.
@@ -74,7 +77,7 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
     for &records in &args.records {
         note(format_args!("filling the cluster to {records} records"));
         let began = Instant::now();
-        fill(&client, filled..records, value.len()).await?;
+        let steadiness = fill(&client, filled..records, value.len()).await?;
         let streamed_writes_per_s = (records - filled) as f64 / began.elapsed().as_secs_f64();
         filled = records;
 
@@ -99,6 +102,8 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
         steps.push(Step {
             records,
             streamed_writes_per_s,
+            fill_longest_wait_ms: steadiness.longest_wait.as_secs_f64() * 1e3,
+            fill_worst_share: steadiness.worst_share(),
             reads,
             overwrites,
             resident_bytes: resident_bytes(cluster).await?,
@@ -127,12 +132,25 @@ fn bytes_in(directory: &Path) -> u64 {
 }
 
 fn to_text(steps: &[Step]) -> String {
-    let mut table =
-        table(["RECORDS", "FILL/S", "READS/S", "P99 MS", "OVERWRITES/S", "P99 MS", "MEMORY", "WAL", "STATE"]);
+    let mut table = table([
+        "RECORDS",
+        "FILL/S",
+        "MAX MS",
+        "WORST 5 S",
+        "READS/S",
+        "P99 MS",
+        "OVERWRITES/S",
+        "P99 MS",
+        "MEMORY",
+        "WAL",
+        "STATE",
+    ]);
     for step in steps {
         table.add_row([
             step.records.to_string(),
             format!("{:.0}", step.streamed_writes_per_s),
+            format!("{:.0}", step.fill_longest_wait_ms),
+            step.fill_worst_share.map_or_else(|| "-".to_owned(), |share| format!("{:.0} %", share * 100.0)),
             step.reads.per_s.to_string(),
             format!("{:.1}", step.reads.p99_ms),
             step.overwrites.per_s.to_string(),
@@ -142,6 +160,9 @@ fn to_text(steps: &[Step]) -> String {
             ByteSize(step.state_bytes).to_string(),
         ]);
     }
-    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8]);
-    format!("{}\nMemory, WAL and state are those of one broker.", table.unwrapped())
+    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+    format!(
+        "{}\nThe worst 5 s are compared with the minute around them. Memory, WAL and state are those of one broker.",
+        table.unwrapped()
+    )
 }

@@ -14,6 +14,7 @@ mod rebalance_report;
 mod sampler;
 mod scale;
 mod spread;
+mod steadiness;
 mod writes;
 
 use clap::{Args, Subcommand};

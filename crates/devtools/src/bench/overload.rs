@@ -23,7 +23,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::file_limit;
-use evenkeel_admin::topology::all_led;
+use evenkeel_cluster::health::queries::all_led;
 use evenkeel_protocol::v1::PutRequest;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use hdrhistogram::Histogram;

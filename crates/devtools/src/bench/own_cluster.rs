@@ -12,15 +12,16 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::bar;
 use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_admin::rebalance::follow::follow;
-use evenkeel_admin::topology::{all_led, is_balanced, lags_are_known};
 use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_client::{Client, ClientError};
+use evenkeel_cluster::health::queries::{all_led, is_balanced, lags_are_known};
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::select_all;
-use futures::{FutureExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
+use crate::bench::steadiness::Steadiness;
 use crate::local_cluster::{LocalCluster, Member, Plan, automatic_ports, log_tail};
 
 /// How long to keep rebalancing: on a busy machine, new elections may undo a rebalance.
@@ -69,19 +70,22 @@ pub async fn on_own_cluster<T>(
 }
 
 /// Rebalances until every partition is led by its primary. A new cluster needs this too: if a primary is slow
-/// to start, another replica is elected.
-pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<(), Failure> {
+/// to start, another replica is elected. Returns the pause of each transfer, in milliseconds.
+pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<Vec<f64>, Failure> {
+    let mut pauses_ms = Vec::new();
     let api = cluster.api();
     let settled = |topology: &TopologyResponse| all_led(topology) && lags_are_known(topology);
     let deadline = Instant::now() + BALANCE_TIMEOUT;
     loop {
         let (topology, _) = cluster.wait_for(client, "leaders", |_| true, settled).await?;
         if is_balanced(&topology) {
-            return Ok(());
+            return Ok(pauses_ms);
         }
         // The system group, which keeps the runs, may have no leader yet.
         let asked = match api.start(&RebalanceRequest::default()).await {
-            Ok(Some(id)) => follow(&api, id, &mut ()).await.map(drop),
+            Ok(Some(id)) => follow(&api, id, &mut ())
+                .await
+                .map(|(run, _)| pauses_ms.extend(run.partitions.iter().filter_map(|moved| moved.gap_ms))),
             asked => asked.map(drop),
         };
         if Instant::now() > deadline {
@@ -124,14 +128,30 @@ pub fn filled_key(number: u64) -> Bytes {
 }
 
 /// Writes the records with these numbers, which the load leaves alone.
-pub async fn fill(client: &Client, records: Range<u64>, value_bytes: usize) -> Result<(), ClientError> {
+pub async fn fill(
+    client: &Client,
+    records: Range<u64>,
+    value_bytes: usize,
+) -> Result<Steadiness, ClientError> {
     let (pipeline, value) = (client.pipeline(FILLING_IN_FLIGHT), Bytes::from(vec![b'x'; value_bytes]));
     let bar = bar("{bar:30} {pos}/{len} records  {elapsed}");
     bar.set_length(records.end - records.start);
-    let put = async |number| pipeline.put(filled_key(number), value.clone(), None).await.map(|_| bar.inc(1));
-    let filled = stream::iter(records.map(Ok)).try_for_each_concurrent(FILLING_IN_FLIGHT, put).await;
+    let (began, mut steadiness) = (Instant::now(), Steadiness::default());
+    let put = async |number| {
+        let sent = Instant::now();
+        pipeline.put(filled_key(number), value.clone(), None).await.map(|_| sent)
+    };
+    let filled = stream::iter(records)
+        .map(put)
+        .buffer_unordered(FILLING_IN_FLIGHT)
+        .try_for_each(|sent| {
+            steadiness.record(sent - began, began.elapsed());
+            bar.inc(1);
+            std::future::ready(Ok(()))
+        })
+        .await;
     bar.finish_and_clear();
-    filled
+    filled.map(|()| steadiness)
 }
 
 /// Kills a broker with SIGKILL. Returns the partitions that it led.

@@ -19,11 +19,11 @@ use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_admin::rebalance::RunExt;
 use evenkeel_admin::rebalance::follow::follow;
-use evenkeel_admin::topology::{
-    Lead, all_led, is_balanced, lags_are_known, lead, leaders_per_broker, misplaced,
-};
 use evenkeel_api::rebalance::{RebalanceRequest, Run};
 use evenkeel_client::Client;
+use evenkeel_cluster::health::queries::{
+    Lead, all_led, is_balanced, lags_are_known, lead, leaders_per_broker, misplaced,
+};
 use evenkeel_protocol::v1::{Broker, Partition, TopologyResponse};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

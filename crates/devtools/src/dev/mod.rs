@@ -12,7 +12,7 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::free_ports::is_free;
 use evenkeel_admin::process::signals::stop_requested;
-use evenkeel_admin::topology::all_led;
+use evenkeel_cluster::health::queries::all_led;
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

@@ -7,9 +7,16 @@ use anyhow::{Context, anyhow, bail};
 
 use crate::local_cluster::{HOST, Plan, address};
 
-fn broker_list(plan: &Plan) -> toml::Value {
+/// As broker `from` sees them, or the gateway.
+fn broker_list(plan: &Plan, from: Option<usize>) -> toml::Value {
+    let is_last = |node: usize| node + 1 == plan.founders;
+    let relay =
+        |to: usize| plan.relays.get(to).filter(|_| from.is_some_and(|from| is_last(from) != is_last(to)));
     let brokers = plan.ports.brokers.iter().take(plan.founders).enumerate();
-    brokers.map(|(node, (grpc, _))| format!("{node}={HOST}:{grpc}")).collect::<Vec<_>>().into()
+    brokers
+        .map(|(node, (grpc, _))| format!("{node}={HOST}:{}", relay(node).unwrap_or(grpc)))
+        .collect::<Vec<_>>()
+        .into()
 }
 
 fn quoted(text: impl Into<String>) -> toml::Value {
@@ -21,7 +28,7 @@ pub fn broker_config(plan: &Plan, cluster_id: &str, node: usize, threads: usize)
     let mut text = format!("# Broker {node} of a cluster started by `evenkeel dev`.\n");
     if node < plan.founders {
         let _ = writeln!(text, "[cluster]\nid = {}\nnode_id = {node}", quoted(cluster_id));
-        let _ = writeln!(text, "brokers = {}", broker_list(plan));
+        let _ = writeln!(text, "brokers = {}", broker_list(plan, Some(node)));
         // For a quick start. Data in a development cluster is expendable.
         let _ = writeln!(text, "bootstrap_delay = \"0s\"");
         let _ = writeln!(
@@ -46,7 +53,7 @@ pub fn broker_config(plan: &Plan, cluster_id: &str, node: usize, threads: usize)
 pub fn gateway_config(plan: &Plan, threads: usize) -> String {
     let ports = &plan.ports;
     let mut text = String::from("# Gateway of a cluster started by `evenkeel dev`.\n");
-    let _ = writeln!(text, "[cluster]\nbrokers = {}", broker_list(plan));
+    let _ = writeln!(text, "[cluster]\nbrokers = {}", broker_list(plan, None));
     let _ = writeln!(text, "\n[network]\nhost = {}\nport = {}", quoted(HOST), ports.gateway);
     let _ = writeln!(text, "api_port = {}\nmonitoring_port = {}", ports.api, ports.monitoring);
     let _ = writeln!(text, "\n[limits]\nthreads = {threads}");

@@ -80,13 +80,23 @@ pub struct Plan {
     pub founders: usize,
     /// More sections for every broker's configuration file.
     pub broker_settings: String,
+    /// The ports over which the last founder and the others reach each other, by node id. Empty for direct links.
+    pub relays: Vec<u16>,
 }
 
 impl Plan {
     /// A cluster that begins with all brokers of `ports`.
     pub fn new(partitions: u32, replication_factor: u32, data_dir: PathBuf, ports: Ports) -> Self {
         let founders = ports.brokers.len();
-        Self { partitions, replication_factor, data_dir, ports, founders, broker_settings: String::new() }
+        Self {
+            partitions,
+            replication_factor,
+            data_dir,
+            ports,
+            founders,
+            broker_settings: String::new(),
+            relays: Vec::new(),
+        }
     }
 
     pub fn broker_directory(&self, node: usize) -> PathBuf {

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::errors::UNAVAILABLE;
 use super::operation::{MONITORING, Operation, Port, get, get_on_brokers, one_of, post, string};
 use super::rebalance::{status_of, with_status};
+use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use crate::metric_definitions;
 
@@ -27,6 +28,7 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub(super) fn operations() -> Vec<Operation> {
     let metrics = |path, id| {
         get(path, prometheus)
+            .under(Rules::UNTRACED)
             .on(MONITORING)
             .named(id, "Metrics for Prometheus")
             .text("text/plain", "Version 0.0.4 of the text format")
@@ -36,10 +38,11 @@ pub(super) fn operations() -> Vec<Operation> {
     };
     vec![
         get("/actuator", async || actuator_links(&ENDPOINTS))
+            .under(Rules::UNTRACED)
             .on(MONITORING)
             .named("actuator", "The actuator's endpoints")
             .json::<Links>(200, "A link to each"),
-        post(REBALANCE_PATH, rebalance)
+        post(REBALANCE_PATH, rebalance, Rules::audited("rebalance"))
             .on(&[Port::GatewayMonitoring])
             .named("actuatorRebalance", "Starts a rebalance with the defaults, as Zeebe does")
             .response(200, "Always, without a body")
@@ -51,12 +54,13 @@ pub(super) fn operations() -> Vec<Operation> {
             .response_header("Location", string(), "The rebalance, if there is one"),
         metrics("/actuator/prometheus", "prometheus"),
         metrics("/metrics", "metrics"),
-        probe(get("/actuator/health", health)).named("health", "Whether it can serve"),
-        probe(get("/actuator/health/liveness", liveness))
+        probe(get("/actuator/health", health).under(Rules::PUBLIC)).named("health", "Whether it can serve"),
+        probe(get("/actuator/health/liveness", liveness).under(Rules::PUBLIC))
             .named("liveness", "Whether the process makes progress"),
-        probe(get("/actuator/health/readiness", readiness))
+        probe(get("/actuator/health/readiness", readiness).under(Rules::PUBLIC))
             .named("readiness", "Whether it can serve or forward"),
-        probe(get("/actuator/health/startup", startup)).named("startup", "Whether it has started"),
+        probe(get("/actuator/health/startup", startup).under(Rules::PUBLIC))
+            .named("startup", "Whether it has started"),
         get_on_brokers("/actuator/restart-risk")
             .named("ownRestartRisk", "What restarting this broker would cost now")
             .json::<RestartRisk>(200, "The risk, whether or not a restart is safe")
@@ -95,7 +99,10 @@ async fn liveness(State(state): State<SharedState>) -> Health {
 
 /// Whether requests can be forwarded.
 async fn readiness(State(state): State<SharedState>) -> Health {
-    state.with_brokers(state.with_lifecycle(Health::group()))
+    // Always up: one leaderless partition must not take every gateway out of service.
+    let topology = state.topology.borrow().clone();
+    let verdict = json!({ "state": state.verdicts.of(&topology).state });
+    state.with_brokers(state.with_lifecycle(Health::group())).with("cluster", true, verdict)
 }
 
 /// A gateway has nothing to replay: it has started as soon as it serves.

@@ -11,15 +11,15 @@ use axum::response::{IntoResponse, Response};
 use evenkeel_api::audit::AuditLog;
 use evenkeel_api::problem::Cause;
 use evenkeel_controller::audit::{ACTIONS_MAX, Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
-use evenkeel_input::parse_bool;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::actuator;
 use super::errors::{BAD_REQUEST, ErrorDetail, STORE_ERRORS, in_format_of_path, problem, store_failed};
 use super::operation::{Operation, get, integer_from};
 use super::query::Parameters;
-use super::rebalance::{REBALANCE_PATH, REBALANCE_STATUS, dry_run};
+use super::rebalance::{REBALANCE_PATH, REBALANCE_STATUS};
+use super::rules::{Action, Rules};
 use super::state::SharedState;
-use super::{actuator, esc};
 use crate::refusals::Refusal;
 
 const LIMIT_DEFAULT: usize = 100;
@@ -28,6 +28,7 @@ pub(super) fn operations() -> Vec<Operation> {
     let limit = integer_from(1).maximum(Some(ENTRIES_KEPT_MAX)).default(Some(LIMIT_DEFAULT.into()));
     vec![
         get("/cluster/v2/audit", show)
+            .under(Rules::role(evenkeel_transport::Role::Operate))
             .named("audit", "Operator actions, newest first")
             .query("limit", limit, "The most entries to return")
             .json::<AuditLog>(200, "The entries")
@@ -69,72 +70,8 @@ pub(super) struct Subject {
     pub(super) detail: String,
 }
 
-/// What a request does, as the audit log names it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Action {
-    name: String,
-    target: Option<String>,
-    /// The action has no name of its own, and is recorded only if it succeeds.
-    is_unnamed: bool,
-}
-
-/// `None` for a request that is not audited: a read, a dry run, a write of a record, or what a member of a pool does.
-fn action(method: &Method, uri: &Uri) -> Option<Action> {
-    let named = |name: &str, target: Option<String>| {
-        Some(Action { name: name.to_owned(), target, is_unnamed: false })
-    };
-    let path = uri.path();
-    let words: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let is_dry = dry_run(uri) == Ok(true);
-    match (method.as_str(), words.as_slice()) {
-        ("GET" | "HEAD" | "OPTIONS", _)
-        | (_, ["v1" | "v2", "records", ..] | ["v1", "fence"] | ["v1", "pools", _, "members", ..])
-        | ("POST", ["cluster", "v2", "brokers", _, "restart-risk"]) => None,
-        ("POST", ["cluster", "v2", "rebalance"]) if is_dry => None,
-        ("POST", ["cluster", "v2", "rebalance"] | ["actuator", "rebalance"]) => named("rebalance", None),
-        ("DELETE", ["cluster", "v2", "rebalance"]) => named("cancel", None),
-        ("DELETE", ["cluster", "v2", "rebalance", id]) => named("cancel", Some(format!("rebalance {id}"))),
-        ("POST", ["cluster", "v2", "changes" | "accept-loss"]) if is_dry => None,
-        ("POST", ["cluster", "v2", "accept-loss"]) => named("accept-loss", None),
-        ("DELETE", ["cluster", "v2", "changes", id] | ["actuator", "cluster", "changes", id]) => {
-            named("cancel-change", Some(format!("change {id}")))
-        }
-        (_, ["actuator", "cluster", ..]) if is_zeebe_dry_run(uri) => None,
-        ("POST", ["cluster", "v2", "changes"])
-        | ("POST" | "PATCH" | "DELETE", ["actuator", "cluster", ..]) => named("change", None),
-        ("PUT", ["cluster", "v2", "brokers", node, "drain"]) => {
-            named("drain", Some(format!("broker {node}")))
-        }
-        ("DELETE", ["cluster", "v2", "brokers", node, "drain"]) => {
-            named("undrain", Some(format!("broker {node}")))
-        }
-        ("POST", ["cluster", "v2", "partitions", id, "verify"]) => {
-            named("verify", Some(format!("partition {id}")))
-        }
-        ("POST", ["actuator", "exporting", word @ ("pause" | "resume")]) => {
-            named(&format!("exporting-{word}"), None)
-        }
-        ("PUT", ["v1", "pools", _, "rebalance"]) if is_dry => None,
-        ("PUT", ["v1", "pools", pool, "rebalance"]) => named("pool-rebalance", Some((*pool).to_owned())),
-        ("DELETE", ["v1", "pools", pool]) => named("pool-delete", Some((*pool).to_owned())),
-        ("PUT", ["ESCManager", "internal", "ownership", "rebalance"]) => match esc::pool_named(uri) {
-            Some(pool) => named("pool-rebalance", Some(pool.to_owned())),
-            None => named("ownership-rebalance", None),
-        },
-        ("PUT", ["ESCManager", "internal", "ownership", word @ ("pause" | "resume")]) => named(word, None),
-        _ => Some(Action { name: format!("{method} {path}"), target: None, is_unnamed: true }),
-    }
-}
-
-fn is_zeebe_dry_run(uri: &Uri) -> bool {
-    let parameters = Parameters::of(uri, &["dryRun", "force", "replicationFactor"]);
-    parameters
-        .is_ok_and(|given| matches!(parse_bool(&String::from_utf8_lossy(&given.bytes("dryRun"))), Ok(true)))
-}
-
-/// Records each operator action. Wraps all routes, inside authentication.
-pub(super) async fn record(State(audit): State<Audit>, request: Request<Body>, next: Next) -> Response {
-    let Some(action) = action(request.method(), request.uri()) else { return next.run(request).await };
+/// Runs an operator action, and records it.
+pub(super) async fn record(audit: Audit, action: Action, request: Request<Body>, next: Next) -> Response {
     let (uri, actions) = (request.uri().clone(), audit.actions.clone());
     let Ok(permit) = Arc::clone(&audit.permits).try_acquire_owned() else {
         let detail = format!(
@@ -163,9 +100,7 @@ async fn run_and_record(
 ) -> Response {
     let (who, source) = evenkeel_server::http::sender(request.extensions());
     let response = next.run(request).await;
-    if action.is_unnamed && !response.status().is_success() {
-        return response;
-    }
+
     let (outcome, rebalance_id) = outcome(&response);
     let detail = response.extensions().get::<ErrorDetail>().map(|ErrorDetail(detail)| detail.clone());
     let subject = response.extensions().get::<Subject>().cloned();
@@ -173,7 +108,7 @@ async fn run_and_record(
     let entry = Entry {
         who,
         source: source.map(|source| source.to_string()),
-        action: action.name,
+        action: action.name.to_owned(),
         target,
         outcome,
         rebalance_id,
@@ -256,11 +191,11 @@ mod tests {
             (Method::PUT, "/ESCManager/internal/ownership/rebalance", Some(("ownership-rebalance", None))),
             (Method::PUT, "/ESCManager/internal/ownership/pause", Some(("pause", None))),
             (Method::PUT, "/ESCManager/internal/ownership/resume", Some(("resume", None))),
-            (Method::POST, "/something/new", Some(("POST /something/new", None))),
+            (Method::POST, "/something/new", None),
         ];
         for (method, path, expected) in table {
-            let found = action(&method, &path.parse().unwrap());
-            let found = found.map(|action| (action.name, action.target));
+            let found = crate::http::routes::action(&method, &path.parse().unwrap());
+            let found = found.map(|action| (action.name.to_owned(), action.target));
             let expected = expected.map(|(name, target)| (name.to_owned(), target.map(str::to_owned)));
             assert_eq!(found, expected, "{method} {path}");
         }

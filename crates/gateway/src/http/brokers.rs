@@ -15,6 +15,7 @@ use super::cluster_json;
 use super::errors::{BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, problem_with, store_failed};
 use super::operation::{Operation, delete, get, integer_from, put, string};
 use super::rebalance::{not_started, with_location};
+use super::rules::Rules;
 use super::state::SharedState;
 use crate::topology::formats::to_v1;
 
@@ -27,17 +28,21 @@ pub(super) fn operations() -> Vec<Operation> {
         of_broker(get("/cluster/v2/brokers/{node}", show))
             .named("broker", "One broker, with its disk, its certificate and its partitions")
             .json::<BrokerDetail>(200, "The broker"),
-        of_broker(put("/cluster/v2/brokers/{node}/drain", drain))
+        of_broker(put("/cluster/v2/brokers/{node}/drain", drain, Rules::audited("drain").of("broker ")))
             .named("drain", "Drains a broker: it leads nothing until it is undrained")
             .json::<Drained>(200, "Drained")
             .response_header("Location", string(), "The rebalance. Absent if rebalanceId is null")
             .errors(&[BAD_REQUEST, CONFLICT])
             .errors(STORE_ERRORS),
-        of_broker(delete("/cluster/v2/brokers/{node}/drain", undrain))
-            .named("undrain", "Lets a drained broker lead again")
-            .json::<Undrained>(200, "Undrained")
-            .errors(&[BAD_REQUEST])
-            .errors(STORE_ERRORS),
+        of_broker(delete(
+            "/cluster/v2/brokers/{node}/drain",
+            undrain,
+            Rules::audited("undrain").of("broker "),
+        ))
+        .named("undrain", "Lets a drained broker lead again")
+        .json::<Undrained>(200, "Undrained")
+        .errors(&[BAD_REQUEST])
+        .errors(STORE_ERRORS),
     ]
 }
 

@@ -26,8 +26,10 @@ use super::errors::{
 };
 use super::operation::{Operation, delete, get, integer_from, post, string, switch};
 use super::rebalance::{dry_run, idempotency_key, idempotency_key_schema};
+use super::rules::Rules;
 use super::state::{HttpState, LastChange, SharedState};
 use super::{json_body, map_json};
+use crate::http::rebalance::is_dry_run;
 
 pub(super) const CHANGES_PATH: &str = "/cluster/v2/changes";
 pub(super) const ACCEPT_LOSS_PATH: &str = "/cluster/v2/accept-loss";
@@ -53,7 +55,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("changes", "The running change and the most recent ones")
             .json::<ChangeList>(200, "The changes, newest first")
             .errors(STORE_ERRORS),
-        post(CHANGES_PATH, start)
+        post(CHANGES_PATH, start, Rules::audited("change").with_dry_run(is_dry_run))
             .named("startChange", "Adds or removes brokers, or moves replicas; or shows the plan for that")
             .query("dryRun", switch(), "Show the plan and start nothing")
             .header("Idempotency-Key", idempotency_key_schema(), "The same key gives the same change")
@@ -63,7 +65,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .response_header("Location", string(), "The change")
             .errors(&[BAD_REQUEST, CONFLICT, TOO_LARGE])
             .errors(STORE_ERRORS),
-        post(ACCEPT_LOSS_PATH, accept_loss)
+        post(ACCEPT_LOSS_PATH, accept_loss, Rules::audited("accept-loss").with_dry_run(is_dry_run))
             .named("acceptLoss", "Lets partitions that have lost all replicas begin again, empty")
             .query("dryRun", switch(), "Only check that they are lost")
             .json_body::<AcceptLossRequest>("The lost partitions")
@@ -73,7 +75,7 @@ pub(super) fn operations() -> Vec<Operation> {
         of_change(get(CHANGE_PATH, show))
             .named("change", "One change, with its moves")
             .json::<Change>(200, "The change"),
-        of_change(delete(CHANGE_PATH, cancel))
+        of_change(delete(CHANGE_PATH, cancel, Rules::audited("cancel-change").of("change ")))
             .named("cancelChange", "Cancels a change. Finished moves stay")
             .json::<Change>(200, "The change. One that has ended is left as it is")
             .errors(&[BAD_REQUEST]),

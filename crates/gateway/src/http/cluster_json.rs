@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use evenkeel_api::brokers::{Broker, Disagreement, SettingValue};
+use evenkeel_api::health::Assessment;
 use evenkeel_api::partitions::{self as api, Partition, ReplicaHealth, Role};
 use evenkeel_api::topology::{self, ClusterSnapshot, MembershipState, TopologyBroker, TopologyReplica};
 use evenkeel_cluster::Load;
@@ -55,8 +56,9 @@ fn membership_state(topology: &Topology, node: NodeId, replica: &ReplicaView) ->
     }
 }
 
-pub(super) fn snapshot(topology: &Topology) -> ClusterSnapshot {
+pub(super) fn snapshot(topology: &Topology, health: Assessment) -> ClusterSnapshot {
     ClusterSnapshot {
+        health,
         cluster_size: topology.cluster_size,
         partitions_count: topology.partitions_count,
         replication_factor: topology.replication_factor,
@@ -89,6 +91,19 @@ pub(super) fn broker(topology: &Topology, broker: &BrokerView) -> Broker {
         replicated_bytes_total: broker.replicated_bytes_total,
         disk_free_bytes: broker.facts.disk_free_bytes,
         disk_size_bytes: broker.facts.disk_size_bytes,
+        disk_use: broker.vitals.disk_use.map(|used| evenkeel_api::brokers::DiskUse {
+            records_bytes: used.records,
+            changes_bytes: used.changes,
+            state_bytes: used.state,
+            wal_bytes: used.wal,
+        }),
+        round_trips_ms: broker
+            .vitals
+            .peers
+            .iter()
+            .map(|peer| (peer.node_id.to_string(), peer.round_trip_ms))
+            .collect(),
+        connection_error: Some(broker.route.error.clone()).filter(|error| !error.is_empty()),
         disk_full: broker.facts.disk_full,
         disk_hangs: broker.facts.disk_hangs,
         state_damaged: broker.facts.state_damaged,
@@ -151,7 +166,7 @@ fn partition_of(
         records: view.records,
         size_bytes: view.size_bytes,
         load: view.load.map(Into::into),
-        balanced: view.is_balanced(topology.priority_election && !topology.any_leader),
+        balanced: topology.lead(view).is_balanced(),
         quorum_margin,
         replicas,
     }

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::errors::{NOT_FOUND, problem};
 use super::operation::{Operation, get, string};
+use super::rules::Rules;
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -81,9 +82,11 @@ static FILES: &[File] = files! {
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/", index)
+            .under(Rules::PUBLIC)
             .named("console", "The web console")
             .text("text/html", "A page that loads files from /console"),
         get("/console/{name}", file)
+            .under(Rules::PUBLIC)
             .named("consoleFile", "A file of the console")
             .path_parameter("name", string(), "The file's name")
             .text("*/*", "The file")

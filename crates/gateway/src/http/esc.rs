@@ -12,6 +12,7 @@ use super::grpc_problem::http_status;
 use super::operation::{Operation, get, put, string};
 use super::query::Parameters;
 use super::rebalance::with_location;
+use super::rules::{Action, Rules};
 use super::state::SharedState;
 use crate::refusals::Refusal;
 
@@ -37,26 +38,38 @@ pub(super) fn operations() -> Vec<Operation> {
         get("/ESCManager/internal/ownership", show)
             .named("escOwnership", "Which broker owns what, and whether ownership is paused")
             .json::<Ownership>(200, "The owners"),
-        changes(put("/ESCManager/internal/ownership/rebalance", rebalance))
-            .named("escRebalance", "Evens out the records that brokers own")
-            .query(
-                "pool",
-                string(),
-                "Evens out this pool's shards instead, and responds with counts by member name",
-            )
-            .json::<OwnershipRebalance>(200, "The record counts by broker UUID, or that nothing had to move")
-            .response_header("Location", string(), "The rebalance, if there was one")
-            .json::<EscError>(404, "There is no such pool")
-            .json::<EscError>(409, "Ownership is paused, or a failover or another rebalance is running")
-            .json::<EscError>(501, "The cluster has one broker")
-            .json::<EscError>(
-                503,
-                "Fewer than two brokers are healthy, or too many operator actions are in flight",
-            ),
-        pauses(put("/ESCManager/internal/ownership/pause", |state| set_paused(state, true)))
-            .named("escPause", "Pauses ownership in the whole cluster"),
-        pauses(put("/ESCManager/internal/ownership/resume", |state| set_paused(state, false)))
-            .named("escResume", "Resumes ownership in the whole cluster"),
+        changes(put(
+            "/ESCManager/internal/ownership/rebalance",
+            rebalance,
+            Rules::audited("ownership-rebalance").unless(pool_action),
+        ))
+        .named("escRebalance", "Evens out the records that brokers own")
+        .query(
+            "pool",
+            string(),
+            "Evens out this pool's shards instead, and responds with counts by member name",
+        )
+        .json::<OwnershipRebalance>(200, "The record counts by broker UUID, or that nothing had to move")
+        .response_header("Location", string(), "The rebalance, if there was one")
+        .json::<EscError>(404, "There is no such pool")
+        .json::<EscError>(409, "Ownership is paused, or a failover or another rebalance is running")
+        .json::<EscError>(501, "The cluster has one broker")
+        .json::<EscError>(
+            503,
+            "Fewer than two brokers are healthy, or too many operator actions are in flight",
+        ),
+        pauses(put(
+            "/ESCManager/internal/ownership/pause",
+            |state| set_paused(state, true),
+            Rules::audited("pause"),
+        ))
+        .named("escPause", "Pauses ownership in the whole cluster"),
+        pauses(put(
+            "/ESCManager/internal/ownership/resume",
+            |state| set_paused(state, false),
+            Rules::audited("resume"),
+        ))
+        .named("escResume", "Resumes ownership in the whole cluster"),
     ]
 }
 
@@ -77,6 +90,10 @@ pub(super) fn counts(rebalanced: Rebalanced) -> OwnershipRebalance {
 pub(super) fn pool_named(uri: &Uri) -> Option<&str> {
     let mut pairs = uri.query()?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(name, _)| name.to_ascii_lowercase().starts_with("pool")).map(|(_, pool)| pool)
+}
+
+fn pool_action(uri: &Uri) -> Option<Action> {
+    Some(Action { name: "pool-rebalance", target: Some(pool_named(uri)?.to_owned()) })
 }
 
 async fn rebalance_pool(state: &SharedState, uri: &Uri) -> Result<Rebalanced, Refusal> {

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::changes;
 use super::errors::{BAD_REQUEST, UNAVAILABLE, problem_with};
 use super::operation::{MONITORING, Operation, get_on_brokers, post, switch};
+use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 
 /// A broker only has to write a file. One that takes longer counts as unreachable.
@@ -37,10 +38,11 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[BAD_REQUEST, UNAVAILABLE])
     };
     vec![
-        broadcasts(post("/actuator/exporting/pause", pause))
+        broadcasts(post("/actuator/exporting/pause", pause, Rules::audited("exporting-pause")))
             .named("exportingPause", "Pauses exporting")
             .query("soft", switch(), "Exporters continue, but do not store their positions until resumed"),
-        broadcasts(post("/actuator/exporting/resume", resume)).named("exportingResume", "Resumes exporting"),
+        broadcasts(post("/actuator/exporting/resume", resume, Rules::audited("exporting-resume")))
+            .named("exportingResume", "Resumes exporting"),
         get_on_brokers("/actuator/partitions")
             .named("partitions", "This broker's replicas, in Zeebe's format as far as it fits")
             .json::<ReplicaStates>(200, "The role, positions and exporter phase of each"),

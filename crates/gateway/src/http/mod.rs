@@ -8,8 +8,7 @@
 //! 1. Declare its request and response types in [`evenkeel_api`].
 //! 2. Write the handler, and add it to `operations` in its module. List a new module in [`routes`].
 //!
-//! A `GET` then requires the role `read`. Any other method requires `operate` and is audited.
-//! [`crate::access`] and [`audit`] hold the exceptions.
+//! A `GET` requires the role `read` unless it says otherwise. Any other method must name its [`rules`].
 
 mod activity;
 mod actuator;
@@ -25,6 +24,7 @@ mod esc;
 mod event_streams;
 mod exporting;
 mod grpc_problem;
+mod health;
 mod json_body;
 mod map_json;
 mod openapi;
@@ -39,6 +39,7 @@ mod records;
 mod records_json;
 mod restart_risk;
 mod routes;
+mod rules;
 mod state;
 mod topology;
 pub(crate) mod trace_names;
@@ -46,5 +47,5 @@ mod verify;
 mod watches;
 mod zeebe_cluster;
 
-pub(crate) use routes::{api_routes, monitoring_routes};
+pub(crate) use routes::{api_routes, http_need, monitoring_routes};
 pub(crate) use state::{HttpState, Permits};

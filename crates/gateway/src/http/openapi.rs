@@ -13,7 +13,6 @@ use utoipa::openapi::{
 
 use super::errors::{FORBIDDEN, UNAUTHENTICATED};
 use super::operation::{Operation, Port, SharedError, header, reference, string};
-use crate::access::http_need;
 
 const SUMMARY: &str = "A replicated key-value store that keeps its leaders balanced";
 const DESCRIPTION: &str = "Every HTTP endpoint of gateways and brokers. Each path names the ports that serve it. \
@@ -66,7 +65,7 @@ pub(super) fn document(sections: Vec<Section>) -> OpenApi {
 
 /// Adds the schemas and the shared errors that the operation refers to to `components`.
 fn describe(mut operation: Operation, components: &mut Components) -> path::OperationBuilder {
-    let mut described = match http_need(&operation.method, operation.path) {
+    let mut described = match operation.rules.need {
         Need::Role(role) => {
             operation = operation.errors(&[UNAUTHENTICATED, FORBIDDEN]).with_schema::<Problem>();
             operation.request.extensions(Some(extension("x-evenkeel-role", role.name())))

@@ -10,6 +10,7 @@ use utoipa::openapi::path::{self, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::{Content, Header, ObjectBuilder, Ref, RefOr, Required, Response, Schema, Type};
 
+use super::rules::Rules;
 use super::state::SharedState;
 
 /// A port that serves HTTP.
@@ -33,13 +34,13 @@ pub(super) struct SharedError {
     pub(super) header: Option<(&'static str, &'static str)>,
 }
 
-/// One method on one path. The required role and the errors of authentication follow from
-/// [`http_need`](crate::access::http_need).
+/// One method on one path.
 pub(super) struct Operation {
     pub(super) method: Method,
     /// In the syntax of axum's router.
     pub(super) path: &'static str,
     pub(super) ports: &'static [Port],
+    pub(super) rules: Rules,
     /// `None` if only brokers serve it.
     pub(super) handler: Option<MethodRouter<SharedState>>,
     /// The id, the summary, the parameters and the request body.
@@ -53,13 +54,18 @@ pub(super) struct Operation {
 macro_rules! constructors {
     ($($name:ident: $method:ident),*) => {$(
         /// An operation of the API port.
-        pub(super) fn $name<T: 'static>(path: &'static str, handler: impl Handler<T, SharedState>) -> Operation {
-            Operation::new(Method::$method, path, Some(routing::$name(handler)))
+        pub(super) fn $name<T: 'static>(path: &'static str, handler: impl Handler<T, SharedState>, rules: Rules) -> Operation {
+            Operation::new(Method::$method, path, Some(routing::$name(handler))).under(rules)
         }
     )*};
 }
 
-constructors!(get: GET, put: PUT, post: POST, patch: PATCH, delete: DELETE);
+constructors!(put: PUT, post: POST, patch: PATCH, delete: DELETE);
+
+/// A read on the API port.
+pub(super) fn get<T: 'static>(path: &'static str, handler: impl Handler<T, SharedState>) -> Operation {
+    Operation::new(Method::GET, path, Some(routing::get(handler)))
+}
 
 /// A `GET` that only brokers serve. The gateway's document describes their monitoring port too.
 pub(super) fn get_on_brokers(path: &'static str) -> Operation {
@@ -69,7 +75,21 @@ pub(super) fn get_on_brokers(path: &'static str) -> Operation {
 impl Operation {
     fn new(method: Method, path: &'static str, handler: Option<MethodRouter<SharedState>>) -> Self {
         let (request, responses, errors, schemas) = Default::default();
-        Self { method, path, ports: &[Port::Api], handler, request, responses, errors, schemas }
+        Self {
+            method,
+            path,
+            ports: &[Port::Api],
+            rules: Rules::role(evenkeel_transport::Role::Read),
+            handler,
+            request,
+            responses,
+            errors,
+            schemas,
+        }
+    }
+
+    pub(super) fn under(self, rules: Rules) -> Self {
+        Self { rules, ..self }
     }
 
     /// Serves it on these ports in place of the API port.

@@ -14,6 +14,7 @@ use evenkeel_api::problem::Problem;
 use evenkeel_protocol::NotAFence;
 use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::{self, AwaitAssignmentRequest, Fence, RaiseFenceRequest, WatchPoolRequest};
+use evenkeel_transport::Role;
 use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,9 +25,11 @@ use super::errors::{BAD_REQUEST, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UN
 use super::operation::{Operation, delete, get, integer_from, post, put, string, switch};
 use super::query::{Parameters, decoded};
 use super::rebalance::dry_run;
+use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use super::{esc, event_streams, grpc_problem, json_body, pools_json};
 use crate::admission::responses::with_permit_in_bytes;
+use crate::http::rebalance::is_dry_run;
 use crate::refusals::Refusal;
 
 pub(super) const FENCE_HEADER: &str = "Evenkeel-Fence";
@@ -46,12 +49,12 @@ pub(super) fn operations() -> Vec<Operation> {
             )
             .content("text/event-stream", Content::new(Some(string())))
             .errors(&[NOT_FOUND]),
-        of_pool(delete("/v1/pools/{pool}", remove))
+        of_pool(delete("/v1/pools/{pool}", remove, Rules::audited("pool-delete").of("")))
             .named("deletePool", "Deletes a pool that has no members")
             .response(204, "It was deleted")
             .problem(409, "It has members (POOL_NOT_EMPTY)")
             .errors(&[NOT_FOUND]),
-        of_pool(post("/v1/pools/{pool}/members", join))
+        of_pool(post("/v1/pools/{pool}/members", join, Rules::role(Role::Write)))
             .named("joinPool", "Adds a member, and creates the pool if it is new")
             .description("Repeating it is harmless, and counts as a heartbeat.")
             .json_body::<JoinPool>("The member")
@@ -59,7 +62,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .problem(409, "The pool has another number of shards, the id is in use, or the cluster is at a limit")
             .problem(410, GONE)
             .errors(&[TOO_LARGE]),
-        of_member(post("/v1/pools/{pool}/members/{memberId}/heartbeat", heartbeat))
+        of_member(post("/v1/pools/{pool}/members/{memberId}/heartbeat", heartbeat, Rules::role(Role::Write)))
             .named("poolHeartbeat", "Renews a membership, and releases or declines shards")
             .description("The member's lease runs from when it sent the last heartbeat that succeeded.")
             .json_body::<Heartbeat>("What the member has to report, if anything")
@@ -74,7 +77,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .query("waitMs", integer_from(0).maximum(Some(60_000)), "How long to wait for a higher one")
             .json::<Assignment>(200, "What the member owns")
             .problem(410, GONE),
-        of_pool(put("/v1/pools/{pool}/rebalance", rebalance))
+        of_pool(put("/v1/pools/{pool}/rebalance", rebalance, Rules::audited("pool-rebalance").of("").with_dry_run(is_dry_run)))
             .named("rebalancePool", "Evens out the shards of a pool's members")
             .description("Responds once every member has released or declined, which takes at most 30 s.")
             .query("dryRun", switch(), "Changes nothing, and assumes that every member accepts")
@@ -84,7 +87,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 "Ownership is paused, a failover or another rebalance is running, or there are fewer than two members",
             )
             .errors(&[NOT_FOUND]),
-        fence_parameter(put("/v1/fence", raise))
+        fence_parameter(put("/v1/fence", raise, Rules::role(Role::Write)))
             .named("raiseFence", "Makes partitions refuse the writes of a shard's earlier owners")
             .json_body::<RaiseFence>("Which partitions. No body means all")
             .json::<FenceRaised>(200, "Where it is raised")
@@ -103,15 +106,11 @@ pub(super) fn fence_parameter(operation: Operation) -> Operation {
     operation.header(FENCE_HEADER, string(), description)
 }
 
-/// A request for the records service, with the fence that the headers name, if any.
-pub(super) async fn fenced<T>(
-    state: &HttpState,
-    headers: &HeaderMap,
-    write: T,
-) -> Result<Request<T>, Refusal> {
+/// The fence that the headers name, if any, once a pool has confirmed it.
+pub(super) async fn checked_fence(state: &HttpState, headers: &HeaderMap) -> Result<Option<Fence>, Refusal> {
     match fence(headers)? {
-        Some(fence) => state.pools.with_fence(Request::new(write), fence).await,
-        None => Ok(Request::new(write)),
+        Some(fence) => state.pools.checked(fence).await.map(Some),
+        None => Ok(None),
     }
 }
 

@@ -22,6 +22,7 @@ use super::errors::{
 };
 use super::operation::{Operation, delete, get, integer_from, one_of, post, string, switch};
 use super::query::Parameters;
+use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 
 pub(super) const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
@@ -39,7 +40,7 @@ pub(super) fn operations() -> Vec<Operation> {
         get(REBALANCE_PATH, balance)
             .named("balance", "Whether the cluster is balanced, with the running rebalance and the last one")
             .json::<Balance>(200, "The balance"),
-        post(REBALANCE_PATH, start)
+        post(REBALANCE_PATH, start, Rules::audited("rebalance").with_dry_run(is_dry_run))
             .named("rebalance", "Starts a rebalance, or shows its plan")
             .query("dryRun", switch(), "Show the plan and start nothing")
             .header("Idempotency-Key", idempotency_key_schema(), "The same key gives the same rebalance")
@@ -52,7 +53,7 @@ pub(super) fn operations() -> Vec<Operation> {
             )
             .response_header("Location", string(), "The rebalance. Absent after a dry run")
             .errors(&[BAD_REQUEST, CONFLICT, TOO_LARGE]),
-        delete(REBALANCE_PATH, cancel)
+        delete(REBALANCE_PATH, cancel, Rules::audited("cancel"))
             .named("cancelRebalance", "Cancels the running rebalance")
             .json::<Cancelled>(200, "Whether one was running")
             .errors(&[BAD_REQUEST]),
@@ -62,7 +63,7 @@ pub(super) fn operations() -> Vec<Operation> {
         of_run(get("/cluster/v2/rebalance/{id}", run))
             .named("rebalanceRun", "One rebalance")
             .json::<Run>(200, "The rebalance"),
-        of_run(delete("/cluster/v2/rebalance/{id}", cancel_one))
+        of_run(delete("/cluster/v2/rebalance/{id}", cancel_one, Rules::audited("cancel").of("rebalance ")))
             .named("cancelRebalanceRun", "Cancels this rebalance, if it is running")
             .json::<Cancelled>(200, "Whether it was running")
             .errors(&[BAD_REQUEST]),
@@ -139,6 +140,10 @@ pub(super) fn dry_run(uri: &Uri) -> Result<bool, BadRequest> {
     let Some(given) = parameters.given("dryRun") else { return Ok(false) };
     parse_bool(&String::from_utf8_lossy(given))
         .map_err(|_| BadRequest(format!("dryRun = \"{}\": write true or false", given.escape_ascii())))
+}
+
+pub(super) fn is_dry_run(uri: &Uri) -> bool {
+    dry_run(uri) == Ok(true)
 }
 
 /// The response if no run was started.

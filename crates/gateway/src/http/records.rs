@@ -14,6 +14,8 @@ use evenkeel_api::records::{Deleted, RecordPage, WatchError, Written};
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{DeleteRequest, GetRequest, ListRequest, PutRequest, RequestId};
 use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
+use evenkeel_server::http::RouteInput;
+use evenkeel_transport::Role;
 use tonic::{Request, Status};
 use utoipa::openapi::Content;
 use xxhash_rust::xxh3::Xxh3;
@@ -26,6 +28,7 @@ use super::errors::{
 use super::operation::{Operation, delete, get, integer_from, one_of, put, string};
 use super::query::{Parameters, decoded};
 use super::records_json::{page_token, record_json, revision_text, token_text};
+use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use super::{event_streams, grpc_problem, pools, watches};
 use crate::admission::responses::with_permit_in_bytes;
@@ -114,8 +117,17 @@ fn describe_read(path: &'static str, id: &str, tags: TagKind) -> Operation {
     record_headers(operation, tags).errors(&[NOT_FOUND])
 }
 
+fn write_rules(path: &str) -> Rules {
+    // Programs written against release 0.1.0 may rely on a compressed body being stored as it is.
+    Rules::role(Role::Write).input(if path.starts_with("/v1/") {
+        RouteInput::Checked
+    } else {
+        RouteInput::Stored
+    })
+}
+
 fn describe_write(path: &'static str, id: &str, tags: TagKind) -> Operation {
-    let operation = write_parameters(put(path, write), tags)
+    let operation = write_parameters(put(path, write, write_rules(path)), tags)
         .named(id, "Writes a record")
         .body(OCTET_STREAM, Content::default(), "The value: any bytes, or none")
         .errors(&[TOO_LARGE]);
@@ -124,7 +136,7 @@ fn describe_write(path: &'static str, id: &str, tags: TagKind) -> Operation {
 }
 
 fn describe_delete(path: &'static str, id: &str, tags: TagKind) -> Operation {
-    write_parameters(delete(path, remove), tags)
+    write_parameters(delete(path, remove, write_rules(path)), tags)
         .named(id, "Deletes a record")
         .json::<Deleted>(200, "The record was deleted, or did not exist")
 }
@@ -243,9 +255,9 @@ async fn write(
         Parameters::of(&uri, &[])?;
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &value)?;
-        let request =
-            pools::fenced(&state, &headers, PutRequest { key, value, precondition, request_id }).await?;
-        Ok::<_, Status>(ready(&state, tags).await.put(request).await?.into_inner())
+        let fence = pools::checked_fence(&state, &headers).await?;
+        let request = Request::new(PutRequest { key, value, precondition, request_id });
+        Ok::<_, Status>(ready(&state, tags).await.put_fenced(request, fence).await?.into_inner())
     };
     match written.await {
         Ok(written) => {
@@ -271,9 +283,9 @@ async fn remove(State(state): State<SharedState>, uri: Uri, method: Method, head
         Parameters::of(&uri, &[])?;
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &[])?;
-        let request =
-            pools::fenced(&state, &headers, DeleteRequest { key, precondition, request_id }).await?;
-        Ok::<_, Status>(state.records.delete(request).await?.into_inner())
+        let fence = pools::checked_fence(&state, &headers).await?;
+        let request = Request::new(DeleteRequest { key, precondition, request_id });
+        Ok::<_, Status>(state.records.delete_fenced(request, fence).await?.into_inner())
     };
     match removed.await {
         Ok(removed) => Json(Deleted {

@@ -12,16 +12,18 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::Reason;
-use evenkeel_cluster::{REPLICATION_LAG_BYTES_MAX, RestartRisk, health_of_groups, restart_risk};
+use evenkeel_cluster::{REPLICATION_LAG_BYTES_MAX, RestartRisk, restart_risk};
 use evenkeel_controller::clock::{is_within, timestamp};
 use evenkeel_controller::system_store::{CHANGE_ATTEMPTS_MAX, Expect, Versioned};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::{BrokerStatus, WatchStatusRequest};
+use evenkeel_transport::Role;
 use futures::StreamExt;
 
 use super::brokers::{of_broker, unknown};
 use super::errors::{BAD_REQUEST, STORE_ERRORS, UNAVAILABLE, problem_with, store_failed};
 use super::operation::{Operation, get, post};
+use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use crate::links::broker_link::BrokerLink;
 
@@ -44,7 +46,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("restartRisk", "What restarting the broker would cost now")
             .json::<RestartRisk>(200, "The risk, whether or not a restart is safe")
             .errors(&[UNAVAILABLE]),
-        of_broker(post(PATH, reserve))
+        // It only asks other restarts to wait for a moment, and supervisors have no more than this role.
+        of_broker(post(PATH, reserve, Rules::role(Role::Read)))
             .named("takeTurnToRestart", "The same, and reserves the restart if it is safe")
             .json::<RestartRisk>(200, "The risk. If it is safe, the broker counts as stopping for 10 s")
             .errors(&[BAD_REQUEST])
@@ -133,7 +136,8 @@ fn respond(node: NodeId, statuses: &[BrokerStatus], uri: &Uri) -> Response {
 
 /// `None` if nobody reports which replicas the broker has.
 fn assess(node: NodeId, statuses: &[BrokerStatus]) -> Option<RestartRisk> {
-    let risk = restart_risk(node, &health_of_groups(statuses, REPLICATION_LAG_BYTES_MAX));
+    let risk =
+        evenkeel_cluster::restart_risk_among(node, statuses, REPLICATION_LAG_BYTES_MAX, SystemTime::now());
     let reported = statuses.iter().any(|status| status.node_id == node.0);
     (reported || !risk.partitions.is_empty()).then_some(risk)
 }

@@ -3,29 +3,37 @@
 use std::sync::{Arc, LazyLock};
 
 use axum::Router;
-use axum::http::{Method, StatusCode, Uri, header};
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::extract::{MatchedPath, State};
+use axum::http::{Extensions, Method, StatusCode, Uri, header};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::Open;
 use evenkeel_api::problem::Cause;
-use evenkeel_server::http::{IntentPolicy, RouteInput, Unsupported, with_errors, with_intent_check};
+use evenkeel_controller::audit::Audit;
+use evenkeel_server::http::{IntentPolicy, Unsupported, with_errors, with_intent_check};
 use evenkeel_server::traces::TraceLayer;
+use evenkeel_transport::{Need, Role};
 use utoipa::openapi::{Content, Object};
 
 use super::errors::{ErrorDetail, in_format_of_path, problem};
 use super::openapi::{self, Section};
 use super::operation::{Operation, Port, get};
+use super::rules::{Action, Rules, first_parameter};
 use super::state::HttpState;
 use super::{
-    activity, actuator, audit, brokers, caller, changes, console, esc, event_streams, exporting,
-    openapi_page, partitions, pools, rebalance, records, restart_risk, topology, trace_names, verify,
-    zeebe_cluster,
+    activity, actuator, audit, brokers, caller, changes, console, esc, event_streams, exporting, health,
+    openapi_page, partitions, pools, rebalance, records, restart_risk, topology, verify, zeebe_cluster,
 };
 
-const INTENT_POLICY: IntentPolicy = IntentPolicy { input: route_input, refuse: refuse_unsupported };
+const INTENT_POLICY: IntentPolicy =
+    IntentPolicy { input: |method, path| rules_of(method, path).0.input, refuse: refuse_unsupported };
 
 static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     openapi::document(sections()).to_pretty_json().expect("a document has only string keys")
+});
+static RULES: LazyLock<Vec<(Method, &str, Rules)>> = LazyLock::new(|| {
+    let operations = sections().into_iter().flat_map(|section| section.operations);
+    operations.map(|operation| (operation.method, operation.path, operation.rules)).collect()
 });
 static PAGE: LazyLock<String> =
     LazyLock::new(|| openapi_page::render(&serde_json::from_str(&DOCUMENT).unwrap_or_default()));
@@ -42,8 +50,9 @@ fn sections() -> Vec<Section> {
         section("Pools", "Share out work among processes, and fence their writes.", &[pools::operations]),
         section(
             "Cluster",
-            "The topology, partitions, recent activity, the audit log and the caller.",
+            "Health, the topology, partitions, recent activity, the audit log and the caller.",
             &[
+                health::operations,
                 topology::operations,
                 partitions::operations,
                 activity::operations,
@@ -88,10 +97,12 @@ fn documents() -> Vec<Operation> {
     let document = async || ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str());
     vec![
         get("/openapi.json", document)
+            .under(Rules::UNTRACED)
             .named("openapiDocument", "This document")
             .response(200, "OpenAPI 3.1")
             .content("application/json", Content::new(Some(Object::new()))),
         get("/openapi", || async { (page_headers, PAGE.as_str()).into_response() })
+            .under(Rules::UNTRACED)
             .named("openapiPage", "This document as a web page")
             .text("text/html", "A self-contained page"),
     ]
@@ -121,28 +132,43 @@ fn router(port: Port, state: HttpState, error: fn(StatusCode, &Uri, String) -> R
     }
     with_errors(with_intent_check(routes, INTENT_POLICY), error)
         // Inside the audit layer, which runs the handler in a task of its own.
-        .layer(TraceLayer::new(trace_names::http))
-        .layer(from_fn_with_state(state.audit.clone(), audit::record))
+        .layer(TraceLayer::new(trace_name))
+        .layer(from_fn_with_state(state.audit.clone(), audited))
         .with_state(Arc::new(state))
 }
 
-fn route_input(method: &Method, path: &str) -> RouteInput {
-    match path {
-        _ if path.starts_with("/v2/records/") => RouteInput::Stored,
-        // Programs written against release 0.1.0 may rely on a compressed body being stored as it is.
-        _ if path.starts_with("/v1/records/") => RouteInput::Checked,
-        // These have a real dry run.
-        "/cluster/v2/rebalance" | changes::CHANGES_PATH | changes::ACCEPT_LOSS_PATH
-            if method == Method::POST =>
-        {
-            RouteInput::Checked
-        }
-        _ if zeebe_cluster::serves(path) => RouteInput::Checked,
-        _ if path.starts_with("/v1/pools/") && path.ends_with("/rebalance") && method == Method::PUT => {
-            RouteInput::Checked
-        }
-        _ => RouteInput::Unchecked,
+/// The rules of a request's route, and its first path parameter.
+fn rules_of<'a>(method: &Method, path: &'a str) -> (Rules, &'a str) {
+    let method = if method == Method::HEAD { &Method::GET } else { method };
+    let mut routes = RULES.iter().filter(|(of, ..)| of == method);
+    let found = routes.find_map(|(_, route, rules)| Some((*rules, first_parameter(route, path)?)));
+    // No handler runs then.
+    found.unwrap_or((Rules::role(if method == Method::GET { Role::Read } else { Role::Operate }), ""))
+}
+
+/// The role that a request to the API or the monitoring port requires.
+pub(crate) fn http_need(method: &Method, path: &str) -> Need {
+    rules_of(method, path).0.need
+}
+
+/// `None` for a request that is not audited.
+pub(super) fn action(method: &Method, uri: &Uri) -> Option<Action> {
+    let (rules, parameter) = rules_of(method, uri.path());
+    rules.action(uri, parameter)
+}
+
+/// Wraps all routes, inside authentication.
+async fn audited(State(log): State<Audit>, request: axum::extract::Request, next: Next) -> Response {
+    match action(request.method(), request.uri()) {
+        Some(action) => audit::record(log, action, request, next).await,
+        None => next.run(request).await,
     }
+}
+
+/// Its method and its route, never a key.
+fn trace_name(method: &Method, uri: &Uri, extensions: &Extensions) -> Option<String> {
+    let route = extensions.get::<MatchedPath>()?.as_str();
+    rules_of(method, uri.path()).0.is_traced.then(|| format!("{method} {route}"))
 }
 
 /// Refuses a request in the format that its route's contract demands.

@@ -20,6 +20,7 @@ use crate::pools::PoolsService;
 use crate::records::router::Router as RecordsRouter;
 use crate::records::service::RecordsService;
 use crate::topology::leaderships::Leaderships;
+use crate::verdict::Verdicts;
 
 /// The most topology event streams that are open at once.
 pub(super) const TOPOLOGY_STREAMS_MAX: usize = 64;
@@ -41,6 +42,7 @@ pub(crate) struct HttpState {
     pub(crate) records: Arc<RecordsService>,
     pub(crate) pools: Arc<PoolsService>,
     pub(crate) audit: Audit,
+    pub(crate) verdicts: Verdicts,
     pub(crate) store: SystemStore,
     pub(crate) router: Arc<RecordsRouter>,
     pub(crate) leaderships: Leaderships,

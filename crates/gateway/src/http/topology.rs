@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! event: snapshot    the whole cluster: first, and whenever its shape changes
-//! event: changed     the brokers and partitions that changed, each in full
+//! event: changed     the brokers and partitions that changed, each in full, and the verdict if it did
 //! ```
 //!
 //! Lag and record counts change with every write. Changes within [`EVENT_INTERVAL`] are coalesced, so a
@@ -29,6 +29,7 @@ use super::cluster_json::{snapshot, zeebe_topology};
 use super::errors::{UNAVAILABLE, problem_with};
 use super::operation::{Operation, get};
 use super::state::{SharedState, TOPOLOGY_STREAMS_MAX};
+use crate::verdict::Verdicts;
 
 /// The shortest time between two events of a stream.
 const EVENT_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,12 +62,13 @@ async fn events(State(state): State<SharedState>, uri: Uri) -> Response {
         return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Reason::TooMany);
     };
     let (topology, stopping) = (state.topology.clone(), state.stopping.clone());
-    let stream = TopologyStream { topology, sent: None, stopping, _permit };
+    let stream = TopologyStream { topology, verdicts: state.verdicts.clone(), sent: None, stopping, _permit };
     Sse::new(stream.events()).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
 }
 
 struct TopologyStream {
     topology: watch::Receiver<SharedTopology>,
+    verdicts: Verdicts,
     /// The cluster as the client knows it.
     sent: Option<ClusterSnapshot>,
     stopping: CancellationToken,
@@ -88,7 +90,7 @@ impl TopologyStream {
                 }
             }
             let now = self.topology.borrow_and_update().clone();
-            let now = snapshot(&now);
+            let now = snapshot(&now, self.verdicts.of(&now));
             let event = diff(self.sent.as_ref(), &now);
             self.sent = Some(now);
             match event {
@@ -101,7 +103,8 @@ impl TopologyStream {
 
     async fn wait(&mut self) -> Result<(), watch::error::RecvError> {
         sleep(EVENT_INTERVAL).await;
-        self.topology.changed().await
+        // The verdict also depends on what the topology does not show.
+        tokio::time::timeout(4 * EVENT_INTERVAL, self.topology.changed()).await.unwrap_or(Ok(()))
     }
 }
 
@@ -111,6 +114,7 @@ fn diff(sent: Option<&ClusterSnapshot>, now: &ClusterSnapshot) -> Option<Result<
         return Some(Event::default().event("snapshot").json_data(now));
     };
     let changes = ClusterChanges {
+        health: (sent.health != now.health).then(|| now.health.clone()),
         brokers: changed(&sent.brokers, &now.brokers),
         partitions: changed(&sent.partitions, &now.partitions),
     };
@@ -147,7 +151,10 @@ mod tests {
             ..PartitionView::unknown(0)
         };
         let partitions = (1..).zip(leaders).map(partition).collect();
-        snapshot(&Topology { partitions_count: leaders.len() as u32, partitions, ..Topology::default() })
+        snapshot(
+            &Topology { partitions_count: leaders.len() as u32, partitions, ..Topology::default() },
+            Default::default(),
+        )
     }
 
     /// Name and data, as sent over the wire.

@@ -21,6 +21,7 @@ use super::errors::{BAD_REQUEST, NOT_FOUND, UNAVAILABLE, problem_with};
 use super::event_streams::UNBUFFERED;
 use super::operation::{Operation, integer_from, post};
 use super::query::Parameters;
+use super::rules::Rules;
 use super::state::{SharedState, VERIFICATIONS_MAX};
 use super::{grpc_problem, partitions};
 use crate::refusals::Refusal;
@@ -31,7 +32,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        post("/cluster/v2/partitions/{id}/verify", verify)
+        post("/cluster/v2/partitions/{id}/verify", verify, Rules::audited("verify").of("partition "))
             .named("verifyPartition", "Hashes the records of every replica and compares them")
             .description("Quarantines a replica that differs from a majority. Closing the connection cancels the hashing.")
             .path_parameter("id", integer_from(0), "The partition's id; 0 for the system group")

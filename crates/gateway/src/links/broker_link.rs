@@ -1,6 +1,6 @@
 //! The gateway's connections to one broker. One carries the subscription to its status, a stream for all
 //! writes, a stream for all gets, and lists; watches have others. Each is reopened after a capped, jittered
-//! back-off.
+//! back-off, and all go through another broker while [`super::relay`] says so.
 //!
 //! Watches have their own connections because slow watchers fill HTTP/2's flow-control window, which all
 //! streams of a connection share: they must not hold up writes, or each other.
@@ -10,22 +10,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::topology::{Contact, Event, ReportedStatus, STATUS_TIMEOUT};
+use evenkeel_cluster::topology::{Contact, Event, ReportedStatus, Route, STATUS_TIMEOUT};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{
-    BrokerGetRequest, BrokerListRequest, Found, NotLeader, Page, Refused, WatchStatusRequest,
-    broker_get_response, broker_list_response,
+    BrokerGetRequest, BrokerListRequest, Found, GetMapRequest, NotLeader, Page, Refused, WatchStatusRequest,
+    Write, broker_get_response, broker_list_response,
 };
 use evenkeel_protocol::{
-    AgentPrefix, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal, unclaimed,
-    wire_version,
+    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal,
+    unclaimed, wire_version,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
@@ -42,8 +42,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// longer.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-const BACKOFF_MIN_MS: u64 = 20;
-const BACKOFF_MAX_MS: u64 = 500;
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// A stream that lived this long was healthy, so the next back-off starts small again.
 const HEALTHY_AFTER: Duration = Duration::from_secs(1);
 /// Flow-control windows: frames of several large values must not wait for window updates.
@@ -94,8 +94,11 @@ pub(crate) struct BrokerLink {
     last_status_at: Mutex<Instant>,
     /// As many as have ever been needed at once.
     watch_connections: Mutex<Vec<WatchConnection>>,
+    pub(super) endpoint: Endpoint,
     /// Connects with these flow-control windows, of a stream and of the connection.
-    connect: Box<dyn Fn(u32, u32) -> Channel + Send + Sync>,
+    dial: Box<dyn Fn(Endpoint, u32, u32) -> Channel + Send + Sync>,
+    /// The broker that relays, and its endpoint. Streams are reopened when this changes.
+    relay: watch::Sender<Option<(NodeId, Endpoint)>>,
     /// Present while the streams are open.
     writes: RwLock<Option<Arc<WriteStream>>>,
     gets: RwLock<Option<Arc<GetStream>>>,
@@ -125,12 +128,11 @@ impl BrokerLink {
             // Frames of cancelled calls count towards this limit, over a connection's whole life.
             .http2_max_local_error_reset_streams(None);
         let (dialer, runtime) = (dialer.clone(), Handle::current());
-        let connect = move |stream_window: u32, connection_window: u32| {
+        let dial = move |endpoint: Endpoint, stream_window: u32, connection_window: u32| {
             // A connection stays on the threads on which it was made, and the first to watch may be on one of
             // the control plane's.
             let _entered = runtime.enter();
             let endpoint = endpoint
-                .clone()
                 .initial_stream_window_size(stream_window)
                 .initial_connection_window_size(connection_window);
             dialer.channel(endpoint)
@@ -138,11 +140,13 @@ impl BrokerLink {
         Ok(Self {
             node: contact.node,
             prefix: prefix.clone(),
-            channel: RwLock::new(connect(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)),
+            channel: RwLock::new(dial(endpoint.clone(), STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)),
             is_standby: AtomicBool::new(false),
             last_status_at: Mutex::new(Instant::now()),
             watch_connections: Mutex::default(),
-            connect: Box::new(connect),
+            endpoint,
+            dial: Box::new(dial),
+            relay: watch::Sender::new(None),
             writes: RwLock::new(None),
             gets: RwLock::new(None),
         })
@@ -175,8 +179,40 @@ impl BrokerLink {
     /// Resolves the broker's name again, because another process responds at its address: the broker may have
     /// moved. The present connection is healthy and would otherwise be kept.
     fn reconnect(&self) {
-        *self.channel.write() = (self.connect)(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
+        *self.channel.write() = self.connect(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
         self.watch_connections.lock().clear();
+    }
+
+    fn connect(&self, stream_window: u32, connection_window: u32) -> Channel {
+        let endpoint = self.relay.borrow().as_ref().map_or(&self.endpoint, |(_, endpoint)| endpoint).clone();
+        (self.dial)(endpoint, stream_window, connection_window)
+    }
+
+    /// The broker that relays its calls.
+    pub(super) fn via(&self) -> Option<NodeId> {
+        self.relay.borrow().as_ref().map(|(via, _)| *via)
+    }
+
+    /// Sends all calls through a relay, or directly again. Writes in flight are replayed.
+    pub(super) fn set_relay(&self, relay: Option<(NodeId, Endpoint)>) {
+        // Streams are woken only once the new channel is there.
+        self.relay.send_if_modified(|known| {
+            *known = relay;
+            false
+        });
+        self.reconnect();
+        *self.last_status_at.lock() = Instant::now();
+        self.relay.send_modify(|_| ());
+    }
+
+    /// Whether a new connection to `endpoint` leads to the broker.
+    pub(super) async fn probe(&self, endpoint: Endpoint) -> Result<(), Status> {
+        let channel = (self.dial)(endpoint, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
+        let mut client = MembershipClient::new(channel);
+        let asked =
+            timeout(OPEN_TIMEOUT, client.get_map(GetMapRequest { known_version: u64::MAX, or_seed: false }))
+                .await;
+        asked.map_err(|late| Status::from_error(Box::new(late)))?.map(drop)
     }
 
     /// A connection with capacity for one more watch.
@@ -190,10 +226,8 @@ impl BrokerLink {
             return Arc::clone(connection);
         }
         let stream_window = WATCHES_WINDOW_BYTES / watches_max(connections.len());
-        let new = Arc::new(broker_client(
-            (self.connect)(stream_window, WATCH_CONNECTION_WINDOW_BYTES),
-            &self.prefix,
-        ));
+        let new =
+            Arc::new(broker_client(self.connect(stream_window, WATCH_CONNECTION_WINDOW_BYTES), &self.prefix));
         connections.push(Arc::clone(&new));
         new
     }
@@ -211,7 +245,10 @@ impl BrokerLink {
         command: Bytes,
         until: Instant,
     ) -> Option<Outstanding> {
-        self.writes.read().as_ref()?.send((partition, command), until)
+        self.writes
+            .read()
+            .as_ref()?
+            .send(Write { tag: 0, partition_id: partition.0, command, bulk: false }, until)
     }
 
     /// The same, but the outcome goes to `reply`. If this returns false, nothing was sent and nothing is
@@ -220,11 +257,14 @@ impl BrokerLink {
         &self,
         partition: PartitionId,
         command: Bytes,
+        bulk: bool,
         wait: Wait,
         reply: Reply,
     ) -> bool {
         let writes = self.writes.read();
-        writes.as_ref().is_some_and(|stream| stream.queue((partition, command), wait, reply).is_some())
+        writes.as_ref().is_some_and(|stream| {
+            stream.queue(Write { tag: 0, partition_id: partition.0, command, bulk }, wait, reply).is_some()
+        })
     }
 
     /// Gets one record, whose response is awaited until `until`. It goes on the stream that all gets share,
@@ -272,12 +312,22 @@ impl BrokerLink {
     }
 
     pub(super) async fn keep_subscribed(self: Arc<Self>, events: mpsc::Sender<Event>) {
-        let mut backoff = Backoff::default();
-        let mut reported = String::new();
+        let (mut failures, mut reported, mut relay) = (0, String::new(), self.relay.subscribe());
+        let mut route = Route::default();
         loop {
             let opened = Instant::now();
-            let ended = self.follow_status(&events, &mut reported).await;
+            relay.mark_unchanged();
+            let ended = tokio::select! {
+                ended = self.follow_status(&events, &mut reported, &mut route) => ended,
+                _ = relay.changed() => continue,
+            };
             let problem = ended.message().to_owned();
+            if self.via().is_some() {
+                self.set_relay(None);
+            } else {
+                route.error = described(&ended);
+            }
+            let _ = events.send(Event::Route(self.node, Route { via: None, ..route.clone() })).await;
             let event = if unclaimed::is_overdue(&ended) {
                 Event::Unclaimed(self.node, problem.clone())
             } else {
@@ -288,15 +338,20 @@ impl BrokerLink {
             }
             // Log once per kind of problem, not once per attempt.
             if problem != reported && !self.is_standby.load(Ordering::Relaxed) {
-                tracing::warn!(broker = %self.node, "broker unreachable: {problem}; trying again");
+                tracing::warn!(broker = %self.node, "broker unreachable: {}; trying again", described(&ended));
                 reported = problem;
             }
-            backoff.pause(opened.elapsed()).await;
+            let _ = timeout(pause(&mut failures, opened.elapsed()), relay.changed()).await;
         }
     }
 
     /// Forwards statuses until the stream ends, and returns why it did.
-    async fn follow_status(&self, events: &mpsc::Sender<Event>, reported: &mut String) -> Status {
+    async fn follow_status(
+        &self,
+        events: &mpsc::Sender<Event>,
+        reported: &mut String,
+        route: &mut Route,
+    ) -> Status {
         let request = WatchStatusRequest { partial: true, ..Default::default() };
         // It names no cluster: the topology needs every status to decide which cluster is the right one.
         let mut client = broker_client(self.channel.read().clone(), &AgentPrefix::default());
@@ -316,6 +371,13 @@ impl BrokerLink {
                 ));
             }
         };
+        route.via = self.via();
+        match route.via {
+            None => route.error.clear(),
+            Some(_) if route.error.is_empty() => route.error = "no response".to_owned(),
+            Some(_) => {}
+        }
+        let _ = events.send(Event::Route(self.node, route.clone())).await;
         let mut status_so_far = ReportedStatus::default();
         loop {
             match timeout(STATUS_TIMEOUT, statuses.message()).await {
@@ -347,7 +409,7 @@ impl BrokerLink {
             let mut client = self.client();
             async move { client.write(frames).await }
         };
-        keep_open::<Writes, _>(&self.writes, open).await;
+        keep_open::<Writes, _>(&self.writes, self.relay.subscribe(), open).await;
     }
 
     pub(super) async fn keep_getting(self: Arc<Self>) {
@@ -355,7 +417,7 @@ impl BrokerLink {
             let mut client = self.client();
             async move { client.gets(frames).await }
         };
-        keep_open::<Gets, _>(&self.gets, open).await;
+        keep_open::<Gets, _>(&self.gets, self.relay.subscribe(), open).await;
     }
 }
 
@@ -368,21 +430,44 @@ fn broker_client(channel: Channel, prefix: &AgentPrefix) -> BrokerClient<Prefixe
 /// Reopens a stream whenever it ends, and publishes it while it is open.
 async fn keep_open<X: Rpc, F>(
     shown: &RwLock<Option<Arc<TaggedStream<X>>>>,
+    mut relay: watch::Receiver<Option<(NodeId, Endpoint)>>,
     open: impl Fn(tagged_stream::Frames<X>) -> F,
 ) where
     F: Future<Output = Result<Response<Streaming<X::ResponseFrame>>, Status>>,
 {
-    let mut backoff = Backoff::default();
+    let mut failures = 0;
     loop {
         let opened = Instant::now();
         let (stream, frames) = tagged_stream::open::<X>();
-        if let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, open(frames)).await {
-            let published = Published { stream: Arc::new(stream), shown };
-            *shown.write() = Some(Arc::clone(&published.stream));
-            let failure = published.stream.deliver(response.into_inner()).await;
-            tracing::debug!(?failure, "a stream to a broker ended");
+        relay.mark_unchanged();
+        let served = async {
+            if let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, open(frames)).await {
+                let published = Published { stream: Arc::new(stream), shown };
+                *shown.write() = Some(Arc::clone(&published.stream));
+                let failure = published.stream.deliver(response.into_inner()).await;
+                tracing::debug!(?failure, "a stream to a broker ended");
+            }
+            tokio::time::sleep(pause(&mut failures, opened.elapsed())).await;
+        };
+        tokio::select! {
+            () = served => {}
+            _ = relay.changed() => {}
         }
-        backoff.pause(opened.elapsed()).await;
+    }
+}
+
+/// The pause before a stream that `lived` this long is reopened.
+fn pause(failures: &mut u32, lived: Duration) -> Duration {
+    *failures = if lived >= HEALTHY_AFTER { 1 } else { failures.saturating_add(1) };
+    Backoff::new(BACKOFF_MIN, BACKOFF_MAX).delay_after(*failures - 1, rand::random())
+}
+
+/// A failure with its root cause, which the message alone often lacks.
+fn described(status: &Status) -> String {
+    let root = std::iter::successors(std::error::Error::source(status), |error| error.source()).last();
+    match root.map(ToString::to_string) {
+        Some(root) if !status.message().contains(&root) => format!("{}: {root}", status.message()),
+        _ => status.message().to_owned(),
     }
 }
 
@@ -396,27 +481,6 @@ impl<X: Rpc> Drop for Published<'_, X> {
     fn drop(&mut self) {
         self.shown.write().take_if(|shown| Arc::ptr_eq(shown, &self.stream));
         self.stream.close();
-    }
-}
-
-/// Doubling pauses with jitter, so that gateways do not reconnect in step.
-#[derive(Debug, Default)]
-struct Backoff {
-    failures: u32,
-}
-
-impl Backoff {
-    async fn pause(&mut self, lived: Duration) {
-        tokio::time::sleep(self.after(lived, rand::random())).await;
-    }
-
-    fn after(&mut self, lived: Duration, random: f64) -> Duration {
-        if lived >= HEALTHY_AFTER {
-            self.failures = 0;
-        }
-        let full = (BACKOFF_MIN_MS << self.failures.min(16)).min(BACKOFF_MAX_MS);
-        self.failures = self.failures.saturating_add(1);
-        Duration::from_millis(full).mul_f64(0.5 + random / 2.0)
     }
 }
 
@@ -474,20 +538,12 @@ mod tests {
         let contact = Contact { node: NodeId(0), host: "127.0.0.1".into(), port };
         let link = BrokerLink::new(&contact, &AgentPrefix::default(), &dialer).unwrap();
         let (events, _received) = mpsc::channel(1);
-        link.follow_status(&events, &mut String::new()).await;
+        link.follow_status(&events, &mut String::new(), &mut Default::default()).await;
         assert_eq!(connections.load(Ordering::Relaxed), 2);
         // A broker that is down is retried on the same channel.
         serving.abort();
         let _ = serving.await;
-        link.follow_status(&events, &mut String::new()).await;
+        link.follow_status(&events, &mut String::new(), &mut Default::default()).await;
         assert_eq!(connections.load(Ordering::Relaxed), 2);
-    }
-
-    #[test]
-    fn pauses_double_to_a_cap_and_start_again_after_a_healthy_stream() {
-        let mut backoff = Backoff::default();
-        let pauses: Vec<u128> = (0..7).map(|_| backoff.after(Duration::ZERO, 1.0).as_millis()).collect();
-        assert_eq!(pauses, [20, 40, 80, 160, 320, 500, 500]);
-        assert_eq!(backoff.after(HEALTHY_AFTER, 0.0).as_millis(), 10);
     }
 }

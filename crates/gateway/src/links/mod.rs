@@ -4,5 +4,6 @@
 pub(crate) mod broker_link;
 pub(crate) mod broker_links;
 mod get_stream;
+pub(crate) mod relay;
 pub(crate) mod tagged_stream;
 pub(crate) mod write_stream;

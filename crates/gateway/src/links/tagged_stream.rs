@@ -330,9 +330,8 @@ impl<A> Drop for Outstanding<A> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use evenkeel_protocol::PartitionId;
-    use evenkeel_protocol::internal::v1::{NotLeader, WriteResult, WriteResultFrame, write_result};
+
+    use evenkeel_protocol::internal::v1::{NotLeader, Write, WriteResult, WriteResultFrame, write_result};
     use futures::FutureExt;
     use tokio::time::{sleep, sleep_until};
 
@@ -340,8 +339,8 @@ mod tests {
     use crate::admission::budget::Budget;
     use crate::links::write_stream::Writes;
 
-    fn write(partition: u32, length: usize) -> (PartitionId, Bytes) {
-        (PartitionId(partition), Bytes::from(vec![b'x'; length]))
+    fn write(partition_id: u32, length: usize) -> Write {
+        Write { partition_id, command: vec![b'x'; length].into(), ..Write::default() }
     }
 
     /// A deadline for responses.
@@ -439,7 +438,7 @@ mod tests {
     async fn abandoned_requests_are_dropped_unsent() {
         let (stream, mut frames) = open::<Writes>();
         let budget = Budget::new(20 * FRAME_BYTES_MAX);
-        let large = || (PartitionId(1), budget.try_charge(vec![0; FRAME_BYTES_MAX]).unwrap());
+        let large = || Write { command: budget.try_charge(vec![0; FRAME_BYTES_MAX]).unwrap(), ..write(1, 0) };
         let mut given_up: Vec<_> = (0..20).map(|_| stream.send(large(), soon()).unwrap()).collect();
         let first = given_up.remove(0);
         assert_eq!(frames.next().await.unwrap().writes.len(), 1);

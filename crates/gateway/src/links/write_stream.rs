@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::{Write, WriteFrame, WriteResultFrame, write_result};
 
 use super::tagged_stream::{self, Rpc, TaggedStream};
@@ -17,22 +15,18 @@ pub(crate) type Reply = tagged_stream::Reply<write_result::Result>;
 pub(crate) type Outstanding = tagged_stream::Outstanding<write_result::Result>;
 
 impl Rpc for Writes {
-    type Request = (PartitionId, Bytes);
+    /// Its tag is set when it is sent.
+    type Request = Write;
     type Frame = WriteFrame;
     type Response = write_result::Result;
     type ResponseFrame = WriteResultFrame;
 
-    fn bytes((_, command): &Self::Request) -> usize {
-        command.len()
+    fn bytes(write: &Write) -> usize {
+        write.command.len()
     }
 
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> WriteFrame {
-        let write = |(tag, (partition, command), _): (u64, Self::Request, Duration)| Write {
-            tag,
-            partition_id: partition.0,
-            command,
-        };
-        WriteFrame { writes: requests.map(write).collect() }
+        WriteFrame { writes: requests.map(|(tag, write, _)| Write { tag, ..write }).collect() }
     }
 
     fn responses(frame: WriteResultFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)> {

@@ -46,6 +46,7 @@ impl Settings for Options {
             "NAME=ROLES for certificates that name no role; ROLES are read, write or operate, separated by commas",
         ),
         ("routing.park_timeout", "How long a request may wait for a leader or a response before it fails"),
+        ("routing.relay", "Reach a broker through another one while the direct connection fails"),
         ("routing.parked_bytes_max", "Bytes of writes that may wait at once; more are refused as overload"),
         (
             "routing.in_flight_max",

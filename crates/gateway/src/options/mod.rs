@@ -106,6 +106,8 @@ pub struct RoutingOptions {
     /// How long a request may wait for a leader or a response before the client gets an error.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub park_timeout: Duration,
+    /// Whether calls go through another broker while their own cannot be reached.
+    pub relay: bool,
     /// Most bytes of writes that may be parked at once.
     pub parked_bytes_max: i64,
     /// Most calls (other than watches) in flight at once, and as many writes of all streams together.
@@ -114,7 +116,12 @@ pub struct RoutingOptions {
 
 impl Default for RoutingOptions {
     fn default() -> Self {
-        Self { park_timeout: Duration::from_secs(10), parked_bytes_max: 64 << 20, in_flight_max: 4_096 }
+        Self {
+            park_timeout: Duration::from_secs(10),
+            relay: true,
+            parked_bytes_max: 64 << 20,
+            in_flight_max: 4_096,
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
 use super::router::Router;
+use super::writes::Write;
 use crate::refusals::Refusal;
 
 /// Most partitions that one request writes to at once.
@@ -34,7 +35,10 @@ pub(super) async fn raise(
     let partition_ids: Vec<u32> = partitions.into_iter().collect();
     let fence = &fence;
     let raise_in = |id| async move {
-        let write = router.write_fenced(PartitionId(id), None, Vec::new(), Some(fence.clone()), deadline);
+        let write = router.write(
+            PartitionId(id),
+            Write { operations: Vec::new(), request_id: None, fence: Some(fence.clone()), deadline },
+        );
         match Box::pin(write).await {
             // Unlike other writes, this one may be repeated whatever became of it.
             Err(Refusal::OutcomeUnknown { partition, .. }) => Err(Refusal::ReadTimedOut { partition }),

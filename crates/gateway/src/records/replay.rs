@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use evenkeel_cluster::topology::PartitionView;
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{Backoff, NodeId};
 
 /// How many hints to follow without a wait in between.
 const REDIRECTS_MAX: u32 = 2;
@@ -108,9 +108,10 @@ impl Replay {
             }
         }
         self.redirects = 0;
-        let full = (WAIT_MIN_MS << self.waits.min(16)).min(WAIT_MAX_MS);
+        let wait = Backoff::new(Duration::from_millis(WAIT_MIN_MS), Duration::from_millis(WAIT_MAX_MS))
+            .delay_after(self.waits, random);
         self.waits = self.waits.saturating_add(1);
-        Next::Wait(Duration::from_millis(full).mul_f64(0.5 + random / 2.0))
+        Next::Wait(wait)
     }
 }
 

@@ -1,6 +1,4 @@
 //! The gRPC service `evenkeel.v1.Records`: checks a request, finds its partition, and routes it.
-//!
-//! A write is fenced if its request has a [`Fence`] among its extensions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,6 +28,7 @@ use super::attempt::batch_response;
 use super::cluster_identity::{self, check_cluster, revision, set_revision};
 use super::router::{Router, less_margin};
 use super::streamed_writes::StreamedWriteResults;
+use super::writes::Write;
 use super::{fences, list, watch, watch_delivery};
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::limits::{check_request_id, key_of};
@@ -93,7 +92,9 @@ impl RecordsService {
     /// once it is complete, so a client that merely begins requests keeps none from others. Watches have
     /// their own limit.
     pub(crate) fn gatekeeper(router: Arc<Router>) -> Gatekeeper {
-        let bounded = ["Put", "Delete", "Get", "List", "Batch"].map(|name| (name, MethodMetrics::new(name)));
+        // A fenced write counts as a batch.
+        let bounded = ["Put", "Delete", "Get", "List", "Batch", "Write"]
+            .map(|name| (name, MethodMetrics::new(if name == "Write" { "Batch" } else { name })));
         Arc::new(move |path| {
             let method = path.rsplit('/').next().unwrap_or_default();
             let Some((_, metrics)) = bounded.iter().find(|(name, _)| *name == method) else {
@@ -163,6 +164,64 @@ impl RecordsService {
         }
     }
 
+    pub(crate) async fn put_fenced(
+        &self,
+        request: Request<PutRequest>,
+        fence: Option<Fence>,
+    ) -> Result<Response<PutResponse>, Status> {
+        let deadline = self.deadline(request.metadata());
+
+        let PutRequest { key, value, precondition, request_id } = request.into_inner();
+        let operation = batch_operation::Operation::Put(BatchPut { key, value, precondition });
+        self.run_unary(&self.put, async {
+            let operation = BatchOperation { operation: Some(operation) };
+            let (partition, position, result) =
+                self.write_one(operation, request_id, fence, deadline).await?;
+            let revision = revision(self.router.cluster_uuid(), position);
+            Ok(PutResponse { partition_id: partition.0, position, version: result.version, revision })
+        })
+        .await
+    }
+
+    pub(crate) async fn delete_fenced(
+        &self,
+        request: Request<DeleteRequest>,
+        fence: Option<Fence>,
+    ) -> Result<Response<DeleteResponse>, Status> {
+        let deadline = self.deadline(request.metadata());
+
+        let DeleteRequest { key, precondition, request_id } = request.into_inner();
+        let operation = batch_operation::Operation::Delete(BatchDelete { key, precondition });
+        self.run_unary(&self.delete, async {
+            let operation = BatchOperation { operation: Some(operation) };
+            let (partition, position, result) =
+                self.write_one(operation, request_id, fence, deadline).await?;
+            Ok(DeleteResponse { partition_id: partition.0, position, existed: result.existed })
+        })
+        .await
+    }
+
+    pub(crate) async fn batch_fenced(
+        &self,
+        request: Request<BatchRequest>,
+        fence: Option<Fence>,
+    ) -> Result<Response<BatchResponse>, Status> {
+        let deadline = self.deadline(request.metadata());
+
+        let request = request.into_inner();
+        self.run_unary(&self.batch, async {
+            check_request_id(request.request_id.as_ref())?;
+            let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
+            let BatchRequest { operations, request_id } = request;
+            let partition = self.limits.check_batch(&operations, partitions)?;
+            let expected = operations.len();
+            let applied =
+                self.router.write(partition, Write { operations, request_id, fence, deadline }).await?;
+            batch_response(partition, expected, applied, self.router.cluster_uuid())
+        })
+        .await
+    }
+
     /// Carries out a write of a single operation.
     async fn write_one(
         &self,
@@ -175,8 +234,10 @@ impl RecordsService {
         check_request_id(request_id.as_ref())?;
         let (operation, partitions) = self.router.partitions_count_for(operation, deadline).await?;
         let partition = key_of(&operation).map_or(PartitionId(1), |key| partition_of(key, partitions));
-        let applied =
-            self.router.write_fenced(partition, request_id, vec![operation], fence, deadline).await?;
+        let applied = self
+            .router
+            .write(partition, Write { operations: vec![operation], request_id, fence, deadline })
+            .await?;
         let result = sole_result(&applied)?;
         Ok((partition, applied.position, result))
     }
@@ -203,50 +264,16 @@ pub(crate) async fn observe<T>(
 
 #[tonic::async_trait]
 impl Records for RecordsService {
-    async fn put(&self, mut request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-        let fence = request.extensions_mut().remove::<Fence>();
-        let PutRequest { key, value, precondition, request_id } = request.into_inner();
-        let operation = batch_operation::Operation::Put(BatchPut { key, value, precondition });
-        self.run_unary(&self.put, async {
-            let operation = BatchOperation { operation: Some(operation) };
-            let (partition, position, result) =
-                self.write_one(operation, request_id, fence, deadline).await?;
-            let revision = revision(self.router.cluster_uuid(), position);
-            Ok(PutResponse { partition_id: partition.0, position, version: result.version, revision })
-        })
-        .await
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.put_fenced(request, None).await
     }
 
-    async fn delete(&self, mut request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-        let fence = request.extensions_mut().remove::<Fence>();
-        let DeleteRequest { key, precondition, request_id } = request.into_inner();
-        let operation = batch_operation::Operation::Delete(BatchDelete { key, precondition });
-        self.run_unary(&self.delete, async {
-            let operation = BatchOperation { operation: Some(operation) };
-            let (partition, position, result) =
-                self.write_one(operation, request_id, fence, deadline).await?;
-            Ok(DeleteResponse { partition_id: partition.0, position, existed: result.existed })
-        })
-        .await
+    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        self.delete_fenced(request, None).await
     }
 
-    async fn batch(&self, mut request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-        let fence = request.extensions_mut().remove::<Fence>();
-        let request = request.into_inner();
-        self.run_unary(&self.batch, async {
-            check_request_id(request.request_id.as_ref())?;
-            let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
-            let BatchRequest { operations, request_id } = request;
-            let partition = self.limits.check_batch(&operations, partitions)?;
-            let expected = operations.len();
-            let applied =
-                self.router.write_fenced(partition, request_id, operations, fence, deadline).await?;
-            batch_response(partition, expected, applied, self.router.cluster_uuid())
-        })
-        .await
+    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+        self.batch_fenced(request, None).await
     }
 
     type WriteStreamStream = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;

@@ -26,6 +26,10 @@ impl StreamLoad {
         Self { budget, share: StreamShare::new(writes), bytes: 0, waiting: 0, waiting_bytes: 0 }
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.share.is_idle()
     }

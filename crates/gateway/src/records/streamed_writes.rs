@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use evenkeel_cluster::topology::{SeenLeader, Topology};
-use evenkeel_protocol::internal::v1::{Command, outcome};
+use evenkeel_protocol::internal::v1::outcome;
 use evenkeel_protocol::v1::{
     BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
 };
@@ -36,7 +36,7 @@ use super::attempt::{Attempt, Attempted, applied, batch_response};
 use super::replay::{Replay, RetryReason};
 use super::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router, less_margin};
 use super::stream_load::StreamLoad;
-use super::writes::{EncodedCommand, Source};
+use super::writes::{EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
 use crate::admission::limits::check_request_id;
 use crate::links::tagged_stream::Wait;
@@ -47,6 +47,9 @@ use crate::refusals::Refusal;
 
 /// Most results in one message.
 const MESSAGE_RESULTS_MAX: usize = 1_024;
+/// A stream with this many writes or bytes in flight is a bulk load. Callers that share a client have fewer.
+const BULK_WRITES_MIN: usize = 32;
+const BULK_BYTES_MIN: usize = 1 << 20;
 /// How long the stream waits for leaders before it refuses writes that have none. A failover takes less.
 const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How often to scan the writes in flight for deadlines and replaced leaders.
@@ -272,7 +275,7 @@ where
         let mut span = begin(|| "evenkeel.v1.Records/WriteStream write".to_owned(), Kind::Server, None);
         span.set("evenkeel.partition", partition.0);
         let trace = evenkeel_server::traces::command::field(span.context()).into();
-        let command = Command { request_id: Some(id), operations, trace, ..Command::default() };
+        let command = Write { operations, request_id, fence: None, deadline }.into_command(id, trace);
         let command = self.router.encoded(partition, command, Source::Stream).inspect_err(|_| {
             if request_id.is_none() {
                 self.router.lanes.settle(id);
@@ -299,8 +302,10 @@ where
         self.next_number += 1;
         let reply = Reply::Numbered(self.completions_tx.clone(), number);
         let wait = Wait { from: now, until: sent.deadline };
-        let queued = (self.router.links.get(target))
-            .is_some_and(|link| link.queue_write(partition, sent.command.bytes.clone(), wait, reply));
+        let is_bulk = self.in_flight.len() >= BULK_WRITES_MIN || self.load.bytes() >= BULK_BYTES_MIN;
+        let queued = (self.router.links.get(target)).is_some_and(|link| {
+            link.queue_write(partition, sent.command.bytes.clone(), is_bulk, wait, reply)
+        });
         if queued {
             self.in_flight.insert(number, InFlight { sent, target, seen, overtaken: false });
         } else {

@@ -17,8 +17,7 @@ use super::attempt::{Attempt, Attempted, applied};
 use super::cluster_identity::wait_for_new_cluster;
 use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
-use super::router::Router;
-use super::router::{is_bounded, sheds};
+use super::router::{Router, is_bounded, sheds};
 use crate::admission::budget::Permit;
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
@@ -32,6 +31,23 @@ const DISK_FULL_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(crate) enum Source {
     Call,
     Stream,
+}
+
+/// A write from any interface. No field has a default, so that none is forgotten.
+pub(crate) struct Write {
+    pub(crate) operations: Vec<BatchOperation>,
+    pub(crate) request_id: Option<RequestId>,
+    /// The write is refused if its partition has seen a higher token.
+    pub(crate) fence: Option<Fence>,
+    pub(crate) deadline: Instant,
+}
+
+impl Write {
+    /// `id` is the client's request id, or one of this gateway's.
+    pub(super) fn into_command(self, id: RequestId, trace: Bytes) -> Command {
+        let fence = self.fence.map(|Fence { pool, shard, token }| internal::Fence { pool, shard, token });
+        Command { request_id: Some(id), operations: self.operations, fence, trace, ..Default::default() }
+    }
 }
 
 /// A command as it is sent, and what it requires of the cluster.
@@ -77,26 +93,13 @@ impl Router {
         Ok(EncodedCommand { bytes, requirements })
     }
 
-    /// Writes `operations`, all in `partition`, at most once, and returns the outcome.
-    pub(crate) fn write(
+    /// Carries out a write to `partition` at most once, and returns the outcome.
+    pub(crate) async fn write(
         &self,
         partition: PartitionId,
-        request_id: Option<RequestId>,
-        operations: Vec<BatchOperation>,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<outcome::Applied, Refusal>> {
-        self.write_fenced(partition, request_id, operations, None, deadline)
-    }
-
-    /// The same, unless the partition has seen a higher token than the fence's.
-    pub(crate) async fn write_fenced(
-        &self,
-        partition: PartitionId,
-        request_id: Option<RequestId>,
-        operations: Vec<BatchOperation>,
-        fence: Option<Fence>,
-        deadline: Instant,
+        write: Write,
     ) -> Result<outcome::Applied, Refusal> {
+        let Write { request_id, deadline, .. } = write;
         let (id, lane) = match request_id {
             Some(id) => (id, None),
             None => {
@@ -106,8 +109,7 @@ impl Router {
         };
         let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
         evenkeel_server::traces::note("evenkeel.partition", partition.0);
-        let fence = fence.map(|Fence { pool, shard, token }| internal::Fence { pool, shard, token });
-        let command = Command { request_id: Some(id), operations, fence, trace, ..Default::default() };
+        let command = write.into_command(id, trace);
         let in_doubt = Refusal::OutcomeUnknown { partition, id, id_given: lane.is_none() };
         let result = match self.encoded(partition, command, Source::Call) {
             Ok(command) => {
@@ -337,7 +339,11 @@ mod tests {
         let router = Router::unreachable(&[], topology);
         let deadline = Instant::now() + router.park_timeout;
         // `None` for a write that waits for a leader.
-        let written = |partition| router.write(partition, None, Vec::new(), deadline).now_or_never();
+        let written = |partition| {
+            router
+                .write(partition, Write { operations: Vec::new(), request_id: None, fence: None, deadline })
+                .now_or_never()
+        };
         let _streams = router.stream_bytes.try_acquire(router.memory.streams).unwrap();
         assert_eq!(written(PartitionId(1)), None);
         let _calls = (
@@ -368,7 +374,9 @@ mod tests {
         let delete = BatchDelete { key: "k".into(), precondition: Some(Precondition { condition }) };
         let operations = vec![BatchOperation { operation: Some(batch_operation::Operation::Delete(delete)) }];
         let deadline = Instant::now() + router.park_timeout;
-        let mut write = Box::pin(router.write(PartitionId(1), None, operations, deadline));
+        let mut write = Box::pin(
+            router.write(PartitionId(1), Write { operations, request_id: None, fence: None, deadline }),
+        );
         assert!(futures::poll!(&mut write).is_pending());
         publish.send_replace(view(ours));
         assert_eq!(write.await, Err(Refusal::ForeignRevision { operation: 0, theirs, ours }));

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::{Event, SharedTopology, Topology};
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::GetMapRequest;
+use evenkeel_protocol::{Backoff, NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
@@ -46,12 +46,11 @@ pub(crate) async fn run(
     links: BrokerLinks,
     events: mpsc::Sender<Event>,
 ) {
-    let (mut last_request, mut pause, mut reported) = (None, PAUSE_MIN, String::new());
+    let (mut last_request, mut repeats, mut reported) = (None, 0u32, String::new());
     for attempt in 0usize.. {
         let found = topology.wait_for(|view| next_fetch(view).is_some()).await.map(|view| next_fetch(&view));
         let Ok(Some(Fetch { request, from })) = found else { return };
-        pause =
-            if last_request.replace(request) == Some(request) { PAUSE_MAX.min(2 * pause) } else { PAUSE_MIN };
+        repeats = if last_request.replace(request) == Some(request) { repeats.saturating_add(1) } else { 0 };
         let node = from[attempt % from.len()];
         match fetch(&links, node, request).await {
             Ok(Some(map)) => drop(events.send(Event::Map(Arc::new(map))).await),
@@ -63,7 +62,7 @@ pub(crate) async fn run(
                 reported = problem;
             }
         }
-        sleep(pause.mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
+        sleep(Backoff::new(PAUSE_MIN, PAUSE_MAX).delay_after(repeats, rand::random())).await;
     }
 }
 

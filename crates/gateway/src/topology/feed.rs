@@ -79,7 +79,12 @@ pub(crate) async fn run(
 fn apply(state: &mut ClusterState, event: Event, now: Instant, refusals: &mut HashMap<NodeId, String>) {
     let node = match &event {
         Event::Status(status) => Some(NodeId(status.head.node_id)),
-        Event::Lost(_) | Event::Unclaimed(..) | Event::Drained(_) | Event::Map(_) | Event::Tick => None,
+        Event::Lost(_)
+        | Event::Route(..)
+        | Event::Unclaimed(..)
+        | Event::Drained(_)
+        | Event::Map(_)
+        | Event::Tick => None,
     };
     match (state.apply(event, now), node) {
         (Ok(()), Some(node)) => drop(refusals.remove(&node)),
@@ -109,9 +114,7 @@ fn name_cluster(prefix: &AgentPrefix, before: Option<ClusterUuid>, now: Option<C
 /// set: a large cluster has tens of thousands.
 fn record_changes(before: &Topology, delta: &TopologyDelta) {
     let number = |yes| f64::from(u8::from(yes));
-    // If any leader will do, an alert about unbalanced partitions would never end.
-    let prefers_leaders = delta.priority_election() && !before.any_leader;
-    let balanced = |partition: &PartitionView| partition.is_balanced(prefers_leaders);
+    let balanced = |partition: &PartitionView| delta.lead(before, partition).is_balanced();
     let work = |partition: &PartitionView| {
         partition.load.map_or(0.0, |load| evenkeel_api::load::Load::from(load).work)
     };
@@ -176,8 +179,7 @@ pub(crate) fn quorum_margins(view: &Topology) -> BTreeMap<PartitionId, i64> {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_cluster::topology::Contact;
-    use evenkeel_cluster::topology::ReplicaView;
+    use evenkeel_cluster::topology::{Contact, ReplicaView};
     use evenkeel_protocol::internal::v1::{BrokerStatus, ReplicaPriority, ReplicaStatus};
     use evenkeel_protocol::v1::{Health, Role};
     use metrics_exporter_prometheus::PrometheusBuilder;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::identity::{FORMAT, IDENTITY_FILE};
+use super::{FORMAT, IDENTITY_FILE};
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]

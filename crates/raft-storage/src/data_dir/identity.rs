@@ -13,12 +13,8 @@ use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::checked_json;
 use super::error::DataDirectoryError;
-
-pub(super) const IDENTITY_FILE: &str = "identity.json";
-/// The newest version of the directory's layout and of the identity file.
-pub(super) const FORMAT: u32 = 4;
+use super::{FORMAT, IDENTITY_FILE, checked_json};
 
 /// The one field that every version of a JSON file has. It is read before the rest.
 #[derive(Deserialize)]

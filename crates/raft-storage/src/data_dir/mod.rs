@@ -45,11 +45,16 @@ use uuid::Uuid;
 
 pub use self::error::DataDirectoryError;
 pub use self::identity::ClusterIdentity;
-use self::identity::{IDENTITY_FILE, Identity};
+use self::identity::Identity;
 pub use self::presence::Presence;
 pub use self::rebuilding::RecoveringReplicas;
 use crate::disk::DiskSpace;
 use crate::disk::files::{has_entries, remove_dir, set_flag, sync_dir};
+
+const IDENTITY_FILE: &str = "identity.json";
+
+/// The newest version of the directory's layout and of the identity file.
+const FORMAT: u32 = 4;
 
 /// The layout that the directory was bootstrapped with.
 pub const LAYOUT_FILE: &str = "layout.json";

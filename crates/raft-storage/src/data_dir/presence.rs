@@ -5,8 +5,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::identity::IDENTITY_FILE;
-use super::{DataDirectory, LOCK_FILE, STATE_DIR, WAL_DIR};
+use super::{DataDirectory, IDENTITY_FILE, LOCK_FILE, STATE_DIR, WAL_DIR};
 use crate::disk::files::has_entries;
 
 /// Device and inode.

@@ -48,6 +48,18 @@ pub(crate) trait StateView: Send + Sync {
     }
 }
 
+/// What the state database holds on disk, and how far its compaction lags.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Backlog {
+    pub l0_tables: usize,
+    /// Bytes of the tables above the last level, all of which compactions will rewrite.
+    pub uncompacted_bytes: u64,
+    /// Bytes of all tables and blob files.
+    pub disk_bytes: u64,
+    /// From 0, while compaction keeps up, to 1, at which commits stall.
+    pub pressure: f32,
+}
+
 /// Every method may block, and may be called from several threads at once.
 pub(crate) trait StateDatabase: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> io::Result<Option<UserValue>>;
@@ -103,6 +115,13 @@ pub(crate) trait StateDatabase: Send + Sync + 'static {
     fn borrowed_bytes(&self) -> u64 {
         0
     }
+    fn backlog(&self) -> Backlog {
+        Backlog::default()
+    }
+
+    /// Says how many bytes the rows take that are still needed, so that the rest can be reclaimed.
+    fn set_live_bytes(&self, _bytes: Option<u64>) {}
+
     /// How long a simulation takes to drop a generation, which on a real disk may be minutes.
     fn cleanup_delay(&self) -> Duration {
         Duration::ZERO

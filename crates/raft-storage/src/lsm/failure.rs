@@ -112,11 +112,10 @@ pub(crate) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::StoreOptions;
     use crate::lsm::database::{Rows, StateDatabase};
     use crate::lsm::tree_database::TreeDatabase;
     use crate::state::layout::row_key;
-    use crate::{OpenStoreError, StateStore};
+    use crate::{OpenStoreError, StateStore, StoreOptions};
 
     const KEY: [u8; 1] = [0];
 

@@ -17,10 +17,12 @@ mod reservation;
 #[cfg(test)]
 mod sync_tests;
 mod table_writer;
+mod thread_writes;
 mod throttle;
 mod tree;
 pub(crate) mod tree_database;
 mod unfinished_files;
 
+pub use database::Backlog;
 pub use failure::Damage;
 pub use file_check::DamagedFile;

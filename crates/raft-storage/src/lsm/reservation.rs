@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, fstat, ftruncate, open};
 
+use crate::lsm::thread_writes::written_by_this_thread;
+
 /// Released in advance: less than this is written between two checks.
 pub(crate) const AHEAD_BYTES: u64 = 16 << 20;
 /// How long a file system may take to give back the space of a deleted file.
@@ -101,13 +103,6 @@ fn check_allocated(file: &OwnedFd, bytes: u64) -> io::Result<()> {
 /// Disk space that a file takes.
 fn bytes_of(file: &OwnedFd) -> io::Result<u64> {
     Ok(fstat(file)?.st_blocks as u64 * 512)
-}
-
-/// Bytes that this thread has written, to any file.
-pub(super) fn written_by_this_thread() -> io::Result<u64> {
-    let reported = std::fs::read_to_string("/proc/thread-self/io")?;
-    let written = reported.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
-    written.ok_or_else(|| io::Error::other("the system does not report what a thread writes"))
 }
 
 #[cfg(test)]

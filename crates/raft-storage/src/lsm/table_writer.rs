@@ -7,10 +7,12 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use evenkeel_protocol::Backoff;
 use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, InternalValue, Memtable};
 use parking_lot::Mutex;
@@ -23,6 +25,8 @@ use super::tree::{StateTree, io_error};
 use super::unfinished_files::UnfinishedFiles;
 use crate::background_priority::{lower_this_thread, yield_if_due};
 use crate::disk::files::sync_dir;
+use crate::lsm::thread_writes::CountedWrites;
+use crate::metric_definitions::FLUSHED_BYTES;
 
 /// Space that is left beside the tables of memtables. Compactions leave more, so that these tables can be
 /// written and the WAL purged.
@@ -105,13 +109,14 @@ impl Drop for TableWriter {
 impl Worker {
     fn run(&self) {
         lower_this_thread();
-        let mut pause = SPACE_POLL_INTERVAL;
+        let fresh = Backoff::new(SPACE_POLL_INTERVAL, PAUSE_MAX);
+        let mut backoff = fresh;
         while let Some(memtable) = self.memtables.next_to_write() {
             match self.write(&memtable) {
                 Ok(()) => {
                     // Otherwise it could not be freed yet.
                     drop(memtable);
-                    pause = SPACE_POLL_INTERVAL;
+                    backoff = fresh;
                     self.memtables.oldest_is_written();
                 }
                 // The WAL has what is in it.
@@ -120,10 +125,9 @@ impl Worker {
                 }
                 Err(error) if is_transient(&error) => {
                     tracing::warn!(%error, "a table of the state database could not be written: it is retried, and the WAL keeps what is in it");
-                    if let Err(error) = self.make_space(pause) {
+                    if let Err(error) = self.make_space(backoff.next_delay(1.0, None)) {
                         return self.memtables.fail(&error);
                     }
-                    pause = (2 * pause).min(PAUSE_MAX);
                 }
                 Err(error) => return self.memtables.fail(&error),
             }
@@ -133,6 +137,7 @@ impl Worker {
     fn write(&self, memtable: &Memtable) -> io::Result<()> {
         let _alone = self.tree.get_flush_lock();
         let _writing = self.files.writing();
+        let _counted = CountedWrites::begin(FLUSHED_BYTES);
         let (mut unchecked, mut incremental_sync) = (0, IncrementalSync::new(self.tree.path()));
         let rows = newest_rows(memtable).map(|row| -> lsm_tree::Result<_> {
             yield_if_due();

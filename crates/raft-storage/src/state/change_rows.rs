@@ -96,6 +96,15 @@ impl ChangeRow {
     }
 }
 
+/// Changes to give up although the partition's own limits allow them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Trim {
+    /// The oldest go until at most this much is left.
+    pub bytes_max: u64,
+    /// Those up to this position go, too.
+    pub through: u64,
+}
+
 /// The changes that a partition keeps.
 pub(crate) struct RetainedChanges {
     count_max: u64,
@@ -104,6 +113,8 @@ pub(crate) struct RetainedChanges {
     untrimmed_max: u64,
     /// What the rows hold, oldest first, combined up to what a single row may hold: several hundred runs.
     runs: VecDeque<Run>,
+    /// Carried out with the next batch.
+    pub(crate) trim: Option<Trim>,
 }
 
 /// Consecutive rows.
@@ -138,7 +149,7 @@ impl RetainedChanges {
         let last = row.changes_last.unwrap_or(row.position());
         let all = Run { last, events: row.changes_count, bytes: row.changes_bytes, is_unread: true };
         let runs = (all.events > 0).then_some(all).into_iter().collect();
-        Self { count_max, bytes_max, untrimmed_max: count_max, runs }
+        Self { count_max, bytes_max, untrimmed_max: count_max, runs, trim: None }
     }
 
     /// The limits of a row, and of a run of rows.
@@ -148,7 +159,9 @@ impl RetainedChanges {
 
     /// Whether there will be more than may be kept once this many have been added.
     pub(crate) fn exceed_retention(&self, row: &PartitionRow, events: u64, bytes: u64) -> bool {
-        row.changes_count + events > self.untrimmed_max || row.changes_bytes + bytes > self.bytes_max
+        self.trim.is_some()
+            || row.changes_count + events > self.untrimmed_max
+            || row.changes_bytes + bytes > self.bytes_max
     }
 
     /// Adds the events of the next position, at least one, to the new rows, and counts them in `row`.
@@ -192,20 +205,28 @@ impl RetainedChanges {
             return Ok(());
         }
         let count_goal = self.count_max - self.count_max / TRIM_SHARE;
-        let bytes_goal = self.bytes_max - self.bytes_max / TRIM_SHARE;
+        let Trim { bytes_max, through } =
+            self.trim.take().unwrap_or(Trim { bytes_max: u64::MAX, through: 0 });
+        let bytes_goal = bytes_max.min(self.bytes_max - self.bytes_max / TRIM_SHARE);
         // A single write may have as many changes as are kept. They are removed together, and not before
         // there are enough without them: nobody could have read them in time.
         let count_least = count_goal - self.row_limits().events_max;
         let first = row.changes_first;
         self.untrimmed_max = self.count_max;
-        while (row.changes_count > count_goal || row.changes_bytes > bytes_goal)
+        let is_expired = |run: &Run| run.last <= through;
+        while (row.changes_count > count_goal
+            || row.changes_bytes > bytes_goal
+            || self.runs.front().is_some_and(is_expired))
             && let Some(oldest) = self.runs.pop_front()
         {
             if oldest.is_unread {
                 self.read(oldest, row.changes_first, scope, database)?;
                 continue;
             }
-            if row.changes_bytes <= bytes_goal && row.changes_count < count_least + oldest.events {
+            if !is_expired(&oldest)
+                && row.changes_bytes <= bytes_goal
+                && row.changes_count < count_least + oldest.events
+            {
                 self.runs.push_front(oldest);
                 // Until then there is no need to look for them again.
                 self.untrimmed_max = self.count_max.max(count_least + oldest.events - 1);

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::store::{StateStore, StoreInner};
+use super::store::StateStore;
+use super::store_inner::StoreInner;
 use crate::type_config::GroupId;
 use crate::wal::Wal;
 

@@ -29,14 +29,17 @@ mod request_ids;
 mod response_rows;
 mod size_estimate;
 mod snapshot;
+mod snapshot_frames;
 mod snapshot_receiver;
 mod state_machine;
 mod store;
+mod store_inner;
 #[cfg(test)]
 mod tests;
 mod version_cache;
 pub(crate) mod write_behind;
 
+pub use change_rows::Trim;
 pub use change_tail::ChangeTail;
 pub use changes_page::{Changes, ChangesPage};
 pub use checksum::{Checksum, entry_checksum};
@@ -50,4 +53,5 @@ pub use request_ids::CLIENTS_MAX;
 pub use snapshot::{CHUNK_BYTES_MAX, Snapshot, SnapshotChunks};
 pub use snapshot_receiver::SnapshotReceiver;
 pub use state_machine::{PartitionStateMachine, SnapshotBuilder};
-pub use store::{OpenPartitionError, StateStore};
+pub use store::StateStore;
+pub use store_inner::OpenPartitionError;

@@ -23,7 +23,7 @@ use super::checksum::Checksum;
 use super::incarnation::Incarnation;
 use super::layout::{Kind, PartitionRow, RECORD_HEAD_BYTES, RecordHead, Scope, record_head};
 use super::markers::{MarkerWait, Markers};
-use super::store::StoreInner;
+use super::store_inner::StoreInner;
 use crate::lsm::database::StateView;
 use crate::type_config::GroupId;
 
@@ -39,6 +39,7 @@ pub(crate) struct PartitionShared {
     pub changes_first: AtomicU64,
     pub records_count: AtomicU64,
     pub size_bytes: AtomicU64,
+    pub changes_bytes: AtomicU64,
     pub incarnation: Arc<Incarnation>,
     pub exported: Mutex<Vec<ExportedPosition>>,
     pub checksum: Mutex<Checksum>,
@@ -225,6 +226,16 @@ impl PartitionReader {
     /// Approximate bytes of the records and retained changes: what a copy of the partition transfers.
     pub fn size_bytes(&self) -> u64 {
         self.shared.size_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The part of [`Self::size_bytes`] that retained changes take.
+    pub fn changes_bytes(&self) -> u64 {
+        self.shared.changes_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The part of [`Self::size_bytes`] that records take.
+    pub fn records_bytes(&self) -> u64 {
+        self.size_bytes().saturating_sub(self.changes_bytes())
     }
 
     /// How much of a snapshot has arrived, counted like [`Self::size_bytes`]; 0 if none is arriving.

@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use super::change_rows::{ChangeRows, RetainedChanges};
 use super::change_tail::TailSlot;
 use super::checksum::Checksum;
-use super::exporter_positions;
 use super::fences::{self, Fences};
 use super::fingerprint::Fingerprint;
 use super::layout::{
@@ -29,11 +28,11 @@ use super::partition_reader::{PartitionReader, PartitionShared};
 use super::records::{Rejection, StagedRecord, StagedRecords, Written};
 use super::request_ids::{RequestIds, Seen};
 use super::response_rows::Response;
-use super::size_estimate;
 use super::snapshot::{Snapshot, SnapshotView};
 use super::snapshot_receiver::ReceivedGeneration;
-use super::store::StoreInner;
+use super::store_inner::StoreInner;
 use super::version_cache::VersionCache;
+use super::{exporter_positions, size_estimate};
 use crate::disk::wait_for_fd;
 use crate::lsm::database::{Rows, UserValue};
 use crate::quiet_watch;
@@ -94,6 +93,7 @@ impl PartitionState {
             changes_first: AtomicU64::new(row.changes_first),
             records_count: AtomicU64::new(row.records_count),
             size_bytes: AtomicU64::new(row.size_bytes()),
+            changes_bytes: AtomicU64::new(row.changes_bytes),
             incarnation: store.incarnation(partition),
             exported: Mutex::new(row.exported.clone()),
             checksum: Mutex::new(checksum),
@@ -339,6 +339,7 @@ impl PartitionState {
     pub(super) fn publish(&mut self) {
         self.shared.records_count.store(self.row.records_count, Ordering::Release);
         self.shared.size_bytes.store(self.row.size_bytes(), Ordering::Relaxed);
+        self.shared.changes_bytes.store(self.row.changes_bytes, Ordering::Relaxed);
         self.shared.exported.lock().clone_from(&self.row.exported);
         *self.shared.checksum.lock() = self.checksum;
         let applied = self.row.position();

@@ -11,7 +11,7 @@ use evenkeel_protocol::v1::watch_event::Kind as EventKind;
 
 use super::change_rows::{self, ChangeRows, RetainedChanges};
 use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, Scope};
-use super::snapshot::invalid;
+use super::snapshot_frames::invalid;
 use crate::lsm::database::{Rows, StateDatabase};
 use crate::store_options::StoreOptions;
 

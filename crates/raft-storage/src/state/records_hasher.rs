@@ -10,7 +10,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::layout::{Kind, PartitionRow, Scope};
-use super::store::StoreInner;
+use super::store_inner::StoreInner;
 use crate::lsm::database::{RowIter, StateView};
 use crate::type_config::GroupId;
 

@@ -20,13 +20,11 @@
 //! version 0.2 on. Format 3 is format 2 with fences. It is sent exactly if the partition has any, so an older
 //! release refuses the snapshot instead of losing them. All formats are always accepted.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use evenkeel_protocol::ClusterVersion;
-use evenkeel_protocol::internal::v1 as internal;
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::mpsc;
@@ -35,63 +33,20 @@ use super::fences;
 use super::layout::{Kind, PartitionRow, Scope, damaged};
 use super::request_ids::RequestIds;
 use super::response_rows::Response;
+use super::snapshot_frames::{
+    FORMAT_WITH_CHANGES, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST,
+    FRAME_END, FRAME_FENCE, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, SnapshotEnd, SnapshotHeader,
+};
 use super::snapshot_receiver::{ReceivedGeneration, SnapshotReceiver};
-use super::store::StoreInner;
+use super::store_inner::StoreInner;
 use crate::lsm::database::{RowIter, StateView};
 use crate::offload::Offload;
 use crate::type_config::GroupId;
 
-/// Versions of the stream's format.
-pub(crate) const FORMAT_WITHOUT_CHANGES: u32 = 1;
-pub(crate) const FORMAT_WITH_CHANGES: u32 = 2;
-pub(crate) const FORMAT_WITH_FENCES: u32 = 3;
 /// Most bytes in a chunk.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// Chunks read ahead of the sender.
 const CHUNKS_AHEAD_MAX: usize = 2;
-
-pub(crate) const FRAME_HEADER: u8 = 1;
-pub(crate) const FRAME_RECORD: u8 = 2;
-pub(crate) const FRAME_REQUEST: u8 = 3;
-pub(crate) const FRAME_END: u8 = 4;
-pub(crate) const FRAME_CHANGES: u8 = 5;
-pub(crate) const FRAME_CHANGES_LOST: u8 = 6;
-pub(crate) const FRAME_FENCE: u8 = 7;
-/// Kind and length.
-pub(crate) const FRAME_HEAD_BYTES: usize = 5;
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct SnapshotHeader {
-    #[prost(uint32, tag = "1")]
-    pub format: u32,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    #[prost(message, optional, tag = "3")]
-    pub applied: Option<internal::LogId>,
-    #[prost(message, repeated, tag = "4")]
-    pub exported: Vec<internal::ExportedPosition>,
-    /// As in [`PartitionRow`].
-    #[prost(uint64, optional, tag = "5")]
-    pub changes_last: Option<u64>,
-    /// With `checksum`, as in [`PartitionRow`]. Release 0.1.0 neither sends nor reads them.
-    #[prost(uint64, tag = "6")]
-    pub checksum_since: u64,
-    #[prost(fixed64, optional, tag = "7")]
-    pub checksum: Option<u64>,
-    /// Format 2: the snapshot has all changes from this position on.
-    #[prost(uint64, tag = "8")]
-    pub changes_first: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct SnapshotEnd {
-    #[prost(uint64, tag = "1")]
-    pub records_count: u64,
-    #[prost(uint64, tag = "2")]
-    pub requests_count: u64,
-    #[prost(fixed32, tag = "3")]
-    pub crc32c: u32,
-}
 
 /// A consistent view of a partition's state in the database; holds its old versions until dropped.
 pub(crate) struct SnapshotView {
@@ -211,9 +166,15 @@ impl Snapshot {
     }
 }
 
-/// The error for bytes that are not a valid snapshot.
-pub(super) fn invalid(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("received snapshot: {}", what.into()))
+impl SnapshotReceiver {
+    /// Checks that everything arrived, and makes it durable; the returned snapshot is ready to install.
+    pub async fn finish(self) -> io::Result<Snapshot> {
+        let received = self.finish_generation().await?;
+        // Persist now: while openraft installs it, the replica neither votes nor appends, and a full disk may
+        // take forever.
+        received.persist().await?;
+        Ok(Snapshot::from_received(received))
+    }
 }
 
 fn without_content() -> io::Error {

@@ -13,12 +13,12 @@ use super::incarnation::Incarnation;
 use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope};
 use super::received_changes::ReceivedChanges;
 use super::response_rows::{Response, ResponseRows};
-use super::snapshot::{
+use super::snapshot_frames::{
     FORMAT_WITH_CHANGES, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST,
-    FRAME_END, FRAME_FENCE, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, Snapshot,
-    SnapshotEnd, SnapshotHeader, invalid,
+    FRAME_END, FRAME_FENCE, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, SnapshotEnd,
+    SnapshotHeader, invalid,
 };
-use super::store::StoreInner;
+use super::store_inner::StoreInner;
 use crate::lsm::database::Rows;
 use crate::type_config::GroupId;
 
@@ -49,6 +49,10 @@ pub(crate) struct ReceivedGeneration {
 }
 
 impl ReceivedGeneration {
+    pub(super) async fn persist(&self) -> io::Result<()> {
+        self.filling.store.persist_now().await
+    }
+
     pub(crate) fn scope(&self) -> Scope {
         self.filling.scope
     }
@@ -118,15 +122,6 @@ impl SnapshotReceiver {
         let receiving = store.blocking(push).await?;
         self.receiving = Some(receiving);
         Ok(())
-    }
-
-    /// Checks that everything arrived, and makes it durable; the returned snapshot is ready to install.
-    pub async fn finish(self) -> io::Result<Snapshot> {
-        let received = self.finish_generation().await?;
-        // Persist now: while openraft installs it, the replica neither votes nor appends, and a full disk may
-        // take forever.
-        received.filling.store.persist_now().await?;
-        Ok(Snapshot::from_received(received))
     }
 
     pub(crate) async fn finish_generation(mut self) -> io::Result<ReceivedGeneration> {

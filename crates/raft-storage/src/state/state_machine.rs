@@ -18,7 +18,8 @@ use super::partition_reader::PartitionReader;
 use super::partition_state::{PartitionState, RaftSnapshot};
 use super::records_hasher::RecordsHasher;
 use super::snapshot::Snapshot;
-use super::store::StoreInner;
+use super::store_inner::StoreInner;
+use crate::Trim;
 use crate::type_config::{GroupId, TypeConfig, raft};
 
 /// Entries in one batch.
@@ -54,6 +55,16 @@ impl PartitionStateMachine {
         self.usable()?.skip_changes_through(entry.log_id.index);
         self.apply_batch(vec![(entry, None)], |(), _| {}).await?;
         self.store.persist_now().await
+    }
+
+    /// Gives up old changes, also while nothing is applied.
+    ///
+    /// # Errors
+    /// When the state database has failed.
+    pub async fn trim_changes(&mut self, trim: Trim) -> io::Result<()> {
+        let state = self.usable()?;
+        state.changes.trim = (state.row.changes_bytes > 0).then_some(trim);
+        self.apply_batch(Vec::new(), |(), _| {}).await
     }
 
     /// The state, unless an earlier write failed or was interrupted.
@@ -121,8 +132,7 @@ impl PartitionStateMachine {
         A: Send + 'static,
         F: Fn(A, Outcome) + Send + 'static,
     {
-        self.usable()?;
-        if entries.is_empty() {
+        if self.usable()?.changes.trim.is_none() && entries.is_empty() {
             return Ok(());
         }
         let state = self.state.take().ok_or_else(stopped)?;

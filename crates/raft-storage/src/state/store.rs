@@ -23,63 +23,32 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use evenkeel_protocol::ClusterVersion;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::watch;
 
 use super::applier::Applier;
 use super::generation_cleaner::GenerationCleaner;
-use super::incarnation::Incarnation;
-use super::layout::{Kind, PartitionRow, Scope, decode_membership, membership_key, row_key};
+use super::layout::Scope;
 use super::partition_reader::PartitionReader;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::state_machine::PartitionStateMachine;
+use super::store_inner::{OpenPartitionError, StoreInner, is_open};
 use super::version_cache::MemoryBudget;
 use super::write_behind::WriteBehind;
-use crate::lsm::database::{Rows, StateDatabase};
+use crate::Backlog;
+use crate::lsm::database::StateDatabase;
 use crate::lsm::failure::{Damage, FailureReporter};
 use crate::offload::Offload;
 use crate::store_options::StoreOptions;
-use crate::type_config::{GroupId, raft};
+use crate::type_config::GroupId;
 
-/// Why a partition's state could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenPartitionError {
-    #[error("state of partition {partition}: open already; stop its running replica first")]
-    InUse { partition: GroupId },
-    #[error("state of partition {partition}: {source}; check the disk, then start the broker again")]
-    Io { partition: GroupId, source: io::Error },
-}
-
-pub(crate) struct StoreInner {
-    // Declared before the database: dropping them stops their threads.
-    pub cleaner: GenerationCleaner,
-    pub applier: Applier,
-    /// See [`crate::state::layout`] for its contents.
-    pub database: Arc<dyn StateDatabase>,
-    pub offload: Offload,
-    pub options: StoreOptions,
-    /// Memory for the version caches of all partitions.
-    pub version_budget: MemoryBudget,
-    failure: Arc<FailureReporter>,
-    /// How many times somebody asked for everything to be made durable…
-    persists_asked: AtomicU64,
-    /// …and how many of these requests have been served. Locked by the caller that serves them.
-    persists_done: tokio::sync::Mutex<u64>,
-    expedited: AtomicBool,
-    cluster_version: AtomicU32,
-    /// Highest generation of each partition that was ever begun.
-    generations: Mutex<HashMap<GroupId, u32>>,
-    /// Index of the last entry that each partition had applied when the store was opened.
-    applied_at_open: Mutex<HashMap<GroupId, u64>>,
-    open_partitions: Mutex<HashMap<GroupId, Weak<()>>>,
-    incarnations: Mutex<HashMap<GroupId, Arc<Incarnation>>>,
-}
+/// What a table needs for a record besides its key and value.
+const RECORD_OVERHEAD_BYTES: u64 = 12;
 
 /// The state of all partitions of a broker. Cheap to clone; closes when the last clone, state machine, reader
 /// and snapshot is gone.
@@ -158,6 +127,27 @@ impl StateStore {
         self.inner.database.borrowed_bytes()
     }
 
+    /// What the database holds on disk, and how far its compaction lags.
+    pub async fn backlog(&self) -> Backlog {
+        let database = Arc::clone(&self.inner.database);
+        self.inner.offload.run(move || database.backlog()).await.unwrap_or_default()
+    }
+
+    /// Lets the database reclaim the space that these partitions, which must be all, do not need.
+    pub async fn reclaim_beyond(&self, partitions: impl Iterator<Item = &PartitionReader>) -> io::Result<()> {
+        let live = partitions
+            .map(|reader| reader.size_bytes() + reader.records_count() * RECORD_OVERHEAD_BYTES)
+            .sum();
+        let store = self.clone();
+        self.inner
+            .blocking(move || {
+                // Generations that are being filled or dropped belong to no partition's size.
+                store.inner.database.set_live_bytes((store.unfinished_generations()? == 0).then_some(live));
+                Ok(())
+            })
+            .await
+    }
+
     /// Makes everything that waits for disk space fail, now and later, so that the broker can stop on a full
     /// disk: the WAL has everything.
     pub fn stop_waiting(&self) {
@@ -223,115 +213,6 @@ impl StateStore {
         });
         counts.into_iter().sum()
     }
-}
-
-impl StoreInner {
-    pub(crate) fn cluster_version(&self) -> ClusterVersion {
-        ClusterVersion::from_wire(self.cluster_version.load(Relaxed))
-    }
-
-    /// Marks a partition as in use for as long as the result lives.
-    pub(super) fn claim(&self, partition: GroupId) -> Result<Arc<()>, OpenPartitionError> {
-        let mut open = self.open_partitions.lock();
-        if is_open(&open, partition) {
-            return Err(OpenPartitionError::InUse { partition });
-        }
-        let token = Arc::new(());
-        open.insert(partition, Arc::downgrade(&token));
-        Ok(token)
-    }
-
-    pub(super) fn incarnation(&self, partition: GroupId) -> Arc<Incarnation> {
-        Arc::clone(self.incarnations.lock().entry(partition).or_default())
-    }
-
-    /// Empties a partition that the caller has [claimed](Self::claim), not yet durably. Blocks.
-    pub(super) fn forget(&self, partition: GroupId, _in_use: &Arc<()>) -> io::Result<()> {
-        if let Some(incarnation) = self.incarnations.lock().remove(&partition) {
-            incarnation.end();
-        }
-        self.applied_at_open.lock().remove(&partition);
-        let old = self.switch_to_empty(partition)?;
-        #[cfg(feature = "known-bugs")]
-        if crate::known_bugs::KnownBug::ReuseGeneration.is_awake() {
-            self.generations.lock().remove(&partition);
-            let mut rows = Rows::default();
-            rows.remove(row_key(partition));
-            self.database.commit(rows, false)?;
-        }
-        self.cleaner.drop_later(old);
-        Ok(())
-    }
-
-    /// Makes a new, empty generation the live one, and returns the one before. The partition keeps its row:
-    /// without it, it would start again at generation 0, which may still be being dropped.
-    fn switch_to_empty(&self, partition: GroupId) -> io::Result<Scope> {
-        let old = Scope { partition, generation: self.read_row(partition)?.map_or(0, |row| row.generation) };
-        let new = self.begin_generation(partition)?;
-        let mut rows = Rows::default();
-        rows.insert(row_key(partition), PartitionRow::empty(new.generation).encode_to_vec());
-        rows.remove(membership_key(partition));
-        rows.insert(old.prefix(Kind::Garbage), []);
-        rows.remove(new.prefix(Kind::Garbage));
-        self.database.commit(rows, false)?;
-        Ok(old)
-    }
-
-    /// Begins a new generation of a partition: takes a number never used before and gives it its `g` row.
-    pub(crate) fn begin_generation(&self, partition: GroupId) -> io::Result<Scope> {
-        let mut generations = self.generations.lock();
-        let highest = generations.entry(partition).or_default();
-        *highest += 1;
-        let scope = Scope { partition, generation: *highest };
-        drop(generations);
-        let mut rows = Rows::default();
-        rows.insert(scope.prefix(Kind::Garbage), []);
-        self.database.commit(rows, false)?;
-        Ok(scope)
-    }
-
-    pub(crate) fn read_row(&self, partition: GroupId) -> io::Result<Option<PartitionRow>> {
-        let row = self.database.get(&row_key(partition))?;
-        row.map(|row| PartitionRow::parse(partition, &row)).transpose()
-    }
-
-    pub(crate) fn read_membership(&self, partition: GroupId) -> io::Result<raft::StoredMembership> {
-        let json = self.database.get(&membership_key(partition))?;
-        json.map_or_else(|| Ok(raft::StoredMembership::default()), |json| decode_membership(&json))
-    }
-
-    /// See [`StateStore::persist`].
-    pub(crate) async fn persist(&self) -> io::Result<()> {
-        let asked = self.persists_asked.fetch_add(1, Relaxed);
-        let mut done = self.persists_done.lock().await;
-        if *done <= asked {
-            let together = self.persists_asked.load(Relaxed);
-            let database = Arc::clone(&self.database);
-            let delay_max =
-                if self.expedited.load(Relaxed) { Duration::ZERO } else { self.options.persist_delay_max };
-            self.blocking(move || database.persist_within(delay_max)).await?;
-            *done = together;
-        }
-        Ok(())
-    }
-
-    /// The same without the delay, for callers that a peer waits for.
-    pub(crate) async fn persist_now(&self) -> io::Result<()> {
-        let database = Arc::clone(&self.database);
-        self.blocking(move || database.persist()).await
-    }
-
-    /// Runs work that waits for the disk where it does not hold up other tasks.
-    pub(crate) async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        self.offload.run(work).await?
-    }
-}
-
-fn is_open(open: &HashMap<GroupId, Weak<()>>, partition: GroupId) -> bool {
-    open.get(&partition).is_some_and(|token| token.strong_count() > 0)
 }
 
 async fn wait_for_some<T: Clone>(mut reported: watch::Receiver<Option<T>>) -> T {

@@ -14,14 +14,13 @@ use std::time::{Duration, Instant};
 
 use metrics::{counter, gauge, histogram};
 
-use super::batches;
 use super::error::WalFailure;
-use super::handle::WalShared;
 use super::preallocation::{BatchSizes, PAGE_BYTES};
-use super::segment;
+use super::shared::WalShared;
 use super::wal_core::{Batch, Deletable, Rotation, Waiter};
+use super::{batches, segment};
 use crate::disk::{DiskFile, is_full};
-use crate::metric_definitions as names;
+use crate::metric_definitions as metric;
 
 /// Pause before retrying a batch that found no space.
 const FULL_RETRY_MS: u64 = 50;
@@ -234,7 +233,7 @@ fn finish(
         core.batch_durable(batch.number, batch.bytes);
         core.segments.len()
     };
-    gauge!(names::LOG_SEGMENTS).set(segments as f64);
+    gauge!(metric::LOG_SEGMENTS).set(segments as f64);
     batch.deletable.map_or(Ok(()), |oldest| delete(wal, oldest)).map(|()| true)
 }
 
@@ -348,10 +347,13 @@ fn sync(wal: &WalShared, InFlight { batch, durable }: &InFlight) -> Result<(), W
     }
     let started = Instant::now();
     file_of(wal, batch)?.sync().map_err(|e| failure_of("sync", path_of(wal, batch), &e))?;
-    histogram!(names::LOG_FSYNC_SECONDS).record(started.elapsed().as_secs_f64());
-    histogram!(names::LOG_BATCH_BYTES).record(batch.bytes.len() as f64);
-    histogram!(names::LOG_BATCH_FRAMES).record(batch.frames as f64);
-    counter!(names::LOG_APPENDED_BYTES).increment(batch.bytes.len() as u64);
+    // From the start of the round, by the runtime's clock: that includes the write, and a simulated delay.
+    let round_since = *wal.round_since.lock();
+    wal.syncs.lock().add(round_since.map_or(Duration::ZERO, |since| since.elapsed()));
+    histogram!(metric::LOG_FSYNC_SECONDS).record(started.elapsed().as_secs_f64());
+    histogram!(metric::LOG_BATCH_BYTES).record(batch.bytes.len() as f64);
+    histogram!(metric::LOG_BATCH_FRAMES).record(batch.frames as f64);
+    counter!(metric::LOG_APPENDED_BYTES).increment(batch.bytes.len() as u64);
     Ok(())
 }
 
@@ -367,7 +369,7 @@ fn delete_oldest(wal: &WalShared) -> Result<bool, WalFailure> {
     };
     let Some(oldest) = oldest else { return Ok(false) };
     delete(wal, oldest)?;
-    gauge!(names::LOG_SEGMENTS).set(wal.core.lock().segments.len() as f64);
+    gauge!(metric::LOG_SEGMENTS).set(wal.core.lock().segments.len() as f64);
     Ok(true)
 }
 

@@ -77,7 +77,10 @@ mod preallocation;
 pub(crate) mod recovery;
 mod rewrite;
 pub(crate) mod segment;
+mod shared;
 mod state_ahead;
+mod syncs;
+mod vote_state;
 mod votes;
 mod wal_core;
 
@@ -89,4 +92,6 @@ pub use copy::{CopyError, copy_without};
 pub use damage::{Affected, affected_groups, is_intact};
 pub use error::{OpenWalError, WalFailure, WalUnavailable};
 pub use group_log::GroupLog;
-pub use handle::{CommitterDriver, Wal, WalOptions};
+pub use handle::Wal;
+pub use shared::{CommitterDriver, WalOptions};
+pub use syncs::{SLOW_SYNC, Syncs};

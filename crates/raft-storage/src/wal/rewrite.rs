@@ -9,15 +9,14 @@ use std::collections::BTreeMap;
 
 use metrics::counter;
 
-use super::entry_codec;
 use super::entry_source::{EntrySource, read_all};
 use super::error::WalFailure;
 use super::frame::MOVED;
 use super::group_index::Location;
-use super::handle::WalShared;
-use super::segment;
+use super::shared::WalShared;
 use super::wal_core::{Segment, WalCore};
-use crate::metric_definitions as names;
+use super::{entry_codec, segment};
+use crate::metric_definitions as metric;
 use crate::type_config::GroupId;
 
 /// Bytes moved in one round, so that appends do not wait long.
@@ -102,7 +101,7 @@ impl WalShared {
         let moved: u64 =
             encoded.into_iter().map(|(group, entry, from)| core.move_forward(group, entry, from)).sum();
         drop(core);
-        counter!(names::LOG_REWRITTEN_BYTES).increment(moved);
+        counter!(metric::LOG_REWRITTEN_BYTES).increment(moved);
         Ok(moved > 0)
     }
 }

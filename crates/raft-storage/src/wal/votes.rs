@@ -29,41 +29,14 @@
 //! acknowledged, even if a crash then lost it.
 
 use std::cmp::Ordering;
-use std::collections::HashMap;
-use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::error::WalFailure;
 use super::group_index::vote_frame;
+use super::vote_state::{Durable, Promise};
 use super::wal_core::{Waiter, WalCore};
 use crate::type_config::GroupId;
 use crate::type_config::raft::Vote;
-
-/// Resolves when something is durable.
-pub type Durable = oneshot::Receiver<Result<(), Arc<WalFailure>>>;
-
-/// Votes awaiting fsync that nobody waits for yet.
-#[derive(Default)]
-pub struct Votes {
-    own_votes: HashMap<GroupId, Durable>,
-    promises: HashMap<GroupId, Promise>,
-}
-
-impl Votes {
-    /// Drops what a forgotten group had in flight.
-    pub fn forget(&mut self, group: GroupId) {
-        self.own_votes.remove(&group);
-        self.promises.remove(&group);
-    }
-}
-
-struct Promise {
-    vote: Vote,
-    durable: Durable,
-    /// The group's vote before the promise.
-    before: Option<Vote>,
-}
 
 impl WalCore {
     /// Saves a vote. Returns what has to be awaited, if anything, before it counts as saved. `node` is the

@@ -18,7 +18,7 @@ use super::frame::{self, FrameHeader, Kind, Salt};
 use super::group_index::{GroupIndex, Inconsistency, Location, Slot, position_frame};
 use super::recovery::{Recovered, RecoveredSegment};
 use super::segment;
-use super::votes::Votes;
+use super::vote_state::Votes;
 use crate::disk::DiskFile;
 use crate::type_config::raft::LogId;
 use crate::type_config::{GroupId, TypeConfig};
@@ -154,6 +154,8 @@ pub struct WalCore {
     pub closing: bool,
 }
 
+/// From this size on, a segment that is mostly purged is finished early, so that it can be deleted.
+const DEAD_SEGMENT_BYTES_MIN: u64 = 16 << 20;
 /// A buffer that grew beyond this is freed after its batch.
 const SPARE_BYTES_MAX: usize = 8 << 20;
 
@@ -388,7 +390,8 @@ impl WalCore {
         let written_to = self.segments.entry(segment).or_default();
         written_to.bytes = self.open_offset;
         let file = written_to.file.clone();
-        let rotation = (self.open_offset >= self.segment_bytes_max).then(|| {
+        let is_mostly_dead = self.open_offset >= DEAD_SEGMENT_BYTES_MIN.max(4 * written_to.live_bytes);
+        let rotation = (self.open_offset >= self.segment_bytes_max || is_mostly_dead).then(|| {
             let sequence = segment + 1;
             let groups = self.groups.iter().map(|(group, index)| (*group, index));
             let start = segment::encode_start(sequence, self.salt, next, groups);

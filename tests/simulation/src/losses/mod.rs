@@ -1,12 +1,11 @@
 //! Runs in which a cluster changes shape, and then loses more than Raft tolerates: all replicas of a partition, the
 //! disks of its founders, or a digit of a small file. Every broker keeps its first configuration.
 //!
-//! Logs begin again here, so the invariants of the other runs do not apply. The check is that of [`records`]: no
+//! Logs begin again here, so the invariants of the other runs do not apply. The check is that of [`crate::records`]: no
 //! read contradicts an acknowledged write, unless the operator has accepted that loss.
 
 mod accidents;
 mod operator;
-mod records;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +17,8 @@ use self::operator::Operator;
 use crate::checker::Shared;
 use crate::machine::Machine;
 use crate::nemesis::GATEWAY;
-use crate::process;
 use crate::rng::SeededRng;
+use crate::scripted;
 use crate::shape::Shape;
 
 /// Runs until the operator is done, or something has failed. No accident begins after `length`.
@@ -41,22 +40,8 @@ pub fn drive(
         while let Ok((node, accident)) = due.try_recv() {
             accidents::inflict(accident, &machines[node], sim, shared, &mut rng)?;
         }
-        process::set_elapsed(sim.elapsed());
-        let stepped = sim.step();
-        let mut checker = shared.lock();
-        checker.now = sim.elapsed();
-        for node in 0..machines.len() {
-            if let Some(ended) = checker.take_ended(node) {
-                checker.fail(format!("broker {node} has ended: {ended:?}"));
-            }
-        }
-        match stepped {
-            Ok(false) if checker.failure.is_none() => {}
-            Ok(_) => return Ok(()),
-            Err(error) => {
-                checker.fail(error.to_string());
-                return Ok(());
-            }
+        if !scripted::step(sim, shared, machines.len()) {
+            return Ok(());
         }
     }
 }

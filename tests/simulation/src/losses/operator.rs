@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use axum::Router;
 use evenkeel_api::changes::{AcceptLossRequest, Change, ChangeRequest, Map, MapBrokerState, MapPartition};
 use evenkeel_cluster::RestartRisk;
@@ -12,16 +12,15 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::accidents::Accident;
-use super::records::Records;
 use crate::checker::Shared;
 use crate::http_call::call;
 use crate::machine::contacts;
 use crate::network;
+use crate::records::Records;
 use crate::rng::SeededRng;
+use crate::scripted::{POLL_INTERVAL, until};
 use crate::shape::Shape;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longer than a founder waits before it bootstraps.
 const OBSERVED_FOR: Duration = Duration::from_secs(6);
 
@@ -41,17 +40,6 @@ fn start_gateway(shape: Shape) -> Result<InProcess> {
     options.cluster.brokers = contacts(shape.brokers);
     options.routing.park_timeout = Duration::from_secs(1);
     Ok(InProcess::start(&options, &network::dialer())?)
-}
-
-async fn until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match probe().await {
-            Ok(value) => return Ok(value),
-            Err(last) if Instant::now() >= deadline => bail!("waited in vain for {what}: {last}"),
-            Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    }
 }
 
 fn holders(group: &MapPartition) -> Vec<usize> {

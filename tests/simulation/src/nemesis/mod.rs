@@ -23,7 +23,7 @@ pub const GATEWAY: &str = "gateway";
 /// A second gateway, which runs the changes of membership, and crashes.
 pub const CHANGES_GATEWAY: &str = "gateway-of-changes";
 /// How long a normal disk takes to sync.
-const SYNC_FAST: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(4));
+pub const SYNC_FAST: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(4));
 
 /// Ends a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Checks that the top-level modules of each crate form layers: none depends on itself through others.
+//! Checks that the modules of each crate form layers: at no level does one depend on itself through its siblings.
 //!
 //! The check follows `mod` declarations from the crate root and reads paths that start with `crate` or `super`.
 //! A name that the root imports counts as the module it comes from. Comments, literals and `#[cfg(test)]` code
@@ -104,6 +104,8 @@ struct Scan<'a> {
     root_imports: Vec<Vec<String>>,
     /// A top-level module, a name in the crate root that it uses, and the file that does so.
     references: Vec<(String, String, String)>,
+    /// Dependencies between siblings below the top level.
+    nested: Graph,
 }
 
 impl Scan<'_> {
@@ -133,10 +135,12 @@ impl Scan<'_> {
                 }
                 ["crate", "::", after @ ..] => {
                     self.refer(file, path, after);
+                    self.refer_nested(file, path, 0, after);
                     2
                 }
                 ["super", "::", ..] => {
                     let levels = rest.chunks(2).take_while(|pair| *pair == ["super", "::"]).count();
+                    self.refer_nested(file, path, path.len().saturating_sub(levels), &rest[2 * levels..]);
                     if levels == path.len() {
                         self.refer(file, path, &rest[2 * levels..]);
                     }
@@ -162,6 +166,21 @@ impl Scan<'_> {
         self.module(&file, path, &tokens(&text));
     }
 
+    /// `rest` continues the first `shared` segments of `path`.
+    fn refer_nested(&mut self, file: &str, path: &[&str], mut shared: usize, mut rest: &[&str]) {
+        while let [name, "::", after @ ..] = rest
+            && path.get(shared) == Some(name)
+        {
+            (shared, rest) = (shared + 1, after);
+        }
+        let Some(own) = path.get(shared).filter(|_| shared > 0) else { return };
+        let parent = path[..shared].join("::");
+        for name in first_segments(rest).into_iter().filter(|name| name != own) {
+            let uses = self.nested.entry(format!("{parent}::{own}")).or_default();
+            uses.entry(format!("{parent}::{name}")).or_default().insert(file.to_owned());
+        }
+    }
+
     fn refer(&mut self, file: &str, path: &[&str], from_root: &[&str]) {
         let Some(&module) = path.first() else { return };
         for name in first_segments(from_root) {
@@ -171,17 +190,22 @@ impl Scan<'_> {
 }
 
 fn dependencies(sources: Sources<'_>, root: &str) -> Graph {
-    let mut scan =
-        Scan { sources, modules: BTreeMap::new(), root_imports: Vec::new(), references: Vec::new() };
+    let mut scan = Scan {
+        sources,
+        modules: BTreeMap::new(),
+        root_imports: Vec::new(),
+        references: Vec::new(),
+        nested: Graph::new(),
+    };
     scan.module(root, &[], &tokens(&sources(root).unwrap()));
-    let Scan { mut modules, root_imports, references, .. } = scan;
+    let Scan { mut modules, root_imports, references, nested: mut graph, .. } = scan;
     for import in root_imports {
         let Some(module) = modules.get(&import[0]).cloned() else { continue };
         for name in import {
             modules.entry(name).or_insert_with(|| module.clone());
         }
     }
-    let mut graph = Graph::new();
+
     for (from, name, file) in references {
         if let Some(to) = modules.get(&name).filter(|&to| *to != from) {
             graph.entry(from).or_default().entry(to.clone()).or_default().insert(file);
@@ -250,6 +274,13 @@ fn a_cycle_is_reported_with_its_files() {
     let expected =
         "a -> b -> c -> a\n  a uses b in a.rs\n  b uses c in b/inner.rs, b/mod.rs\n  c uses a in c.rs\n";
     assert_eq!(report, expected);
+}
+
+#[test]
+fn a_cycle_between_nested_siblings_is_reported() {
+    let report =
+        cycles_in(&[("lib.rs", "mod a { mod x { use super::y::Y; } mod y { use crate::a::{x, Z}; } }")]);
+    assert_eq!(report.lines().next(), Some("a::x -> a::y -> a::x"));
 }
 
 #[test]

@@ -17,7 +17,7 @@ async fn concurrent_large_writes_are_pipelined() {
     let put = BatchPut { key: "k".into(), value: vec![0; 1 << 20].into(), precondition: None };
     let command: Bytes = command(Operation::Put(put)).encode_to_vec().into();
     let frame = |tag| pb::WriteFrame {
-        writes: vec![pb::Write { tag, partition_id: PARTITION, command: command.clone() }],
+        writes: vec![pb::Write { bulk: false, tag, partition_id: PARTITION, command: command.clone() }],
     };
     let asked = iter((1..=8).map(frame).collect::<Vec<_>>()).chain(pending());
     let mut responses = BrokerClient::new(cluster.channel(0)).write(asked).await.unwrap().into_inner();

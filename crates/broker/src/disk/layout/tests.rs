@@ -71,10 +71,7 @@ fn a_changed_round_robin_placement_names_the_scheme() {
     let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();
     layout(&fixed([&["0=2", "1=1"], &["0=2", "2=1"]])).store(&data).unwrap();
     let text = layout(&options(3, 2)).check(&data).unwrap_err().to_string();
-    assert!(
-        text.starts_with("partitioning.scheme = \"round-robin\": puts partition 2 on brokers 1, 2"),
-        "{text}"
-    );
+    assert!(text.starts_with("partitioning.scheme = \"auto\": puts partition 2 on brokers 1, 2"), "{text}");
     assert!(text.contains("set it to \"fixed\""), "{text}");
 }
 

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::Position;
 use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_protocol::{Backoff, Position};
 use evenkeel_raft_storage::{Changes, ChangesError, Command, ExportingPhase};
 use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -91,7 +91,7 @@ fn should_log(last_error: &mut String, message: &str, healthy_for: Duration) -> 
 
 /// Doubling, with jitter, so that partitions do not retry in step.
 fn backoff(failures: u32, random: f64) -> Duration {
-    BACKOFF_MIN.saturating_mul(1 << failures.min(16)).min(BACKOFF_MAX).mul_f64(0.5 + random / 2.0)
+    Backoff::new(BACKOFF_MIN, BACKOFF_MAX).delay_after(failures, random)
 }
 
 /// One exporter of one partition, while this broker leads it.
@@ -317,7 +317,7 @@ mod tests {
     use crate::membership::hosted::Starter;
     use crate::registry::Registry;
     use crate::replica::start::Host;
-    use crate::replication::peer::Peers;
+    use crate::replication::peers::Peers;
 
     const FILES: &str = "files";
     const PARTITIONS: usize = 8;

@@ -48,7 +48,7 @@ pub async fn write(
         ("variables.txt".to_owned(), variables(std::env::vars_os().filter_map(readable))),
     ];
     let mut brokers = Vec::new();
-    if let Some(ClusterView { topology, intent }) = view {
+    if let Some(ClusterView { topology, intent, .. }) = view {
         files.push(("status.json".to_owned(), format!("{:#}", status_json(topology, intent))));
         brokers.extend(topology.brokers.iter().map(|broker| broker.node_id));
     }

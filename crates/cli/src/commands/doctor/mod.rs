@@ -14,13 +14,13 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::http::join;
 use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
-use evenkeel_admin::health::assessment::assess;
-use evenkeel_admin::health::findings as found_in;
-use evenkeel_admin::health::summary::listed;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::table;
 use evenkeel_admin::output::{note, suggestions};
-use evenkeel_admin::topology::drained;
+use evenkeel_cluster::health::findings as found_in;
+use evenkeel_cluster::health::queries::drained;
+use evenkeel_cluster::health::summary::is_summarized;
+use evenkeel_cluster::words::listed;
 use evenkeel_input::escape;
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::join_all;
@@ -223,8 +223,8 @@ async fn http_port(
 
 /// Findings from the topology.
 fn cluster(view: &ClusterView) -> Vec<Finding> {
-    let ClusterView { topology, intent } = view;
-    let found = assess(topology, intent);
+    let ClusterView { topology, intent, health } = view;
+    let found = health.clone();
     let mut findings = Vec::new();
     for problem in &found.problems {
         findings.push(Finding::new("cluster", Level::Wrong, &*problem.what, &*problem.fix));
@@ -236,9 +236,18 @@ fn cluster(view: &ClusterView) -> Vec<Finding> {
         ));
     }
     findings.extend(found_in::identity(topology).map(|identity| Finding::ok("cluster version", identity)));
-    let warning = |step, found: found_in::Finding| Finding::new(step, Level::Warning, found.what, found.fix);
+    let warning = |step, found: evenkeel_cluster::health::Finding| {
+        Finding::new(step, Level::Warning, found.what, found.fix)
+    };
     findings.extend(found_in::held_back(topology).map(|found| warning("cluster version", found)));
     findings.extend(found_in::disagreements(topology).map(|found| warning("settings", found)));
+    findings.extend(
+        found
+            .warnings
+            .iter()
+            .filter(|found| !is_summarized(found))
+            .map(|found| warning("cluster", found.clone())),
+    );
     let mut versions: Vec<&str> =
         topology.brokers.iter().map(|broker| broker.version.as_str()).filter(|v| !v.is_empty()).collect();
     versions.sort_unstable();
@@ -260,7 +269,7 @@ fn cluster(view: &ClusterView) -> Vec<Finding> {
         let message = format!("broker {node} is drained: it is ineligible to lead");
         findings.push(Finding::new("drain", Level::Warning, message, format!("evenkeel undrain {node}")));
     }
-    if found.is_balanced() {
+    if found.balanced {
         findings.push(Finding::ok("balance", found.verdict));
     } else if found.leaderless == 0 && found.misplaced > 0 {
         findings.push(Finding::new("balance", Level::Warning, found.verdict, "evenkeel rebalance explain"));
@@ -325,14 +334,14 @@ mod tests {
     use axum::routing::get;
     use axum::{Json, Router};
     use evenkeel_admin::client::http::Http;
-    use evenkeel_admin::health::summary::Intent;
     use evenkeel_admin::testing::{risk_json, serve_http, topology};
+    use evenkeel_cluster::health::summary::Intent;
     use tokio::sync::Barrier;
 
     use super::*;
 
     fn found(topology: TopologyResponse, intent: Intent) -> Vec<(Level, String)> {
-        cluster(&ClusterView { topology, intent })
+        cluster(&ClusterView::new(topology, intent))
             .into_iter()
             .map(|finding| (finding.level, finding.step))
             .collect()

@@ -19,6 +19,7 @@ use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::report::{hints, run_table};
 use evenkeel_api::brokers::{Broker, DrainAdvice};
 use evenkeel_api::rebalance::Run;
+use evenkeel_protocol::Backoff;
 use serde_json::{Value, json};
 
 /// Gateways learn of a leader change within this time. After that, the broker really does still lead.
@@ -74,7 +75,7 @@ async fn drain_with_retries(
     wait: bool,
     output: Output,
 ) -> Result<Option<Value>, Failure> {
-    let (began, mut pause) = (Instant::now(), ATTEMPT_PAUSE);
+    let (began, mut backoff) = (Instant::now(), Backoff::new(ATTEMPT_PAUSE, ATTEMPT_PAUSE_MAX));
     loop {
         let (failure, may_pass) = match drain_once(api, broker, output).await {
             Ok(Attempt::Finished(run)) => return Ok(run),
@@ -97,8 +98,7 @@ async fn drain_with_retries(
             return Err(failure);
         }
         note(format_args!("{failure}; retrying"));
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(ATTEMPT_PAUSE_MAX);
+        tokio::time::sleep(backoff.next_delay(rand::random(), None)).await;
     }
 }
 

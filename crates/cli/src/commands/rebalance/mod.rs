@@ -110,6 +110,9 @@ pub struct RunArgs {
     /// Pause budget: stop once writes have been paused for this long in total, such as 500ms or 2s
     #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
     pause_budget: Option<Duration>,
+    /// Longest pause of one partition's writes, such as 100ms; skips targets that are too far away for it
+    #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
+    max_pause: Option<Duration>,
     /// How long to wait for a leaderless partition to elect a leader, such as 5s [default: 1m]
     #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
     leader_wait: Option<Duration>,
@@ -188,6 +191,7 @@ impl RunArgs {
             max_leaders_per_broker: self.max_leaders_per_broker,
             targets: self.targets.iter().copied().collect(),
             pause_budget: self.pause_budget.map(iso_8601),
+            max_pause: self.max_pause.map(iso_8601),
             leader_wait_timeout: self.leader_wait.map(iso_8601),
             replication_lag_threshold: self.lag_threshold,
             plan: self.plan.clone(),
@@ -330,7 +334,7 @@ async fn follow_until_interrupted(api: &ClusterApi, id: u64, watch: bool) -> Res
     };
     tokio::select! {
         followed = followed => followed,
-        never = report_leaderless(api, id) => match never {},
+        never = report_waits(api, id) => match never {},
         signal = stop => Err(Failure::new(1, format!(
     "{signal}: rebalance {id} continues without this command; see `evenkeel rebalance status {id}`, or stop it \
              with `evenkeel rebalance cancel`"
@@ -338,13 +342,16 @@ async fn follow_until_interrupted(api: &ClusterApi, id: u64, watch: bool) -> Res
     }
 }
 
-/// Reports the leaderless partitions that a run is still waiting for.
-async fn report_leaderless(api: &ClusterApi, id: u64) -> Infallible {
-    tokio::time::sleep(ELECTION_EXPECTED).await;
-    if let Some(waits) = api.run(id).await.ok().and_then(|(run, _)| leaders_awaited(&run)) {
-        note(waits);
+/// Reports what a run is waiting for, whenever that changes.
+async fn report_waits(api: &ClusterApi, id: u64) -> Infallible {
+    let mut reported = None;
+    loop {
+        tokio::time::sleep(ELECTION_EXPECTED).await;
+        let waits = api.run(id).await.ok().and_then(|(run, _)| leaders_awaited(&run).or(run.waiting));
+        if let Some(waits) = waits.filter(|waits| reported.as_ref() != Some(waits)) {
+            note(reported.insert(waits));
+        }
     }
-    std::future::pending().await
 }
 
 #[cfg(test)]

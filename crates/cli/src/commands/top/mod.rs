@@ -10,10 +10,10 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::http::{Http, join};
 use evenkeel_admin::client::metrics_text::samples;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::health::assessment::{Assessment, assess};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{right_align, table};
-use evenkeel_admin::topology::max_lag;
+use evenkeel_cluster::health::Assessment;
+use evenkeel_cluster::health::queries::max_lag;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -115,7 +115,7 @@ async fn frame(
         futures::future::join(scrape(connection, http), with_timeout(EXTRAS_TIMEOUT, api.partitions()));
     let (view, (now, partitions)) = fetch_view_with(connection, Box::pin(extras)).await?;
     let loads = partitions.map(Loads::new).map_err(|failure| format!("{failure}: no load is shown"));
-    let found = assess(&view.topology, &view.intent);
+    let found = view.health.clone();
     let traffic = now.map(|now| {
         let mut before = before.lock();
         let rates = before.as_ref().and_then(|before| rates(before, &now));
@@ -219,9 +219,9 @@ mod tests {
     use axum::Router;
     use axum::extract::ConnectInfo;
     use axum::routing::get;
-    use evenkeel_admin::health::summary::Intent;
     use evenkeel_admin::process::free_ports::free_ports;
     use evenkeel_admin::testing::{FakeGateway, serve_http, topology};
+    use evenkeel_cluster::health::summary::Intent;
 
     use super::*;
 
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn unknown_lag_makes_the_brokers_lag_unknown() {
-        let mut view = ClusterView { topology: topology(&[Some(0), Some(0)]), intent: Intent::default() };
+        let mut view = ClusterView::new(topology(&[Some(0), Some(0)]), Intent::default());
         assert_eq!(of_broker(&view, 1), (2, Some(1_000)));
         view.topology.brokers[1].replicas[0].lag_bytes = None;
         assert_eq!(of_broker(&view, 1), (2, None));

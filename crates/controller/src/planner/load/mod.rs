@@ -60,7 +60,7 @@ pub(super) struct Share {
 impl Share {
     pub(super) fn of(loads: &[Load], brokers: &Brokers, tolerance_percent: u32) -> Self {
         let total = loads.iter().copied().sum::<Load>().work();
-        let may_lead = brokers.iter().filter(|broker| broker.may_lead()).count() as u64;
+        let may_lead = brokers.sharing().count() as u64;
         Self { mean: total / may_lead.max(1), tolerance_percent: tolerance_percent.into() }
     }
 

@@ -67,7 +67,12 @@ fn cluster() -> ClusterView {
             priority_election: true,
         }
     };
-    let brokers = (0..BROKERS).map(|node| BrokerState { node: NodeId(node), healthy: true, drained: false });
+    let brokers = (0..BROKERS).map(|node| BrokerState {
+        node: NodeId(node),
+        healthy: true,
+        drained: false,
+        zone_rank: 0,
+    });
     ClusterView {
         brokers: brokers.collect(),
         partitions: (1..=PARTITIONS).map(partition).collect(),

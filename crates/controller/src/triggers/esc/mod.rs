@@ -185,6 +185,8 @@ impl EscOwnership {
         let targets: BTreeMap<PartitionId, NodeId> =
             earmarked.moves.iter().map(|moving| (moving.partition, moving.to)).collect();
         let settings = RunSettings {
+            // The caller waits for the response.
+            has_own_limits: true,
             policy: Policy::Records,
             partitions: Some(targets.keys().copied().collect()),
             targets,

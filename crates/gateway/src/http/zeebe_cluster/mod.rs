@@ -23,6 +23,8 @@ use evenkeel_cluster::map::ClusterMap;
 use evenkeel_controller::changes::ChangeError;
 use evenkeel_controller::cluster::Unavailable;
 use evenkeel_controller::system_store::SystemStoreError;
+use evenkeel_input::parse_bool;
+use evenkeel_server::http::RouteInput;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
@@ -30,7 +32,9 @@ use self::requests::Query;
 use super::changes::{NoMap, is_pending, subject};
 use super::errors::ErrorDetail;
 use super::operation::{Operation, Port, delete, get, integer_from, patch, post, switch};
+use super::rules::Rules;
 use super::state::{HttpState, SharedState};
+use crate::http::query::Parameters;
 
 const ROOT: &str = "/actuator/cluster";
 /// Zeebe's cancel ends a change at once, so the response waits a while for moves to wind down.
@@ -41,6 +45,8 @@ const CANCEL_POLL: Duration = Duration::from_millis(100);
 pub(super) fn serves(path: &str) -> bool {
     path.strip_prefix(ROOT).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
+
+const CHANGES: Rules = Rules::audited("change").with_dry_run(is_dry_run);
 
 pub(super) fn operations() -> Vec<Operation> {
     const BROKER: &str = "/actuator/cluster/brokers/{node}";
@@ -63,15 +69,16 @@ pub(super) fn operations() -> Vec<Operation> {
         get(ROOT, show)
             .named("zeebeCluster", "The brokers with their replicas, and the latest changes")
             .json::<ZeebeCluster>(200, "The cluster"),
-        forces(patch(ROOT, reconfigure))
+        forces(patch(ROOT, reconfigure, CHANGES))
             .named("zeebePatchCluster", "Adds or removes brokers, or changes the replication factor")
             .json_body::<ZeebePatch>("What to change"),
-        forces(post("/actuator/cluster/brokers", scale))
+        forces(post("/actuator/cluster/brokers", scale, CHANGES))
             .named("zeebeScale", "Scales the cluster to exactly these brokers")
             .query("replicationFactor", integer_from(1), "By default the smallest that any partition has")
             .json_body::<ZeebeBrokerIds>("The brokers that are to remain"),
-        of_broker(post(BROKER, admit)).named("zeebeAddBroker", "Admits a broker, and moves nothing"),
-        of_broker(delete(BROKER, retire)).named("zeebeRemoveBroker", "Removes a broker that has no replica"),
+        of_broker(post(BROKER, admit, CHANGES)).named("zeebeAddBroker", "Admits a broker, and moves nothing"),
+        of_broker(delete(BROKER, retire, CHANGES))
+            .named("zeebeRemoveBroker", "Removes a broker that has no replica"),
         get("/actuator/cluster/changes", list)
             .named("zeebeChanges", "The running change and the most recent ones")
             .json::<ZeebeChangeList>(200, "The changes"),
@@ -79,20 +86,24 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("zeebeChange", "One change")
             .json::<ZeebeChange>(200, "The change")
             .json::<ZeebeError>(404, "There is no such change"),
-        of_change(delete(CHANGE, cancel))
-            .named("zeebeCancelChange", "Cancels the pending change")
-            .json::<ZeebeCluster>(200, "The cluster")
-            .json::<ZeebeError>(400, "That change is not pending"),
+        of_change(delete(
+            CHANGE,
+            cancel,
+            Rules::audited("cancel-change").of("change ").input(RouteInput::Checked),
+        ))
+        .named("zeebeCancelChange", "Cancels the pending change")
+        .json::<ZeebeCluster>(200, "The cluster")
+        .json::<ZeebeError>(400, "That change is not pending"),
     ];
     for (path, suffix) in [
         ("/actuator/cluster/brokers/{node}/partitions/{partition}", "OfBroker"),
         ("/actuator/cluster/partitions/{partition}/brokers/{node}", "OfPartition"),
     ] {
         let steps = [
-            post(path, join)
+            post(path, join, CHANGES)
                 .named(&format!("zeebeAddReplica{suffix}"), "Adds a replica")
                 .json_body::<ZeebeJoin>("Its priority"),
-            delete(path, leave).named(&format!("zeebeRemoveReplica{suffix}"), "Removes a replica"),
+            delete(path, leave, CHANGES).named(&format!("zeebeRemoveReplica{suffix}"), "Removes a replica"),
         ];
         operations.extend(
             steps.map(|step| of_broker(step).path_parameter("partition", integer_from(1), "The partition")),
@@ -106,6 +117,12 @@ pub(super) fn operations() -> Vec<Operation> {
             .json::<ZeebeError>(504, "The system group did not respond in time")
     });
     described.collect()
+}
+
+fn is_dry_run(uri: &Uri) -> bool {
+    let parameters = Parameters::of(uri, &["dryRun", "force", "replicationFactor"]);
+    parameters
+        .is_ok_and(|given| matches!(parse_bool(&String::from_utf8_lossy(&given.bytes("dryRun"))), Ok(true)))
 }
 
 /// Wraps all routes of the monitoring port. Gives this API's errors Zeebe's format, whichever layer made them,

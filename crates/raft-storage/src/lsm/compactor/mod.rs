@@ -1,4 +1,5 @@
 //! Compacts the state database. [`worker`] decides when, [`picker`] what, and [`runner`] runs a compaction.
+//! [`reclaim`] frees the space of deleted and replaced rows.
 //!
 //! # Space and time
 //! A compaction takes disk space before it frees any. So its [`cost`] is estimated first, and its space is
@@ -14,16 +15,18 @@
 //!
 //! # Damage
 //! A compaction reads all of its tables, and so finds damage that no client has read. No compaction runs
-//! after that. Commits continue until there are too many L0 tables, some 500 MB later: time enough for other
+//! after that. Commits continue until there are too many L0 tables, some 1.5 GB later: time enough for other
 //! brokers to take over, or for a backup if there are none.
 
 mod cost;
 mod picker;
+mod reclaim;
 mod runner;
 mod worker;
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -41,7 +44,7 @@ use super::unfinished_files::UnfinishedFiles;
 const FILES_OF_MEMTABLE: u64 = 2;
 
 /// L0 tables are compacted once there are this many…
-const L0_THRESHOLD: usize = 4;
+pub(crate) const L0_THRESHOLD: usize = 4;
 /// …or up to this many, if they are small or their compaction is [deferred](picker::l0_tables_under_load).
 /// Every read looks through them.
 const L0_THRESHOLD_MAX: usize = 12;
@@ -91,6 +94,8 @@ impl Sizes {
 }
 
 pub(crate) struct Compactor {
+    /// See [`StateDatabase::set_live_bytes`](super::database::StateDatabase::set_live_bytes).
+    pub(crate) live_bytes: Arc<Mutex<Option<u64>>>,
     wake: Option<SyncSender<()>>,
     throttle: Throttle,
     written: Arc<Mutex<Instant>>,
@@ -116,7 +121,11 @@ impl Compactor {
         let failure = Arc::<OnceLock<_>>::default();
         let lacks_space = Arc::<AtomicBool>::default();
         let deferred_tables = Arc::<AtomicUsize>::default();
+        let live_bytes = Arc::<Mutex<_>>::default();
         let work = Worker {
+            live_bytes: live_bytes.clone(),
+            overhead: 0,
+            output_bytes_max: None,
             tree,
             memtables,
             files,
@@ -134,6 +143,7 @@ impl Compactor {
         let thread =
             std::thread::Builder::new().name("state-compactor".into()).spawn(move || work.run(&woken))?;
         Ok(Self {
+            live_bytes,
             wake: Some(wake),
             throttle,
             written,
@@ -210,13 +220,18 @@ struct Worker {
     deferred_tables: Arc<AtomicUsize>,
     /// When a memtable was last full.
     written: Arc<Mutex<Instant>>,
-    /// No full compaction for deletes starts before then.
+    /// No full compaction to reclaim space starts before then.
     paused_until: Instant,
     /// Tombstones that do not justify another full compaction: the last one could not drop them, because a
     /// view still needed the rows that they delete.
     deletes_left: u64,
     /// See [`picker::Deletes::has_dead`].
     has_dead: bool,
+    live_bytes: Arc<Mutex<Option<u64>>>,
+    /// Bytes beyond the live ones that the last full compaction could not free.
+    overhead: u64,
+    /// Set during a full compaction, which keeps only live rows.
+    output_bytes_max: Option<u64>,
 }
 
 /// Outcome of a compaction.
@@ -242,6 +257,7 @@ mod tests {
         let (failure, lacks_space, deferred_tables) = Default::default();
         let compactor = Compactor {
             wake: None,
+            live_bytes: Arc::default(),
             throttle,
             written: written.clone(),
             failure,

@@ -27,6 +27,10 @@ pub(super) enum Compaction {
     Down(usize, usize),
     /// Some tables, as lsm-tree chooses them.
     Levels,
+    /// L0 into small tables, each of which overlaps little of the last level.
+    Split,
+    /// As `Levels`, until no level but the last has more than this many tables.
+    Drain { tables_kept: u8 },
 }
 
 /// How many L0 tables a compaction waits for under load. Each table spans all keys, so a compaction rewrites
@@ -48,9 +52,7 @@ pub(super) fn next_compactions(
         return Vec::new();
     }
     let mut compactions = if one_level { vec![Compaction::Down(from, to)] } else { Vec::new() };
-    // In debug builds, lsm-tree treats an empty level between others as a fault.
-    let above_gap = (1..LAST_LEVEL).rev().find(|level| levels[*level] > 0 && levels[level + 1] == 0);
-    compactions.push(above_gap.map_or(Compaction::Levels, |level| Compaction::Down(level, level + 1)));
+    compactions.push(closing_a_gap(levels).unwrap_or(Compaction::Levels));
     if is_l0_due {
         // Commits wait if there are too many L0 tables.
         compactions.extend(l0_compactions(levels, LAST_LEVEL, sizes));
@@ -73,11 +75,24 @@ pub(super) fn towards_one_level(levels: &[u64]) -> (usize, usize) {
     (between.next().unwrap_or(0), between.next().unwrap_or(LAST_LEVEL))
 }
 
-/// How many of these steps there are; at least one, since lsm-tree may have moved the L0 tables into the last
-/// level. Tables that are written meanwhile do not count, or compacting would go on for as long as writes do.
-/// Pure.
-pub(super) fn steps_to_one_level(levels: &[u64]) -> usize {
-    levels[..LAST_LEVEL].iter().filter(|bytes| **bytes > 0).count().max(1)
+/// The first level below `from` that has tables, or the last one. Pure.
+pub(super) fn level_below(levels: &[u64], from: usize) -> usize {
+    (from + 1..LAST_LEVEL).find(|level| levels[*level] > 0).unwrap_or(LAST_LEVEL)
+}
+
+/// Closes the lowest gap between levels, which lsm-tree treats as a fault in debug builds. Pure.
+fn closing_a_gap(levels: &[u64]) -> Option<Compaction> {
+    let above = (1..LAST_LEVEL).rev().find(|level| levels[*level] > 0 && levels[level + 1] == 0)?;
+    Some(Compaction::Down(above, above + 1))
+}
+
+/// The possible next steps of a full compaction that needs little free space, best first. Pure.
+pub(super) fn parts_of_full_compaction(levels: &[u64]) -> Vec<Compaction> {
+    match closing_a_gap(levels) {
+        Some(down) => vec![down],
+        None if level_below(levels, 0) == LAST_LEVEL => vec![Compaction::Split],
+        None => vec![Compaction::Drain { tables_kept: 0 }, Compaction::Drain { tables_kept: 1 }],
+    }
 }
 
 pub(super) fn fits_one_level(levels: &[u64], bytes_max: u64) -> bool {
@@ -96,6 +111,32 @@ pub(super) fn wants_one_level(
 ) -> io::Result<bool> {
     let may_pay = is_l0_due && dead >= levels.iter().sum();
     Ok(fits_one_level(levels, bytes_max) || (may_pay && all().map(|all| all.dead >= all.tables)?))
+}
+
+/// Disk space that no live row needs. All in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Waste {
+    pub(super) live: u64,
+    pub(super) bytes: u64,
+    /// The part that compacting is known not to free.
+    pub(super) overhead: u64,
+    pub(super) memtable_bytes: u64,
+}
+
+impl Waste {
+    /// Under load, ordinary compactions free most of it soon, and L0 holds many replaced rows.
+    pub(super) fn is_worth_compacting(self, is_idle: bool) -> bool {
+        let tolerated = match is_idle {
+            true => self.live / 4 + self.memtable_bytes / 2,
+            false => self.live + 4 * L0_THRESHOLD_MAX as u64 * self.memtable_bytes,
+        };
+        self.bytes > self.overhead + tolerated
+    }
+
+    /// The most that the live rows take in tables. `live` is an estimate, and a moment old.
+    pub(super) fn compacted_bytes_max(self) -> u64 {
+        self.live + self.live / 4 + self.overhead + 2 * self.memtable_bytes
+    }
 }
 
 /// The inputs for deciding whether to compact because of deletes.
@@ -169,21 +210,27 @@ mod tests {
     }
 
     #[test]
-    fn full_compaction_takes_one_step_per_level() {
+    fn more_waste_is_tolerated_under_load() {
         let table = [
-            ([MB, 0, 0, 0, 0, 0, 300 * MB], 1),
-            ([MB, 0, 0, 0, 5 * MB, 60 * MB, 150 * MB], 3),
-            // lsm-tree moved the new table.
-            ([0, 0, 0, 0, 0, 0, 300 * MB], 1),
-            ([0, 0, 0, 0, 0, 60 * MB, 150 * MB], 1),
+            (0, 16, 0, [false, false]),
+            (0, 17, 0, [true, false]),
+            (4_000, 1_000, 0, [false, false]),
+            (4_000, 1_100, 0, [true, false]),
+            (4_000, 1_100, 900, [false, false]),
+            (4_000, 5_600, 0, [true, true]),
         ];
-        for (mut levels, steps) in table {
-            assert_eq!(steps_to_one_level(&levels), steps, "{levels:?}");
-            for _ in 0..steps {
-                let (from, to) = towards_one_level(&levels);
-                levels[to] += std::mem::take(&mut levels[from]);
-            }
-            assert_eq!(levels[..LAST_LEVEL], [0; LAST_LEVEL]);
+        for (live, bytes, overhead, expected) in table {
+            let waste = Waste {
+                live: live * MB,
+                bytes: bytes * MB,
+                overhead: overhead * MB,
+                memtable_bytes: 32 * MB,
+            };
+            assert_eq!(
+                [true, false].map(|is_idle| waste.is_worth_compacting(is_idle)),
+                expected,
+                "{waste:?}"
+            );
         }
     }
 

@@ -19,16 +19,23 @@ use crate::disk::gradual_release::release;
 use crate::disk::is_full;
 use crate::lsm::failure::is_transient;
 use crate::lsm::reservation::Reservation;
+use crate::lsm::thread_writes::CountedWrites;
 use crate::lsm::tree::io_error;
+use crate::metric_definitions::COMPACTED_BYTES;
 
 /// Number of tables in a large database. lsm-tree examines every range of them in a level before it chooses
 /// some.
 const TABLES: u64 = 1000;
+/// [`Compaction::Split`] makes tables this much smaller than others.
+const SPLIT_SHARE: u64 = 32;
 
 impl Worker {
     pub(super) fn try_compaction(&self, compaction: Compaction) -> io::Result<Attempt> {
         let tree = &self.tree;
         let before = tree.current_version();
+        let file_bytes = (self.bytes_of_levels().iter().sum::<u64>() / TABLES).max(self.sizes.file_bytes);
+        // Each level may hold as many tables as L0.
+        let flat = |tables| Leveled::default().with_l0_threshold(tables).with_level_ratio_policy(vec![1.0]);
         // Only lsm-tree can implement a strategy like this: the types of its arguments have no public name
         // (3.1.10). `PullDown` is hidden and meant for lsm-tree's tests. It compacts two whole levels through
         // the ordinary code, and does not check that the levels between them are empty.
@@ -38,9 +45,11 @@ impl Worker {
                 assert!(from < to && !skips_tables, "{compaction:?} would let old rows shadow new ones");
                 Arc::new(PullDown(from as u8, to as u8))
             }
+            Compaction::Split => Arc::new(flat(1).with_table_target_size(file_bytes / SPLIT_SHARE)),
+            Compaction::Drain { tables_kept } => {
+                Arc::new(flat(tables_kept).with_table_target_size(file_bytes))
+            }
             Compaction::Levels => {
-                let bytes: u64 = self.bytes_of_levels().iter().sum();
-                let file_bytes = (bytes / TABLES).max(self.sizes.file_bytes);
                 let threshold = self.l0_threshold();
                 // The size limit of levels is the product of the two. It follows what L0 holds under load, so
                 // that a pause in the writes does not reshape the levels.
@@ -53,6 +62,8 @@ impl Worker {
         let cost = match strategy.choose(&before, tree.tree_config(), &Default::default()) {
             Choice::DoNothing => return Ok(Attempt::Nothing),
             Choice::Merge(tables) => self.cost(|table| tables.table_ids.contains(&table))?,
+            // lsm-tree would move a single run as it is. It stays until the next flush adds another.
+            Choice::Move(_) if compaction == Compaction::Split => return Ok(Attempt::Nothing),
             Choice::Move(_) | Choice::Drop(_) => CompactionCost::default(),
         };
         if !self.has_space(compaction, cost) {
@@ -64,6 +75,9 @@ impl Worker {
         let attempt = match compaction {
             Compaction::Down(from, LAST_LEVEL) if self.sizes.is_large(cost.written()) => {
                 self.compact_large(from, cost)?
+            }
+            Compaction::Down(from @ 2.., to) if self.sizes.is_large(cost.written()) => {
+                self.compact_beside_l0(from, to, cost)?
             }
             _ => self.compact(strategy, cost)?,
         };
@@ -104,15 +118,20 @@ impl Worker {
         if !is_there || !self.has_space(Compaction::Down(next_to_last, LAST_LEVEL), cost) {
             return Ok(Attempt::LacksSpace);
         }
+        self.compact_beside_l0(next_to_last, LAST_LEVEL, cost)
+    }
+
+    /// Compacts one level into another on a second thread, so that L0 does not wait for it.
+    fn compact_beside_l0(&self, from: usize, to: usize, cost: CompactionCost) -> io::Result<Attempt> {
         std::thread::scope(|scope| {
-            let compaction = || self.compact(Arc::new(PullDown(next_to_last as u8, LAST_LEVEL as u8)), cost);
+            let compaction = || self.compact(Arc::new(PullDown(from as u8, to as u8)), cost);
             let thread = std::thread::Builder::new().name(LARGE_COMPACTION_THREAD.into());
             let Ok(large) = thread.spawn_scoped(scope, compaction) else {
                 // The system has no thread to spare right now. The compaction is tried again with the next
                 // tables.
                 return Ok(Attempt::Nothing);
             };
-            if let Err(error) = self.compact_l0_until(next_to_last, || large.is_finished())
+            if let Err(error) = self.compact_l0_until(from, || large.is_finished())
                 && !is_transient(&error)
             {
                 // Reported now: the other compaction may take minutes.
@@ -165,6 +184,7 @@ impl Worker {
         let (before, files_before) = (tree.current_version(), tree.files());
         let compacted = {
             let _writing = self.files.writing();
+            let _counted = CountedWrites::begin(COMPACTED_BYTES);
             let compacted = tree.compact(strategy, tree.gc_watermark()).map_err(io_error);
             self.files.finish(tree.files());
             // The compaction filter has synced this directory before the manifest, but cannot report a
@@ -202,7 +222,9 @@ impl Worker {
     }
 
     fn cost(&self, is_input: impl Fn(TableId) -> bool) -> io::Result<CompactionCost> {
-        CompactionCost::of(&self.tree, is_input).map_err(io_error)
+        let cost = CompactionCost::of(&self.tree, is_input).map_err(io_error)?;
+        let tables = self.output_bytes_max.map_or(cost.tables, |max| cost.tables.min(max + cost.deletes));
+        Ok(CompactionCost { tables, ..cost })
     }
 
     pub(super) fn cost_of_all(&self) -> io::Result<CompactionCost> {

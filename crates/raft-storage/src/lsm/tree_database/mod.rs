@@ -1,14 +1,15 @@
 //! The state database on disk, and its write stalls.
 //!
 //! There is no journal. A commit is added to a memtable and is durable once that is a table. Until then the
-//! WAL keeps it.
+//! WAL keeps it. A stall is the last resort: leaders slow their writes as [`Backlog::pressure`] rises.
 //! ```text
 //! memtables.rs ──► table_writer.rs ──► L0 tables ──► compactor/ ──► levels      all in one tree.rs
 //! ```
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
@@ -25,17 +26,19 @@ use super::table_writer::TableWriter;
 use super::throttle::{FreeBytes, Throttle};
 use super::tree::{PinnedSeqNo, StateTree, io_error};
 use super::unfinished_files::UnfinishedFiles;
+use crate::Backlog;
 use crate::disk::DiskSpace;
+use crate::lsm::compactor::L0_THRESHOLD;
 use crate::store_options::StoreOptions;
 
 /// Sealed memtables that may wait to be written.
 const SEALED_MEMTABLES_MAX: usize = 3;
 /// Commits stall at this many L0 tables, counting the sealed memtables but not the
 /// [deferred](Compactor::deferred_tables) tables…
-const L0_TABLES_MAX: usize = 16;
+const L0_TABLES_MAX: usize = 32;
 /// …or this many if there is no space to compact them. Every read looks through them, and lsm-tree cannot
 /// open a tree that has 256.
-const L0_TABLES_WHEN_STUCK_MAX: usize = 24;
+const L0_TABLES_WHEN_STUCK_MAX: usize = 48;
 /// After that, the active memtable grows to this many times its normal size. More deletes would not free any
 /// space either.
 const GROWN_TIMES_MAX: u64 = 8;
@@ -293,6 +296,28 @@ impl StateDatabase for TreeDatabase {
 
     fn borrowed_bytes(&self) -> u64 {
         self.throttle.borrowed_bytes()
+    }
+
+    fn backlog(&self) -> Backlog {
+        let version = self.tree.current_version();
+        let l0_tables = version.l0().run_count();
+        let overdue = l0_tables.saturating_sub(L0_THRESHOLD + self.compactor.deferred_tables());
+        let pressure = (overdue as f32 / (L0_TABLES_MAX - L0_THRESHOLD) as f32).min(1.0);
+        Backlog {
+            l0_tables,
+            uncompacted_bytes: version
+                .iter_levels()
+                .take(version.level_count() - 1)
+                .map(|level| level.size())
+                .sum(),
+            disk_bytes: self.tree.disk_space(),
+            // Slower writes would not help, and deletes must get through.
+            pressure: if self.compactor.is_stuck() { 0.0 } else { pressure },
+        }
+    }
+
+    fn set_live_bytes(&self, bytes: Option<u64>) {
+        *self.compactor.live_bytes.lock() = bytes;
     }
 
     fn stop_waiting(&self) {

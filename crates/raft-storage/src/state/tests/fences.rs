@@ -5,7 +5,7 @@ use openraft::storage::RaftStateMachine;
 
 use super::snapshots::{cleaned, moved, receive, sent};
 use super::*;
-use crate::state::snapshot::SnapshotHeader;
+use crate::state::snapshot_frames::SnapshotHeader;
 
 #[tokio::test]
 async fn lower_tokens_are_refused_per_shard() {

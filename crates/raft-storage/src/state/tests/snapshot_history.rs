@@ -10,7 +10,7 @@ use super::*;
 use crate::lsm::database::StateDatabase;
 use crate::lsm::failure::tests::damage_blobs;
 use crate::lsm::tree_database::TreeDatabase;
-use crate::state::snapshot::{
+use crate::state::snapshot_frames::{
     FRAME_CHANGES, FRAME_CHANGES_LOST, FRAME_END, FRAME_HEADER, SnapshotEnd, SnapshotHeader,
 };
 use crate::{ChangesError, Checksum, entry_checksum};

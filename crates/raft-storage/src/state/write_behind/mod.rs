@@ -48,11 +48,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::overlay::OverlaidView;
 use self::pending::{FLUSH_BYTES, Map, Pending, joined};
-use crate::background_priority;
 use crate::lsm::database::{Rows, StateDatabase, StateView, UserValue};
 use crate::lsm::failure::FailureReporter;
 use crate::metric_definitions::{STATE_FLUSH_SECONDS, STATE_UNSAVED_BYTES};
 use crate::offload::Offload;
+use crate::{Backlog, background_priority};
 
 /// Nothing waits longer, so that [earlier views](StateDatabase::earlier_view) are not far behind.
 const FLUSH_AGE_MS_MAX: u64 = 1_000;
@@ -328,6 +328,14 @@ impl StateDatabase for WriteBehind {
 
     fn borrowed_bytes(&self) -> u64 {
         self.shared.inner.borrowed_bytes()
+    }
+
+    fn backlog(&self) -> Backlog {
+        self.shared.inner.backlog()
+    }
+
+    fn set_live_bytes(&self, bytes: Option<u64>) {
+        self.shared.inner.set_live_bytes(bytes);
     }
 
     fn cleanup_delay(&self) -> Duration {

@@ -196,3 +196,11 @@ async fn unfinished_segment_is_removed() {
     assert_eq!(views(&log).await, before);
     assert!(disk.content(&unfinished).is_none());
 }
+
+#[tokio::test]
+async fn a_segment_may_be_finished_before_its_preallocation_is_used() {
+    let disk = FaultyDisk::new();
+    written(&disk).await;
+    edit(&disk, &segments(&disk)[0], |bytes| bytes.extend([0; 4096]));
+    assert!(reopen(&disk).is_ok());
+}

@@ -139,7 +139,7 @@ fn commits_stall_for_space_only_after_the_memtable_has_grown() {
     let committing = std::thread::spawn({
         let database = database.clone();
         move || {
-            for number in 0..3_000 {
+            for number in 0..4_500 {
                 commit(&database, scattered(number), 1000);
                 wait_for_tables(&database);
             }

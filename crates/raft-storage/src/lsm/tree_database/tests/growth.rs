@@ -1,7 +1,7 @@
 //! The state database while new keys arrive: what it writes, and what reads find.
 
 use super::*;
-use crate::lsm::reservation::written_by_this_thread;
+use crate::lsm::thread_writes::written_by_this_thread;
 use crate::lsm::tree::BLOB_BYTES_MIN;
 
 const ROWS_PER_TABLE: u32 = 50;
@@ -86,4 +86,28 @@ fn get_finds_the_last_commit_wherever_it_is() {
         }
     }
     assert!(database.tree.table_count() > 0);
+}
+
+#[test]
+fn pressure_rises_gradually_while_compaction_is_held_back_and_then_falls() {
+    let dir = tempfile::tempdir().unwrap();
+    let is_held = Arc::new(AtomicBool::new(true));
+    let holds = is_held.clone();
+    let database = on_disk(dir.path(), &small_memtables(), move || {
+        wait_until("the release", || !is_compactor() || !holds.load(Relaxed));
+        u64::MAX / 2
+    });
+    let (mut numbers, mut pressures) = (0.., vec![0.0]);
+    while database.backlog().pressure < 1.0 {
+        assert!(!database.would_stall());
+        numbers
+            .by_ref()
+            .take(ROWS_PER_TABLE as usize)
+            .for_each(|number| commit(&database, scattered(number), 1000));
+        database.persist().unwrap();
+        pressures.push(database.backlog().pressure);
+    }
+    is_held.store(false, Relaxed);
+    assert!(pressures.windows(2).all(|two| (0.0..0.05).contains(&(two[1] - two[0]))), "{pressures:?}");
+    wait_until("the backlog to clear", || database.backlog().pressure == 0.0);
 }

@@ -2,6 +2,7 @@
 
 mod compaction;
 mod growth;
+mod reclaiming;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;

@@ -1,13 +1,13 @@
 //! The tables of `evenkeel status`.
 
+use evenkeel_cluster::health::queries::{
+    Lead, health_name, lead, leaders_per_broker, max_lag, replica_of, replicas, role_name,
+};
 use evenkeel_input::escape;
 use evenkeel_protocol::v1::{Broker, Partition, TopologyResponse};
 
 use crate::output::for_people;
 use crate::output::tables::{Table, right_align, table};
-use crate::topology::{
-    Lead, health_name, lead, leaders_per_broker, max_lag, replica_of, replicas, role_name,
-};
 
 /// Widest status table, in columns.
 const COLUMNS_MAX: usize = 100;
@@ -16,13 +16,18 @@ const PARTITIONS_SHOWN_MAX: usize = 50;
 /// Most partitions that a summary shows.
 const PROBLEMS_SHOWN_MAX: usize = 10;
 
+/// A broker that is known to run is not down.
+fn absence(broker: &Broker) -> &'static str {
+    if broker.refused.is_empty() { "down" } else { "unreachable" }
+}
+
 fn cell(topology: &TopologyResponse, broker: &Broker, partition: &Partition) -> String {
     let Some(replica) = replica_of(broker, partition.partition_id) else {
         return String::new();
     };
     let priority = replica.priority;
     if !broker.reachable {
-        return format!("down ({priority})");
+        return format!("{} ({priority})", absence(broker));
     }
     if broker.quarantined_partitions.contains(&partition.partition_id) {
         return format!("quarantined ({priority})");
@@ -139,7 +144,7 @@ fn summary(topology: &TopologyResponse) -> String {
 /// `up`, or everything that is unusual about the broker.
 pub fn broker_state(broker: &Broker) -> String {
     let states = [
-        (!broker.reachable, "down"),
+        (!broker.reachable, absence(broker)),
         (!broker.refused.is_empty(), "refused"),
         (broker.disk_full, "disk full"),
         (broker.disk_hangs, "disk hangs"),
@@ -163,7 +168,7 @@ pub fn wide_table(topology: &TopologyResponse) -> Table {
             let leads = partition.leader == Some(broker.node_id);
             let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |n| n.to_string());
             let notes = [
-                (!broker.reachable, "down"),
+                (!broker.reachable, absence(broker)),
                 (broker.disk_full, "disk full"),
                 (broker.disk_hangs, "disk hangs"),
                 (broker.state_damaged, "damaged"),

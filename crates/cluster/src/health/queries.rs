@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_cluster::Quorum;
-use evenkeel_cluster::advice::JointQuorums;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Broker, Health, Partition, Replica, Role, TopologyResponse};
+
+pub use crate::Lead;
+use crate::Quorum;
+use crate::advice::JointQuorums;
 
 /// Whether every partition has a leader.
 pub fn all_led(topology: &TopologyResponse) -> bool {
@@ -13,31 +15,15 @@ pub fn all_led(topology: &TopologyResponse) -> bool {
     topology.partitions_count > 0 && led == topology.partitions_count as usize
 }
 
-/// Where a partition's leader is, compared with its preferred leader (the primary).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lead {
-    Primary,
-    /// Any leader is acceptable: there is no single primary, priority election is off, or the policy evens
-    /// out the brokers' counts.
-    Any,
-    NotPrimary,
-    Nobody,
-}
-
 /// Classifies a partition's leader. The gateway names the primary, which is never a drained broker.
 pub fn lead(topology: &TopologyResponse, partition: &Partition) -> Lead {
-    match (partition.leader, partition.primary) {
-        (None, _) => Lead::Nobody,
-        (Some(leader), Some(primary)) if leader == primary => Lead::Primary,
-        (Some(_), Some(_)) if topology.priority_election && !topology.any_leader => Lead::NotPrimary,
-        _ => Lead::Any,
-    }
+    Lead::of(partition.leader, partition.primary, topology.priority_election, topology.any_leader)
 }
 
 /// Whether every partition has an acceptable leader.
 pub fn is_balanced(topology: &TopologyResponse) -> bool {
     let known = topology.partitions.len() == topology.partitions_count as usize;
-    let settled = |partition| matches!(lead(topology, partition), Lead::Primary | Lead::Any);
+    let settled = |partition| lead(topology, partition).is_balanced();
     known && !topology.partitions.is_empty() && topology.partitions.iter().all(settled)
 }
 
@@ -158,7 +144,7 @@ pub fn takes_no_writes(topology: &TopologyResponse, partition: &Partition) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::topology;
+    use crate::health::example::topology;
 
     #[test]
     fn balanced_means_led_by_primaries() {

@@ -3,15 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_cluster::advice::{Goal, JointQuorums, Situation};
-use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
+use evenkeel_api::health::Finding;
 use evenkeel_protocol::v1::{Broker, Partition, Replica, TopologyResponse};
 use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
 
-use crate::health::findings;
-use crate::topology::{
+use super::queries::{
     Lead, damaged, drained, full, hanging, lead, leaders_per_broker, replicas, takes_no_writes,
 };
+use crate::advice::{Goal, JointQuorums, Situation};
+use crate::health::findings;
+use crate::words::listed;
+use crate::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 
 /// Remedy for a broker with corrupt state. On restart it reads everything first, and may refuse to run.
 pub const DAMAGED_REMEDY: &str =
@@ -84,6 +86,27 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
         parts.push(format!("whether ownership is paused is unknown: {reason}"));
     }
     parts.join("; ")
+}
+
+/// Whether [`summarize`] mentions findings of this kind.
+pub fn is_summarized(finding: &Finding) -> bool {
+    use evenkeel_api::health::FindingKind as K;
+    let kinds = [
+        K::Down,
+        K::Unwritable,
+        K::Leaderless,
+        K::SystemGroup,
+        K::Diverged,
+        K::Refused,
+        K::Unreachable,
+        K::DiskFull,
+        K::DiskHangs,
+        K::StateDamaged,
+        K::Settings,
+        K::Unbalanced,
+        K::Maintenance,
+    ];
+    kinds.iter().any(|kind| finding.kind == *kind)
 }
 
 /// Diverged replicas, conflicting settings and disk faults, each with its remedy.
@@ -160,17 +183,12 @@ fn awaited_broker(topology: &TopologyResponse, partition: &Partition) -> Option<
     }
 }
 
-/// Node ids, separated by commas.
-pub fn listed(nodes: &BTreeSet<u64>) -> String {
-    nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
-}
-
 #[cfg(test)]
 mod tests {
     use evenkeel_protocol::v1::{Health, Role};
 
     use super::*;
-    use crate::testing::topology;
+    use crate::health::example::topology;
 
     fn summary(topology: &TopologyResponse) -> String {
         summarize(topology, &Intent::default())

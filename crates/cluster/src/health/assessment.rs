@@ -1,114 +1,49 @@
-//! Assesses a cluster's health from its topology, for `health`, `check`, `top` and `doctor`. Pure.
+//! Assesses a cluster's health from its topology. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use evenkeel_cluster::advice::{Goal, JointQuorums, Situation};
-use evenkeel_cluster::{LagVerdict, REPLICATION_LAG_BYTES_MAX, ReplicaHealth, judge_lag};
+use evenkeel_api::health::{Assessment, Finding, FindingKind, State};
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
-use serde_json::{Value, json};
 
-use crate::health::findings::{self, Finding};
-use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, listed, summarize};
-use crate::topology::{
-    damaged, drained, full, hanging, leaders_per_broker, max_lag, misplaced, quorum_margin, replicas,
-    takes_no_writes,
+use super::queries::{
+    damaged, drained, full, hanging, is_balanced, leaders_per_broker, max_lag, misplaced, quorum_margin,
+    replicas, takes_no_writes,
 };
+use super::summary::advice;
+use crate::advice::{Goal, JointQuorums, Situation};
+use crate::health::findings;
+use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, summarize};
+use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
+use crate::{LagVerdict, REPLICATION_LAG_BYTES_MAX, ReplicaHealth, judge_lag};
 
-/// Most partitions that a message lists. The rest are counted.
-const PARTITIONS_NAMED_MAX: usize = 10;
-
-/// The cluster's state, best first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
-pub enum State {
-    /// Everything works, on every broker.
-    Healthy,
-    /// Everything can be read and written, but with reduced redundancy.
-    Degraded,
-    /// Some data cannot be read or written, or reads may be wrong.
-    Unhealthy,
-}
-
-impl State {
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
-}
-
-/// A problem, its severity and its remedy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    pub state: State,
-    pub what: String,
-    pub fix: String,
-}
-
-/// A cluster's health, and the numbers behind it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Assessment {
-    pub state: State,
-    pub problems: Vec<Problem>,
-    pub brokers: usize,
-    pub brokers_reachable: usize,
-    pub partitions: usize,
-    pub leaderless: usize,
-    pub misplaced: usize,
-    /// The lowest [`quorum_margin`] of any partition.
-    pub quorum_margin_min: i64,
-    /// The lag of the follower that is furthest behind; `None` while any follower's lag is unknown.
-    pub lag_bytes_max: Option<u64>,
-    pub lag_entries_max: Option<u64>,
-    /// By node id.
-    pub leaders: Vec<(u64, usize)>,
-    /// `None` if no gateway reports it.
-    pub paused: Option<bool>,
-    pub drained: usize,
-    pub verdict: String,
-}
-
-impl Assessment {
-    pub fn is_balanced(&self) -> bool {
-        self.misplaced == 0 && self.leaderless == 0 && self.partitions > 0
-    }
-
-    pub fn to_json(&self) -> Value {
-        let problem = |problem: &Problem| json!({"state": problem.state.name(), "what": problem.what, "fix": problem.fix});
-        let leaders: BTreeMap<String, usize> =
-            self.leaders.iter().map(|(node, led)| (node.to_string(), *led)).collect();
-        json!({
-            "state": self.state.name(),
-            "healthy": self.state == State::Healthy,
-            "balanced": self.is_balanced(),
-            "verdict": self.verdict,
-            "problems": self.problems.iter().map(problem).collect::<Vec<_>>(),
-            "brokers": self.brokers,
-            "brokersReachable": self.brokers_reachable,
-            "brokersDrained": self.drained,
-            "partitions": self.partitions,
-            "partitionsLeaderless": self.leaderless,
-            "partitionsMisplaced": self.misplaced,
-            "quorumMarginMin": self.quorum_margin_min,
-            "lagBytesMax": self.lag_bytes_max,
-            "lagEntriesMax": self.lag_entries_max,
-            "leaders": leaders,
-            "paused": self.paused,
-        })
-    }
-}
-
-/// Assesses the cluster.
+/// Assesses the cluster from its topology alone, for a gateway that gives no verdict itself.
 pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
+    assess_with(topology, intent, Vec::new())
+}
+
+/// The same, with findings that the topology does not show.
+pub(super) fn assess_with(topology: &TopologyResponse, intent: &Intent, others: Vec<Finding>) -> Assessment {
     let partitions = &topology.partitions;
     let leaderless = named(partitions, |partition| partition.leader.is_none());
     let situation = Situation::of(topology, &intent.joint);
     let checks = [broker_problems, replica_problems];
     let mut problems = divergence_problems(topology, &situation);
+    // These are often the cause of the others, so they stay first.
+    let causes = problems.len();
     problems.extend(availability_problems(topology, &situation, &intent.joint));
     problems.extend(checks.iter().flat_map(|check| check(topology, &situation)));
+    problems.extend(
+        others.into_iter().chain(findings::disagreements(topology)).chain(leader_warnings(topology, intent)),
+    );
+    problems[causes..].sort_by_key(|finding| std::cmp::Reverse(finding.state));
+    let warnings = problems.split_off(problems.partition_point(|finding| finding.state > State::Healthy));
     let followers = || partitions.iter().flat_map(|partition| followers(topology, partition));
     Assessment {
         state: problems.iter().map(|problem| problem.state).max().unwrap_or(State::Healthy),
+        healthy: problems.is_empty(),
+        balanced: is_balanced(topology),
         problems,
+        warnings,
         brokers: topology.brokers.len(),
         brokers_reachable: topology.brokers.iter().filter(|broker| broker.reachable).count(),
         partitions: topology.partitions_count as usize,
@@ -121,22 +56,45 @@ pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
             .unwrap_or(0),
         lag_bytes_max: max_lag(followers().map(|(_, replica)| replica.lag_bytes)),
         lag_entries_max: max_lag(followers().map(|(_, replica)| replica.lag_entries)),
-        leaders: leaders_per_broker(topology),
+        leaders: leaders_per_broker(topology).into_iter().collect(),
         paused: intent.unknown.is_none().then_some(intent.paused),
         drained: drained(topology).len(),
         verdict: summarize(topology, intent),
     }
 }
 
-fn problem(state: State, what: String, fix: impl Into<String>) -> Problem {
-    Problem { state, what, fix: fix.into() }
+fn divergence_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Finding> {
+    let isolated = findings::quarantined(topology, situation).chain(findings::refused(topology, situation));
+    findings::disputed(topology, situation).into_iter().chain(isolated).collect()
 }
 
-fn divergence_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
-    let disputed = findings::disputed(topology, situation).map(|found| (State::Unhealthy, found));
-    let isolated = findings::quarantined(topology, situation).chain(findings::refused(topology, situation));
-    let all = disputed.into_iter().chain(isolated.map(|found| (State::Degraded, found)));
-    all.map(|(state, Finding { what, fix })| Problem { state, what, fix }).collect()
+/// Leaders that are not where they belong, and maintenance that may have been forgotten.
+fn leader_warnings(topology: &TopologyResponse, intent: &Intent) -> Vec<Finding> {
+    let ids = misplaced(topology);
+    let misplaced: Vec<&Partition> =
+        topology.partitions.iter().filter(|of| ids.contains(&of.partition_id)).collect();
+    let unbalanced = (!ids.is_empty()).then(|| {
+        Finding::warning(
+            FindingKind::Unbalanced,
+            format!("{} of {} leaders are not on their primary", ids.len(), topology.partitions_count),
+            advice(topology, &misplaced, intent),
+        )
+    });
+    let paused = intent.paused.then(|| {
+        Finding::warning(
+            FindingKind::Maintenance,
+            "ownership is paused",
+            "`evenkeel resume` allows rebalances again",
+        )
+    });
+    let drained = drained(topology).into_iter().map(|node| {
+        Finding::warning(
+            FindingKind::Maintenance,
+            format!("broker {node} is drained"),
+            format!("`evenkeel undrain {node}` lets it lead again"),
+        )
+    });
+    paused.into_iter().chain(unbalanced).chain(drained).collect()
 }
 
 /// Partitions that cannot be read or written, and a system group that cannot decide.
@@ -144,12 +102,14 @@ fn availability_problems(
     topology: &TopologyResponse,
     situation: &Situation,
     joint: &JointQuorums,
-) -> Vec<Problem> {
+) -> Vec<Finding> {
     let partitions = &topology.partitions;
     let mut problems = Vec::new();
-    let mut add = |what, fix: &str| problems.push(problem(State::Unhealthy, what, fix));
+    let mut add =
+        |kind, what: String, fix: &str| problems.push(Finding::new(kind, State::Unhealthy, what, fix));
     if topology.partitions_count == 0 {
         add(
+            FindingKind::Down,
             "the gateway knows no partition yet".to_owned(),
             "start the brokers; if they run, correct `cluster.brokers` of the gateway",
         );
@@ -159,43 +119,55 @@ fn availability_problems(
     // One remedy for all groups, so that one command repairs the system group too.
     let remedy = situation.advice(Goal::Leader).to_string();
     if !lost.is_empty() {
-        add(format!("{} without a quorum", counted(&lost, topology)), &remedy);
+        add(FindingKind::Leaderless, format!("{} without a quorum", counted(&lost, topology)), &remedy);
     } else if !leaderless.is_empty() {
-        add(format!("{} without leader", counted(&leaderless, topology)), &remedy);
+        add(FindingKind::Leaderless, format!("{} without leader", counted(&leaderless, topology)), &remedy);
     }
     let unwritable = named(partitions, |partition| takes_no_writes(topology, partition));
     if !unwritable.is_empty() {
         add(
+            FindingKind::Unwritable,
             format!("{} without writes", counted(&unwritable, topology)),
             "fix the disks and brokers named below; writes then resume automatically",
         );
     }
     if situation.lacks_system_quorum() {
-        problems.push(problem(State::Degraded, SYSTEM_GROUP_LOST.to_owned(), remedy));
+        problems.push(Finding::new(
+            FindingKind::SystemGroup,
+            State::Degraded,
+            SYSTEM_GROUP_LOST.to_owned(),
+            remedy,
+        ));
     }
     problems
 }
 
-fn broker_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
+fn broker_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Finding> {
     let down: BTreeSet<u64> = situation.brokers.down.iter().map(|node| node.0).collect();
     let start =
         format!("{}; if it runs, see its log and the network", situation.advice_for(|_| false, Goal::Health));
     let full_remedy = "free space on it or enlarge it; until then the broker leads only if no other can";
     let checks = [
-        (full(topology), "the disk of broker", "is full", full_remedy),
-        (hanging(topology), "the disk of broker", "hangs", HANGING_REMEDY),
-        (damaged(topology), "broker", "has found damage in its state database", DAMAGED_REMEDY),
-        (down, "broker", "is unreachable", start.as_str()),
+        (full(topology), FindingKind::DiskFull, "the disk of broker", "is full", full_remedy),
+        (hanging(topology), FindingKind::DiskHangs, "the disk of broker", "hangs", HANGING_REMEDY),
+        (
+            damaged(topology),
+            FindingKind::StateDamaged,
+            "broker",
+            "has found damage in its state database",
+            DAMAGED_REMEDY,
+        ),
+        (down, FindingKind::Unreachable, "broker", "is unreachable", start.as_str()),
     ];
     let found = checks.into_iter().filter(|(nodes, ..)| !nodes.is_empty());
     found
-        .map(|(nodes, subject, fault, fix)| {
-            problem(State::Degraded, format!("{subject} {} {fault}", listed(&nodes)), fix)
+        .map(|(nodes, kind, subject, fault, fix)| {
+            Finding::new(kind, State::Degraded, format!("{subject} {} {fault}", listed(&nodes)), fix)
         })
         .collect()
 }
 
-fn replica_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Problem> {
+fn replica_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Finding> {
     let is_inactive = |(_, health): &(_, ReplicaHealth)| *health == ReplicaHealth::Inactive;
     let recovery = match situation.advice_for(|group| group.replicas.iter().any(is_inactive), Goal::Health) {
         advice if advice.is_empty() => "see the brokers' logs".to_owned(),
@@ -217,7 +189,12 @@ fn replica_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<P
     let found = checks.into_iter().filter(|(replicas, ..)| !replicas.is_empty());
     found
         .map(|(replicas, what, fix)| {
-            problem(State::Degraded, format!("{what}: {}", replicas.join(", ")), fix)
+            Finding::new(
+                FindingKind::ReplicaLag,
+                State::Degraded,
+                format!("{what}: {}", shortened(replicas, PARTITIONS_NAMED_MAX)),
+                fix,
+            )
         })
         .collect()
 }
@@ -243,7 +220,7 @@ fn inactive_replicas(topology: &TopologyResponse) -> Vec<String> {
         (!idle.is_empty())
             .then(|| format!("partition {} on broker {}", partition.partition_id, idle.join(", ")))
     };
-    shortened(topology.partitions.iter().filter_map(of_partition).collect())
+    topology.partitions.iter().filter_map(of_partition).collect()
 }
 
 /// The followers whose lag is judged as `verdict`.
@@ -261,16 +238,7 @@ fn followers_with(topology: &TopologyResponse, verdict: LagVerdict) -> Vec<Strin
         (!found.is_empty())
             .then(|| format!("partition {} on broker {}", partition.partition_id, found.join(", ")))
     };
-    shortened(topology.partitions.iter().filter_map(of_partition).collect())
-}
-
-fn shortened(mut list: Vec<String>) -> Vec<String> {
-    if list.len() > PARTITIONS_NAMED_MAX {
-        let more = list.len() - PARTITIONS_NAMED_MAX;
-        list.truncate(PARTITIONS_NAMED_MAX);
-        list.push(format!("{more} more"));
-    }
-    list
+    topology.partitions.iter().filter_map(of_partition).collect()
 }
 
 fn named(partitions: &[Partition], wanted: impl Fn(&Partition) -> bool) -> Vec<u32> {
@@ -281,7 +249,7 @@ fn counted(ids: &[u32], topology: &TopologyResponse) -> String {
     if ids.len() > 1 && ids.len() == topology.partitions.len() {
         return format!("all {} partitions", ids.len());
     }
-    let names = shortened(ids.iter().map(u32::to_string).collect()).join(", ");
+    let names = shortened(ids, PARTITIONS_NAMED_MAX);
     format!("{} partition(s) ({names})", ids.len())
 }
 
@@ -290,7 +258,7 @@ mod tests {
     use evenkeel_protocol::v1::{Health, SystemGroup};
 
     use super::*;
-    use crate::testing::topology;
+    use crate::health::example::topology;
 
     fn judged(topology: &TopologyResponse) -> (State, Vec<String>) {
         let assessment = assess(topology, &Intent::default());
@@ -364,7 +332,7 @@ mod tests {
         view.system_group =
             Some(SystemGroup { leader: None, replicas: vec![0, 1, 2], active_replicas: vec![2] });
         let found = assess(&view, &Intent::default());
-        let [Problem { state: State::Degraded, what, fix }] = &found.problems[..] else {
+        let [Finding { state: State::Degraded, what, fix, .. }] = &found.problems[..] else {
             panic!("{found:?}")
         };
         assert!(what == SYSTEM_GROUP_LOST && fix.contains("--partition 0 --rely-on 2`"), "{found:?}");
@@ -375,9 +343,9 @@ mod tests {
     fn numbers_are_those_of_the_worst_partition() {
         let mut skewed = topology(&[Some(0), Some(0), Some(2)]);
         let numbers = assess(&skewed, &Intent::default());
-        assert_eq!((numbers.misplaced, numbers.quorum_margin_min, numbers.is_balanced()), (1, 1, false));
+        assert_eq!((numbers.misplaced, numbers.quorum_margin_min, numbers.balanced), (1, 1, false));
         assert_eq!((numbers.lag_entries_max, numbers.lag_bytes_max), (Some(20), Some(2_000)));
-        assert_eq!(numbers.leaders, [(0, 2), (1, 0), (2, 1)]);
+        assert_eq!(numbers.leaders, [(0, 2), (1, 0), (2, 1)].into());
         // The leader's log no longer holds everything that this replica is missing.
         let behind = &mut skewed.brokers[1].replicas[0];
         (behind.lag_entries, behind.lag_bytes) = (Some(900_000), None);

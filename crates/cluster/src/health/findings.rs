@@ -2,19 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_cluster::advice::{Goal, Situation};
+use evenkeel_api::health::{Finding, FindingKind, State};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Broker, Disagreement, TopologyResponse};
 
-/// Most partitions that a message lists.
-const PARTITIONS_NAMED_MAX: usize = 10;
-
-/// A problem and its remedy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
-    pub what: String,
-    pub fix: String,
-}
+use crate::advice::{Goal, Situation};
+use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
 
 /// `cluster UUID, version 0.2`. `None` if the gateway has reached no broker, or runs 0.1.0.
 pub fn identity(topology: &TopologyResponse) -> Option<String> {
@@ -33,10 +26,12 @@ pub fn held_back(topology: &TopologyResponse) -> Option<Finding> {
     };
     let nodes: Vec<u64> = topology.brokers.iter().filter(holds).map(|broker| broker.node_id).collect();
     (!nodes.is_empty()).then(|| Finding {
+        kind: FindingKind::Settings.into(),
+        state: State::Healthy,
         what: format!(
             "the cluster version is held at {} by broker {}",
             topology.cluster_version,
-            joined(&nodes)
+            listed(&nodes)
         ),
         fix: "once no rollback is needed, remove cluster.version_max there and restart one broker at a time"
             .to_owned(),
@@ -46,10 +41,12 @@ pub fn held_back(topology: &TopologyResponse) -> Option<Finding> {
 pub fn disagreements(topology: &TopologyResponse) -> impl Iterator<Item = Finding> {
     topology.disagreements.iter().map(|Disagreement { setting, values }| {
         let value = |found: &evenkeel_protocol::v1::disagreement::Value| {
-            format!("{} on broker {}", found.value.escape_debug(), joined(&found.node_ids))
+            format!("{} on broker {}", found.value.escape_debug(), listed(&found.node_ids))
         };
         let values: Vec<String> = values.iter().map(value).collect();
         Finding {
+            kind: FindingKind::Settings.into(),
+            state: State::Healthy,
             what: format!("{} differs between brokers ({})", setting.escape_debug(), values.join("; ")),
             fix: "give all brokers the same value, and restart one at a time".to_owned(),
         }
@@ -72,7 +69,7 @@ pub fn refused(topology: &TopologyResponse, situation: &Situation) -> impl Itera
             }
             _ => fix.to_owned(),
         };
-        Finding { what: what.to_owned(), fix }
+        Finding { kind: FindingKind::Refused.into(), state: State::Degraded, what: what.to_owned(), fix }
     })
 }
 
@@ -83,9 +80,11 @@ pub fn quarantined(topology: &TopologyResponse, situation: &Situation) -> impl I
         let advice =
             situation.advice_for(|group| diverged.contains(&group.id.0), Goal::Recovery(&[NodeId(node)]));
         Finding {
+            kind: FindingKind::Diverged.into(),
+            state: State::Degraded,
             what: format!(
                 "broker {node} has diverged from the majority in partition {}",
-                shortened(partitions)
+                shortened(partitions, PARTITIONS_NAMED_MAX)
             ),
             fix: advice.to_string(),
         }
@@ -101,10 +100,12 @@ pub fn disputed(topology: &TopologyResponse, situation: &Situation) -> Option<Fi
     partitions.sort_unstable();
     partitions.dedup();
     (!nodes.is_empty()).then(|| Finding {
+        kind: FindingKind::Diverged.into(),
+        state: State::Unhealthy,
         what: format!(
             "replicas of partition {} have diverged on broker {}, and no majority decides",
-            shortened(&partitions),
-            joined(&nodes)
+            shortened(&partitions, PARTITIONS_NAMED_MAX),
+            listed(&nodes)
         ),
         // A broker that is down may have the deciding replica.
         fix: match situation.advice_for(|_| false, Goal::Health) {
@@ -114,17 +115,6 @@ pub fn disputed(topology: &TopologyResponse, situation: &Situation) -> Option<Fi
             }
         },
     })
-}
-
-fn joined<T: ToString>(numbers: &[T]) -> String {
-    numbers.iter().map(T::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn shortened(partitions: &[u32]) -> String {
-    match partitions.split_at_checked(PARTITIONS_NAMED_MAX) {
-        Some((named, more @ [_, ..])) => format!("{} and {} more", joined(named), more.len()),
-        _ => joined(partitions),
-    }
 }
 
 #[cfg(test)]
@@ -137,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_diverged_replica_is_rebuilt_only_while_the_others_run() {
-        let mut view = crate::testing::topology(&[Some(0), Some(1), Some(0)]);
+        let mut view = crate::health::example::topology(&[Some(0), Some(1), Some(0)]);
         view.brokers[2].quarantined_partitions = vec![1, 3];
         let fix = |view: &TopologyResponse| {
             quarantined(view, &Situation::of(view, &Default::default())).next().unwrap().fix

@@ -7,9 +7,9 @@ pub const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 /// No wait grows beyond this, unless a gateway asks for more.
 pub const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Longest pause that a gateway can ask for; longer ones are cut to this.
-pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// The waits between one call's attempts.
+/// The waits between attempts.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     next: Duration,
@@ -21,6 +21,18 @@ impl Backoff {
     #[must_use]
     pub fn new(initial: Duration, max: Duration) -> Self {
         Self { next: initial.min(max), max }
+    }
+
+    /// The wait after this many earlier ones, for callers that count their failures.
+    #[must_use]
+    pub fn delay_after(self, waits: u32, chance: f64) -> Duration {
+        Self::new(self.next.saturating_mul(1 << waits.min(31)), self.max).next_delay(chance, None)
+    }
+
+    /// Whether the waits have stopped growing.
+    #[must_use]
+    pub fn is_at_max(&self) -> bool {
+        self.next == self.max
     }
 
     /// The next wait. `chance` in 0..1 spreads it over the upper half of the step, so that clients that

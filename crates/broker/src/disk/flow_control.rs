@@ -1,0 +1,168 @@
+//! Slows writes to the rate that compaction sustains, before they are proposed.
+//!
+//! Each broker reports a *pressure*, from 0 while its compaction keeps up to 1, at which its commits would stall.
+//! The admitted rate is a multiple of the recent one: the same at a pressure of one half, more below and less
+//! above. So it settles wherever the backlog stays level, on any machine.
+//!
+//! Other writes wait only for each other, and bulk writes get what they leave. No write is refused here, and none
+//! waits longer than a fixed time: clients have a limited number in flight, so that still slows them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use evenkeel_protocol::internal::v1 as pb;
+use parking_lot::Mutex;
+
+use crate::clock;
+
+/// Below the silence after which a client sends its writes again.
+const BULK_DELAY_MAX: Duration = Duration::from_millis(750);
+const DELAY_MAX: Duration = Duration::from_millis(250);
+/// Writes may run ahead of the rate by this much.
+const BURST: Duration = Duration::from_millis(20);
+/// The recent rate is an average over about this time, in which several compactions run.
+const RATE_WINDOW: Duration = Duration::from_secs(30);
+/// The recent rate counts as at least this, in bytes of memtables per second: the backlog may have another cause.
+const RATE_MIN: f64 = (2 << 20) as f64;
+/// A compaction ends a large part of the backlog at once. The pressure follows by this much a second.
+const PRESSURE_FALL: f32 = 0.01;
+/// What a write takes in a memtable besides its record and its change.
+const WRITE_OVERHEAD_BYTES: usize = 128;
+
+/// The writes that one broker's leaders admit. Pure.
+#[derive(Debug)]
+struct Pacer {
+    pressure: f32,
+    /// Bytes of memtables per second.
+    recent_rate: f64,
+    /// Since `sampled_at`.
+    admitted: f64,
+    throttled: Duration,
+    sampled_at: Instant,
+    /// When the writes so far are paid for: those that are not bulk, and all.
+    paid_at: [Instant; 2],
+    throttled_until: Instant,
+}
+
+impl Pacer {
+    fn new(now: Instant) -> Self {
+        Self {
+            pressure: 0.0,
+            recent_rate: 0.0,
+            admitted: 0.0,
+            throttled: Duration::ZERO,
+            sampled_at: now,
+            paid_at: [now; 2],
+            throttled_until: now,
+        }
+    }
+
+    fn delay(&mut self, cost: f64, pressure: f32, is_bulk: bool, now: Instant) -> Duration {
+        self.admitted += cost;
+        if pressure <= 0.0 || pressure.is_nan() {
+            return Duration::ZERO;
+        }
+        let factor =
+            if pressure < 0.5 { 0.25 / (pressure * pressure) } else { (2.0 * (1.0 - pressure)).max(0.02) };
+        let takes = Duration::from_secs_f64(cost / (self.recent_rate.max(RATE_MIN) * f64::from(factor)));
+        let lane = usize::from(is_bulk);
+        let delay = self.paid_at[lane].saturating_duration_since(now + BURST);
+        for (paid_at, delay_max) in self.paid_at.iter_mut().zip([DELAY_MAX, BULK_DELAY_MAX]).skip(lane) {
+            *paid_at = (now.max(*paid_at) + takes).min(now + BURST + delay_max);
+        }
+        self.throttled += (now + delay).saturating_duration_since(self.throttled_until.max(now));
+        self.throttled_until = self.throttled_until.max(now + delay);
+        delay
+    }
+
+    fn sample(&mut self, pressure: f32, now: Instant) -> Duration {
+        let elapsed = now - std::mem::replace(&mut self.sampled_at, now);
+        let kept = 1.0 - elapsed.div_duration_f64(RATE_WINDOW).min(1.0);
+        self.recent_rate = kept * self.recent_rate
+            + std::mem::take(&mut self.admitted) / elapsed.max(RATE_WINDOW).as_secs_f64();
+        self.pressure = pressure.max(self.pressure - PRESSURE_FALL * elapsed.as_secs_f32());
+        std::mem::take(&mut self.throttled)
+    }
+}
+
+/// Cheap handle.
+#[derive(Clone)]
+pub struct FlowControl {
+    pacer: Arc<Mutex<Pacer>>,
+    sync_time: Arc<Mutex<Option<Duration>>>,
+}
+
+impl Default for FlowControl {
+    fn default() -> Self {
+        Self { pacer: Arc::new(Mutex::new(Pacer::new(clock::now()))), sync_time: Arc::default() }
+    }
+}
+
+impl FlowControl {
+    /// How long `count` writes of `bytes` in all must wait. Their leader has to apply them, and so does a majority,
+    /// whose pressure is `of_majority`.
+    pub fn delay(&self, count: usize, bytes: usize, of_majority: f32, is_bulk: bool) -> Duration {
+        let mut pacer = self.pacer.lock();
+        let pressure = pacer.pressure.max(of_majority);
+        pacer.delay((2 * bytes + count * WRITE_OVERHEAD_BYTES) as f64, pressure, is_bulk, clock::now())
+    }
+
+    /// Records the state of this broker's storage. Returns for how long writes were delayed since the last call.
+    pub fn sample(&self, pressure: f32, sync_time: Option<Duration>) -> Duration {
+        *self.sync_time.lock() = sync_time;
+        self.pacer.lock().sample(pressure, clock::now())
+    }
+
+    /// What this broker reports to the others.
+    pub fn load(&self) -> pb::StorageLoad {
+        let sync_us = self.sync_time.lock().map(|time| time.as_micros() as u64);
+        pb::StorageLoad { pressure: self.pacer.lock().pressure, sync_us }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: f64 = (1 << 20) as f64;
+
+    /// A bulk client that could write 100 MB/s, in front of a compactor that ends its work every 20 s. Returns the
+    /// MB admitted in each second.
+    fn rates(compacts_per_s: impl Fn(u64) -> f64) -> Vec<f64> {
+        let start = Instant::now();
+        let (mut pacer, mut now, mut backlog) = (Pacer::new(start), start, 0.0);
+        let rate = |second| {
+            let mut admitted = 0.0;
+            while now < start + Duration::from_secs(second) {
+                now += pacer.delay(MB / 10.0, pacer.pressure, true, now) + Duration::from_millis(1);
+                admitted += 0.1;
+            }
+            assert_eq!(pacer.delay(500.0, pacer.pressure, false, now), Duration::ZERO, "other clients go on");
+            backlog += admitted;
+            if second % 20 == 0 {
+                backlog = f64::max(0.0, backlog - 20.0 * compacts_per_s(second));
+            }
+            assert!(backlog < 900.0, "a stall in second {second}");
+            pacer.sample((backlog / 900.0) as f32, now);
+            admitted
+        };
+        (1..=600).map(rate).collect()
+    }
+
+    #[test]
+    fn writes_settle_at_the_rate_of_compaction_and_recover() {
+        let rates = rates(|second| if second <= 400 { 8.0 } else { 200.0 });
+        assert!(rates[200..400].iter().all(|rate| (4.0..16.0).contains(rate)), "{rates:.1?}");
+        assert!(rates[580..].iter().all(|rate| *rate > 16.0), "{rates:.1?}");
+    }
+
+    #[test]
+    fn no_write_waits_long_at_any_pressure() {
+        let now = Instant::now();
+        for (is_bulk, longest) in [(false, DELAY_MAX), (true, BULK_DELAY_MAX)] {
+            let mut pacer = Pacer::new(now);
+            assert_eq!((0..100).map(|_| pacer.delay(40.0 * MB, 1.0, is_bulk, now)).max(), Some(longest));
+            assert_eq!(pacer.delay(40.0 * MB, 0.0, is_bulk, now), Duration::ZERO);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The round trip to a peer. Pure.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// About two seconds of node heartbeats.
+const SAMPLES_MAX: usize = 20;
+
+/// The latest round trips of node heartbeats, which wait for no disk and no partition.
+#[derive(Debug, Default)]
+pub(super) struct RoundTrips(VecDeque<Duration>);
+
+impl RoundTrips {
+    pub(super) fn record(&mut self, took: Duration) {
+        self.0.truncate(SAMPLES_MAX - 1);
+        self.0.push_front(took);
+    }
+
+    /// Load delays some heartbeats, and distance delays all.
+    pub(super) fn shortest(&self) -> Duration {
+        self.0.iter().copied().min().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lasting_delay_counts() {
+        let mut trips = RoundTrips::default();
+        let [near, far] = [1, 70].map(Duration::from_millis);
+        trips.record(near);
+        (1..SAMPLES_MAX).for_each(|_| trips.record(far));
+        assert_eq!(trips.shortest(), near);
+        trips.record(far);
+        assert_eq!(trips.shortest(), far);
+    }
+}

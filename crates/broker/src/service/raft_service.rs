@@ -1,0 +1,32 @@
+//! What the handlers of calls from other brokers share.
+
+use super::append_budget::AppendBudget;
+use super::newest_streams::NewestStreams;
+use crate::disk::flow_control::FlowControl;
+use crate::disk::free_space::FreeSpace;
+use crate::election::elector::Elector;
+use crate::membership::bootstrap::Bootstrap;
+use crate::registry::Registry;
+use crate::replication::peers::Peers;
+
+pub struct RaftService {
+    pub registry: Registry,
+    pub elector: Elector,
+    pub peers: Peers,
+    pub store: evenkeel_raft_storage::StateStore,
+    pub free_space: FreeSpace,
+    pub flow: FlowControl,
+    pub inbound: Inbound,
+    pub bootstrap: Bootstrap,
+}
+
+pub fn not_hosted(group: u32) -> String {
+    format!("partition {group} has no replica on this broker")
+}
+
+/// What the inbound streams of all peers share.
+#[derive(Default)]
+pub struct Inbound {
+    pub(super) newest: NewestStreams,
+    pub(super) budget: AppendBudget,
+}

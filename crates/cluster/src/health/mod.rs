@@ -1,0 +1,58 @@
+//! The one verdict on a cluster's health. Gateways call [`judge`]; the CLI, the console and the metrics show its
+//! result. Pure.
+
+pub mod assessment;
+#[doc(hidden)]
+pub mod example;
+pub mod findings;
+mod operations;
+mod processes;
+pub mod queries;
+pub mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::time::SystemTime;
+
+pub use evenkeel_api::health::{Assessment, Finding, FindingKind, State};
+use evenkeel_protocol::internal::v1::Vitals;
+
+pub use self::operations::Operations;
+pub use self::processes::why_unable_to_return;
+use self::summary::Intent;
+use crate::topology::Topology;
+use crate::topology::published::to_v1;
+
+/// Judges the cluster as one gateway sees it. `gateway` is what that gateway measures about itself.
+pub fn judge(topology: &Topology, operations: &Operations, gateway: &Vitals, now: SystemTime) -> Assessment {
+    let intent = Intent { joint: topology.joint_quorums(), ..operations.intent.clone() };
+    let mut others = processes::findings(topology, gateway, now);
+    others.extend(operations.findings(topology, now));
+    let mut found = assessment::assess_with(&to_v1(topology), &intent, others);
+    let groups = topology.partitions.iter().filter_map(|partition| topology.group(partition.id));
+    found.quorum_margin_min = groups.map(|group| group.quorum_margin()).min().unwrap_or(0);
+    for finding in found.problems.iter_mut().filter(|finding| finding.kind == FindingKind::Unreachable) {
+        finding.fix.push_str(&processes::connection_errors(topology));
+    }
+    found
+}
+
+/// The worst condition, as the gauge `evenkeel_verdict` numbers it.
+pub fn severity(found: &Assessment) -> u8 {
+    let of = |finding: &Finding| match (finding.state, finding.kind.known()) {
+        (State::Unhealthy, Some(FindingKind::Down)) => 8,
+        (State::Unhealthy, Some(FindingKind::Leaderless)) => 6,
+        (State::Unhealthy, _) => 7,
+        (State::Degraded, Some(FindingKind::Unreachable | FindingKind::Refused | FindingKind::LinkCut))
+            if found.quorum_margin_min <= 0 =>
+        {
+            5
+        }
+        (State::Degraded, Some(FindingKind::ReplicaLag | FindingKind::ApplyLag)) => 3,
+        (State::Degraded, _) => 4,
+        (State::Healthy, Some(FindingKind::Unbalanced)) => 2,
+        (State::Healthy, Some(FindingKind::Maintenance)) => 1,
+        (State::Healthy, _) => 0,
+    };
+    found.findings().map(of).max().unwrap_or(0)
+}

@@ -1,0 +1,81 @@
+//! Warnings about rebalances, changes, pools, backups and the layout.
+
+use std::time::{Duration, SystemTime};
+
+use evenkeel_api::health::{Finding, FindingKind};
+use evenkeel_protocol::PartitionId;
+
+use super::summary::Intent;
+use crate::Lead;
+use crate::placement::zone_risks;
+use crate::topology::Topology;
+use crate::words::{self, PARTITIONS_NAMED_MAX, shortened};
+
+/// These limits are those of the alerts.
+const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3600);
+const RUN_IDLE_MAX: Duration = Duration::from_secs(600);
+
+/// What the system group says about the work of operators and applications.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Operations {
+    pub intent: Intent,
+    /// For how long the running rebalance has finished no partition.
+    pub run_idle_for: Duration,
+    /// Partitions that the last rebalance left because their targets lagged.
+    pub skipped_for_lag: Vec<PartitionId>,
+    /// Its id, and the reason.
+    pub stalled_change: Option<(u64, String)>,
+    /// Pools that have shards without an owner.
+    pub unowned_pools: Vec<String>,
+    /// When the last backup began or, if there was none, since when the gateway has known that.
+    pub no_backup_since: Option<SystemTime>,
+}
+
+impl Operations {
+    pub(super) fn findings(&self, topology: &Topology, now: SystemTime) -> Vec<Finding> {
+        let mut found = Vec::new();
+        let mut warn = |kind, what: String, fix: &str| found.push(Finding::warning(kind, what, fix));
+        if let Some(id) = self.intent.running.filter(|_| self.run_idle_for >= RUN_IDLE_MAX) {
+            warn(
+                FindingKind::RebalanceStuck,
+                format!("rebalance {id} is making no progress"),
+                "see `evenkeel rebalance status`",
+            );
+        }
+        let is_misplaced = |id: &PartitionId| {
+            topology.partition(*id).is_some_and(|view| topology.lead(view) == Lead::NotPrimary)
+        };
+        let skipped: Vec<PartitionId> = self.skipped_for_lag.iter().copied().filter(is_misplaced).collect();
+        if !skipped.is_empty() {
+            warn(
+                FindingKind::RebalanceSkipped,
+                format!("the last rebalance skipped {} because of lag", words::groups(&skipped)),
+                "rebalance again once the replicas have caught up",
+            );
+        }
+        if let Some((id, why)) = &self.stalled_change {
+            warn(FindingKind::ChangeStalled, format!("change {id} of the cluster is stalled"), why);
+        }
+        if !self.unowned_pools.is_empty() {
+            let pools = shortened(&self.unowned_pools, PARTITIONS_NAMED_MAX);
+            warn(
+                FindingKind::ShardsUnowned,
+                format!("shards of pool {pools} have no owner"),
+                "start a member, or delete the pool; see `evenkeel pools list`",
+            );
+        }
+        if let Some(age) = self.no_backup_since.and_then(|since| now.duration_since(since).ok())
+            && age > BACKUP_AGE_MAX
+        {
+            warn(
+                FindingKind::BackupOld,
+                format!("there has been no backup for {} hours", age.as_secs() / 3600),
+                "see docs/runbooks/EvenkeelBackupTooOld.md",
+            );
+        }
+        for (what, fix) in topology.map.iter().flat_map(|map| zone_risks(map)) {
+            warn(FindingKind::Layout, what, fix);
+        }
+        found
+    }
+}

@@ -1,0 +1,137 @@
+use std::time::{Duration, UNIX_EPOCH};
+
+use evenkeel_protocol::internal::v1::PeerLink;
+use evenkeel_protocol::v1::Role;
+use evenkeel_protocol::{NodeId, PartitionId};
+
+use super::State::{Degraded, Healthy, Unhealthy};
+use super::{FindingKind as K, *};
+use crate::topology::{BrokerView, PartitionView, ReplicaView};
+
+const NOW: u64 = 1_800_000_000;
+
+type Fault = fn(&mut Topology, &mut Operations);
+
+/// Broker 0 of three leads the only partition.
+fn judged(fault: Fault) -> Assessment {
+    let broker = |node| {
+        let role = if node == 0 { Role::Leader } else { Role::Follower };
+        BrokerView {
+            replicas: vec![ReplicaView { role, lag_entries: Some(0), ..ReplicaView::following(1) }],
+            ..BrokerView::reachable(node)
+        }
+    };
+    let (leader, replicas) = (Some(NodeId(0)), (0..3).map(NodeId).collect());
+    let mut topology = Topology {
+        partitions_count: 1,
+        priority_election: true,
+        brokers: (0..3).map(broker).collect(),
+        partitions: vec![PartitionView {
+            leader,
+            preferred_leader: leader,
+            replicas,
+            ..PartitionView::unknown(1)
+        }],
+        ..Topology::default()
+    };
+    let mut operations = Operations::default();
+    fault(&mut topology, &mut operations);
+    judge(&topology, &operations, &Vitals::default(), UNIX_EPOCH + Duration::from_secs(NOW))
+}
+
+fn assert_found(kind: FindingKind, state: State, fault: Fault) {
+    let found = judged(fault);
+    assert!(found.state == state && found.findings().any(|found| found.kind == kind), "{kind:?}: {found:?}");
+    assert_eq!(severity(&found) > 2, state > Healthy, "{kind:?}");
+}
+
+#[test]
+fn the_condition_of_every_alert_is_a_finding() {
+    assert_eq!(judged(|_, _| ()).findings().count(), 0);
+    let rules = include_str!("../../../../dashboards/rules/alerts.yml");
+    let alerts: Vec<&str> =
+        rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: Evenkeel")).collect();
+    assert!(!alerts.is_empty());
+    for alert in alerts {
+        let (kind, state, fault): (_, _, Fault) = match alert {
+            "ClusterDown" => (K::Down, Unhealthy, |t, _| *t = Topology::default()),
+            "PartitionLeaderless" => (K::Leaderless, Unhealthy, |t, _| t.partitions[0].leader = None),
+            "QuorumMarginZero" => (K::Unreachable, Degraded, |t, _| t.brokers[1].reachable = false),
+            "LeadersUnbalanced" => {
+                (K::Unbalanced, Healthy, |t, _| t.partitions[0].preferred_leader = Some(NodeId(1)))
+            }
+            "RebalanceStuck" => (K::RebalanceStuck, Healthy, |_, o| {
+                (o.intent.running, o.run_idle_for) = (Some(1), Duration::MAX)
+            }),
+            "RebalanceSkippedForLag" => (K::RebalanceSkipped, Healthy, |t, o| {
+                (t.partitions[0].preferred_leader, o.skipped_for_lag) =
+                    (Some(NodeId(1)), vec![PartitionId(1)])
+            }),
+            "ClusterChangeStalled" => {
+                (K::ChangeStalled, Healthy, |_, o| o.stalled_change = Some((1, "why".into())))
+            }
+            "ShardsUnowned" => (K::ShardsUnowned, Healthy, |_, o| o.unowned_pools.push("mailers".into())),
+            "FollowerLag" => {
+                (K::ReplicaLag, Degraded, |t, _| t.brokers[1].replicas[0].lag_bytes = Some(9 << 20))
+            }
+            "SlowFsync" => (K::SlowDisk, Healthy, |t, _| t.brokers[1].vitals.slow_sync_ms = 150),
+            "DiskHangs" => (K::DiskHangs, Degraded, |t, _| t.brokers[1].facts.disk_hangs = true),
+            "DiskFilling" => (K::DiskFilling, Healthy, |t, _| {
+                let facts = &mut t.brokers[1].facts;
+                (facts.disk_free_bytes, facts.disk_size_bytes) = (Some(9), Some(100));
+            }),
+            "StateDamaged" => (K::StateDamaged, Degraded, |t, _| t.brokers[1].facts.state_damaged = true),
+            "ReplicaDiverged" => (K::Diverged, Degraded, |t, _| t.brokers[1].integrity.quarantined.push(1)),
+            "CertificateExpiring" => {
+                (K::Certificate, Healthy, |t, _| t.brokers[1].vitals.certificates_expire_at = Some(NOW + 1))
+            }
+            "SecurityFileUnusable" => {
+                (K::UnusableFile, Healthy, |t, _| t.brokers[1].vitals.unusable_file = "empty".into())
+            }
+            "MaintenanceForgotten" => (K::Maintenance, Healthy, |_, o| o.intent.paused = true),
+            "BackupTooOld" => (K::BackupOld, Healthy, |_, o| o.no_backup_since = Some(UNIX_EPOCH)),
+            // It is about Prometheus, which a cluster need not have.
+            "BrokerNotScraped" => continue,
+            _ => panic!("the alert {alert} has no finding"),
+        };
+        assert_found(kind, state, fault);
+    }
+}
+
+#[test]
+fn half_failures_are_found() {
+    assert_found(K::ApplyLag, Unhealthy, |t, _| t.brokers[0].vitals.unapplied.push(1));
+    assert_found(K::ApplyLag, Degraded, |t, _| t.brokers[1].vitals.unapplied.push(1));
+    assert_found(K::Descriptors, Degraded, |t, _| t.brokers[1].vitals.out_of_descriptors = true);
+    assert_found(K::Certificate, Degraded, |t, _| t.brokers[1].vitals.certificates_expire_at = Some(NOW));
+    assert_found(K::Throttled, Healthy, |t, _| t.brokers[1].vitals.throttles = true);
+    assert_found(K::Relayed, Healthy, |t, _| t.brokers[1].route.via = Some(NodeId(0)));
+    assert_found(K::Distance, Healthy, |t, _| {
+        t.brokers[1].vitals = Vitals {
+            lease_ms: 500,
+            peers: vec![PeerLink { node_id: 0, round_trip_ms: 300 }],
+            ..Vitals::default()
+        }
+    });
+}
+
+#[test]
+fn a_cut_link_costs_the_quorum_margin() {
+    let found = judged(|t, _| t.brokers[1].replicas[0].cut_off = true);
+    assert_eq!(
+        (&*found.problems[0].what, found.quorum_margin_min, severity(&found)),
+        ("broker 0 cannot reach broker 1", 0, 5)
+    );
+}
+
+#[test]
+fn an_expired_certificate_or_an_unusable_file_forbids_a_restart() {
+    for (expires_at, file, is_unable) in [(NOW + 60, "", false), (NOW, "", true), (NOW + 60, "empty", true)] {
+        let vitals = Vitals {
+            certificates_expire_at: Some(expires_at),
+            unusable_file: file.into(),
+            ..Vitals::default()
+        };
+        assert_eq!(why_unable_to_return(&vitals, UNIX_EPOCH + Duration::from_secs(NOW)).is_some(), is_unable);
+    }
+}

@@ -1,0 +1,100 @@
+//! Reads what the verdict on health needs from the system group.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use evenkeel_api::rebalance::{PartitionResult, Run};
+use evenkeel_cluster::Lead;
+use evenkeel_cluster::health::Operations;
+use evenkeel_cluster::topology::Topology;
+use evenkeel_protocol::{ClusterVersion, PartitionId};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use crate::backups;
+use crate::changes::Changes;
+use crate::pools::Pools;
+use crate::runs::Rebalancer;
+use crate::system_store::SystemStore;
+
+/// Health is asked for when things are broken, so it must not wait for long.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Known {
+    operations: Operations,
+    /// The running rebalance and how many partitions it has finished, and since when.
+    progress: Option<((u64, usize), Instant)>,
+}
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct OperationsReader {
+    store: SystemStore,
+    rebalancer: Rebalancer,
+    changes: Changes,
+    pools: Pools,
+    known: Arc<Mutex<Known>>,
+}
+
+impl OperationsReader {
+    pub(crate) fn new(store: SystemStore, rebalancer: Rebalancer, changes: Changes, pools: Pools) -> Self {
+        Self { store, rebalancer, changes, pools, known: Arc::default() }
+    }
+
+    /// As they were last read.
+    pub fn last(&self) -> Operations {
+        self.known.lock().operations.clone()
+    }
+
+    /// What cannot be read keeps its last value.
+    pub async fn read(&self, topology: &Topology) -> Operations {
+        let mut found = self.last();
+        found.intent.unknown = Some("the gateway cannot read it from the system group".to_owned());
+        if topology.has_system_leader() {
+            let _ = timeout(READ_TIMEOUT, Box::pin(self.read_into(&mut found, topology))).await;
+        }
+        self.known.lock().operations = found.clone();
+        found
+    }
+
+    async fn read_into(&self, found: &mut Operations, topology: &Topology) -> Option<()> {
+        found.intent.paused = self.store.ownership().await.ok()?.paused;
+        found.intent.unknown = None;
+        if topology.cluster_version >= ClusterVersion::V0_3 {
+            let last_backup = backups::last_begun_at(&self.store).await.ok()?;
+            found.no_backup_since = last_backup.or(found.no_backup_since).or_else(|| Some(SystemTime::now()));
+            found.stalled_change = match self.changes.active_id().await.ok()? {
+                Some(id) => self.changes.get(id).await.ok()?.stalled.map(|why| (id, why)),
+                None => None,
+            };
+            found.unowned_pools = self.pools.with_unowned_shards().await.ok()?;
+        }
+        // A run has an entry for each partition, so none is read without a reason.
+        let is_misplaced = topology.partitions.iter().any(|view| topology.lead(view) == Lead::NotPrimary);
+        let (running, last) = if is_misplaced || self.rebalancer.is_running().await.ok()? {
+            let balance = self.rebalancer.balance(None).await.ok()?;
+            (
+                balance.running_rebalance.filter(|run| run.finished_at.is_none()),
+                balance.last_completed_rebalance,
+            )
+        } else {
+            (None, None)
+        };
+        found.intent.running = running.as_ref().map(|run| run.rebalance_id);
+        found.run_idle_for = running.as_ref().map_or(Duration::ZERO, |run| self.idle_for(run));
+        let partitions = last.iter().filter(|_| running.is_none()).flat_map(|run| &run.partitions);
+        let skipped =
+            partitions.filter(|partition| partition.result == Some(PartitionResult::LagTooHigh.into()));
+        found.skipped_for_lag = skipped.map(|partition| PartitionId(partition.partition_id)).collect();
+        Some(())
+    }
+
+    fn idle_for(&self, run: &Run) -> Duration {
+        let now =
+            (run.rebalance_id, run.partitions.iter().filter(|partition| partition.result.is_some()).count());
+        let progress = &mut self.known.lock().progress;
+        progress.take_if(|(before, _)| *before != now);
+        progress.get_or_insert((now, Instant::now())).1.elapsed()
+    }
+}

@@ -1,0 +1,60 @@
+//! Gathers what the verdict on health depends on, and exports the verdict as metrics.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use evenkeel_cluster::health::{Assessment, Operations, judge};
+use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_controller::operations::OperationsReader;
+use evenkeel_protocol::internal::v1::Vitals;
+use evenkeel_transport::Security;
+use tokio::sync::watch;
+
+use crate::metric_definitions;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Verdicts {
+    pub(crate) topology: watch::Receiver<SharedTopology>,
+    pub(crate) operations: OperationsReader,
+    pub(crate) security: Security,
+}
+
+impl Verdicts {
+    /// Reads the system group first.
+    pub(crate) async fn current(&self) -> Assessment {
+        let topology = self.topology.borrow().clone();
+        let operations = self.operations.read(&topology).await;
+        let topology = self.topology.borrow().clone();
+        self.judge(&topology, &operations)
+    }
+
+    /// With what was last read from the system group.
+    pub(crate) fn of(&self, topology: &Topology) -> Assessment {
+        self.judge(topology, &self.operations.last())
+    }
+
+    fn judge(&self, topology: &Topology, operations: &Operations) -> Assessment {
+        let expire_at =
+            self.security.certificates_expire_at().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let own = Vitals {
+            certificates_expire_at: expire_at.map(|at| at.as_secs()),
+            unusable_file: self.security.unusable_file().unwrap_or_default(),
+            out_of_descriptors: evenkeel_server::descriptors::are_exhausted(),
+            ..Vitals::default()
+        };
+        judge(topology, operations, &own, SystemTime::now())
+    }
+
+    /// Never returns.
+    pub(crate) async fn export(self) {
+        let mut before = Assessment::default();
+        loop {
+            let found = self.current().await;
+            metric_definitions::verdict(&before, &found);
+            before = found;
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}

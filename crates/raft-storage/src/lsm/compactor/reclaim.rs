@@ -1,0 +1,147 @@
+//! Frees the space of deleted and replaced rows, by compacting everything into the last level.
+
+use std::io;
+use std::time::Instant;
+
+use lsm_tree::AbstractTree;
+
+use super::picker::{
+    Compaction, Deletes, LAST_LEVEL, Waste, fits_one_level, level_below, parts_of_full_compaction,
+};
+use super::worker::PAUSE_FACTOR;
+use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, Worker};
+
+/// lsm-tree rewrites a quarter of the stale blob files in each compaction.
+const ROUNDS_MAX: usize = 8;
+/// Another round follows if the last one freed this fraction of the waste.
+const PROGRESS_SHARE: u64 = 16;
+
+impl Worker {
+    /// Runs full compactions if deletes or wasted space justify them, and then pauses.
+    pub(super) fn reclaim(&mut self) -> io::Result<()> {
+        let began = Instant::now();
+        let levels = self.bytes_of_levels();
+        let deletes = Deletes {
+            count: self.deletes().saturating_sub(self.deletes_left),
+            has_dead: self.has_dead,
+            table_bytes: levels.iter().sum(),
+            fit_one_level: fits_one_level(&levels, self.sizes.one_level_bytes_max),
+            load_is_light: self.load_is_light(),
+            space_is_low: self.throttle.is_space_low(),
+        };
+        self.overhead = self.waste().map_or(self.overhead, |waste| waste.bytes.min(self.overhead));
+        if began < self.paused_until || !(deletes.are_worth_compacting() || self.is_wasteful()) {
+            return Ok(());
+        }
+        let reclaimed = self.reclaim_now(deletes.space_is_low);
+        self.output_bytes_max = None;
+        tracing::debug!(?deletes, left = ?self.waste(), took = ?began.elapsed(), "reclaimed space");
+        self.paused_until = Instant::now() + began.elapsed() * PAUSE_FACTOR;
+        reclaimed
+    }
+
+    fn reclaim_now(&mut self, space_is_low: bool) -> io::Result<()> {
+        // The active memtable is written as a table first, and compacted with the others.
+        let flushed = 2 * self.memtables.bytes();
+        self.output_bytes_max = self.waste().map(|waste| waste.compacted_bytes_max());
+        let mut cost = self.cost_of_all()?;
+        cost.tables += flushed;
+        if !self.has_space(Compaction::Down(0, LAST_LEVEL), cost)
+            || space_is_low && !self.throttle.has_lasting_space(cost.written())
+        {
+            self.output_bytes_max = None;
+            return if self.throttle.has_space(flushed) { self.compact_in_parts() } else { Ok(()) };
+        }
+        for round in 0..ROUNDS_MAX {
+            let before = self.waste();
+            // What was deleted since the last round is found dead by this one, and would go with another.
+            self.has_dead = round == 0 || self.memtables.deletes() > 0;
+            let is_complete = self.compact_all()?;
+            let has_freed = before
+                .zip(self.waste())
+                .is_some_and(|(before, after)| after.bytes < before.bytes - before.bytes / PROGRESS_SHARE);
+            // A blob file without live values is freed only by the compaction after the one that finds this out.
+            if round == 0 && space_is_low || self.is_wasteful() && (round == 0 || has_freed) {
+                continue;
+            }
+            // Rows that were deleted meanwhile are no overhead.
+            if is_complete
+                && self.is_wasteful()
+                && let Some((before, after)) = before.zip(self.waste())
+                && after.live >= before.live
+            {
+                self.overhead = after.bytes;
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    /// Compacts from the top down, so that tombstones meet their rows in one pass. Returns whether it could
+    /// drop every row that was dead when it began.
+    fn compact_all(&mut self) -> io::Result<bool> {
+        self.output_bytes_max = self.waste().map(|waste| waste.compacted_bytes_max());
+        self.seal_and_write()?;
+        let is_pinned = self.tree.get_highest_persisted_seqno() >= Some(self.tree.gc_watermark());
+        let mut from = 0;
+        while from < LAST_LEVEL && !self.throttle.is_stopping() {
+            let to = level_below(&self.bytes_of_levels(), from);
+            if !self.try_compactions([Compaction::Down(from, to)])? {
+                break;
+            }
+            from = to;
+        }
+        // Deletes in memory are not counted: they were made meanwhile.
+        self.deletes_left = self.tree.tombstone_count();
+        Ok(from == LAST_LEVEL && !is_pinned)
+    }
+
+    /// Moves tombstones down a few tables at a time, because the live rows do not fit on the disk twice.
+    fn compact_in_parts(&self) -> io::Result<()> {
+        if self.memtables.deletes() > 0 && !self.is_l0_due() {
+            self.seal_and_write()?;
+        }
+        'parts: while !self.throttle.is_stopping() && !self.is_l0_due() {
+            for part in parts_of_full_compaction(&self.bytes_of_levels()) {
+                if self.try_compaction(part)? == Attempt::Compacted {
+                    continue 'parts;
+                }
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    /// `None` while the live bytes are unknown.
+    fn waste(&self) -> Option<Waste> {
+        let live = (*self.live_bytes.lock())?;
+        let memtable_bytes = FILES_OF_MEMTABLE * self.sizes.file_bytes;
+        Some(Waste {
+            live,
+            bytes: self.tree.disk_space().saturating_sub(live),
+            overhead: self.overhead,
+            memtable_bytes,
+        })
+    }
+
+    fn is_wasteful(&self) -> bool {
+        self.waste().is_some_and(|waste| {
+            waste.is_worth_compacting(self.load_is_light() || self.throttle.is_space_low())
+        })
+    }
+
+    /// Number of tombstones.
+    fn deletes(&self) -> u64 {
+        self.tree.tombstone_count() + self.memtables.deletes()
+    }
+
+    /// Returns once everything that was committed is in tables, or when the compactor has to stop.
+    fn seal_and_write(&self) -> io::Result<()> {
+        self.memtables.seal_active();
+        while self.memtables.unwritten() > 0 && !self.throttle.is_stopping() {
+            self.memtables.check()?;
+            self.memtables.wait(INTERVAL);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,49 @@
+//! Space that returns without further writes.
+
+use super::*;
+
+fn delete(database: &TreeDatabase, numbers: impl Iterator<Item = u32>) {
+    let mut rows = Rows::default();
+    numbers.for_each(|number| rows.remove(number.to_be_bytes()));
+    database.commit(rows, false).unwrap();
+}
+
+#[test]
+fn an_idle_database_shrinks_to_its_live_rows() {
+    for bytes in [1000, 4000] {
+        let dir = tempfile::tempdir().unwrap();
+        let database = with_memtables_of_64_kib(dir.path());
+        (0..1_000).for_each(|number| commit(&database, scattered(number), bytes));
+        delete(&database, (0..1_000).filter(|number| number % 4 != 0).map(scattered));
+        database.set_live_bytes(Some(250 * bytes as u64));
+        wait_until("space to return", || database.backlog().disk_bytes < 400 * bytes as u64);
+        assert!((0..1_000).all(|number| has(&database, scattered(number)) == (number % 4 == 0)));
+    }
+}
+
+#[test]
+fn space_returns_although_the_live_rows_do_not_fit_twice() {
+    const ROWS: u32 = 40_000;
+    let dir = tempfile::tempdir().unwrap();
+    let options =
+        StoreOptions { memtable_bytes: 256 << 10, free_bytes_min: 1 << 30, ..StoreOptions::default() };
+    let free = Arc::new(AtomicU64::new(2 << 30));
+    let reported = free.clone();
+    let sizes = Sizes { one_level_bytes_max: 0, ..Sizes::new(options.memtable_bytes) };
+    let database =
+        TreeDatabase::open_with(dir.path(), &options, Arc::new(move || Some(reported.load(Relaxed))), sizes)
+            .unwrap();
+    // In order, so that the last level consists of many small tables, like that of a large database.
+    (0..ROWS).for_each(|number| commit(&database, number, 300));
+    database.persist().unwrap();
+    wait_until("compactions", || database.backlog().l0_tables == 0);
+    let before = database.backlog().disk_bytes;
+    for first in [0, 2] {
+        delete(&database, (first..ROWS).step_by(4));
+        database.persist().unwrap();
+    }
+    free.store((48 + 4) << 20, Relaxed);
+    database.set_live_bytes(Some(before / 2));
+    wait_until("space to return", || database.backlog().disk_bytes < before * 3 / 4);
+    assert!((0..ROWS).all(|number| has(&database, number) == (number % 2 == 1)));
+}

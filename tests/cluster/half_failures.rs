@@ -1,0 +1,138 @@
+//! Faults that stop no process: the cluster works around them, and its verdict names them.
+
+use evenkeel_api::health::{Assessment, FindingKind, State};
+use evenkeel_harness::faulty_syncs::Syncs;
+use evenkeel_harness::{
+    Cluster, Load, Process, RELAXED_LEASE, Spec, all_led, http, leaders, leads_per_broker, terms, wait_until,
+};
+use http::Method;
+
+use super::connectivity::{near_brokers, proxy_to};
+use super::fsync_failures::arm;
+use super::high_latency::reaches;
+use crate::cluster::identity::{command, until_printed};
+
+/// Waits until the verdict has this many findings of the kind.
+pub async fn until_found(cluster: &Cluster, kind: FindingKind, count: usize) -> Assessment {
+    wait_until(&format!("{count} finding(s) of {kind:?}"), async || {
+        let text = http(Method::GET, &cluster.api("/v1/health")).await?.text();
+        let verdict: Assessment = serde_json::from_str(&text).unwrap();
+        if verdict.findings().filter(|found| found.kind == kind).count() == count {
+            Ok(verdict)
+        } else {
+            Err(text)
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_reaches_a_cut_off_broker_through_another() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
+    let (mut brokers, (address, link)) = (near_brokers(&cluster), proxy_to(&cluster, 1).await);
+    brokers[1] = address;
+    cluster.gateways[0].kill();
+    reaches(&cluster.config_file(0).with_file_name("gateway-0.toml"), &brokers);
+    cluster.gateways[0].restart();
+    let before = terms(&cluster.wait_for("all leaders", all_led).await);
+    let load = Load::with_retries(&cluster.client(), 2);
+    load.progress(50).await;
+
+    link.abort();
+    until_found(&cluster, FindingKind::Relayed, 1).await;
+    load.progress(100).await;
+    assert_eq!(terms(&cluster.topology().await), before);
+    assert_eq!(command(&cluster, "drain 1").await.0, 0);
+    let ledger = load.stop().await;
+    ledger.assert_no_failures();
+    ledger.check(&cluster.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_disk_costs_its_leaderships_unless_all_are_slow() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
+    let flags = [0, 1, 2].map(|node| Syncs::AreSlow.flag(folder.path(), node));
+    for (node, flag) in flags.iter().enumerate() {
+        arm(&mut cluster, node, Syncs::AreSlow, flag).await;
+    }
+    let before = leaders(&cluster.rebalance_until_balanced().await);
+    let load = Load::with_retries(&cluster.client(), 4);
+
+    flags.iter().for_each(|flag| std::fs::write(flag, "").unwrap());
+    assert_eq!(until_found(&cluster, FindingKind::SlowDisk, 3).await.state, State::Healthy);
+    load.progress(100).await;
+    assert_eq!(leaders(&cluster.topology().await), before);
+
+    flags[1..].iter().for_each(|flag| std::fs::remove_file(flag).unwrap());
+    cluster.wait_for("the others to lead", |view| all_led(view) && leads_per_broker(view)[0] == 0).await;
+    std::fs::remove_file(&flags[0]).unwrap();
+    until_found(&cluster, FindingKind::SlowDisk, 0).await;
+    cluster.rebalance_until_balanced().await;
+    load.stop().await.assert_no_failures();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_with_a_hung_disk_is_replaced() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(Spec::new(4, 4).broker("cluster.replace_after", "8s")).await;
+    let flag = Syncs::Hang.flag(folder.path(), 3);
+    arm(&mut cluster, 3, Syncs::Hang, &flag).await;
+    let load = Load::with_retries(&cluster.client(), 2);
+    cluster.brokers[3].expect_exit();
+    std::fs::write(&flag, "").unwrap();
+    until_found(&cluster, FindingKind::DiskHangs, 1).await;
+    cluster
+        .wait_for("three brokers to hold everything", |view| view.brokers.len() == 3 && all_led(view))
+        .await;
+    load.stop().await.check(&cluster.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_without_file_descriptors_says_so() {
+    use rustix::process::{Resource, getrlimit, prlimit};
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    cluster.wait_for_data_format(4).await;
+    let (pid, mut limit) = (Some(cluster.brokers[0].pid()), getrlimit(Resource::Nofile));
+    limit.current = Some(5);
+    let before = prlimit(pid, Resource::Nofile, limit).unwrap();
+    let _waiting = std::net::TcpStream::connect(("127.0.0.1", cluster.ports.brokers[0].0)).unwrap();
+    assert_eq!(until_found(&cluster, FindingKind::Descriptors, 1).await.state, State::Degraded);
+    prlimit(pid, Resource::Nofile, before).unwrap();
+    until_found(&cluster, FindingKind::Descriptors, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unowned_shards_are_a_warning_in_the_command_and_the_metric() {
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    cluster.wait_for_map("a map", |_| true).await;
+    let mut member = Process::start(
+        "member",
+        [
+            "pools",
+            "run",
+            "jobs",
+            "--timeout",
+            "5s",
+            "--shards",
+            "4",
+            "--api",
+            &cluster.api(""),
+            "--gateway",
+            &format!("127.0.0.1:{}", cluster.ports.gateways[0][0]),
+            "--",
+            "sleep",
+            "60",
+        ],
+        &cluster.config_file(0).with_file_name("member.log"),
+    );
+    until_printed(&cluster, "pools list", "jobs").await;
+    member.kill();
+    assert_eq!(until_printed(&cluster, "health", "shards of pool jobs have no owner").await.0, 0);
+    wait_until("the metric to follow", async || {
+        let found =
+            cluster.scrape_gateway(0).await?.value("evenkeel_health_findings", &[("kind", "SHARDS_UNOWNED")]);
+        if found == Some(1.0) { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
+}

@@ -1,0 +1,158 @@
+//! Chooses the faults, and compares what the gateway says with what they must have done.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use axum::Router;
+use evenkeel_api::health::{Assessment, FindingKind, State};
+use evenkeel_api::rebalance::{Balance, BalanceState};
+use evenkeel_gateway::{InProcess, Options};
+use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use crate::checker::Shared;
+use crate::http_call::call;
+use crate::machine::contacts;
+use crate::network;
+use crate::records::Records;
+use crate::rng::SeededRng;
+use crate::scripted::{POLL_INTERVAL, until};
+use crate::shape::Shape;
+
+/// By then the verdict must show a fault, and the cluster must have worked around it.
+const NOTICED_WITHIN: Duration = Duration::from_secs(10);
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// `None` is the gateway.
+    Cut {
+        from: Option<usize>,
+        to: Option<usize>,
+        is_one_way: bool,
+    },
+    SlowDisk(usize, Duration),
+    Down(usize),
+}
+
+pub struct Operator {
+    shape: Shape,
+    shared: Shared,
+    rng: SeededRng,
+    /// Each with whether it begins.
+    faults: mpsc::Sender<(Fault, bool)>,
+    records: Records,
+    _gateway: InProcess,
+    routes: Router,
+}
+
+impl Operator {
+    pub fn new(seed: u64, shape: Shape, shared: Shared, faults: mpsc::Sender<(Fault, bool)>) -> Result<Self> {
+        let mut options = Options::default();
+        options.cluster.brokers = contacts(shape.brokers);
+        let gateway = InProcess::start(&options, &network::dialer())?;
+        let (records, rng) =
+            (Records::new(shape.partitions, shared.clone()), SeededRng::new(seed, "half-failures"));
+        Ok(Self { shape, shared, rng, faults, records, routes: gateway.api(), _gateway: gateway })
+    }
+
+    pub async fn run(mut self, length: Duration) -> Result<()> {
+        let end = Instant::now() + length;
+        self.recover().await?;
+        while Instant::now() < end {
+            let fault = self.draw();
+            self.shared.lock().event("lasting faults", &format!("{fault:?}"));
+            self.faults.send((fault, true)).await?;
+            let noticed_by = Instant::now() + NOTICED_WITHIN;
+            while Instant::now() < noticed_by {
+                self.is_served().await;
+            }
+            self.check_verdict(fault).await?;
+            self.faults.send((fault, false)).await?;
+            self.shared.lock().note("the fault ends");
+            self.recover().await?;
+            self.rebalance().await?;
+        }
+        Ok(())
+    }
+
+    fn draw(&mut self) -> Fault {
+        let (brokers, rng) = (self.shape.brokers, &mut self.rng);
+        match rng.index(5) {
+            0 => Fault::Down(rng.index(brokers)),
+            1 => Fault::SlowDisk(rng.index(brokers), rng.millis(120, 300)),
+            _ => {
+                let from = rng.index(brokers + 1);
+                let to = (from + 1 + rng.index(brokers)) % (brokers + 1);
+                Fault::Cut { from: from.checked_sub(1), to: to.checked_sub(1), is_one_way: rng.percent(50) }
+            }
+        }
+    }
+
+    async fn is_served(&mut self) -> bool {
+        sleep(WRITE_INTERVAL).await;
+        self.records.check(&self.routes).await.is_empty() && self.records.write(&self.routes).await
+    }
+
+    async fn check_verdict(&mut self, fault: Fault) -> Result<()> {
+        let verdict: Assessment = self.get("/v1/health").await?;
+        let has = |kind: FindingKind| verdict.findings().any(|finding| finding.kind == kind);
+        let is_true = match fault {
+            Fault::Down(_) => verdict.state == State::Degraded,
+            Fault::SlowDisk(..) => has(FindingKind::SlowDisk),
+            Fault::Cut { from: Some(a), to: Some(b), .. } => {
+                let balance: Balance = self.get("/cluster/v2/rebalance").await?;
+                let groups = self.shape.groups();
+                let costs_replica = balance.partitions.iter().any(|partition| {
+                    [a, b].iter().all(|node| groups[partition.partition_id as usize].contains(node))
+                        && [a, b].iter().any(|node| partition.current_leader == Some(node.to_string()))
+                });
+                !costs_replica || verdict.state == State::Degraded && has(FindingKind::LinkCut)
+            }
+            Fault::Cut { .. } => has(FindingKind::Relayed),
+        };
+        ensure!(is_true, "after {NOTICED_WITHIN:?} of {fault:?}, the verdict is {verdict:?}");
+        ensure!(
+            self.is_served().await,
+            "after {NOTICED_WITHIN:?} of {fault:?}, requests still fail: {verdict:?}"
+        );
+        Ok(())
+    }
+
+    async fn recover(&mut self) -> Result<()> {
+        until("a sound cluster to be healthy", async || {
+            ensure!(self.is_served().await, "a request has failed");
+            let verdict: Assessment = self.get("/v1/health").await?;
+            let is_left = verdict
+                .findings()
+                .any(|finding| finding.kind == FindingKind::SlowDisk || finding.kind == FindingKind::Relayed);
+            ensure!(verdict.state == State::Healthy && !is_left, "{verdict:?}");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn rebalance(&mut self) -> Result<()> {
+        let started = call(self.routes.clone(), "POST", "/cluster/v2/rebalance", Vec::new()).await;
+        ensure!(started.status.is_success(), "the rebalance was refused: {started}");
+        let mut is_served = true;
+        let ended = until("the rebalance to end", async || {
+            let poll_at = Instant::now() + 4 * POLL_INTERVAL;
+            while Instant::now() < poll_at {
+                is_served &= self.is_served().await;
+            }
+            let balance: Balance = self.get("/cluster/v2/rebalance").await?;
+            ensure!(balance.running_rebalance.is_none(), "{balance:?}");
+            Ok(balance)
+        })
+        .await?;
+        ensure!(is_served, "a request failed during a rebalance: {ended:?}");
+        ensure!(ended.state == BalanceState::Balanced, "one rebalance was not enough: {ended:?}");
+        Ok(())
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        call(self.routes.clone(), "GET", path, Vec::new()).await.json().map_err(anyhow::Error::msg)
+    }
+}
