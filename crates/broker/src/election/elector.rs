@@ -199,7 +199,7 @@ impl Elector {
     /// This replica granted a pre-vote, so campaigning now would only split the vote. Under load, the stagger
     /// alone does not keep candidates apart. The request for the vote follows a round trip later.
     pub fn promised(&self, partition: PartitionId, distance: Duration) {
-        let until = clock::now() + self.0.times.stagger + distance * 3 / 2;
+        let until = clock::now() + self.0.times.stagger + with_margin(distance);
         self.0.state.lock().schedule.hold(partition.0, Some(until));
     }
 
@@ -303,7 +303,7 @@ impl Elector {
         let now = clock::now();
         let voting = replica.raft_metrics().state == ServerState::Candidate;
         let in_flight =
-            replica.quorum_distance() * 3 / 2 + if voting { self.0.times.lease } else { Duration::ZERO };
+            with_margin(replica.quorum_distance()) + if voting { self.0.times.lease } else { Duration::ZERO };
         let mut state = self.0.state.lock();
         let last = state.campaigned_at.get(&replica.partition());
         if last.is_some_and(|at| now - *at < in_flight) {
@@ -323,7 +323,7 @@ impl Elector {
         let defers = self.0.order == Order::ByRank && !distance.is_zero() && state.deferred.insert(partition);
         if defers {
             state.schedule.skip_campaign(partition.0);
-            state.schedule.hold(partition.0, Some(clock::now() + distance * 3 / 2));
+            state.schedule.hold(partition.0, Some(clock::now() + with_margin(distance)));
             self.0.wake.notify_one();
         }
         defers
@@ -368,6 +368,11 @@ impl Elector {
             }
         }
     }
+}
+
+/// The measured round trip is the shortest recent one, and a message may take longer.
+fn with_margin(round_trip: Duration) -> Duration {
+    round_trip * 3 / 2
 }
 
 async fn campaign(replica: Arc<Replica>, failures: u32) {
