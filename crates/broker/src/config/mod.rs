@@ -340,7 +340,7 @@ impl Settings for Options {
         ("cluster.zone", "This broker's rack or availability zone; replicas are spread over zones"),
         (
             "cluster.replace_after",
-            "How long a broker may be down before its replicas are rebuilt on the others; 0s: never",
+            "How long a broker may be down, or its disk hung, before its replicas are rebuilt on the others; 0s: never",
         ),
         ("cluster.partitions", "Number of partitions; fixed once there is data"),
         (
