@@ -4,6 +4,7 @@
 //! memtables into L0 tables, [`compactor`] compacts them, and [`failure`] reports damage.
 
 mod background_check;
+mod blob_relocation;
 mod compactor;
 pub(crate) mod database;
 mod deferred_drop;

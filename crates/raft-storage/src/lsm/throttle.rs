@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use lsm_tree::file::BLOBS_FOLDER;
 
+use super::blob_relocation::BlobRelocation;
 use super::incremental_sync::IncrementalSync;
 use super::reservation::{AHEAD_BYTES, BorrowedSpace, Reservation};
 use crate::background_priority::{STEP, pause_after, yield_if_due};
@@ -186,6 +187,7 @@ impl ThrottleFilters {
         ThrottleFilter {
             throttle,
             reservation: Reservation::take(),
+            relocation: BlobRelocation::take(),
             incremental_sync,
             blobs_dir,
             items: 0,
@@ -208,6 +210,7 @@ impl Factory for ThrottleFilters {
 struct ThrottleFilter {
     throttle: Throttle,
     reservation: Option<Reservation>,
+    relocation: BlobRelocation,
     incremental_sync: IncrementalSync,
     blobs_dir: PathBuf,
     items: u32,
@@ -247,7 +250,7 @@ impl CompactionFilter for ThrottleFilter {
         if item.is_indirection() || self.items.is_multiple_of(ITEMS_PER_CHECK) {
             self.pause()?;
         }
-        Ok(Verdict::Keep)
+        self.relocation.verdict(&item)
     }
 
     /// Makes the names of rewritten blob files durable before the manifest refers to them. lsm-tree (3.1.10)

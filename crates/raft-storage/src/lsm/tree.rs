@@ -71,8 +71,11 @@ impl StateTree {
         // lsm-tree would decide what is visible whenever it changes its tables, even in the middle of a
         // commit.
         let unused = SequenceNumberCounter::default();
-        let large_values =
-            KvSeparationOptions::default().separation_threshold(BLOB_BYTES_MIN).file_target_size(file_bytes);
+        // See `blob_relocation` for the cutoff.
+        let large_values = KvSeparationOptions::default()
+            .separation_threshold(BLOB_BYTES_MIN)
+            .file_target_size(file_bytes)
+            .age_cutoff(0.0);
         let filter = |policy| FilterPolicyEntry::Bloom(policy);
         let path = directory.join(TREE_DIR);
         let config = Config::new(&path, seqnos.clone(), unused)

@@ -1,13 +1,12 @@
 //! What a compaction of tables will write, estimated before it begins.
 //!
-//! Along with the tables, lsm-tree rewrites blobs that are left in files with many dead ones (3.1.10,
-//! `pick_blob_files_to_rewrite`). It takes the oldest of these files, and leaves alone those that other
-//! tables refer to. Everything is written before anything is removed.
+//! Along with the tables, it [relocates](crate::lsm::blob_relocation) the live values of stale blob files.
+//! Everything is written before anything is removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use lsm_tree::blob_tree::FragmentationMap;
-use lsm_tree::{AbstractTree, AnyTree, KvSeparationOptions, TableId};
+use lsm_tree::{AbstractTree, AnyTree, TableId};
 
 /// All in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,26 +17,24 @@ pub(super) struct CompactionCost {
     pub(super) values: u64,
     /// …and the dead ones in the same files, which are reclaimed.
     pub(super) dead: u64,
-    /// Held in memory meanwhile: a buffer and a value for each file that is rewritten.
-    pub(super) memory: u64,
+
     /// The part of the tables that consists of tombstones. lsm-tree does not pass these to the compaction
     /// filter.
     pub(super) deletes: u64,
 }
 
-/// lsm-tree's buffer for each such file.
-const BUFFER_BYTES: u64 = 32_000;
+/// One compaction relocates at most this much, which bounds the keys that it holds in memory.
+const RELOCATED_BYTES_MAX: u64 = 2 << 30;
 /// The most that a tombstone takes in a table, unless its key is very long.
 const DELETE_BYTES_MAX: u64 = 256;
 
 /// A blob file.
 #[derive(Clone, Copy, Debug, Default)]
 struct BlobFile {
+    id: u64,
     live: u64,
     dead: u64,
-    /// Mean size of the values that a table refers to, for the table where it is largest: the values are read
-    /// in that table's order.
-    value: u64,
+
     /// A table that is compacted refers to it.
     is_input: bool,
     /// Another table refers to it.
@@ -49,8 +46,26 @@ impl CompactionCost {
     pub(super) fn written(self) -> u64 {
         self.tables + self.values
     }
+}
 
-    /// The cost of compacting the tables that `is_input` selects.
+/// How much rewriting the space of dead blobs is worth.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// Most stale files are left for later, when more of them is dead.
+    Routine,
+    Reclaiming,
+    SpaceIsLow,
+}
+
+/// The input of a compaction.
+pub(super) struct Estimate {
+    /// The cost without any blobs.
+    pub(super) tables: CompactionCost,
+    files: Vec<BlobFile>,
+}
+
+impl Estimate {
+    /// For the tables that `is_input` selects.
     pub(super) fn of(tree: &AnyTree, is_input: impl Fn(TableId) -> bool) -> lsm_tree::Result<Self> {
         let version = tree.current_version();
         let all_dead = version.gc_stats();
@@ -69,7 +84,7 @@ impl CompactionCost {
             for part in table.list_blob_file_references()?.into_iter().flatten() {
                 let file = files.entry(part.blob_file_id).or_default();
                 file.live += part.on_disk_bytes;
-                file.value = file.value.max(part.on_disk_bytes / part.len.max(1) as u64);
+                file.id = part.blob_file_id;
                 file.is_input |= is_input;
                 file.is_referenced_elsewhere |= !is_input;
             }
@@ -83,79 +98,74 @@ impl CompactionCost {
                 file.dead = only.stale_bytes();
             }
         }
-        let options = tree.tree_config().kv_separation_opts.as_ref();
-        let values = options.map(|options| blob_rewrite_cost(files.into_values(), options));
-        Ok(Self { tables, deletes, ..values.unwrap_or_default() })
+        let tables = CompactionCost { tables, deletes, ..CompactionCost::default() };
+        Ok(Self { tables, files: files.into_values().collect() })
     }
-}
 
-/// What a compaction costs for blobs alone. The oldest file comes first. Pure.
-fn blob_rewrite_cost(files: impl Iterator<Item = BlobFile>, options: &KvSeparationOptions) -> CompactionCost {
-    let has_many_dead =
-        |file: &BlobFile| file.dead as f32 >= options.staleness_threshold * (file.live + file.dead) as f32;
-    let files: Vec<_> = files.filter(|file| file.is_input && has_many_dead(file)).collect();
-    let oldest = (files.len() as f32 * options.age_cutoff) as usize;
-    let written = files[..oldest].iter().filter(|file| !file.is_referenced_elsewhere);
-    written.fold(CompactionCost::default(), |cost, file| CompactionCost {
-        values: cost.values + file.live,
-        dead: cost.dead + file.dead,
-        memory: cost.memory + BUFFER_BYTES + file.value,
-        ..cost
-    })
+    /// The cost with as many stale blob files as `fits` allows, and their ids. Those with the largest share of
+    /// dead values come first. Pure.
+    pub(super) fn with_blobs(
+        self,
+        urgency: Urgency,
+        fits: impl Fn(CompactionCost) -> bool,
+    ) -> (CompactionCost, HashSet<u64>) {
+        let (live_per_dead_max, share_taken) = match urgency {
+            Urgency::Routine => (3, 4),
+            Urgency::Reclaiming => (7, 1),
+            Urgency::SpaceIsLow => (31, 1),
+        };
+        let Self { tables: mut cost, mut files } = self;
+        files.retain(|file| {
+            file.is_input && !file.is_referenced_elsewhere && file.live <= file.dead * live_per_dead_max
+        });
+        files.sort_by_key(|file| 1024 * file.live / file.dead.max(1));
+        let mut ids = HashSet::new();
+        for file in &files[..files.len() / share_taken] {
+            let with_file =
+                CompactionCost { values: cost.values + file.live, dead: cost.dead + file.dead, ..cost };
+            if with_file.values > RELOCATED_BYTES_MAX || !fits(with_file) {
+                break;
+            }
+            cost = with_file;
+            ids.insert(file.id);
+        }
+        (cost, ids)
+    }
+
+    /// Whether the tree has blob files that no table refers to.
+    pub(super) fn has_dead_files(tree: &AnyTree) -> lsm_tree::Result<bool> {
+        Ok(tree.stale_blob_bytes() > 0 && tree.blob_file_count() > Self::of(tree, |_| true)?.files.len())
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use lsm_tree::compaction::PullDown;
 
     use super::*;
 
     const MB: u64 = 1 << 20;
 
     #[test]
-    fn only_old_and_stale_blob_files_are_rewritten() {
+    fn the_stalest_blob_files_that_fit_are_rewritten() {
         let file = |dead: u64| BlobFile {
-            live: 16 * MB - dead,
-            dead,
-            value: MB,
+            live: (16 - dead) * MB,
+            dead: dead * MB,
             is_input: true,
-            is_referenced_elsewhere: false,
+            ..BlobFile::default()
         };
-        let kept = BlobFile { is_referenced_elsewhere: true, ..file(8 * MB) };
-        let of_others = BlobFile { is_input: false, ..kept };
-        let table = [
-            // A single dead value in each does not count, however many files there are.
-            (vec![file(64 << 10); 4_000], (0, 0)),
-            (vec![file(4 * MB); 4_000], (12_000 * MB, 4_000 * MB)),
-            (vec![file(8 * MB); 3], (0, 0)),
-            (
-                [vec![file(MB); 100], vec![file(8 * MB); 4], vec![file(12 * MB); 4]].concat(),
-                (16 * MB, 16 * MB),
-            ),
-            ([vec![of_others; 100], vec![kept; 2], vec![file(8 * MB); 6]].concat(), (0, 0)),
-            ([vec![kept; 2], vec![file(8 * MB); 10]].concat(), (8 * MB, 8 * MB)),
-        ];
-        for (files, expected) in table {
-            let reported = format!("{} files, first {:?}", files.len(), files[0]);
-            let cost = blob_rewrite_cost(files.into_iter(), &KvSeparationOptions::default());
-            assert_eq!((cost.values, cost.dead), expected, "{reported}");
-        }
-    }
-
-    #[test]
-    fn memory_cost_counts_one_value_per_blob_file() {
-        for value in [MB, 64 << 10] {
-            let file = BlobFile {
-                live: 8 * MB,
-                dead: 8 * MB,
-                value,
-                is_input: true,
-                is_referenced_elsewhere: false,
-            };
-            let cost = blob_rewrite_cost([file; 8_000].into_iter(), &KvSeparationOptions::default());
-            assert_eq!(cost.memory, 2_000 * (value + BUFFER_BYTES));
+        let shared = BlobFile { is_referenced_elsewhere: true, ..file(15) };
+        let mixed = [vec![file(1); 100], vec![file(8); 4], vec![file(12); 4], vec![shared; 9]].concat();
+        for (files, urgency, space, expected) in [
+            (&mixed, Urgency::Routine, 9_000, (8, 24)),
+            (&mixed, Urgency::Reclaiming, 9_000, (48, 80)),
+            (&mixed, Urgency::SpaceIsLow, 9_000, (1_548, 180)),
+            (&mixed, Urgency::SpaceIsLow, 30, (24, 56)),
+            (&mixed, Urgency::SpaceIsLow, 3, (0, 0)),
+            (&vec![file(8); 4_000], Urgency::Routine, 9_000, (2_048, 2_048)),
+        ] {
+            let estimate = Estimate { tables: CompactionCost::default(), files: files.clone() };
+            let (cost, _) = estimate.with_blobs(urgency, |cost| cost.written() <= space * MB);
+            assert_eq!((cost.values / MB, cost.dead / MB), expected, "{urgency:?} in {space} MiB");
         }
     }
 
@@ -174,45 +184,12 @@ mod tests {
                 };
             }
             tree.flush_active_memtable(0).unwrap();
-            CompactionCost::of(&tree, |_| true).unwrap()
+            Estimate::of(&tree, |_| true).unwrap().tables
         };
         let rows = write(false);
         assert_eq!(rows.deletes, 0);
         let all = write(true);
         let (deletes, share) = (all.tables - rows.tables, all.deletes * 100 / (all.tables - rows.tables));
         assert!(deletes > 2_000_000 && (95..=100).contains(&share), "{deletes} {share}");
-    }
-
-    #[test]
-    fn estimate_matches_what_lsm_tree_rewrites() {
-        let dir = tempfile::tempdir().unwrap();
-        let tree = lsm_tree::Config::new(dir.path(), Default::default(), Default::default())
-            .with_kv_separation(Some(KvSeparationOptions::default()))
-            .open()
-            .unwrap();
-        let mut written = 0;
-        let mut write = |keys: &[u8]| {
-            written += 1;
-            for key in keys {
-                tree.insert([*key], [*key; 4096], written);
-            }
-            tree.flush_active_memtable(0).unwrap();
-        };
-        let compaction = || tree.compact(Arc::new(PullDown(0, 6)), 1_000).unwrap();
-        // Eight files with ten values each, and half of the values replaced.
-        let keys: Vec<u8> = (0..80).collect();
-        keys.chunks(10).for_each(&mut write);
-        compaction();
-        write(&keys.iter().copied().filter(|key| key % 2 == 0).collect::<Vec<_>>());
-        compaction();
-        let all = CompactionCost::of(&tree, |_| true).unwrap();
-        assert_eq!((all.values, all.dead), (10 * 4096, 10 * 4096));
-        assert_eq!(all.memory, 2 * (4096 + BUFFER_BYTES));
-        write(&[100]);
-        assert_eq!(CompactionCost::of(&tree, |_| false).unwrap(), CompactionCost::default());
-        let (files, dead) = (tree.blob_file_count(), tree.stale_blob_bytes());
-        compaction();
-        // Two files became one.
-        assert_eq!((tree.blob_file_count(), tree.stale_blob_bytes()), (files - 1, dead - all.dead));
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! # Space and time
 //! A compaction takes disk space before it frees any. So its [`cost`] is estimated first, and its space is
-//! [reserved](super::reservation). If a full compaction does not fit on the disk or in memory, lsm-tree's
+//! [reserved](super::reservation). If a full compaction does not fit on the disk, lsm-tree's
 //! leveled strategy does it in parts, or only L0 is compacted. A compaction that runs into a full disk is
 //! aborted and retried later.
 //!
@@ -59,9 +59,7 @@ pub(crate) const ONE_LEVEL_BYTES_MAX: u64 = 300 << 20;
 /// A compaction that writes more than this many times what one level may hold is large: it takes long, and a
 /// level of that size is no longer compacted with L0 tables.
 const LARGE: u64 = 2;
-/// A compaction that would need more memory is not started. With many stale blob files, every broker would
-/// run out of memory, and again after each restart.
-const MEMORY_BYTES_MAX: u64 = 256 << 20;
+
 pub(crate) const LARGE_COMPACTION_THREAD: &str = "state-merger";
 
 /// Limits for compactions.
@@ -72,7 +70,7 @@ pub(crate) struct Sizes {
     pub(crate) file_bytes: u64,
     /// Up to this size there is a single level.
     pub(crate) one_level_bytes_max: u64,
-    pub(crate) memory_bytes_max: u64,
+
     pub(crate) bytes_per_l0_table: u64,
 }
 
@@ -80,12 +78,7 @@ impl Sizes {
     /// The limits for memtables of this many bytes.
     pub(crate) fn new(memtable_bytes: u64) -> Self {
         let file_bytes = memtable_bytes / FILES_OF_MEMTABLE;
-        Self {
-            file_bytes,
-            one_level_bytes_max: ONE_LEVEL_BYTES_MAX,
-            memory_bytes_max: MEMORY_BYTES_MAX,
-            bytes_per_l0_table: BYTES_PER_L0_TABLE,
-        }
+        Self { file_bytes, one_level_bytes_max: ONE_LEVEL_BYTES_MAX, bytes_per_l0_table: BYTES_PER_L0_TABLE }
     }
 
     fn is_large(self, bytes: u64) -> bool {
@@ -125,7 +118,9 @@ impl Compactor {
         let work = Worker {
             live_bytes: live_bytes.clone(),
             overhead: 0,
+            has_dead: tree.stale_blob_bytes() > 0,
             output_bytes_max: None,
+            urgency: cost::Urgency::Routine,
             tree,
             memtables,
             files,
@@ -138,7 +133,6 @@ impl Compactor {
             written: written.clone(),
             paused_until: Instant::now(),
             deletes_left: 0,
-            has_dead: false,
         };
         let thread =
             std::thread::Builder::new().name("state-compactor".into()).spawn(move || work.run(&woken))?;
@@ -232,6 +226,7 @@ struct Worker {
     overhead: u64,
     /// Set during a full compaction, which keeps only live rows.
     output_bytes_max: Option<u64>,
+    urgency: cost::Urgency,
 }
 
 /// Outcome of a compaction.

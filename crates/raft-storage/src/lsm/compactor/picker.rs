@@ -1,7 +1,7 @@
 //! Picks the next compaction, and decides whether deletes justify one. Pure.
 //!
 //! Up to `ONE_LEVEL_BYTES_MAX`, every compaction is a full one, so there is one level besides L0. A full
-//! compaction drops tombstones along with the rows that they delete, and lets lsm-tree rewrite stale blob
+//! compaction drops tombstones along with the rows that they delete, and can rewrite stale blob
 //! files. With several levels, neither happens for a long time: lists scan millions of tombstones, and 41 MB
 //! of often replaced values took 587 MB. So a larger database is also compacted fully whenever that frees
 //! more than its tables take.
@@ -144,8 +144,8 @@ impl Waste {
 pub(super) struct Deletes {
     /// Deletes since the last time.
     pub(super) count: u64,
-    /// An L0 compaction has dropped other tombstones since then. The blob files of what they deleted are
-    /// freed only by the next compaction, and there may be none.
+    /// Stale blob files may be left, although no tombstones are: only the compaction after the one that drops a
+    /// tombstone knows that its blob is dead.
     pub(super) has_dead: bool,
     pub(super) table_bytes: u64,
     pub(super) fit_one_level: bool,
@@ -170,7 +170,7 @@ mod tests {
     const SIZES: Sizes = Sizes {
         file_bytes: 16 * MB,
         one_level_bytes_max: ONE_LEVEL_BYTES_MAX,
-        memory_bytes_max: 0,
+
         bytes_per_l0_table: BYTES_PER_L0_TABLE,
     };
 

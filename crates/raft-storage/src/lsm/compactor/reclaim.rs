@@ -5,13 +5,14 @@ use std::time::Instant;
 
 use lsm_tree::AbstractTree;
 
+use super::cost::{CompactionCost, Urgency};
 use super::picker::{
     Compaction, Deletes, LAST_LEVEL, Waste, fits_one_level, level_below, parts_of_full_compaction,
 };
 use super::worker::PAUSE_FACTOR;
 use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, Worker};
 
-/// lsm-tree rewrites a quarter of the stale blob files in each compaction.
+/// Each round rewrites the stale blob files that there is space for.
 const ROUNDS_MAX: usize = 8;
 /// Another round follows if the last one freed this fraction of the waste.
 const PROGRESS_SHARE: u64 = 16;
@@ -33,10 +34,15 @@ impl Worker {
         if began < self.paused_until || !(deletes.are_worth_compacting() || self.is_wasteful()) {
             return Ok(());
         }
+        let bytes_before = self.tree.disk_space();
         let reclaimed = self.reclaim_now(deletes.space_is_low);
+        self.urgency = Urgency::Routine;
         self.output_bytes_max = None;
         tracing::debug!(?deletes, left = ?self.waste(), took = ?began.elapsed(), "reclaimed space");
-        self.paused_until = Instant::now() + began.elapsed() * PAUSE_FACTOR;
+        let is_awaited = self.throttle.is_space_low() && self.tree.disk_space() < bytes_before;
+        if !is_awaited {
+            self.paused_until = Instant::now() + began.elapsed() * PAUSE_FACTOR;
+        }
         reclaimed
     }
 
@@ -44,7 +50,8 @@ impl Worker {
         // The active memtable is written as a table first, and compacted with the others.
         let flushed = 2 * self.memtables.bytes();
         self.output_bytes_max = self.waste().map(|waste| waste.compacted_bytes_max());
-        let mut cost = self.cost_of_all()?;
+        self.drop_dead_blob_files()?;
+        let mut cost = CompactionCost { values: 0, ..self.cost_of_all()? };
         cost.tables += flushed;
         if !self.has_space(Compaction::Down(0, LAST_LEVEL), cost)
             || space_is_low && !self.throttle.has_lasting_space(cost.written())
@@ -52,16 +59,18 @@ impl Worker {
             self.output_bytes_max = None;
             return if self.throttle.has_space(flushed) { self.compact_in_parts() } else { Ok(()) };
         }
-        for round in 0..ROUNDS_MAX {
+        for _ in 0..ROUNDS_MAX {
             let before = self.waste();
-            // What was deleted since the last round is found dead by this one, and would go with another.
-            self.has_dead = round == 0 || self.memtables.deletes() > 0;
             let is_complete = self.compact_all()?;
+            self.urgency =
+                if self.throttle.is_space_low() { Urgency::SpaceIsLow } else { Urgency::Reclaiming };
+            self.has_dead = self.cost_of_all()?.dead > 0;
             let has_freed = before
                 .zip(self.waste())
                 .is_some_and(|(before, after)| after.bytes < before.bytes - before.bytes / PROGRESS_SHARE);
-            // A blob file without live values is freed only by the compaction after the one that finds this out.
-            if round == 0 && space_is_low || self.is_wasteful() && (round == 0 || has_freed) {
+            if self.has_dead && self.urgency == Urgency::SpaceIsLow
+                || self.is_wasteful() && (self.has_dead || has_freed)
+            {
                 continue;
             }
             // Rows that were deleted meanwhile are no overhead.

@@ -4,19 +4,20 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Once};
 
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, PullDown};
 use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, TableId};
 
-use super::cost::CompactionCost;
+use super::cost::{CompactionCost, Estimate};
 use super::picker::{Compaction, LAST_LEVEL, l0_compactions};
 use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, LARGE_COMPACTION_THREAD, Worker};
 use crate::disk::files::sync_dir;
 use crate::disk::gradual_release::release;
 use crate::disk::is_full;
+use crate::lsm::blob_relocation::BlobRelocation;
 use crate::lsm::failure::is_transient;
 use crate::lsm::reservation::Reservation;
 use crate::lsm::thread_writes::CountedWrites;
@@ -61,7 +62,7 @@ impl Worker {
         };
         let cost = match strategy.choose(&before, tree.tree_config(), &Default::default()) {
             Choice::DoNothing => return Ok(Attempt::Nothing),
-            Choice::Merge(tables) => self.cost(|table| tables.table_ids.contains(&table))?,
+            Choice::Merge(tables) => self.cost(compaction, |table| tables.table_ids.contains(&table))?,
             // lsm-tree would move a single run as it is. It stays until the next flush adds another.
             Choice::Move(_) if compaction == Compaction::Split => return Ok(Attempt::Nothing),
             Choice::Move(_) | Choice::Drop(_) => CompactionCost::default(),
@@ -81,31 +82,35 @@ impl Worker {
             }
             _ => self.compact(strategy, cost)?,
         };
-        Ok(if tree.current_version().id() == number { attempt } else { Attempt::Compacted })
+        if tree.current_version().id() == number {
+            return Ok(attempt);
+        }
+        self.drop_dead_blob_files()?;
+        Ok(Attempt::Compacted)
     }
 
-    /// Whether there is space for a compaction, on the disk and in memory.
+    /// lsm-tree drops a blob file in the compaction after the one that emptied it. One of no tables will do.
+    pub(super) fn drop_dead_blob_files(&self) -> io::Result<()> {
+        let levels = self.bytes_of_levels();
+        if let Some(empty) = (1..LAST_LEVEL).find(|level| levels[*level] == 0)
+            && Estimate::has_dead_files(&self.tree).map_err(io_error)?
+        {
+            self.compact(Arc::new(PullDown(empty as u8, empty as u8)), CompactionCost::default())?;
+        }
+        Ok(())
+    }
+
+    /// Whether there is space for a compaction.
     pub(super) fn has_space(&self, compaction: Compaction, cost: CompactionCost) -> bool {
         // Sealed memtables were promised space for their tables, and are still to be written.
         let sealed = self.memtables.unwritten() as u64 * FILES_OF_MEMTABLE * self.sizes.file_bytes;
         let (written, throttle) = (cost.written(), &self.throttle);
         // Writes wait only for compactions of L0 tables.
         let is_awaited = matches!(compaction, Compaction::Down(_, ..LAST_LEVEL));
-        let has_space = match self.sizes.is_large(written) && !is_awaited {
+        match self.sizes.is_large(written) && !is_awaited {
             true => throttle.has_space_beside_writes(written + sealed),
             false => throttle.has_space_beside_others(written + sealed),
-        } && cost.memory <= self.sizes.memory_bytes_max;
-        if !has_space && cost.values > 0 {
-            static WARNED: Once = Once::new();
-            WARNED.call_once(|| {
-                tracing::warn!(
-                    bytes = written,
-                    memory = cost.memory,
-                    "replaced values stay on the disk for now: there is not enough disk space or memory to rewrite their blob files"
-                );
-            });
         }
-        has_space
     }
 
     /// Compacts a level into the last one, and L0 concurrently.
@@ -161,13 +166,14 @@ impl Worker {
     fn compact(&self, strategy: Arc<dyn CompactionStrategy>, cost: CompactionCost) -> io::Result<Attempt> {
         self.memtables.check()?;
         let tree = &self.tree;
+        let input = match strategy.choose(&tree.current_version(), tree.tree_config(), &Default::default()) {
+            Choice::Merge(tables) => tables.table_ids,
+            _ => Default::default(),
+        };
+        self.prepare_relocation(|table| input.contains(&table), cost.values).map_err(io_error)?;
         // One of the tables that this compaction replaces: when they go, the space that the compaction takes
         // is given back.
-        let replaced = match strategy.choose(&tree.current_version(), tree.tree_config(), &Default::default())
-        {
-            Choice::Merge(tables) => tables.table_ids.iter().min().copied(),
-            _ => None,
-        };
+        let replaced = input.iter().min().copied();
         let file = replaced.map(|table| tree.file_of_table(table));
         let cancel = || file.iter().for_each(|file| self.throttle.borrowed.cancel(file));
         file.iter().for_each(|file| self.throttle.borrowed.borrow(file.clone(), cost.written()));
@@ -221,13 +227,33 @@ impl Worker {
         self.tree.current_version().iter_levels().map(|level| level.size()).collect()
     }
 
-    fn cost(&self, is_input: impl Fn(TableId) -> bool) -> io::Result<CompactionCost> {
-        let cost = CompactionCost::of(&self.tree, is_input).map_err(io_error)?;
-        let tables = self.output_bytes_max.map_or(cost.tables, |max| cost.tables.min(max + cost.deletes));
-        Ok(CompactionCost { tables, ..cost })
+    /// Includes the stale blob files that take at most half of the space left.
+    fn cost(&self, compaction: Compaction, is_input: impl Fn(TableId) -> bool) -> io::Result<CompactionCost> {
+        let mut estimate = Estimate::of(&self.tree, is_input).map_err(io_error)?;
+        if let Some(max) = self.output_bytes_max {
+            let cost = &mut estimate.tables;
+            cost.tables = cost.tables.min(max + cost.deletes);
+        }
+        let fits = |cost: CompactionCost| {
+            self.has_space(compaction, CompactionCost { values: 2 * cost.values, ..cost })
+        };
+        Ok(estimate.with_blobs(self.urgency, fits).0)
+    }
+
+    fn prepare_relocation(&self, is_input: impl Fn(TableId) -> bool, bytes_max: u64) -> lsm_tree::Result<()> {
+        let files = match bytes_max {
+            0 => HashSet::new(),
+            _ => {
+                Estimate::of(&self.tree, &is_input)?
+                    .with_blobs(self.urgency, |cost| cost.values <= bytes_max)
+                    .1
+            }
+        };
+        let version = self.tree.current_version();
+        BlobRelocation::prepare(version.iter_tables().filter(|table| is_input(table.id())), &files)
     }
 
     pub(super) fn cost_of_all(&self) -> io::Result<CompactionCost> {
-        self.cost(|_| true)
+        self.cost(Compaction::Down(0, LAST_LEVEL), |_| true)
     }
 }

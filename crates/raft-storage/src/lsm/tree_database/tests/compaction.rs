@@ -159,17 +159,14 @@ fn l0_is_compacted_despite_many_stale_blob_files() {
     const VALUES: u32 = 400;
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions { memtable_bytes: 256 << 10, ..StoreOptions::default() };
-    // Enough to rewrite one blob file.
-    let sizes = Sizes { memory_bytes_max: 64 << 10, ..Sizes::new(options.memtable_bytes) };
-    let database = TreeDatabase::open_with(dir.path(), &options, Arc::new(|| None), sizes).unwrap();
+    let database = on_disk(dir.path(), &options, || u64::MAX);
     let commit = |number: u32, bytes: usize| {
         commit(&database, scattered(number), bytes);
         assert!(database.memtables.bytes() < 2 * options.memtable_bytes, "{number}");
     };
-    // While many tables wait, each compaction that involves dead values takes a level of its own, and levels
-    // run out.
+
     let until_compacted = || wait_until("tables to be compacted", || l0_tables(&database) < 4);
-    // The second round goes into a level above the first, which is then left alone.
+
     for first in [0, VALUES] {
         (first..first + VALUES).for_each(|number| commit(number, 16 << 10));
         until_compacted();
@@ -529,7 +526,7 @@ fn deletes_reclaim_space_after_pinned_tombstones() {
     wait_until("deleted values to go", || value_bytes(dir.path()) < 4 * (64 << 10));
 }
 
-/// If only some tables are compacted at a time, lsm-tree finds no blob file that it could rewrite.
+/// If only some tables are compacted at a time, no blob file can be emptied.
 #[test]
 fn replaced_blobs_are_reclaimed_in_a_large_database() {
     for (small_rows, one_level_bytes_max) in [(5_000, ONE_LEVEL_BYTES_MAX), (500, 64 << 10)] {
@@ -548,6 +545,34 @@ fn replaced_blobs_are_reclaimed_in_a_large_database() {
             (1..16).for_each(|number| commit(&database, scattered(number), 2 << 10));
             value_bytes(dir.path()) < 6_000 * (2 << 10)
         });
+    }
+}
+
+/// The disk has space for a twentieth of the live values, and every file keeps most of its own.
+#[test]
+fn deleted_blobs_are_reclaimed_on_a_full_disk() {
+    const VALUES: u32 = 4_000;
+    const BYTES: usize = 8 << 10;
+    let dir = tempfile::tempdir().unwrap();
+    let options =
+        StoreOptions { memtable_bytes: 512 << 10, free_bytes_min: 1 << 30, ..StoreOptions::default() };
+    let size = Arc::new(AtomicU64::new(u64::MAX / 2));
+    let (reported, path) = (size.clone(), dir.path().to_owned());
+    let database =
+        on_disk(dir.path(), &options, move || reported.load(Relaxed).saturating_sub(value_bytes(&path)));
+    (0..VALUES).for_each(|number| commit(&database, number, BYTES));
+    database.persist().unwrap();
+    let full = value_bytes(dir.path());
+    size.store(full + (48 << 20) + full / 20, Relaxed);
+    let mut rows = Rows::default();
+    (0..VALUES).step_by(5).for_each(|number| rows.remove(number.to_be_bytes()));
+    database.commit(rows, false).unwrap();
+    wait_until("deleted values to go", || value_bytes(dir.path()) < full * 82 / 100);
+    drop(database);
+    let database = on_disk(dir.path(), &options, || u64::MAX);
+    for number in 0..VALUES {
+        let value = database.get(&number.to_be_bytes()).unwrap().map(|value| value.to_vec());
+        assert!(value == (number % 5 != 0).then(|| vec![number as u8; BYTES]), "{number}");
     }
 }
 
