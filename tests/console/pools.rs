@@ -69,6 +69,22 @@ async fn a_pool_shows_who_owns_each_shard() {
     page.until_true("[1983, 1984, 2111, 2112].includes(document.querySelector('#shard').valueAsNumber)")
         .await;
 
+    let failure = json!({"grant": first["keep"][0], "error": MARKUP}).to_string();
+    let failures = cluster.api("/v1/pools/deployments/members/a1/failures");
+    assert_eq!(
+        send(Method::POST, &failures, &[("content-type", "application/json")], failure).await.unwrap().status,
+        204
+    );
+    page.until_contains("#failing", MARKUP).await;
+    for (action, outcome) in [("Rebalance pool deployments", "Nothing to move."), ("Evict worker-3", "Done.")]
+    {
+        page.click(&format!("button[aria-label='{action}']")).await;
+        page.click("dialog .primary").await;
+        page.until_contains("dialog", outcome).await;
+        page.click("dialog .quiet").await;
+    }
+    page.until_contains("#members", "evicted").await;
+
     page.go(&cluster.api("/#/pools/nightly")).await;
     page.until_contains("#members", MARKUP).await;
     assert_eq!(

@@ -29,6 +29,10 @@ pub struct JoinPool {
     /// The pool is rebalanced automatically while it has a member that sets this.
     #[serde(default)]
     pub automatic: bool,
+    /// The member always keeps a wait for its assignment open. A shard then becomes its own only with its next
+    /// request, and goes to another member if that does not come.
+    #[serde(default)]
+    pub confirms_offers: bool,
 }
 
 /// A member's heartbeat.
@@ -76,6 +80,37 @@ pub struct Pool {
     pub unowned: u32,
     /// In the order in which they joined.
     pub members: Vec<PoolMember>,
+    /// The shards that no member has run for 15 s since their last failure.
+    #[serde(default)]
+    pub failing: Vec<FailingShard>,
+}
+
+/// A shard that members could not load.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FailingShard {
+    pub shard: u32,
+    /// In a row.
+    pub failures: u32,
+    /// The last member's name and its error. Empty beyond 32 shards.
+    pub error: String,
+}
+
+/// A member's report that it could not load a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FailureReport {
+    pub grant: Grant,
+    /// For people. The first 200 characters are kept.
+    pub error: String,
+}
+
+/// A request to move one shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MoveShard {
+    pub shard: u32,
+    /// The id of its next owner.
+    pub to: String,
 }
 
 /// A process that has joined a pool.
@@ -92,6 +127,9 @@ pub struct PoolMember {
     pub unloading: Vec<u32>,
     pub leaving: bool,
     pub timeout_ms: u32,
+    /// `active`, or why it is given no shards: `evicted`, `leaving`, `silent`, `drained` or `failing`.
+    #[serde(default)]
+    pub state: String,
 }
 
 /// Where to raise a fence. If both lists are empty, in every partition.

@@ -27,7 +27,7 @@ use evenkeel_admin::output::{note, suggestions};
 use evenkeel_devtools::{bench, demo, dev};
 
 use crate::commands::backup::{self, restore};
-use crate::commands::pools::{self, lock, process_group};
+use crate::commands::pools::{self, guard, lock};
 use crate::commands::records::{delete, get, import, list, put, watch};
 use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, kubernetes,
@@ -220,8 +220,8 @@ fn calls_plugin(words: impl IntoIterator<Item = impl Into<OsString>>) -> bool {
 }
 
 fn main() -> ExitCode {
-    if process_group::is_guard() {
-        return process_group::guard();
+    if let Some(code) = guard::run() {
+        return code;
     }
     let matches = command_line().try_get_matches().unwrap_or_else(|error| refuse(as_typed(error)));
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());

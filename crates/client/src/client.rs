@@ -32,7 +32,7 @@ const CALLS_MAX: usize = 8;
 pub struct ListQuery {
     /// Only keys that begin with this; empty for all.
     pub prefix: Bytes,
-    /// 0 forevery partition.
+    /// 0 for every partition.
     pub partition_id: u32,
     /// At most this many; 0 for the gateway's default.
     pub page_size: u32,

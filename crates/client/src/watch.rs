@@ -24,7 +24,7 @@ const CALL: &str = "watch";
 pub struct WatchQuery {
     /// Only keys that begin with this; empty for all.
     pub prefix: Bytes,
-    /// Empty forevery partition.
+    /// Empty for every partition.
     pub partition_ids: Vec<u32>,
     /// Deliver changes after these positions, by partition; other partitions start at their newest change.
     pub after: BTreeMap<u32, u64>,
@@ -40,6 +40,8 @@ pub struct Watch {
     /// Where the stream is open, or will be opened next.
     route: Route,
     stream: Option<Streaming<WatchResponse>>,
+    /// The partitions that had no leader when the watch was opened, and have sent nothing since.
+    not_begun: BTreeSet<u32>,
 }
 
 impl Watch {
@@ -50,8 +52,9 @@ impl Watch {
     ) -> Result<Self, ClientError> {
         let timeout = core.options.call_timeout;
         let route = core.gateways.first();
-        let mut watch = Self { core, query, cluster, route, stream: None };
-        match tokio::time::timeout(timeout, watch.learn_positions()).await {
+        let mut watch = Self { core, query, cluster, route, stream: None, not_begun: BTreeSet::new() };
+        let mut missing = BTreeSet::new();
+        match tokio::time::timeout(timeout, watch.learn_positions(&mut missing)).await {
             Ok(learned) => learned?,
             // Partitions without a leader must not prevent watching the others.
             Err(_) if !watch.query.after.is_empty() => {}
@@ -62,14 +65,15 @@ impl Watch {
             }
         }
         watch.stream = Some(watch.open_stream().await?);
+        watch.not_begun = missing;
         Ok(watch)
     }
 
     /// Learns the current positions of the partitions for which the query gives none. Without a position, a
     /// watch would miss what is written before its stream has reached the leader, or while the stream is
     /// being resumed.
-    async fn learn_positions(&mut self) -> Result<(), ClientError> {
-        let mut missing: BTreeSet<u32> = self.query.partition_ids.iter().copied().collect();
+    async fn learn_positions(&mut self, missing: &mut BTreeSet<u32>) -> Result<(), ClientError> {
+        missing.extend(&self.query.partition_ids);
         if missing.is_empty() {
             missing.extend(1..=self.core.found_topology().await?.partitions_count);
         }
@@ -87,6 +91,7 @@ impl Watch {
                 cluster: self.cluster,
                 route: self.route,
                 stream: None,
+                not_begun: BTreeSet::new(),
             };
             newest.stream = Some(newest.open_stream().await?);
             // Under load answers are late, so each gateway gets as long as all those before it together.
@@ -116,13 +121,10 @@ impl Watch {
     }
 
     async fn open_stream(&mut self) -> Result<Streaming<WatchResponse>, ClientError> {
-        let after = self.query.after.iter();
         let request = WatchRequest {
             prefix: self.query.prefix.clone(),
             partition_ids: self.query.partition_ids.clone(),
-            after: after
-                .map(|(&partition_id, &position)| PartitionPosition { partition_id, position })
-                .collect(),
+            after: self.cursor().after(),
             cluster_uuid: ClusterUuid::to_wire(self.cluster),
         };
         let core = &self.core;
@@ -139,7 +141,8 @@ impl Watch {
     /// partition has come.
     ///
     /// # Errors
-    /// `Refused` if a position is no longer retained, or another cluster answers; `DeadlineExceeded` if the
+    /// `Refused` if a position is no longer retained, if another cluster answers, or if the stream broke before the
+    /// watch had begun in every partition; `DeadlineExceeded` if the
     /// watch could not be resumed for [`crate::Options::watch_timeout`].
     pub async fn next(&mut self) -> Result<WatchResponse, ClientError> {
         let timeout = self.core.options.watch_timeout;
@@ -179,7 +182,8 @@ impl Watch {
         }
     }
 
-    /// The position reached in each partition. [`Watch::cursor`] also names their cluster.
+    /// The position reached in each partition where the watch has begun. To resume, use [`Watch::cursor`], which
+    /// also names the cluster and the other partitions.
     #[must_use]
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         &self.query.after
@@ -189,13 +193,16 @@ impl Watch {
     /// later.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
-        Cursor { cluster: self.cluster, positions: self.query.after.clone() }
+        let mut positions = self.query.after.clone();
+        positions.extend(self.not_begun.iter().map(|partition| (*partition, Cursor::NOT_BEGUN)));
+        Cursor { cluster: self.cluster, positions }
     }
 
     /// Records how far the partition has come and drops events delivered before. False if nothing new
     /// remains.
     fn accept(&mut self, response: &mut WatchResponse) -> bool {
         self.cluster = self.cluster.or_else(|| ClusterUuid::from_wire(&response.cluster_uuid));
+        self.not_begun.remove(&response.partition_id);
         let delivered = self.query.after.get(&response.partition_id).copied();
         let is_new = |position: u64| delivered.is_none_or(|delivered| position > delivered);
         response.events.retain(|event| event.record.as_ref().is_some_and(|record| is_new(record.position)));

@@ -50,6 +50,7 @@ evenkeel_protocol::metric_table! {
     gauge POOL_SHARDS = "evenkeel_pool_shards",
         "Shards of all pools, by state: owned, unloading, unowned, or idle if their pool's last member has left by \
          itself";
+    gauge POOL_FAILING_SHARDS = "evenkeel_pool_failing_shards", "Shards that no member has run for 15 s since their last failure";
     counter POOL_HEARTBEATS = "evenkeel_pool_heartbeats_total", "Heartbeats of members that this gateway has written";
     counter POOL_EXPIRIES = "evenkeel_pool_expiries_total", "Members that this gateway has expired";
     counter POOL_GRANTS = "evenkeel_pool_grants_total", "Shards that this gateway has given to an owner";
@@ -162,10 +163,14 @@ pub(crate) struct PoolGauges {
     pub(crate) owned: usize,
     pub(crate) unloading: usize,
     pub(crate) unowned: usize,
+    pub(crate) failing: usize,
     pub(crate) idle: usize,
 }
 
-pub(crate) fn pool_gauges(&PoolGauges { pools, members, owned, unloading, unowned, idle }: &PoolGauges) {
+pub(crate) fn pool_gauges(
+    &PoolGauges { pools, members, owned, unloading, unowned, idle, failing }: &PoolGauges,
+) {
+    gauge!(POOL_FAILING_SHARDS).set(failing as f64);
     gauge!(POOLS).set(pools as f64);
     gauge!(POOL_MEMBERS).set(members as f64);
     for (state, shards) in [("owned", owned), ("unloading", unloading), ("unowned", unowned), ("idle", idle)]

@@ -2,6 +2,7 @@
 
 import { facts, fill, h, svg, table } from "./page.js";
 import { loading, poll } from "./polling.js";
+import { memberButtons, moveButton, rebalanceButton } from "./pool_actions.js";
 import { count, duration, plural } from "./words.js";
 
 const LIST_POLL_MS = 3_000;
@@ -67,8 +68,8 @@ function ownerOf(pool, text) {
   return `Shard ${shard} has no owner.`;
 }
 
-function memberState({ leaving, unloading }) {
-  if (leaving) return h("span", { class: "state warn" }, "leaving");
+function memberState({ state, unloading }) {
+  if (state !== "active") return h("span", { class: "state warn" }, state);
   if (unloading.length > 0) return h("span", { class: "state note" }, `unloading ${count(unloading.length)}`);
   return h("span", { class: "state good" }, "active");
 }
@@ -86,13 +87,19 @@ function membersTable(pool, highlighted, highlight) {
       h("bdi", null, member.info),
       duration(member.timeoutMs),
       h("code", null, member.memberId),
-      member.owns.length > 0 && h("button", button, "Highlight"),
+      [member.owns.length > 0 && h("button", button, "Highlight"), ...memberButtons(pool, member)],
     ];
   };
   const text = (title) => ({ title, class: "text" });
   const columns = [text("Member"), "State", { title: "Owns", n: true }, text("Shards"), text("Info")];
   columns.push({ title: "Timeout", n: true }, text("Member id"), { title: "Actions", class: "buttons" });
   return table("Members, in the order in which they joined", columns, pool.members.map(row), "No members.");
+}
+
+function failingShards({ failing }) {
+  const columns = [{ title: "Shard", n: true }, { title: "Failures", n: true }, { title: "Last error", class: "text" }];
+  const rows = failing.map(({ shard, failures, error }) => [`${shard}`, count(failures), h("bdi", null, error)]);
+  return [h("h2", null, "Failing shards"), table("Shards that members could not load", columns, rows, "")];
 }
 
 export function showPool(content, name) {
@@ -120,6 +127,7 @@ export function showPool(content, name) {
         h("label", { for: "shard" }, "Look up shard"),
         h("input", { ...input, oninput: (event) => seek(event.target.value) }),
         h("span", { id: "owner", class: "text", role: "status" }, ownerOf(pool, sought)),
+ sought !== "" && moveButton(pool, Number(sought)),
       ),
       pool.unowned > 0 && h("p", { id: "unowned" }, `Without an owner: ${ranges(unownedShards(pool))}.`),
     ];
@@ -133,7 +141,9 @@ export function showPool(content, name) {
       ["Revision", count(pool.revision)],
     ),
     h("div", null, pool.shards > 0 && ownership(pool)),
-    h("h2", null, "Members"),
+    h("div", { id: "failing" }, pool.failing.length > 0 && failingShards(pool)),
+h("h2", null, "Members"),
+h("div", { class: "tools" }, pool.shards > 1 && rebalanceButton(pool)),
     h("div", { id: "members" }, membersTable(pool, highlighted, highlight)),
   ];
   const draw = () => {

@@ -4,30 +4,31 @@ use evenkeel_transport::{Need, Role};
 
 /// The call whose request is a stream.
 pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";
-/// Every method of `evenkeel.v1`.
-const METHODS: [(&str, Role); 16] = [
-    ("Records/Put", Role::Write),
-    ("Records/Get", Role::Read),
-    ("Records/Delete", Role::Write),
-    ("Records/Batch", Role::Write),
-    ("Records/WriteStream", Role::Write),
-    ("Records/List", Role::Read),
-    ("Records/Watch", Role::Read),
-    ("Pools/Join", Role::Write),
-    ("Pools/Heartbeat", Role::Write),
-    ("Pools/Write", Role::Write),
-    ("Pools/RaiseFence", Role::Write),
-    ("Pools/AwaitAssignment", Role::Read),
-    ("Pools/WatchPool", Role::Read),
-    ("Cluster/Topology", Role::Read),
-    ("Cluster/WatchTopology", Role::Read),
+/// Every method of the packages `evenkeel.v1` and `evenkeel.v2`.
+const METHODS: [(&str, Role); 17] = [
+    ("v1.Records/Put", Role::Write),
+    ("v1.Records/Get", Role::Read),
+    ("v1.Records/Delete", Role::Write),
+    ("v1.Records/Batch", Role::Write),
+    ("v1.Records/WriteStream", Role::Write),
+    ("v1.Records/List", Role::Read),
+    ("v1.Records/Watch", Role::Read),
+    ("v1.Pools/Join", Role::Write),
+    ("v1.Pools/Heartbeat", Role::Write),
+    ("v2.Pools/ReportFailure", Role::Write),
+    ("v1.Pools/Write", Role::Write),
+    ("v1.Pools/RaiseFence", Role::Write),
+    ("v1.Pools/AwaitAssignment", Role::Read),
+    ("v1.Pools/WatchPool", Role::Read),
+    ("v1.Cluster/Topology", Role::Read),
+    ("v1.Cluster/WatchTopology", Role::Read),
     // A backup needs no other role, and whoever has it can take one.
-    ("Cluster/RecordBackup", Role::Read),
+    ("v1.Cluster/RecordBackup", Role::Read),
 ];
 
 /// The role that a gRPC call requires, from its path `/package.Service/Method`.
 pub(crate) fn grpc_need(path: &str) -> Need {
-    if let Some(method) = path.strip_prefix("/evenkeel.v1.") {
+    if let Some(method) = path.strip_prefix("/evenkeel.") {
         return Need::Role(
             METHODS.iter().find(|(name, _)| *name == method).map_or(Role::Operate, |(_, role)| *role),
         );
@@ -91,11 +92,18 @@ mod tests {
     fn every_public_method_has_a_role() {
         let set: prost_types::FileDescriptorSet =
             prost::Message::decode(evenkeel_protocol::FILE_DESCRIPTOR_SET).unwrap();
-        let services =
-            set.file.iter().filter(|file| file.package() == "evenkeel.v1").flat_map(|file| &file.service);
-        let methods = services.flat_map(|service| {
-            service.method.iter().map(|method| format!("{}/{}", service.name(), method.name()))
-        });
+        let mut methods = Vec::new();
+        for file in &set.file {
+            let Some(version) = file.package().strip_prefix("evenkeel.v") else { continue };
+            for service in &file.service {
+                methods.extend(
+                    service
+                        .method
+                        .iter()
+                        .map(|method| format!("v{version}.{}/{}", service.name(), method.name())),
+                );
+            }
+        }
         assert_eq!(
             std::collections::BTreeSet::from_iter(methods),
             METHODS.map(|(name, _)| name.to_owned()).into()
@@ -107,7 +115,7 @@ mod tests {
         let page = include_str!("../../../docs/operations/security.md");
         let row = page.lines().find(|line| line.starts_with("| `write` |")).unwrap();
         let writes = METHODS.iter().filter(|(_, role)| *role == Role::Write);
-        for call in writes.filter_map(|(name, _)| name.strip_prefix("Records/")) {
+        for call in writes.filter_map(|(name, _)| name.strip_prefix("v1.Records/")) {
             assert!(row.contains(&format!("`{call}`")), "{call} is not in {row}");
         }
     }

@@ -8,7 +8,7 @@ use evenkeel_protocol::gateway_protocol::gateway_server::GatewayServer;
 use evenkeel_protocol::v1::cluster_server::ClusterServer;
 use evenkeel_protocol::v1::pools_server::PoolsServer;
 use evenkeel_protocol::v1::records_server::RecordsServer;
-use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX};
+use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2};
 use evenkeel_server::http::{Connections, MemoryPermit};
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{GrpcGuard, Security};
@@ -81,6 +81,11 @@ pub(crate) fn routes(
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
     Ok(add_reflection(health_routes(health, stopping), &bodies)?
         .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()))
+        .add_service(BodyLimiter::new(
+            v2::pools_server::PoolsServer::from_arc(Arc::clone(&wired.http.pools)),
+            bodies.clone(),
+            message_bytes_max,
+        ))
         .add_service(BodyLimiter::new(pools, bodies.clone(), message_bytes_max).guarded(gatekeeper))
         .add_service(BodyLimiter::new(
             ClusterServer::new(topology()),

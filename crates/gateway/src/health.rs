@@ -27,8 +27,14 @@ const HEALTH_WATCHES_MAX: usize = 1_024;
 const NOT_SERVING_SHOWN: Duration = Duration::from_secs(1);
 
 /// Services whose health is reported; the empty name stands for the whole gateway.
-pub(crate) const HEALTH_NAMES: [&str; 5] =
-    ["", "evenkeel.v1.Records", "evenkeel.v1.Cluster", "evenkeel.v1.Pools", "gateway_protocol.Gateway"];
+pub(crate) const HEALTH_NAMES: [&str; 6] = [
+    "",
+    "evenkeel.v1.Records",
+    "evenkeel.v1.Cluster",
+    "evenkeel.v1.Pools",
+    "evenkeel.v2.Pools",
+    "gateway_protocol.Gateway",
+];
 
 /// Gives a health request one of its connection's permits before its body has arrived: it may never be
 /// complete, and its response may never be read. Connections share no budget, since anonymous callers could

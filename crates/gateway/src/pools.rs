@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 
+use evenkeel_api::pools as api;
 use evenkeel_controller::pools::{Pools, Refused};
-use evenkeel_protocol::NotAFence;
 use evenkeel_protocol::v1::{
-    Assignment, AwaitAssignmentRequest, BatchRequest, BatchResponse, Fence, FencedWrite, HeartbeatRequest,
-    JoinRequest, Pool, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest, pools_server,
+    Assignment, AwaitAssignmentRequest, BatchRequest, BatchResponse, Fence, FencedWrite, Grant,
+    HeartbeatRequest, JoinRequest, Pool, PoolMember, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest,
+    pools_server,
 };
+use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, v2};
 use evenkeel_transport::Connection;
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
@@ -45,6 +47,30 @@ impl PoolsService {
         Ok(fence)
     }
 
+    /// The pool now, and after each change.
+    pub(crate) async fn follow(
+        &self,
+        request: Request<WatchPoolRequest>,
+    ) -> Result<Response<BoxStream<'static, Result<api::Pool, Status>>>, Status> {
+        let (connection, responses) = (connection_of(&request), self.records.responses.clone());
+        observe(&self.watch, async {
+            let watcher = self.watchers.admit()?;
+            let changes = self.pools.watch(&request.get_ref().pool).await?;
+            // A message is charged until the connection asks for the next one.
+            let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
+                drop(sent);
+                let (connection, responses) = (connection.clone(), responses.clone());
+                async move {
+                    let pool = or_refusal(changes.next()).await?;
+                    let unsent = responses.try_acquire(to_v1(pool.clone()).encoded_len(), connection)?;
+                    Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
+                }
+            });
+            Ok(pools.boxed())
+        })
+        .await
+    }
+
     /// Holds a large assignment against the budget of unread responses.
     fn charged(
         &self,
@@ -54,6 +80,15 @@ impl PoolsService {
         let permit = self.records.responses.try_acquire(response.get_ref().encoded_len(), connection)?;
         Ok(with_permit(response, permit))
     }
+}
+
+fn to_v1(api::Pool { name, shards, revision, automatic, unowned, members, .. }: api::Pool) -> Pool {
+    let members = members.into_iter().map(|member| {
+        let api::PoolMember { member_id, name, info, owns, unloading, leaving, timeout_ms, .. } = member;
+        let owns = owns.into_iter().map(|api::Grant { shard, token }| Grant { shard, token }).collect();
+        PoolMember { member_id, name, info, owns, unloading, leaving, timeout_ms }
+    });
+    Pool { name, shards, revision, automatic, unowned, members: members.collect() }
 }
 
 fn required(fence: Option<Fence>) -> Result<Fence, Refusal> {
@@ -68,8 +103,9 @@ async fn or_refusal<T>(work: impl Future<Output = Result<T, Refused>>) -> Result
 impl pools_server::Pools for PoolsService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<Assignment>, Status> {
         let connection = connection_of(&request);
+        let confirms_offers = request.metadata().get(CONFIRMS_OFFERS).is_some_and(|value| value == "true");
         self.charged(
-            observe(&self.join, or_refusal(self.pools.join(request.into_inner()))).await?,
+            observe(&self.join, or_refusal(self.pools.join(request.into_inner(), confirms_offers))).await?,
             connection,
         )
     }
@@ -96,23 +132,8 @@ impl pools_server::Pools for PoolsService {
         &self,
         request: Request<WatchPoolRequest>,
     ) -> Result<Response<Self::WatchPoolStream>, Status> {
-        let (connection, responses) = (connection_of(&request), self.records.responses.clone());
-        observe(&self.watch, async {
-            let watcher = self.watchers.admit()?;
-            let changes = self.pools.watch(&request.get_ref().pool).await?;
-            // A message is charged until the connection asks for the next one.
-            let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
-                drop(sent);
-                let (connection, responses) = (connection.clone(), responses.clone());
-                async move {
-                    let pool = or_refusal(changes.next()).await?;
-                    let unsent = responses.try_acquire(pool.encoded_len(), connection)?;
-                    Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
-                }
-            });
-            Ok(pools.boxed())
-        })
-        .await
+        let pools = self.follow(request).await?;
+        Ok(pools.map(|pools| pools.map(|pool| pool.map(to_v1)).boxed()))
     }
 
     async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {
@@ -133,5 +154,16 @@ impl pools_server::Pools for PoolsService {
             Box::pin(self.records.raise_fence(fence, partition_ids, keys, deadline)).await
         })
         .await
+    }
+}
+
+#[tonic::async_trait]
+impl v2::pools_server::Pools for PoolsService {
+    async fn report_failure(
+        &self,
+        request: Request<v2::FailureReport>,
+    ) -> Result<Response<v2::FailureReported>, Status> {
+        or_refusal(self.pools.report_failure(request.into_inner())).await?;
+        Ok(Response::new(v2::FailureReported {}))
     }
 }

@@ -132,6 +132,10 @@ pub(crate) enum Refusal {
     )]
     BeyondEnd { partition: PartitionId, after: u64, first_available_position: u64 },
     #[error(
+        "the watch had not begun in partition {partition}, which had no leader, and would miss changes; list the records again and watch from there"
+    )]
+    NotBegun { partition: PartitionId },
+    #[error(
         "the positions or the page token are from cluster {theirs}, and this is {}; check the gateway's address, or \
          list the records again and watch from there", describe_cluster(*.ours)
     )]
@@ -204,9 +208,10 @@ impl Refusal {
             Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION"),
             Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
-            Self::OutOfRange { .. } | Self::BeyondEnd { .. } | Self::ForeignCursor { .. } => {
-                (Code::OutOfRange, "POSITION_NOT_AVAILABLE")
-            }
+            Self::NotBegun { .. }
+            | Self::OutOfRange { .. }
+            | Self::BeyondEnd { .. }
+            | Self::ForeignCursor { .. } => (Code::OutOfRange, "POSITION_NOT_AVAILABLE"),
             Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
             Self::Pool(refused) => refused.code_and_reason(),
             Self::Backup(refused) => refused.code_and_reason(),
@@ -233,7 +238,9 @@ impl Refusal {
             Self::Unavailable { partition, last } => {
                 vec![("partition_id", partition.to_string()), ("last_setback", (*last).to_owned())]
             }
-            Self::ReadTimedOut { partition } | Self::BrokerOverloaded { partition } => {
+            Self::ReadTimedOut { partition }
+            | Self::NotBegun { partition }
+            | Self::BrokerOverloaded { partition } => {
                 vec![("partition_id", partition.to_string())]
             }
             Self::OutcomeUnknown { partition, id, .. } => vec![
@@ -321,6 +328,7 @@ impl Refusal {
             | Self::TooLarge { .. }
             | Self::Invalid { .. }
             | Self::OutOfRange { .. }
+            | Self::NotBegun { .. }
             | Self::BeyondEnd { .. }
             | Self::BrokerMisbehaved { .. } => None,
         }

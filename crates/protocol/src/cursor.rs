@@ -23,6 +23,10 @@ pub struct Cursor {
 pub struct NotACursor;
 
 impl Cursor {
+    /// The position of a partition in which a watch has not begun, because it had no leader; `?` in the text. What
+    /// was written there meanwhile is unknown, so a cursor with it is refused.
+    pub const NOT_BEGUN: u64 = u64::MAX;
+
     /// Where a list was read; pass its first page. `None` if the page has no positions: a broker or gateway
     /// runs release 0.1, or the list is stale and has several pages.
     #[must_use]
@@ -54,7 +58,8 @@ impl fmt::Display for Cursor {
             write!(f, "{cluster}@")?;
         }
         for (index, (partition, position)) in self.positions.iter().enumerate() {
-            write!(f, "{}{partition}:{position}", if index == 0 { "" } else { "," })?;
+            write!(f, "{}{partition}:", if index == 0 { "" } else { "," })?;
+            if *position == Self::NOT_BEGUN { f.write_str("?")? } else { position.fmt(f)? }
         }
         Ok(())
     }
@@ -70,7 +75,10 @@ impl FromStr for Cursor {
         };
         let position = |part: &str| {
             let (partition, position) = part.split_once(':')?;
-            Some((partition.parse().ok()?, position.parse().ok()?))
+            Some((
+                partition.parse().ok()?,
+                if position == "?" { Self::NOT_BEGUN } else { position.parse().ok()? },
+            ))
         };
         let positions: Option<_> = parts.split(',').filter(|part| !part.is_empty()).map(position).collect();
         Ok(Self { cluster, positions: positions.ok_or(NotACursor)? })

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::SystemTime;
 
 use crate::v1::Fence;
 
@@ -9,6 +10,19 @@ use crate::v1::Fence;
 pub const POOL_NAME_BYTES_MAX: usize = 128;
 /// Most shards of one pool.
 pub const POOL_SHARDS_MAX: u32 = 4_096;
+
+/// The header of a join by a member that always waits for its assignment.
+pub const CONFIRMS_OFFERS: &str = "evenkeel-confirms-offers";
+/// Leaves 2^50 tokens below 2^53, up to which JSON numbers are exact. As a time, it is in the year 2219.
+pub const TOKEN_FLOOR_MAX: u64 = 7 << 50;
+
+/// New tokens exceed the wall clock in microseconds. They are issued more slowly than it runs, so they also
+/// exceed those that a lost disk or a restore has forgotten. An absurd clock counts for nothing.
+#[must_use]
+pub fn token_floor(now: SystemTime) -> u64 {
+    let micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
+    u64::try_from(micros).ok().filter(|micros| *micros <= TOKEN_FLOOR_MAX).unwrap_or(0)
+}
 
 /// Whether a pool may have this name. Names need no escaping in a path, a header or a stored key.
 pub fn is_pool_name(name: &str) -> bool {

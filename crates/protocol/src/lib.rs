@@ -25,7 +25,10 @@ pub use cluster_uuid::ClusterUuid;
 pub use cluster_version::ClusterVersion;
 pub use cursor::{Cursor, NotACursor};
 pub use dialer::{Dialer, NotServed, could_not_connect, is_not_listening, is_refusal};
-pub use fence::{NotAFence, POOL_NAME_BYTES_MAX, POOL_SHARDS_MAX, is_pool_name};
+pub use fence::{
+    CONFIRMS_OFFERS, NotAFence, POOL_NAME_BYTES_MAX, POOL_SHARDS_MAX, TOKEN_FLOOR_MAX, is_pool_name,
+    token_floor,
+};
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
 pub use revision::{NotARevision, Revision};
 pub use routing::partition_of;
@@ -34,6 +37,12 @@ pub use routing::partition_of;
 pub mod v1 {
     #![allow(clippy::all, missing_docs)]
     tonic::include_proto!("evenkeel.v1");
+}
+
+/// What the public interface has gained since release 0.3.0, `evenkeel.v2`.
+pub mod v2 {
+    #![allow(clippy::all, missing_docs)]
+    tonic::include_proto!("evenkeel.v2");
 }
 
 /// What brokers and gateways use among themselves, `evenkeel.internal.v1`.

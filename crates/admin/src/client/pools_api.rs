@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use evenkeel_api::ownership::OwnershipRebalance;
-use evenkeel_api::pools::{Pool, PoolList};
+use evenkeel_api::pools::{MoveShard, Pool, PoolList};
 use http::Method;
 
 use crate::client::cluster_api::ClusterApi;
@@ -27,6 +27,26 @@ impl ClusterApi {
     pub async fn rebalance_pool(&self, name: &str, dry_run: bool) -> Result<OwnershipRebalance, Failure> {
         let path = format!("{POOLS_PATH}/{name}/rebalance{}", if dry_run { "?dryRun=true" } else { "" });
         self.with_timeout(REBALANCE_TIMEOUT).call_since_0_3(Method::PUT, &path, None).await
+    }
+
+    pub async fn evict_member(&self, name: &str, id: &str) -> Result<Pool, Failure> {
+        self.call_since_0_3(Method::DELETE, &format!("{POOLS_PATH}/{name}/members/{id}"), None).await
+    }
+
+    /// Waits until the member has responded.
+    pub async fn drain_member(&self, name: &str, id: &str, is_drained: bool) -> Result<Pool, Failure> {
+        let method = if is_drained { Method::PUT } else { Method::DELETE };
+        self.with_timeout(REBALANCE_TIMEOUT)
+            .call_since_0_3(method, &format!("{POOLS_PATH}/{name}/members/{id}/drain"), None)
+            .await
+    }
+
+    /// Waits until the owner has responded.
+    pub async fn move_shard(&self, name: &str, shard: u32, to: String) -> Result<Pool, Failure> {
+        let body = serde_json::json!(MoveShard { shard, to });
+        self.with_timeout(REBALANCE_TIMEOUT)
+            .call_since_0_3(Method::POST, &format!("{POOLS_PATH}/{name}/moves"), Some(&body))
+            .await
     }
 
     /// Deletes a pool that has no members.

@@ -5,10 +5,12 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_protocol::CONFIRMS_OFFERS;
 use evenkeel_protocol::backoff::Backoff;
 use evenkeel_protocol::v1::{
     Assignment, AwaitAssignmentRequest, Fence, Grant, HeartbeatRequest, JoinRequest,
 };
+use evenkeel_protocol::v2::{FailureReport, pools_client::PoolsClient};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use parking_lot::Mutex;
@@ -16,9 +18,11 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 use super::fenced::FencedClient;
 use super::membership::{Action, Heartbeat, Membership, Unload};
+use super::shared::{Shared, State};
 use crate::call::Core;
 use crate::client::Client;
 use crate::error::ClientError;
@@ -27,6 +31,8 @@ use crate::rpc::{pools, without_deadline};
 
 /// How long one request waits for a new assignment.
 const AWAIT_FOR: Duration = Duration::from_secs(30);
+/// A gateway that was not told of a failure grants the shard again at once, so the member waits instead.
+const UNREPORTED_FAILURE_PAUSE: Duration = Duration::from_secs(5);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) type Load = Box<dyn Fn(FencedClient) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -34,37 +40,6 @@ pub(super) type Unloader = Box<dyn Fn(FencedClient, Unload) -> BoxFuture<'static
 
 /// When the attempt that succeeded was sent, and its response.
 type Renewal = Result<(Instant, Assignment), ClientError>;
-
-/// What the driver shares with the application's handle.
-#[derive(Debug)]
-pub(super) struct Shared {
-    pub(super) state: Mutex<State>,
-    /// Wakes the driver after the handle has changed the state.
-    pub(super) changed: Notify,
-    /// The origin of the membership's times.
-    pub(super) began: Instant,
-}
-
-#[derive(Debug)]
-pub(super) struct State {
-    pub(super) member_id: String,
-    pub(super) membership: Membership,
-    pub(super) rejoins: u64,
-    pub(super) is_leaving: bool,
-}
-
-impl Shared {
-    fn has_lease(&self) -> bool {
-        self.state.lock().membership.has_lease(self.began.elapsed())
-    }
-
-    pub(super) fn leave(&self) {
-        let mut state = self.state.lock();
-        state.is_leaving = true;
-        state.membership.leave();
-        self.changed.notify_one();
-    }
-}
 
 pub(super) struct Callbacks {
     pub(super) load: Load,
@@ -77,11 +52,14 @@ pub(super) struct Callbacks {
 enum Called {
     Load(Grant),
     Unload(Grant, bool),
+    /// A failure has been reported.
+    Report(Grant),
 }
 
 /// A shard that is held.
 struct Shard {
     client: FencedClient,
+    has_failed: bool,
     /// Dropping the sender stops the load. The receiver learns whether it had begun, once it has been dropped.
     loading: Option<(oneshot::Sender<()>, oneshot::Receiver<bool>)>,
 }
@@ -113,7 +91,13 @@ impl Driver {
         request.member_id = new_member_id();
         let (sent, assignment) = send_join(&client.core, request.clone()).await?;
         let membership = Membership::joined(lease, sent - began, &assignment);
-        let state = State { member_id: request.member_id.clone(), membership, rejoins: 0, is_leaving: false };
+        let state = State {
+            member_id: request.member_id.clone(),
+            membership,
+            rejoins: 0,
+            is_leaving: false,
+            failures: Vec::new(),
+        };
         Ok(Self {
             client,
             request,
@@ -131,6 +115,10 @@ impl Driver {
     pub(super) async fn run(mut self) -> Result<(), ClientError> {
         loop {
             let ended = self.run_membership().await;
+            // The holder of a lock has no callback that tells when it has stopped.
+            if self.rejoins_as_owner {
+                self.release_after_eviction().await;
+            }
             if self.shared.state.lock().is_leaving {
                 return self.failure.map_or(ended, Err);
             }
@@ -179,6 +167,8 @@ impl Driver {
         // Since when only the confirmation of leaving is awaited.
         let mut unloaded_at = None;
         loop {
+            let failures = std::mem::take(&mut shared.state.lock().failures);
+            failures.into_iter().for_each(|(grant, error)| self.report_failure(grant, error));
             let actions = shared.state.lock().membership.poll(shared.began.elapsed());
             for action in actions {
                 match action {
@@ -229,9 +219,12 @@ impl Driver {
 
     fn load(&mut self, grant: Grant) {
         let fence = Fence { pool: self.request.pool.clone(), shard: grant.shard, token: grant.token };
-        let client = self.client.fenced(fence);
+        let client = self.client.fenced(fence).held_by(&self.shared);
         let ((stop, stopped), (report, dropped)) = (oneshot::channel::<()>(), oneshot::channel());
-        self.shards.insert(grant.shard, Shard { client: client.clone(), loading: Some((stop, dropped)) });
+        self.shards.insert(
+            grant.shard,
+            Shard { client: client.clone(), has_failed: false, loading: Some((stop, dropped)) },
+        );
         let (callbacks, shared) = (Arc::clone(&self.callbacks), Arc::clone(&self.shared));
         self.calls.spawn(async move {
             let mut has_begun = false;
@@ -244,14 +237,57 @@ impl Driver {
                 has_begun = true;
                 (callbacks.load)(client).await;
             };
-            let has_panicked = tokio::select! {
+            let panic = tokio::select! {
                 biased;
-                _ = stopped => false,
-                loaded = AssertUnwindSafe(load).catch_unwind() => loaded.is_err(),
+                _ = stopped => None,
+                loaded = AssertUnwindSafe(load).catch_unwind() => loaded.err(),
             };
+            if let Some(panic) = panic {
+                let text = panic
+                    .downcast_ref::<String>()
+                    .map(String::as_str)
+                    .or(panic.downcast_ref::<&str>().copied());
+                shared.fail(grant, format!("the load panicked: {}", text.unwrap_or("no message")));
+            }
             let _ = report.send(has_begun);
-            (Called::Load(grant), has_panicked)
+            (Called::Load(grant), false)
         });
+    }
+
+    /// Tells the cluster, and then gives the shard up.
+    fn report_failure(&mut self, grant: Grant, error: String) {
+        let Some(shard) = self
+            .shards
+            .get_mut(&grant.shard)
+            .filter(|shard| shard.client.grant() == grant && !shard.has_failed)
+        else {
+            return;
+        };
+        shard.has_failed = true;
+        let (core, JoinRequest { pool, member_id, .. }) =
+            (Arc::clone(&self.client.core), self.request.clone());
+        tracing::warn!(pool, grant.shard, error, "a shard has failed, and is handed on");
+        let report = FailureReport { pool, member_id, grant: Some(grant), error };
+        self.calls.spawn(async move {
+            let send = |link: Link, request| async move {
+                PoolsClient::new(link.channel).report_failure(request).await
+            };
+            if core.call("report_failure", report, send).await.is_err() {
+                sleep(UNREPORTED_FAILURE_PAUSE).await;
+            }
+            (Called::Report(grant), false)
+        });
+    }
+
+    /// An evicted member's shards pass on before its timeout if it says that they are unloaded.
+    async fn release_after_eviction(&self) {
+        let released: Vec<Grant> = {
+            let membership = &self.shared.state.lock().membership;
+            membership.granted().filter(|_| membership.is_removed()).collect()
+        };
+        if !released.is_empty() {
+            let _ = self.send_heartbeat(Heartbeat { released, declined: Vec::new(), leaving: true }).await;
+        }
     }
 
     fn unload(&mut self, grant: Grant, why: Unload) {
@@ -259,7 +295,7 @@ impl Driver {
             self.shared.leave();
         }
         let Some(shard) = self.shards.get_mut(&grant.shard) else { return };
-        let (client, loading) = (shard.client.clone(), shard.loading.take());
+        let (client, loading, has_failed) = (shard.client.clone(), shard.loading.take(), shard.has_failed);
         let callbacks = Arc::clone(&self.callbacks);
         self.calls.spawn(async move {
             if let Some((stop, dropped)) = loading {
@@ -270,12 +306,16 @@ impl Driver {
             }
             let unload = AssertUnwindSafe(async { (callbacks.unload)(client, why).await });
             let is_accepted = unload.catch_unwind().await.ok();
-            (Called::Unload(grant, is_accepted != Some(false) || why != Unload::Asked), is_accepted.is_none())
+            (
+                Called::Unload(grant, is_accepted != Some(false) || why != Unload::Asked),
+                is_accepted.is_none() && !has_failed,
+            )
         });
     }
 
     fn returned(&mut self, (called, has_panicked): (Called, bool)) {
         match called {
+            Called::Report(grant) => self.shared.state.lock().membership.release(grant),
             Called::Load(grant) => self.shared.state.lock().membership.loaded(grant),
             Called::Unload(grant, is_accepted) => {
                 self.shared.state.lock().membership.unloaded(grant, is_accepted);
@@ -285,8 +325,7 @@ impl Driver {
             }
         }
         if has_panicked {
-            let status =
-                Status::internal("a load or unload callback panicked, so the member has left the pool");
+            let status = Status::internal("an unload callback panicked, so the member has left the pool");
             self.failure = Some(ClientError::refused("join", &status));
             self.shared.leave();
         }
@@ -342,7 +381,8 @@ impl Driver {
 }
 
 async fn send_join(core: &Core, request: JoinRequest) -> Renewal {
-    let send = |link: Link, request| async move {
+    let send = |link: Link, mut request: tonic::Request<JoinRequest>| async move {
+        request.metadata_mut().insert(CONFIRMS_OFFERS, MetadataValue::from_static("true"));
         let sent = Instant::now();
         Ok(pools(link.channel).join(request).await?.map(|assignment| (sent, assignment)))
     };

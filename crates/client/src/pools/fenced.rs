@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::partition_of;
@@ -12,6 +13,7 @@ use evenkeel_protocol::v1::{
 };
 use parking_lot::Mutex;
 
+use super::shared::Shared;
 use crate::client::{Client, ListQuery};
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
@@ -28,6 +30,8 @@ pub struct FencedClient {
     client: Client,
     fence: Fence,
     raised: Arc<Mutex<Raised>>,
+    /// `None` for a grant that another process holds.
+    member: Option<Arc<Shared>>,
 }
 
 #[derive(Debug, Default)]
@@ -55,11 +59,29 @@ impl Client {
     /// A client for a grant that this process has been handed, for example in its environment.
     #[must_use]
     pub fn fenced(&self, fence: Fence) -> FencedClient {
-        FencedClient { client: self.clone(), fence, raised: Arc::default() }
+        FencedClient { client: self.clone(), fence, raised: Arc::default(), member: None }
     }
 }
 
 impl FencedClient {
+    pub(super) fn held_by(self, member: &Arc<Shared>) -> Self {
+        Self { member: Some(Arc::clone(member)), ..self }
+    }
+
+    /// For how long work on the shard may go on unless the lease is renewed. `None` after [`Client::fenced`].
+    #[must_use]
+    pub fn lease_left(&self) -> Option<Duration> {
+        self.member.as_ref().map(|member| member.lease_left(self.grant()))
+    }
+
+    /// Says that this member cannot run the shard, during its load or later. The shard is unloaded and goes to
+    /// another member. One that fails everywhere is retried with backoff. Does nothing after [`Client::fenced`].
+    pub fn fail(&self, error: impl std::fmt::Display) {
+        if let Some(member) = &self.member {
+            member.fail(self.grant(), error.to_string());
+        }
+    }
+
     /// The pool, the shard and the token.
     #[must_use]
     pub fn fence(&self) -> &Fence {

@@ -2,9 +2,11 @@
 
 use std::future::ready;
 use std::ops::Deref;
+use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::driver::Callbacks;
 use super::fenced::FencedClient;
@@ -13,7 +15,13 @@ use super::membership::Unload;
 use crate::client::Client;
 use crate::error::ClientError;
 
-/// A lock that was acquired; see [`Client::lock`]. Its writes are fenced. Once lost, it stays lost.
+/// However short a wait is, the cluster gets this long to say whether the lock is free.
+const RESPONSE_TIME_MIN: Duration = Duration::from_secs(2);
+/// How long a contender that gives up waits until it has left the queue.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A lock that was acquired; see [`Client::lock`]. Its writes are refused once it has passed on.
+/// Once lost, it stays lost.
 ///
 /// Dropping it releases the lock in the background.
 #[derive(Debug)]
@@ -40,7 +48,7 @@ impl Client {
     /// # Errors
     /// As [`Client::join`].
     pub async fn lock(&self, name: impl Into<String>) -> Result<Lock, ClientError> {
-        self.lock_with(JoinOptions::new(name, 1, format!("pid {}", std::process::id()))).await
+        self.lock_with(default_options(name)).await
     }
 
     /// As [`Client::lock`], with another name for the holder or another timeout. `shards` is taken as 1.
@@ -48,6 +56,47 @@ impl Client {
     /// # Errors
     /// As [`Client::join`].
     pub async fn lock_with(&self, options: JoinOptions) -> Result<Lock, ClientError> {
+        Box::pin(self.acquire(options, None)).await?.ok_or_else(lost_at_once)
+    }
+
+    /// Takes the lock if it is free, as `flock -n` does.
+    ///
+    /// # Errors
+    /// As [`Client::lock_within`].
+    pub async fn try_lock(&self, name: impl Into<String>) -> Result<Option<Lock>, ClientError> {
+        self.lock_within(default_options(name), Duration::ZERO).await
+    }
+
+    /// As [`Client::lock_with`], but returns `None` if others hold the lock for all of `wait`.
+    ///
+    /// # Errors
+    /// As [`Client::join`]; `DeadlineExceeded` at most 2 s after `wait` if the cluster does not respond.
+    pub async fn lock_within(
+        &self,
+        options: JoinOptions,
+        wait: Duration,
+    ) -> Result<Option<Lock>, ClientError> {
+        let allowed = wait.saturating_add(RESPONSE_TIME_MIN);
+        timeout(allowed, Box::pin(self.acquire(options, Instant::now().checked_add(wait))))
+            .await
+            .unwrap_or_else(|_| {
+                let last = "the cluster did not confirm the lock".to_owned();
+                Err(ClientError::DeadlineExceeded {
+                    call: "lock",
+                    timeout: allowed,
+                    attempts: 1,
+                    in_doubt: false,
+                    last,
+                })
+            })
+    }
+
+    async fn acquire(
+        &self,
+        options: JoinOptions,
+        until: Option<Instant>,
+    ) -> Result<Option<Lock>, ClientError> {
+        let fences = options.fence_earlier_holders;
         let (acquire, mut acquired) = watch::channel(None);
         let callbacks = Callbacks {
             load: Box::new(move |shard| {
@@ -59,12 +108,29 @@ impl Client {
         };
         let options = JoinOptions { shards: 1, ..options };
         let contender = Contender(Member::start(self, options, callbacks, false).await?);
-        let client = acquired.wait_for(Option::is_some).await.ok().and_then(|client| client.clone());
-        match client {
-            Some(client) => Ok(Lock { contender, client }),
-            None => Err(contender.0.ended().await.err().unwrap_or_else(lost_at_once)),
+        let is_granted = || contender.0.shared.state.lock().membership.granted().next().is_some();
+        if let Some(until) = until
+            && timeout_at(until, acquired.changed()).await.is_err()
+            && !is_granted()
+        {
+            contender.0.shared.leave();
+            let _ = timeout(LEAVE_TIMEOUT, contender.0.ended()).await;
+            return Ok(None);
         }
+        let client = acquired.wait_for(Option::is_some).await.ok().and_then(|client| client.clone());
+        let Some(client) = client else {
+            return Err(contender.0.ended().await.err().unwrap_or_else(lost_at_once));
+        };
+        let lock = Lock { contender, client };
+        if fences {
+            lock.raise(&[]).await?;
+        }
+        if lock.is_held() { Ok(Some(lock)) } else { Err(lost_at_once()) }
     }
+}
+
+fn default_options(name: impl Into<String>) -> JoinOptions {
+    JoinOptions::new(name, 1, format!("pid {}", std::process::id()))
 }
 
 fn lost_at_once() -> ClientError {

@@ -10,9 +10,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 use tonic::Status;
 
-use super::driver::{Callbacks, Driver, Shared};
+use super::driver::{Callbacks, Driver};
 use super::fenced::FencedClient;
 use super::membership::Unload;
+use super::shared::Shared;
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -40,6 +41,9 @@ pub struct JoinOptions {
     /// How many `load` callbacks may run at once, by default 64. Their calls share the client's connections with
     /// the heartbeats, and thousands at once can delay those until the lease ends.
     pub loads_max: NonZeroU16,
+    /// Whether acquiring a lock makes every partition refuse its earlier holders; by default it does. That takes a
+    /// write to each, and is needless if the lock guards no records.
+    pub fence_earlier_holders: bool,
 }
 
 impl JoinOptions {
@@ -54,12 +58,13 @@ impl JoinOptions {
             unload_time: None,
             automatic: false,
             loads_max: LOADS_MAX_DEFAULT,
+            fence_earlier_holders: true,
         }
     }
 
     /// The request, without a member id, and the length of the lease.
     fn into_request(self) -> Result<(JoinRequest, Duration), ClientError> {
-        let Self { pool, shards, name, info, timeout, unload_time, automatic, loads_max: _ } = self;
+        let Self { pool, shards, name, info, timeout, unload_time, automatic, .. } = self;
         let unload_time = unload_time.unwrap_or(timeout / 10);
         if unload_time > timeout / 2 {
             let problem = format!(
@@ -95,6 +100,8 @@ impl Client {
     /// different shards run concurrently, and must not block their thread. Only [so many](JoinOptions::loads_max)
     /// loads run at once, so a load should spawn any lasting work and return. A load that is still running when
     /// the shard has to go is dropped, and `unload` is called. If the load has not begun, neither is called.
+    ///
+    /// A load that panics or calls [`FencedClient::fail`] hands its shard to another member.
     ///
     /// If the lease ends, the member unloads everything and joins again with a new id.
     ///
@@ -176,7 +183,7 @@ impl Member {
         self.shared.changed.notify_one();
     }
 
-    /// Returns only if the member cannot go on: the cluster has refused to take it back, or a callback has
+    /// Returns only if the member cannot go on: the cluster has refused to take it back, or an unload has
     /// panicked. Everything is unloaded by then.
     pub async fn failed(&self) -> ClientError {
         match self.ended().await {

@@ -272,6 +272,19 @@ impl Membership {
         !self.has_ended && now < self.lease_ends
     }
 
+    /// For how long the member may still work on this grant, unless the lease is renewed.
+    #[must_use]
+    pub fn lease_left(&self, grant: Grant, now: Duration) -> Duration {
+        let is_held =
+            !self.has_ended && self.held.get(&grant.shard).is_some_and(|held| held.token == grant.token);
+        if is_held { self.lease_ends.saturating_sub(now) } else { Duration::ZERO }
+    }
+
+    /// The grants of the newest assignment, whether they are loaded or not.
+    pub fn granted(&self) -> impl Iterator<Item = Grant> + '_ {
+        self.assigned.keys().copied().map(grant)
+    }
+
     /// Whether it has ended and everything is unloaded. Only then may the process join again, with a new id.
     #[must_use]
     pub fn is_over(&self) -> bool {

@@ -10,6 +10,7 @@ mod member;
 pub mod membership;
 #[cfg(test)]
 mod membership_tests;
+mod shared;
 mod watch;
 
 pub use fenced::FencedClient;

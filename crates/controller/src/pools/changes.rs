@@ -2,15 +2,17 @@
 //!
 //! A shard leaves its owner in only two places: `report`, which needs the owner's token, and `expire`.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use evenkeel_protocol::v1::{Grant, HeartbeatRequest, JoinRequest};
+use evenkeel_protocol::v2::FailureReport;
 
-use super::plan;
+use super::fitness::Observation;
+use super::interventions::Intervention;
+use super::placement::{place, place_released, take_offers};
 use super::refused::Refused;
-use super::state::{Member, Pool, PoolHead, State};
+use super::state::{Member, MemberRef, Pool, State, member_mut, pool_mut};
+use super::{fitness, plan};
 
 pub(super) const POOLS_MAX: usize = 1_024;
 /// In all pools together. Every gateway reads their heartbeats five times a second.
@@ -18,17 +20,19 @@ pub(super) const MEMBERS_MAX: usize = 2_048;
 /// In all pools together, so that one commit can move them all.
 pub(super) const SHARDS_MAX: u32 = 65_536;
 
-/// One stay of a member in a pool.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct MemberRef {
-    pub(super) pool: String,
-    pub(super) id: String,
-    pub(super) since: u64,
-}
-
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Join(JoinRequest),
+    /// By a member that confirms offers.
+    JoinConfirming(JoinRequest),
+    /// A member has shown that it is alive since it was offered shards.
+    Confirm {
+        pool: String,
+        id: String,
+    },
+    Fail(FailureReport),
+    Observe(Vec<Observation>),
+    Intervene(String, Intervention),
     /// What a heartbeat says beyond being alive.
     Report(HeartbeatRequest),
     /// Removes all of these members, or none if one has gone already.
@@ -43,7 +47,18 @@ pub(super) enum Change {
 impl Change {
     pub(super) fn apply(&self, draft: &mut State) -> Result<(), Refused> {
         match self {
-            Self::Join(request) => join(draft, request),
+            Self::Join(request) => join(draft, request, false),
+            Self::JoinConfirming(request) => join(draft, request, true),
+            Self::Confirm { pool, id } => {
+                take_offers(draft, pool, id);
+                Ok(())
+            }
+            Self::Fail(report) => fitness::fail(draft, report),
+            Self::Observe(observations) => {
+                observations.iter().for_each(|observation| observation.apply(draft));
+                Ok(())
+            }
+            Self::Intervene(pool, intervention) => intervention.apply(draft, pool),
             Self::Report(heartbeat) => report(draft, heartbeat),
             Self::Expire(members) => expire(draft, members),
             Self::Ask(pool) => ask(draft, pool),
@@ -56,9 +71,9 @@ impl Change {
     }
 }
 
-fn join(draft: &mut State, join: &JoinRequest) -> Result<(), Refused> {
+fn join(draft: &mut State, join: &JoinRequest, confirms: bool) -> Result<(), Refused> {
     let JoinRequest { pool: name, member_id: id, shards, timeout_ms, automatic, .. } = join;
-    match draft.pools.get(name) {
+    let evicted = match draft.pools.get(name) {
         Some(pool) if pool.head.shards != *shards => {
             return Err(Refused::ShardsDiffer {
                 pool: name.clone(),
@@ -66,18 +81,13 @@ fn join(draft: &mut State, join: &JoinRequest) -> Result<(), Refused> {
                 asked: *shards,
             });
         }
-        Some(_) => {}
-        None if draft.pools.len() >= POOLS_MAX => return Err(Refused::TooManyPools { limit: POOLS_MAX }),
-        None => {
-            let free = SHARDS_MAX.saturating_sub(draft.pools.values().map(|pool| pool.head.shards).sum());
-            if *shards > free {
-                return Err(Refused::TooManyShards { limit: SHARDS_MAX, free });
-            }
-        }
-    }
+        Some(_) => Vec::new(),
+        None => locks_to_evict(draft, *shards)?,
+    };
     if let Ok(known) = draft.member(name, id) {
-        let is_repeated = (&known.name, &known.info, known.timeout_ms, known.automatic, known.leaving)
-            == (&join.name, &join.info, *timeout_ms, *automatic, false);
+        let is_repeated =
+            (&known.name, &known.info, known.timeout_ms, known.automatic, known.leaving || known.evicted)
+                == (&join.name, &join.info, *timeout_ms, *automatic, false);
         return is_repeated
             .then_some(())
             .ok_or_else(|| Refused::MemberIdInUse { pool: name.clone(), member: id.clone() });
@@ -85,9 +95,12 @@ fn join(draft: &mut State, join: &JoinRequest) -> Result<(), Refused> {
     if draft.members_count() >= MEMBERS_MAX {
         return Err(Refused::TooManyMembers { limit: MEMBERS_MAX });
     }
+    for lock in evicted {
+        draft.pools.remove(&lock);
+    }
     let since = draft.revision;
     let pool = pool_mut(draft, name);
-    pool.head = PoolHead { shards: *shards, idle: false, ..pool.head };
+    (pool.head.shards, pool.head.idle) = (*shards, false);
     *member_mut(pool, id) = Member {
         name: join.name.clone(),
         info: join.info.clone(),
@@ -95,10 +108,29 @@ fn join(draft: &mut State, join: &JoinRequest) -> Result<(), Refused> {
         automatic: *automatic,
         since,
         revision: since,
+        confirms,
         ..Member::default()
     };
-    place(draft, name, None);
+    place(draft, name);
+    take_offers(draft, name, id);
     Ok(())
+}
+
+/// The locks without members that must go to make room for a new pool, least recently used first.
+fn locks_to_evict(state: &State, shards: u32) -> Result<Vec<String>, Refused> {
+    let free = SHARDS_MAX.saturating_sub(state.pools.values().map(|pool| pool.head.shards).sum());
+    let is_full = state.pools.len() >= POOLS_MAX;
+    let needed = shards.saturating_sub(free).max(is_full.into()) as usize;
+    let mut idle: Vec<_> =
+        state.pools.iter().filter(|(_, pool)| pool.head.shards == 1 && pool.members.is_empty()).collect();
+    if is_full && idle.is_empty() {
+        return Err(Refused::TooManyPools { limit: POOLS_MAX });
+    }
+    if idle.len() < needed {
+        return Err(Refused::TooManyShards { limit: SHARDS_MAX, free: free + idle.len() as u32 });
+    }
+    idle.sort_by_key(|(_, pool)| pool.head.revision);
+    Ok(idle.into_iter().take(needed).map(|(name, _)| name.clone()).collect())
 }
 
 fn report(draft: &mut State, heartbeat: &HeartbeatRequest) -> Result<(), Refused> {
@@ -115,12 +147,18 @@ fn report(draft: &mut State, heartbeat: &HeartbeatRequest) -> Result<(), Refused
         true => &released | &(&member.asked - &declined),
         false => released,
     };
-    if released.is_empty() && declined.is_empty() && (member.leaving || !leaving) {
+    if released.is_empty() && declined.is_empty() && (member.leaving || !leaving) && member.silent.is_none() {
+        take_offers(draft, name, id);
         return Ok(());
     }
+    let successor = member.successor.clone().zip(released.intersection(&member.asked).next().copied());
     let pool = pool_mut(draft, name);
     let member = member_mut(pool, id);
     member.leaving |= leaving;
+    member.silent = None;
+    if member.leaving {
+        member.offered.clear();
+    }
     decline(member, declined);
     for shard in &released {
         member.owns.remove(shard);
@@ -131,7 +169,8 @@ fn report(draft: &mut State, heartbeat: &HeartbeatRequest) -> Result<(), Refused
         pool.members.remove(id);
         pool.head.idle = pool.members.is_empty();
     }
-    place(draft, name, Some(id));
+    place_released(draft, name, Some(id), successor);
+    take_offers(draft, name, id);
     Ok(())
 }
 
@@ -178,21 +217,29 @@ fn expire(draft: &mut State, members: &[MemberRef]) -> Result<(), Refused> {
             return Err(Refused::gone(pool, id));
         }
     }
+    let pools: BTreeSet<_> = members.iter().map(|member| &member.pool).collect();
+    for pool in &pools {
+        let pool = pool_mut(draft, pool);
+        pool.head.regrouping |= has_lost_most_owners(pool);
+    }
     for MemberRef { pool, id, .. } in members {
         let pool = pool_mut(draft, pool);
         pool.members.remove(id);
         pool.head.expiries += 1;
     }
-    for pool in members.iter().map(|member| &member.pool).collect::<BTreeSet<_>>() {
-        place(draft, pool, None);
-    }
+    pools.into_iter().for_each(|pool| place(draft, pool));
     Ok(())
+}
+
+fn has_lost_most_owners(pool: &Pool) -> bool {
+    let owners = pool.members.values().filter(|member| !member.owns.is_empty());
+    let silent = owners.clone().filter(|member| member.silent.is_some() && !member.evicted).count();
+    silent >= 2 && 2 * silent > owners.count()
 }
 
 fn ask(draft: &mut State, name: &str) -> Result<(), Refused> {
     for (id, shards) in plan::asks(name, draft.pool(name)?)? {
-        let member = member_mut(pool_mut(draft, name), &id);
-        (member.asked, member.asked_at) = (shards, member.revision);
+        member_mut(pool_mut(draft, name), &id).ask(shards, None);
     }
     Ok(())
 }
@@ -215,47 +262,4 @@ fn delete(draft: &mut State, name: &str) -> Result<(), Refused> {
     }
     draft.pools.remove(name);
     Ok(())
-}
-
-/// Gives each unowned shard to the member with the fewest, and among those to the one that joined first. The
-/// member that has just released them gets them back only if it is alone.
-fn place(draft: &mut State, name: &str, released_by: Option<&str>) {
-    let Some(pool) = draft.pools.get(name).filter(|pool| pool.unowned() > 0) else { return };
-    let mut is_owned = vec![false; pool.head.shards as usize];
-    for shard in pool.members.values().flat_map(|member| member.owns.keys()) {
-        if let Some(is_owned) = is_owned.get_mut(*shard as usize) {
-            debug_assert!(!*is_owned, "shard {shard} of pool {name} has two owners");
-            *is_owned = true;
-        }
-    }
-    let staying = pool.members.iter().filter(|(_, member)| !member.leaving);
-    let mut takers: BinaryHeap<_> = staying
-        .map(|(id, member)| Reverse((released_by == Some(id.as_str()), member.owns.len(), member.since, id)))
-        .collect();
-    let mut placed = BTreeMap::<String, Vec<u32>>::new();
-    for shard in (0..pool.head.shards).filter(|shard| !is_owned[*shard as usize]) {
-        let Some(mut taker) = takers.peek_mut() else { return };
-        let Reverse((_, count, _, id)) = &mut *taker;
-        *count += 1;
-        placed.entry((*id).clone()).or_default().push(shard);
-    }
-    for (id, shards) in placed {
-        let first_token = draft.last_token + 1;
-        draft.last_token += shards.len() as u64;
-        member_mut(pool_mut(draft, name), &id).owns.extend(shards.into_iter().zip(first_token..));
-    }
-}
-
-/// The pool, marked as changed in this revision. It is created if there is none.
-fn pool_mut<'a>(draft: &'a mut State, name: &str) -> &'a mut Pool {
-    let pool = Arc::make_mut(draft.pools.entry(name.to_owned()).or_default());
-    pool.head.revision = draft.revision;
-    pool
-}
-
-/// The member of a pool that is marked as changed, marked likewise. It is created if there is none.
-fn member_mut<'a>(pool: &'a mut Pool, id: &str) -> &'a mut Member {
-    let member = Arc::make_mut(pool.members.entry(id.to_owned()).or_default());
-    member.revision = pool.head.revision;
-    member
 }

@@ -5,8 +5,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use evenkeel_protocol::token_floor;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
@@ -148,8 +149,9 @@ impl Rounds {
 
     /// Proposals that lose to another gateway stay queued for the next round.
     async fn commit(&mut self) {
-        let last_token = self.store.state().last_token;
         let mut draft = self.store.state().draft();
+        draft.last_token = draft.last_token.max(token_floor(SystemTime::now()));
+        let last_token = draft.last_token;
         let (mut results, mut conditions) = (Vec::new(), Batch::default());
         for proposal in &self.proposals {
             let result = proposal.change.apply(&mut draft);
@@ -163,7 +165,7 @@ impl Rounds {
         match self.store.commit(draft, conditions).await {
             Ok(()) => {
                 let state = self.publish();
-                metric_definitions::pool_grants().increment(state.last_token - last_token);
+                metric_definitions::pool_grants().increment(state.last_token.saturating_sub(last_token));
                 for (proposal, result) in self.proposals.drain(..results.len()).zip(results) {
                     let _ = proposal.reply.send(result.map(|()| Arc::clone(&state)));
                 }

@@ -7,15 +7,18 @@
 //! - `committer` keeps the copy and commits changes; `heartbeats` writes heartbeats. Each has one write in
 //!   flight, however many members there are.
 //! - `store` is the layout in the system group.
-//! - `changes`, `plan`, `timers`, `requests` and `state` are pure.
+//! - The others are pure. `changes` lists every change.
 //!
 //! `docs/internals/pools.md` gives the safety argument.
 
 mod changes;
 mod committer;
+mod fitness;
 mod heartbeats;
+mod interventions;
 #[cfg(test)]
 mod model_tests;
+mod placement;
 mod plan;
 mod rebalance;
 mod refused;
@@ -28,5 +31,6 @@ mod sweeper;
 mod tests;
 mod timers;
 
+pub use interventions::Intervention;
 pub use refused::Refused;
 pub use service::{PoolChanges, Pools};

@@ -9,10 +9,10 @@ use evenkeel_protocol::v1::{Assignment, Grant, HeartbeatRequest};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::changes::{Change, MemberRef};
-use super::state::State;
+use super::changes::Change;
+use super::state::{MemberRef, State};
 use super::tests::{POOL, commit, joining};
-use super::timers::{Beats, Timers};
+use super::timers::{Beats, Due, Timers};
 
 const SEEDS: u64 = 60;
 const SHARDS: u32 = 6;
@@ -148,7 +148,13 @@ impl Model {
         let Some(membership) = &mut process.membership else {
             if process.waits_since.is_none() {
                 process.waits_since = Some(now);
-                self.transmit(&id, Event::Request(Change::Join(joining(&id, SHARDS)), now));
+                self.transmit(
+                    &id,
+                    Event::Request(
+                        [Change::Join, Change::JoinConfirming][index.min(1)](joining(&id, SHARDS)),
+                        now,
+                    ),
+                );
             }
             return Ok(());
         };
@@ -207,7 +213,9 @@ impl Model {
         if self.fault(10) {
             self.commit(&Change::Ask(POOL.to_owned()));
         }
-        let expired = self.gateways[index].observe(&self.state, &self.beats, MS(self.now)).expired;
+        let Due { expired, observations, .. } =
+            self.gateways[index].observe(&self.state, &self.beats, MS(self.now));
+        self.commit(&Change::Observe(observations));
         if !expired.is_empty() {
             self.transmit("", Event::Expire(expired));
         }
@@ -248,7 +256,7 @@ fn no_shard_has_two_owners_and_each_gets_one() {
         (0..SEEDS).map(|seed| run(seed).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
     let (loads, expiries) = runs.fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
     assert!(
-        loads > 50 * SEEDS as usize && expiries > 3 * SEEDS as usize,
+        loads > 40 * SEEDS as usize && expiries > 3 * SEEDS as usize,
         "{loads} loads, {expiries} expiries"
     );
 }

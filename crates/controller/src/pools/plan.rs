@@ -11,7 +11,7 @@ use super::state::{Member, Pool};
 
 /// The shards to ask each member for, by member id. Empty if the counts differ by at most one.
 pub(super) fn asks(name: &str, pool: &Pool) -> Result<BTreeMap<String, BTreeSet<u32>>, Refused> {
-    if let Some((id, _)) = pool.members.iter().find(|(_, member)| member.leaving) {
+    if let Some((id, _)) = pool.members.iter().find(|(_, member)| member.is_departing()) {
         return Err(Refused::Failover { pool: name.to_owned(), member: id.clone() });
     }
     let count = pool.members.len();
@@ -21,21 +21,30 @@ pub(super) fn asks(name: &str, pool: &Pool) -> Result<BTreeMap<String, BTreeSet<
     if pool.members.values().any(|member| !member.asked.is_empty()) {
         return Err(Refused::Active { pool: name.to_owned() });
     }
+    // Failing members keep what they can run, and failing shards stay where they are.
+    let failing = pool.failing_members();
+    let load =
+        |member: &Member| member.shards().filter(|shard| !pool.head.failures.contains_key(shard)).count();
+    let sharing = pool.members.iter().filter(|(id, member)| member.drained || !failing.contains(id.as_str()));
+    let mut members: Vec<_> = sharing.collect();
+    let count = members.iter().filter(|(_, member)| !member.drained).count();
+    if count == 0 {
+        return Ok(BTreeMap::new());
+    }
     // Those who have the most keep the remainder, which moves the fewest shards.
-    let mut members: Vec<_> = pool.members.iter().collect();
-    members.sort_by_key(|(_, member)| (Reverse(member.owns.len()), member.since));
-    let shards = pool.head.shards as usize;
-    let asks = members.into_iter().enumerate().filter_map(|(rank, (id, member))| {
-        let optimal = shards / count + usize::from(rank < shards % count);
-        let excess = member.owns.len().saturating_sub(optimal);
-        (excess > 0).then(|| (id.clone(), earmark(member, excess)))
+    members.sort_by_cached_key(|(_, member)| (member.drained, Reverse(load(member)), member.since));
+    let shards: usize = members.iter().map(|(_, member)| load(member)).sum();
+    let asks = members.into_iter().enumerate().map(|(rank, (id, member))| {
+        let optimal = if member.drained { 0 } else { shards / count + usize::from(rank < shards % count) };
+        (id.clone(), earmark(pool, member, load(member).saturating_sub(optimal)))
     });
-    Ok(asks.collect())
+    Ok(asks.filter(|(_, shards)| !shards.is_empty()).collect())
 }
 
 /// Shards that were never declined come first, then those that were declined longest ago.
-fn earmark(member: &Member, count: usize) -> BTreeSet<u32> {
-    let mut shards: Vec<u32> = member.owns.keys().copied().collect();
+fn earmark(pool: &Pool, member: &Member, count: usize) -> BTreeSet<u32> {
+    let mut shards: Vec<u32> =
+        member.owns.keys().copied().filter(|shard| !pool.head.failures.contains_key(shard)).collect();
     shards.sort_by_key(|shard| (member.declined.get(shard), Reverse(*shard)));
     shards.into_iter().take(count).collect()
 }
@@ -62,7 +71,7 @@ impl Progress {
         let accounts = pool.members.iter().map(|(id, member)| {
             let unanswered: Vec<_> =
                 member.grants().filter(|grant| member.asked.contains(&grant.shard)).collect();
-            let owned = member.owns.len() as u64;
+            let owned = member.shards_count() as u64;
             let counts = OwnerCounts {
                 previous_configs_count: owned,
                 requested_unload_count: unanswered.len() as u64,
@@ -86,7 +95,7 @@ impl Progress {
         for (id, Account { counts, unanswered, .. }) in &mut self.accounts {
             let member =
                 pool.members.get(id).filter(|member| unanswered.is_empty() || member.since <= self.revision);
-            counts.current_configs_count = member.map_or(0, |member| member.owns.len() as u64);
+            counts.current_configs_count = member.map_or(0, |member| member.shards_count() as u64);
             unanswered.retain(|grant| {
                 let is_released = member.map_or(!has_any_expired, |member| !member.holds(grant));
                 counts.accepted_unload_count += u64::from(is_released);

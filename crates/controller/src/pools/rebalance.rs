@@ -6,13 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_api::pools::Pool;
 use evenkeel_protocol::v1::HeartbeatRequest;
 use tokio::time::{Instant, sleep_until};
 
 use super::changes::Change;
+use super::interventions::Intervention;
 use super::plan::Progress;
 use super::refused::Refused;
-use super::requests::check_pool;
+use super::requests::{check_member, check_pool};
 use super::service::Pools;
 use super::state::State;
 use super::timers::ASK_TIMEOUT;
@@ -37,25 +39,48 @@ impl Pools {
         if let Some(member) = overdue.filter(|id| state.member(name, id).is_ok()) {
             return Err(Refused::Failover { pool: name.to_owned(), member });
         }
-        let progress = if is_dry_run { rehearse(&state, name)? } else { self.carry_out(name).await? };
+        let progress = if is_dry_run {
+            rehearse(&state, name)?
+        } else {
+            let asked = self.ask(name).await?;
+            if !Progress::begin(asked.pool(name)?).is_finished() {
+                metric_definitions::pool_rebalances("request").increment(1);
+            }
+            self.follow(&asked, name).await?
+        };
         Ok(progress.map_or(Rebalanced::Nothing, |progress| Rebalanced::Done {
             accounts: progress.counts(),
             run: None,
         }))
     }
 
-    async fn carry_out(&self, name: &str) -> Result<Option<Progress>, Refused> {
-        let mut progress = Progress::begin(self.ask(name).await?.pool(name)?);
-        if progress.is_finished() {
+    /// Carries out an operator's request. Returns the pool once every ask is answered or has timed out.
+    pub async fn intervene(&self, name: &str, intervention: Intervention) -> Result<Pool, Refused> {
+        check_member(name, intervention.member_id())?;
+        self.check_version().await?;
+        let asks = matches!(intervention, Intervention::Drain(_) | Intervention::Move { .. });
+        let change = Change::Intervene(name.to_owned(), intervention);
+        if asks {
+            self.follow(&*self.commit_unless_paused(change).await?, name).await?;
+        } else {
+            self.committer.commit(change, None).await?;
+        }
+        self.get(name).await
+    }
+
+    /// Waits for the answers to the asks in this state, and until the released shards have been taken up.
+    async fn follow(&self, asked: &State, name: &str) -> Result<Option<Progress>, Refused> {
+        let is_settled = |pool: &super::state::Pool| pool.vacant() == pool.unowned();
+        let mut progress = Progress::begin(asked.pool(name)?);
+        if progress.is_finished() && is_settled(asked.pool(name)?) {
             return Ok(None);
         }
-        metric_definitions::pool_rebalances("request").increment(1);
         let deadline = Instant::now() + ASK_TIMEOUT + WITHDRAWAL_WAIT_MAX;
         let mut states = self.committer.state.clone();
         loop {
             let state = Arc::clone(&states.borrow_and_update());
             progress.observe(state.pool(name)?);
-            if progress.is_finished() {
+            if progress.is_finished() && is_settled(state.pool(name)?) {
                 return Ok(Some(progress));
             }
             tokio::select! {
@@ -72,10 +97,14 @@ impl Pools {
 
     /// Stores the asks of a rebalance, unless ownership is paused first. Returns the state that this left.
     pub(super) async fn ask(&self, name: &str) -> Result<Arc<State>, Refused> {
+        self.commit_unless_paused(Change::Ask(name.to_owned())).await
+    }
+
+    async fn commit_unless_paused(&self, change: Change) -> Result<Arc<State>, Refused> {
         let mut attempt = 1;
         loop {
             let not_paused = self.store.not_paused().await?.ok_or(Refused::Paused)?;
-            match self.committer.commit(Change::Ask(name.to_owned()), Some(not_paused)).await {
+            match self.committer.commit(change.clone(), Some(not_paused)).await {
                 Err(Refused::Store(error)) if error.is_conflict() && attempt < CHANGE_ATTEMPTS_MAX => {
                     attempt += 1
                 }

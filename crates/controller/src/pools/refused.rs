@@ -22,6 +22,12 @@ pub enum Refused {
     )]
     MemberGone { pool: String, member: String },
     #[error(
+        "pool {pool} has no member {member}; `evenkeel pools describe {pool} --output wide` shows the ids"
+    )]
+    UnknownMember { pool: String, member: String },
+    #[error("the shards would go to no active member of pool {pool}; start or undrain one")]
+    NoTaker { pool: String },
+    #[error(
         "member {member} has joined pool {pool} with other fields, or is leaving; join with a new, random id"
     )]
     MemberIdInUse { pool: String, member: String },
@@ -81,6 +87,8 @@ impl Refused {
         match self {
             Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
             Self::UnknownPool { .. } => (Code::NotFound, "UNKNOWN_POOL"),
+            Self::UnknownMember { .. } => (Code::NotFound, "UNKNOWN_MEMBER"),
+            Self::NoTaker { .. } => (Code::FailedPrecondition, "TOO_FEW_MEMBERS"),
             Self::MemberGone { .. } => (Code::NotFound, "MEMBER_GONE"),
             Self::MemberIdInUse { .. } => (Code::FailedPrecondition, "MEMBER_ID_IN_USE"),
             Self::ShardsDiffer { .. } => (Code::FailedPrecondition, "SHARDS_DIFFER"),

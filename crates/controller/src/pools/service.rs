@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_api::pools::Pool;
 use evenkeel_cluster::topology::SharedTopology;
-use evenkeel_protocol::v1::{self, Assignment, AwaitAssignmentRequest, Fence, HeartbeatRequest, JoinRequest};
+use evenkeel_protocol::v1::{Assignment, AwaitAssignmentRequest, Fence, HeartbeatRequest, JoinRequest};
+use evenkeel_protocol::v2::FailureReport;
 use evenkeel_protocol::{ClusterVersion, NotAFence};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -58,11 +60,12 @@ impl Pools {
     }
 
     /// Adds a member, and creates its pool if that is new.
-    pub async fn join(&self, request: JoinRequest) -> Result<Assignment, Refused> {
+    pub async fn join(&self, request: JoinRequest, confirms_offers: bool) -> Result<Assignment, Refused> {
         let request = check_join(request)?;
         self.check_version().await?;
         let (pool, id) = (request.pool.clone(), request.member_id.clone());
-        self.committer.commit(Change::Join(request), None).await?;
+        let join = if confirms_offers { Change::JoinConfirming } else { Change::Join };
+        self.committer.commit(join(request), None).await?;
         self.renew(&pool, &id).await
     }
 
@@ -71,17 +74,32 @@ impl Pools {
         check_heartbeat(&request)?;
         self.check_version().await?;
         let (pool, id, is_leaving) = (request.pool.clone(), request.member_id.clone(), request.leaving);
-        let has_news = is_leaving || !request.released.is_empty() || !request.declined.is_empty();
+        let has_news = is_leaving
+            || !request.released.is_empty()
+            || !request.declined.is_empty()
+            || self
+                .committer
+                .cached()
+                .member(&pool, &id)
+                .is_ok_and(|member| member.silent.is_some() || !member.offered.is_empty());
         let state = if has_news {
             self.committer.commit(Change::Report(request), None).await?
         } else {
             self.committer.current().await?
         };
         match state.member(&pool, &id) {
+            Ok(member) if member.evicted => Err(Refused::gone(&pool, &id)),
             Ok(_) => self.renew(&pool, &id).await,
             Err(_) if is_leaving => Ok(Assignment { revision: state.revision, ..Assignment::default() }),
             Err(gone) => Err(gone),
         }
+    }
+
+    /// Notes that a member could not load a shard.
+    pub async fn report_failure(&self, report: FailureReport) -> Result<(), Refused> {
+        check_member(&report.pool, &report.member_id)?;
+        self.check_version().await?;
+        self.committer.commit(Change::Fail(report), None).await.map(drop)
     }
 
     async fn renew(&self, pool: &str, id: &str) -> Result<Assignment, Refused> {
@@ -99,13 +117,18 @@ impl Pools {
         }
         let _waiter = self.waiters.try_acquire().map_err(|_| Refused::Busy)?;
         let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
-        self.current().await?;
+        if !self.current().await?.member(&pool, &id)?.offered.is_empty() {
+            self.committer.commit(Change::Confirm { pool: pool.clone(), id: id.clone() }, None).await?;
+        }
         loop {
             // Created before the look at the copy, so that no change is missed.
             let changed = self.committer.signal(&id).notified();
             {
                 let state = self.committer.cached();
                 let member = state.member(&pool, &id)?;
+                if member.evicted {
+                    return Err(Refused::gone(&pool, &id));
+                }
                 if member.revision > after_revision || Instant::now() >= deadline {
                     return Ok(member.assignment());
                 }
@@ -119,14 +142,14 @@ impl Pools {
     }
 
     /// Every pool, in order of name.
-    pub async fn list(&self) -> Result<Vec<v1::Pool>, Refused> {
-        Ok(self.current().await?.pools.iter().map(|(name, pool)| pool.to_v1(name)).collect())
+    pub async fn list(&self) -> Result<Vec<Pool>, Refused> {
+        Ok(self.current().await?.pools.iter().map(|(name, pool)| pool.describe(name)).collect())
     }
 
     /// One pool.
-    pub async fn get(&self, name: &str) -> Result<v1::Pool, Refused> {
+    pub async fn get(&self, name: &str) -> Result<Pool, Refused> {
         check_pool(name)?;
-        Ok(self.current().await?.pool(name)?.to_v1(name))
+        Ok(self.current().await?.pool(name)?.describe(name))
     }
 
     /// Follows a pool that exists.
@@ -177,7 +200,7 @@ impl Pools {
         Ok(state
             .pools
             .iter()
-            .filter(|(_, pool)| !pool.head.idle && pool.unowned() > 0)
+            .filter(|(_, pool)| !pool.head.idle && pool.vacant() > 0)
             .map(|(name, _)| name.to_string())
             .collect())
     }
@@ -218,7 +241,7 @@ pub struct PoolChanges {
 
 impl PoolChanges {
     /// The pool: at once the first time, and then once it has changed. Fails when it is deleted.
-    pub async fn next(&mut self) -> Result<v1::Pool, Refused> {
+    pub async fn next(&mut self) -> Result<Pool, Refused> {
         let Self { name, state, stopping, delivered, next_at } = self;
         let changed = async {
             sleep_until(*next_at).await;
@@ -228,7 +251,7 @@ impl PoolChanges {
             state.wait_for(is_new).await.ok().map(|state| Arc::clone(&state))
         };
         let state = stopping.run_until_cancelled(changed).await.flatten().ok_or(Refused::Stopping)?;
-        let pool = state.pool(name)?.to_v1(name);
+        let pool = state.pool(name)?.describe(name);
         (*delivered, *next_at) = (Some(pool.revision), Instant::now() + WATCH_INTERVAL);
         Ok(pool)
     }

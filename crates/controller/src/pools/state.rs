@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::v1::{self, Assignment, Grant};
+use evenkeel_api::pools as api;
+use evenkeel_protocol::v1::{Assignment, Grant};
 use serde::{Deserialize, Serialize};
 
 use super::refused::Refused;
@@ -31,7 +32,7 @@ pub(super) struct Pool {
 }
 
 /// Stored, so the field names are fixed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct PoolHead {
     pub(super) shards: u32,
@@ -41,6 +42,22 @@ pub(super) struct PoolHead {
     pub(super) expiries: u64,
     /// Its last member has left by itself, so nobody misses an owner.
     pub(super) idle: bool,
+    /// Most owners have expired together, as after an outage. It is rebalanced automatically while they return.
+    pub(super) regrouping: bool,
+    /// By shard.
+    pub(super) failures: BTreeMap<u32, Failure>,
+}
+
+/// A shard that members could not load. Stored, so the field names are fixed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Failure {
+    pub(super) count: u32,
+    /// Of the grant that failed last.
+    pub(super) token: u64,
+    /// Its backoff has passed, so a member that has failed at it may try again.
+    pub(super) due: bool,
+    pub(super) error: String,
 }
 
 /// Stored, so the field names are fixed.
@@ -64,6 +81,21 @@ pub(super) struct Member {
     pub(super) asked_at: u64,
     /// The revision at which it last declined each shard that it still owns.
     pub(super) declined: BTreeMap<u32, u64>,
+    /// It always waits for its assignment, so it gets offers in place of grants.
+    pub(super) confirms: bool,
+    /// Shards that its next request will turn into grants. It knows nothing of them, so they can be taken back.
+    pub(super) offered: BTreeSet<u32>,
+    /// The version of its heartbeat when it was found to have missed heartbeats or an offer.
+    pub(super) silent: Option<u64>,
+    pub(super) drained: bool,
+    /// Its heartbeats are refused.
+    pub(super) evicted: bool,
+    /// The id of the member to which an operator sends what is `asked`.
+    pub(super) successor: Option<String>,
+    /// The token with which it last failed at each shard, until it is forgiven.
+    pub(super) failed: BTreeMap<u32, u64>,
+    /// How often it was forgiven for failing at shards that others could load.
+    pub(super) strikes: u32,
 }
 
 impl Member {
@@ -73,6 +105,29 @@ impl Member {
 
     pub(super) fn heartbeat_ms(&self) -> u32 {
         self.timeout_ms / 100 * HEARTBEAT_PERCENT_OF_TIMEOUT
+    }
+
+    /// Whether it is about to go, or may have gone.
+    pub(super) fn is_departing(&self) -> bool {
+        self.leaving || self.evicted || self.silent.is_some()
+    }
+
+    pub(super) fn takes_shards(&self) -> bool {
+        !self.is_departing() && !self.drained
+    }
+
+    /// Owned or offered.
+    pub(super) fn shards(&self) -> impl Iterator<Item = u32> + '_ {
+        self.owns.keys().chain(&self.offered).copied()
+    }
+
+    pub(super) fn shards_count(&self) -> usize {
+        self.owns.len() + self.offered.len()
+    }
+
+    /// The member must be marked as changed.
+    pub(super) fn ask(&mut self, shards: BTreeSet<u32>, successor: Option<String>) {
+        (self.asked, self.asked_at, self.successor) = (shards, self.revision, successor);
     }
 
     pub(super) fn holds(&self, grant: &Grant) -> bool {
@@ -103,19 +158,59 @@ impl Pool {
         self.head.shards.saturating_sub(owned as u32)
     }
 
-    pub(super) fn to_v1(&self, name: &str) -> v1::Pool {
+    /// How many shards are neither owned nor offered.
+    pub(super) fn vacant(&self) -> u32 {
+        self.unowned().saturating_sub(self.members.values().map(|member| member.offered.len() as u32).sum())
+    }
+
+    /// The ids of the members that have failed at a shard which another one runs.
+    pub(super) fn failing_members(&self) -> BTreeSet<&str> {
+        if self.members.values().all(|member| member.failed.is_empty()) {
+            return BTreeSet::new();
+        }
+        let running = self
+            .members
+            .values()
+            .flat_map(|member| member.owns.keys().filter(|shard| !member.failed.contains_key(shard)));
+        let running: BTreeSet<_> = running.collect();
+        let failing = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.failed.keys().any(|shard| running.contains(shard)));
+        failing.map(|(id, _)| id.as_str()).collect()
+    }
+
+    pub(super) fn describe(&self, name: &str) -> api::Pool {
+        let failing = self.failing_members();
+        let state = |id: &str, member: &Member| {
+            let states = [
+                (member.evicted, "evicted"),
+                (member.leaving, "leaving"),
+                (member.silent.is_some(), "silent"),
+                (member.drained, "drained"),
+                (failing.contains(id), "failing"),
+            ];
+            states.into_iter().find(|(holds, _)| *holds).map_or("active", |(_, state)| state).to_owned()
+        };
+        let failures = self.head.failures.iter().map(|(&shard, failure)| api::FailingShard {
+            shard,
+            failures: failure.count,
+            error: failure.error.clone(),
+        });
         let mut members: Vec<_> = self.members.iter().collect();
         members.sort_by_key(|(_, member)| member.since);
-        let members = members.into_iter().map(|(id, member)| v1::PoolMember {
+        let members = members.into_iter().map(|(id, member)| api::PoolMember {
+            state: state(id, member),
             member_id: id.clone(),
             name: member.name.clone(),
             info: member.info.clone(),
-            owns: member.grants().collect(),
+            owns: member.grants().map(|Grant { shard, token }| api::Grant { shard, token }).collect(),
             unloading: member.owns.keys().copied().filter(|shard| member.is_unloading(*shard)).collect(),
             leaving: member.leaving,
             timeout_ms: member.timeout_ms,
         });
-        v1::Pool {
+        api::Pool {
+            failing: failures.collect(),
             name: name.to_owned(),
             shards: self.head.shards,
             revision: self.head.revision,
@@ -136,6 +231,11 @@ impl State {
         member.map(|member| &**member).ok_or_else(|| Refused::gone(pool, id))
     }
 
+    /// `None` once that stay has ended.
+    pub(super) fn stay(&self, who: &MemberRef) -> Option<&Member> {
+        self.member(&who.pool, &who.id).ok().filter(|member| member.since == who.since)
+    }
+
     pub(super) fn members_count(&self) -> usize {
         self.pools.values().map(|pool| pool.members.len()).sum()
     }
@@ -151,7 +251,10 @@ impl State {
         let pools = differences(&self.pools, &next.pools).map(|(name, before, after)| {
             let [of_before, of_after] = [before, after].map(|pool| pool.map_or(&none, |pool| &pool.members));
             let members = differences(of_before, of_after).map(|(id, _, after)| (id.clone(), after.cloned()));
-            (name.clone(), PoolDelta { head: after.map(|pool| pool.head), members: members.collect() })
+            (
+                name.clone(),
+                PoolDelta { head: after.map(|pool| pool.head.clone()), members: members.collect() },
+            )
         });
         Delta { revision: next.revision, last_token: next.last_token, pools: pools.collect() }
     }
@@ -204,4 +307,26 @@ pub(super) struct Delta {
 pub(super) struct PoolDelta {
     pub(super) head: Option<PoolHead>,
     pub(super) members: BTreeMap<String, Option<Member>>,
+}
+
+/// The pool, marked as changed in this revision. It is created if there is none.
+pub(super) fn pool_mut<'a>(draft: &'a mut State, name: &str) -> &'a mut Pool {
+    let pool = Arc::make_mut(draft.pools.entry(name.to_owned()).or_default());
+    pool.head.revision = draft.revision;
+    pool
+}
+
+/// The member of a pool that is marked as changed, marked likewise. It is created if there is none.
+pub(super) fn member_mut<'a>(pool: &'a mut Pool, id: &str) -> &'a mut Member {
+    let member = Arc::make_mut(pool.members.entry(id.to_owned()).or_default());
+    member.revision = pool.head.revision;
+    member
+}
+
+/// One stay of a member in a pool.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct MemberRef {
+    pub(super) pool: String,
+    pub(super) id: String,
+    pub(super) since: u64,
 }

@@ -15,8 +15,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::changes::MemberRef;
-use super::state::{Delta, Member, Pool, PoolHead, State};
+use super::state::{Delta, Member, MemberRef, Pool, PoolHead, State};
 use super::timers::Beats;
 use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
 

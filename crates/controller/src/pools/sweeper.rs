@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::changes::{Change, MemberRef};
+use super::changes::Change;
 use super::refused::Refused;
 use super::service::Pools;
-use super::state::State;
+use super::state::{MemberRef, State};
 use super::store::{HEAD_KEY, read_beats, still_silent};
 use super::timers::{Beats, Due, Timers};
 use crate::audit::{Audit, Entry};
@@ -90,9 +90,13 @@ impl Sweeper {
         metric_definitions::pool_gauges(&gauges(&state));
         let beats =
             if state.members_count() == 0 { Beats::new() } else { read_beats(&self.pools.store).await? };
-        let Due { expired, unanswered, rebalances, overdue } =
+        let Due { expired, unanswered, rebalances, overdue, observations } =
             self.timers.observe(&state, &beats, self.began.elapsed());
         *self.pools.overdue.lock() = overdue;
+        // First, so that the shards of expired members do not go to silent ones.
+        if !observations.is_empty() {
+            self.pools.committer.commit(Change::Observe(observations), None).await?;
+        }
         if !expired.is_empty() {
             self.expire(&state, expired).await?;
         }
@@ -145,6 +149,9 @@ fn gauges(state: &State) -> PoolGauges {
         PoolGauges { pools: state.pools.len(), members: state.members_count(), ..PoolGauges::default() };
     for pool in state.pools.values() {
         *(if pool.head.idle { &mut gauges.idle } else { &mut gauges.unowned }) += pool.unowned() as usize;
+        if !pool.head.idle {
+            gauges.failing += pool.head.failures.len();
+        }
         for member in pool.members.values() {
             let unloading = if member.leaving { member.owns.len() } else { member.asked.len() };
             gauges.unloading += unloading;

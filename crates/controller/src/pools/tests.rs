@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use evenkeel_protocol::v1::{Grant, HeartbeatRequest, JoinRequest};
+use evenkeel_protocol::v2::FailureReport;
 
-use super::changes::{Change, MEMBERS_MAX, MemberRef, POOLS_MAX, SHARDS_MAX};
+use super::changes::{Change, MEMBERS_MAX, POOLS_MAX, SHARDS_MAX};
+use super::interventions::Intervention;
 use super::plan::Progress;
 use super::rebalance::rehearse;
 use super::refused::Refused;
 use super::requests::check_join;
-use super::state::State;
+use super::state::{MemberRef, State};
 use super::timers::{Beats, Due, Timers};
 
 pub(super) const POOL: &str = "p";
@@ -299,4 +301,116 @@ fn automatic_rebalances_wait_for_quiet_and_longer_after_declines() {
         let declined = asked(&state, "a");
         commit(&mut state, &report("a", &[], &declined, false)).unwrap();
     }
+}
+
+/// Sweeps, and commits what the timers have found.
+fn observe(timers: &mut Timers, state: &mut State, silent: &str, times_ms: &[u64]) {
+    for now in times_ms {
+        let found = sweep(timers, state, silent, *now).observations;
+        commit(state, &Change::Observe(found)).unwrap();
+    }
+}
+
+fn fail(state: &mut State, id: &str, shard: u32) {
+    let grant = owned(state, id).into_iter().find(|grant| grant.shard == shard);
+    let failure = Change::Fail(FailureReport {
+        pool: POOL.into(),
+        member_id: id.into(),
+        grant,
+        error: "ü".repeat(999),
+    });
+    for change in [&failure, &failure, &report(id, grant.as_slice(), &[], false)] {
+        commit(state, change).unwrap();
+    }
+}
+
+#[test]
+fn a_silent_member_gets_nothing_until_it_is_heard_again() {
+    let (mut state, mut timers) = (pool_of(1, &["a", "b"]), Timers::default());
+    observe(&mut timers, &mut state, "b", &[100, 1_400]);
+    expire(&mut state, "a");
+    assert_eq!(counts(&state), [0]);
+    observe(&mut timers, &mut state, "", &[1_600]);
+    assert_eq!(counts(&state), [1]);
+}
+
+#[test]
+fn an_offer_that_is_not_taken_up_passes_on() {
+    let (mut state, mut timers) = (State::default(), Timers::default());
+    for id in ["a", "b", "c"] {
+        commit(&mut state, &Change::JoinConfirming(JoinRequest { timeout_ms: 60_000, ..joining(id, 1) }))
+            .unwrap();
+    }
+    expire(&mut state, "a");
+    assert_eq!(counts(&state), [0, 0]);
+    observe(&mut timers, &mut state, "b", &[100, 3_100]);
+    for id in ["b", "c"] {
+        commit(&mut state, &Change::Confirm { pool: POOL.into(), id: id.into() }).unwrap();
+    }
+    assert_eq!(counts(&state), [0, 1]);
+}
+
+#[test]
+fn a_shard_that_fails_everywhere_backs_off_and_moves_no_other() {
+    let (mut state, mut timers) = (balanced(4, &["a", "b"]), Timers::default());
+    fail(&mut state, "a", 0);
+    fail(&mut state, "b", 0);
+    observe(&mut timers, &mut state, "", &[100, 2_099]);
+    assert_eq!(counts(&state), [1, 2]);
+    assert!(ask(&mut state).unwrap().is_finished());
+    assert_eq!(state.pools[POOL].describe(POOL).failing[0].failures, 2);
+    observe(&mut timers, &mut state, "", &[2_100, 2_300, 17_300]);
+    assert_eq!((counts(&state), state.pools[POOL].head.failures.len()), (vec![2, 2], 0));
+}
+
+#[test]
+fn a_failing_member_is_left_out_of_rebalances_for_longer_each_time() {
+    let (mut state, mut timers) = (balanced(2, &["a", "b"]), Timers::default());
+    for (from, lasts) in [(100, 60_000), (100_000, 120_000)] {
+        let shard = owned(&state, "a")[0].shard;
+        fail(&mut state, "a", shard);
+        observe(&mut timers, &mut state, "", &[from, from + lasts - 1]);
+        assert!(ask(&mut state).unwrap().is_finished());
+        observe(&mut timers, &mut state, "", &[from + lasts]);
+        ask(&mut state).unwrap();
+        let released = asked(&state, "b");
+        commit(&mut state, &report("b", &released, &[], false)).unwrap();
+        assert_eq!(counts(&state), [1, 1]);
+    }
+}
+
+#[test]
+fn operators_take_no_grant_away() {
+    let mut state = balanced(6, &["a", "b", "c"]);
+    let mut intervene = |intervention, expected: [usize; 3]| {
+        let before = counts(&state);
+        let refusal = reason(commit(&mut state, &Change::Intervene(POOL.into(), intervention)));
+        assert_eq!(counts(&state), before);
+        let released = asked(&state, "a");
+        commit(&mut state, &report("a", &released, &[], false)).unwrap();
+        assert_eq!(counts(&state), expected);
+        refusal
+    };
+    assert_eq!(intervene(Intervention::Move { shard: 0, to: "c".into() }, [1, 2, 3]), "");
+    for (intervention, refusal) in [
+        (Intervention::Drain("a".into()), ""),
+        (Intervention::Move { shard: 0, to: "a".into() }, "TOO_FEW_MEMBERS"),
+        (Intervention::Move { shard: 6, to: "b".into() }, "BAD_SHARDS"),
+        (Intervention::Evict("d".into()), "UNKNOWN_MEMBER"),
+        (Intervention::Evict("b".into()), ""),
+        (Intervention::Drain("c".into()), "TOO_FEW_MEMBERS"),
+    ] {
+        assert_eq!(intervene(intervention, [0, 3, 3]), refusal);
+    }
+}
+
+#[test]
+fn the_oldest_idle_lock_makes_room() {
+    let mut state = pool_of(1, &["a"]);
+    expire(&mut state, "a");
+    for number in 0..POOLS_MAX {
+        assert!(state.pool(POOL).is_ok());
+        Change::Join(JoinRequest { pool: number.to_string(), ..joining("a", 1) }).apply(&mut state).unwrap();
+    }
+    assert_eq!((reason(state.pool(POOL)), state.pools.len()), ("UNKNOWN_POOL", POOLS_MAX));
 }

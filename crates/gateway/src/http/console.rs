@@ -70,6 +70,7 @@ static FILES: &[File] = files! {
     "membership.js": SCRIPT,
     "change.js": SCRIPT,
     "change_plan.js": SCRIPT,
+    "pool_actions.js": SCRIPT,
     "pools.js": SCRIPT,
     "activity.js": SCRIPT,
     "chart.js": SCRIPT,

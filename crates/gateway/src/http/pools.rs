@@ -9,15 +9,19 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::ownership::OwnershipRebalance;
-use evenkeel_api::pools::{Assignment, FenceRaised, Heartbeat, JoinPool, Pool, PoolList, RaiseFence};
+use evenkeel_api::pools::{
+    Assignment, FailureReport, FenceRaised, Heartbeat, JoinPool, MoveShard, Pool, PoolList, RaiseFence,
+};
 use evenkeel_api::problem::Problem;
-use evenkeel_protocol::NotAFence;
+use evenkeel_controller::pools::Intervention;
 use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::{self, AwaitAssignmentRequest, Fence, RaiseFenceRequest, WatchPoolRequest};
+use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, v2};
 use evenkeel_transport::Role;
 use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 use utoipa::openapi::Content;
 
@@ -38,6 +42,16 @@ const GONE: &str = "The member has expired or left (MEMBER_GONE): unload everyth
 pub(super) fn operations() -> Vec<Operation> {
     let of_pool = |operation: Operation| operation.path_parameter("pool", string(), "The pool's name");
     let of_member = |operation| of_pool(operation).path_parameter("memberId", string(), "As given to join");
+    let intervening =
+        |operation: Operation| operation.json::<Pool>(200, "The pool afterwards").errors(&[NOT_FOUND]);
+    let asking = |operation| {
+        intervening(operation)
+            .description("Responds once the owner has released or declined, which takes at most 30 s.")
+            .problem(
+                409,
+                "Ownership is paused, shards are moving already, or no active member would get them",
+            )
+    };
     let operations = [
         get("/v1/pools", list).named("listPools", "Every pool, and who owns what").json::<PoolList>(200, "The pools"),
         of_pool(get("/v1/pools/{pool}", show))
@@ -87,6 +101,23 @@ pub(super) fn operations() -> Vec<Operation> {
                 "Ownership is paused, a failover or another rebalance is running, or there are fewer than two members",
             )
             .errors(&[NOT_FOUND]),
+        of_member(post("/v1/pools/{pool}/members/{memberId}/failures", report_failure, Rules::role(Role::Write)))
+            .named("reportShardFailure", "Says that a member could not load a shard, before it releases it")
+            .json_body::<FailureReport>("The grant and the error")
+            .response(204, "It was noted")
+            .problem(410, GONE)
+            .errors(&[TOO_LARGE]),
+        intervening(of_member(delete("/v1/pools/{pool}/members/{memberId}", evict, Rules::audited("pool-evict").of(""))))
+            .named("evictMember", "Ends a membership")
+            .description("Its shards pass on once it has released them, or after its timeout."),
+        asking(of_member(put("/v1/pools/{pool}/members/{memberId}/drain", drain, Rules::audited("pool-drain").of(""))))
+            .named("drainMember", "Asks a member for all of its shards, and gives it no more"),
+        intervening(of_member(delete("/v1/pools/{pool}/members/{memberId}/drain", undrain, Rules::audited("pool-undrain").of(""))))
+            .named("undrainMember", "Lets a drained member take shards again"),
+        asking(of_pool(post("/v1/pools/{pool}/moves", move_shard, Rules::audited("pool-move").of(""))))
+            .named("moveShard", "Moves one shard to a member")
+            .json_body::<MoveShard>("The shard and its next owner")
+            .errors(&[TOO_LARGE]),
         fence_parameter(put("/v1/fence", raise, Rules::role(Role::Write)))
             .named("raiseFence", "Makes partitions refuse the writes of a shard's earlier owners")
             .json_body::<RaiseFence>("Which partitions. No body means all")
@@ -144,6 +175,19 @@ fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, Refusal> {
     json_body::object(body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))
 }
 
+fn required<T: DeserializeOwned>(body: &[u8], fields: &str) -> Result<T, Refusal> {
+    parsed(body)?.ok_or_else(|| {
+        Refusal::invalid("BAD_BODY", "body", format!("body: send a JSON object with {fields}"))
+    })
+}
+
+fn no_content(uri: &Uri, done: Result<(), Refusal>) -> Response {
+    match done {
+        Ok(()) => StatusCode::NO_CONTENT.into_response(),
+        Err(refusal) => grpc_problem::response(&refusal.into(), uri),
+    }
+}
+
 /// Responds with JSON, which is held against the budget of unread responses.
 async fn respond<T: Serialize>(
     state: &HttpState,
@@ -169,7 +213,7 @@ async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
     let listed = async {
         names_only(&uri)?;
         let pools = state.pools.pools.list().await.map_err(Refusal::from)?;
-        Ok(PoolList { pools: pools.into_iter().map(pools_json::pool).collect() })
+        Ok(PoolList { pools })
     };
     respond(&state, &uri, listed).await
 }
@@ -180,18 +224,18 @@ async fn show(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) ->
     }
     let found = async {
         let (pool, _) = names_only(&uri)?;
-        Ok(pools_json::pool(state.pools.pools.get(&pool).await.map_err(Refusal::from)?))
+        Ok(state.pools.pools.get(&pool).await.map_err(Refusal::from)?)
     };
     respond(&state, &uri, found).await
 }
 
 async fn watch(state: &HttpState, uri: &Uri) -> Result<Response, Status> {
     let (pool, _) = names_only(uri)?;
-    let pools = state.pools.watch_pool(Request::new(WatchPoolRequest { pool })).await?.into_inner();
+    let pools = state.pools.follow(Request::new(WatchPoolRequest { pool })).await?.into_inner();
     let instance = uri.path().to_owned();
     let events = pools.map(move |pool| {
         let event = match pool {
-            Ok(pool) => Event::default().event("pool").json_data(pools_json::pool(pool)),
+            Ok(pool) => Event::default().event("pool").json_data(pool),
             Err(status) => Event::default().event("error").json_data(Problem {
                 status: grpc_problem::http_status(&status).as_u16(),
                 detail: status.message().to_owned(),
@@ -210,20 +254,17 @@ async fn remove(State(state): State<SharedState>, uri: Uri) -> Response {
         let (pool, _) = names_only(&uri)?;
         Ok::<_, Refusal>(state.pools.pools.delete(&pool).await?)
     };
-    match removed.await {
-        Ok(()) => StatusCode::NO_CONTENT.into_response(),
-        Err(refusal) => grpc_problem::response(&refusal.into(), &uri),
-    }
+    no_content(&uri, removed.await)
 }
 
 async fn join(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
     let joined = async {
         let (pool, _) = names_only(&uri)?;
-        let missing = || {
-            Refusal::invalid("BAD_BODY", "body", "body: send a JSON object with memberId, name and shards")
-        };
-        let join = parsed::<JoinPool>(&body)?.ok_or_else(missing)?;
-        state.pools.join(Request::new(pools_json::join(pool, join))).await.map(assignment)
+        let join: JoinPool = required(&body, "memberId, name and shards")?;
+        let confirms = MetadataValue::from_static(if join.confirms_offers { "true" } else { "false" });
+        let mut request = Request::new(pools_json::join(pool, join));
+        request.metadata_mut().insert(CONFIRMS_OFFERS, confirms);
+        state.pools.join(request).await.map(assignment)
     };
     respond(&state, &uri, joined).await
 }
@@ -289,4 +330,45 @@ async fn raise(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, b
         Ok(FenceRaised { partition_ids })
     };
     respond(&state, &uri, raised).await
+}
+
+async fn report_failure(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+    let reported = async {
+        let (pool, member_id) = names_only(&uri)?;
+        let FailureReport { grant, error } = required(&body, "grant and error")?;
+        let grant = Some(v1::Grant { shard: grant.shard, token: grant.token });
+        Ok(state.pools.pools.report_failure(v2::FailureReport { pool, member_id, grant, error }).await?)
+    };
+    no_content(&uri, reported.await)
+}
+
+/// `of_member` gets the member id in the path.
+async fn intervene(
+    state: &HttpState,
+    uri: &Uri,
+    of_member: impl FnOnce(String) -> Result<Intervention, Refusal>,
+) -> Response {
+    let done = async {
+        let (pool, member_id) = names_only(uri)?;
+        Ok(state.pools.pools.intervene(&pool, of_member(member_id)?).await.map_err(Refusal::from)?)
+    };
+    respond(state, uri, done).await
+}
+
+async fn evict(State(state): State<SharedState>, uri: Uri) -> Response {
+    intervene(&state, &uri, |id| Ok(Intervention::Evict(id))).await
+}
+
+async fn drain(State(state): State<SharedState>, uri: Uri) -> Response {
+    intervene(&state, &uri, |id| Ok(Intervention::Drain(id))).await
+}
+
+async fn undrain(State(state): State<SharedState>, uri: Uri) -> Response {
+    intervene(&state, &uri, |id| Ok(Intervention::Undrain(id))).await
+}
+
+async fn move_shard(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+    let asked =
+        required(&body, "shard and to").map(|MoveShard { shard, to }| Intervention::Move { shard, to });
+    intervene(&state, &uri, |_| asked).await
 }

@@ -4,7 +4,7 @@ use evenkeel_api::pools as json;
 use evenkeel_protocol::v1;
 
 pub(super) fn join(pool: String, join: json::JoinPool) -> v1::JoinRequest {
-    let json::JoinPool { member_id, name, shards, timeout_ms, info, automatic } = join;
+    let json::JoinPool { member_id, name, shards, timeout_ms, info, automatic, .. } = join;
     // In protobuf 0 stands for the default, but here it is a timeout that is too short.
     let timeout_ms = timeout_ms.map_or(0, |given| given.max(1));
     v1::JoinRequest { pool, member_id, name, shards, timeout_ms, info: info.unwrap_or_default(), automatic }
@@ -20,23 +20,6 @@ pub(super) fn heartbeat(pool: String, member_id: String, heartbeat: json::Heartb
 pub(super) fn assignment(assignment: v1::Assignment) -> json::Assignment {
     let v1::Assignment { keep, unload, heartbeat_ms, revision } = assignment;
     json::Assignment { keep: grants(keep), unload: grants(unload), heartbeat_ms, revision }
-}
-
-pub(super) fn pool(pool: v1::Pool) -> json::Pool {
-    let v1::Pool { name, shards, revision, members, automatic, unowned } = pool;
-    json::Pool {
-        name,
-        shards,
-        revision,
-        automatic,
-        unowned,
-        members: members.into_iter().map(member).collect(),
-    }
-}
-
-fn member(member: v1::PoolMember) -> json::PoolMember {
-    let v1::PoolMember { member_id, name, info, owns, unloading, leaving, timeout_ms } = member;
-    json::PoolMember { member_id, name, info, owns: grants(owns), unloading, leaving, timeout_ms }
 }
 
 fn grants(grants: Vec<v1::Grant>) -> Vec<json::Grant> {

@@ -6,6 +6,6 @@ use axum::http::{Extensions, Method, Uri};
 /// are traced individually.
 pub(crate) fn grpc(_: &Method, uri: &Uri, _: &Extensions) -> Option<String> {
     let call = uri.path().trim_start_matches('/');
-    let is_ours = call.starts_with("evenkeel.v1.") || call.starts_with("gateway_protocol.");
+    let is_ours = call.starts_with("evenkeel.v") || call.starts_with("gateway_protocol.");
     (is_ours && uri.path() != crate::access::WRITE_STREAM).then(|| call.to_owned())
 }

@@ -9,12 +9,11 @@
 //! data: {"reason":"SLOW_WATCHER","detail":"…"}
 //! ```
 //!
-//! An event's id is a cursor over all partitions. No id is sent until the watch has started in every partition
-//! that has a leader, so a client that resumes misses nothing. With many partitions only some events have an
-//! id, and a client that resumes receives the events since the last id again. If ids would be too long for a
-//! request header, the watch is refused.
+//! Every event has an id, which is a cursor over all partitions. Inside a batch it ends in `~PARTITION:COUNT`: so
+//! many events of that partition's next position have been sent. If ids would be too long for a request header,
+//! the watch is refused.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -24,10 +23,11 @@ use axum::response::{IntoResponse, Response};
 use evenkeel_api::records::WatchError;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::records_server::Records;
-use evenkeel_protocol::v1::{WatchRequest, WatchResponse, watch_event};
+use evenkeel_protocol::v1::{WatchEvent, WatchRequest, WatchResponse, watch_event};
 use evenkeel_protocol::{ClusterUuid, Cursor};
 use evenkeel_server::http::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_chunks};
 use futures::{Stream, StreamExt};
+use prost::Message;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
@@ -47,16 +47,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Once this much has arrived, the response stops waiting for partitions to start: nothing else bounds the
 /// backlog that may arrive meanwhile.
 const START_BYTES_MAX: usize = 1 << 20;
-/// With more partitions than this an id is longer than an event, and not every event has one.
+/// With more partitions than this, progress without an event is not reported at once…
 const PARTITIONS_PER_ID_MAX: usize = 32;
-/// The next id then comes after events of this many times the last id's length,
-const EVENTS_PER_ID: usize = 8;
-/// or after this long,
-const ID_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// or after this long if partitions have started that the last id does not name: a client that resumes with
-/// that id misses what changes there in the meantime. Not at once, since thousands may start one after
-/// another, and an id names them all.
-const LATE_ID_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// …but at this interval.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
 /// What fits into a request's header besides the rest of it.
 const ID_BYTES_MAX: usize = HEADER_BYTES_MAX - (16 << 10);
 
@@ -91,7 +86,7 @@ async fn start(
         Some(value) => value.as_bytes().to_vec(),
         None => parameters.bytes("lastEventId").to_vec(),
     };
-    let cursor = String::from_utf8_lossy(&given).parse::<Cursor>().map_err(|_| {
+    let (mut cursor, inside) = parse_id(&String::from_utf8_lossy(&given)).ok_or_else(|| {
         let problem =
             "Last-Event-ID: not a list of PARTITION:POSITION; send the id of an event as it was, or none";
         Refusal::invalid("BAD_AFTER", "Last-Event-ID", problem)
@@ -102,22 +97,26 @@ async fn start(
     request.extensions_mut().insert(unsent);
     let changes = records.watch(request).await?.into_inner();
     let partitions = records.partitions_known();
-    let mut stream = EventStream::new(changes, cursor, records.topology().clone());
+    for partition in 1..=partitions as u32 {
+        cursor.positions.entry(partition).or_insert(Cursor::NOT_BEGUN);
+    }
+    let mut stream = EventStream { inside, ..EventStream::new(changes, cursor, records.topology().clone()) };
     stream.wait_for_start(partitions).await?;
-    check_length(&stream.cursor, partitions)?;
-    // Other partitions may stay without a leader. If the stream breaks, no change must be missed because of
-    // them.
-    stream.partitions = records.partitions_led().max(1);
-    stream.send_cursor();
-    // Shows the client that the watch has started, and where.
-    stream.queue.push_front(Event::default().comment("watching"));
+    check_length(&stream.cursor)?;
     Ok(stream)
 }
 
+/// By partition, how many events of the position after the cursor's the client has.
+type Inside = BTreeMap<u32, u64>;
+
+fn parse_id(text: &str) -> Option<(Cursor, Inside)> {
+    let (cursor, inside) = text.split_once('~').unwrap_or((text, ""));
+    Some((cursor.parse().ok()?, inside.parse::<Cursor>().ok()?.positions))
+}
+
 /// Browsers reconnect by themselves. Without an id they would miss what changed in between, and not know it.
-/// Partitions that have yet to start may be missing from the cursor.
-fn check_length(cursor: &Cursor, partitions: usize) -> Result<(), Refusal> {
-    if cursor.to_string().len() * partitions / cursor.positions.len().max(1) <= ID_BYTES_MAX {
+fn check_length(cursor: &Cursor) -> Result<(), Refusal> {
+    if cursor.to_string().len() <= ID_BYTES_MAX {
         return Ok(());
     }
     let problem = "the cluster has too many partitions for ids of events; watch over gRPC";
@@ -128,46 +127,50 @@ struct EventStream {
     /// `None` once they have ended.
     changes: Option<Changes>,
     cursor: Cursor,
+    inside: Inside,
     topology: Receiver<SharedTopology>,
-    /// No ids are sent until this many have started.
-    partitions: usize,
-    queue: VecDeque<Event>,
+    /// Received, and not sent yet. Ids may be long, so each is made only when its event is sent.
+    queue: VecDeque<Step>,
     /// Whether the cursor has changed since the last id.
     has_moved: bool,
-    last_id_bytes: usize,
-    last_id_partitions: usize,
     last_id_at: Instant,
-    /// Bytes of events since the last id.
-    bytes_since_id: usize,
+}
+
+/// An event, or mere progress.
+struct Step {
+    partition: u32,
+    event: Option<WatchEvent>,
+    /// The partition's position afterwards.
+    reached: u64,
+    /// The events so far of a batch that goes on, or 0.
+    inside: u64,
 }
 
 impl EventStream {
-    /// Sends no ids until it is known how many partitions have to start.
     fn new(changes: Changes, cursor: Cursor, topology: Receiver<SharedTopology>) -> Self {
+        let (inside, queue) = Default::default();
         Self {
             changes: Some(changes),
             cursor,
+            inside,
             topology,
-            partitions: usize::MAX,
-            queue: VecDeque::new(),
-            has_moved: true,
-            last_id_bytes: 0,
-            last_id_partitions: 0,
+            queue,
+            has_moved: false,
             last_id_at: Instant::now(),
-            bytes_since_id: 0,
         }
     }
 
     /// Waits, for a limited time, for this many partitions to start.
     async fn wait_for_start(&mut self, partitions: usize) -> Result<(), Status> {
         let until = Instant::now() + START_TIMEOUT;
-        let mut started = BTreeSet::new();
-        while started.len() < partitions && self.bytes_since_id < START_BYTES_MAX {
+        let (mut started, mut bytes) = (BTreeSet::new(), 0);
+        while started.len() < partitions && bytes < START_BYTES_MAX {
             let Some(changes) = &mut self.changes else { break };
             match timeout_at(until, changes.next()).await {
                 Ok(Some(Ok(message))) => {
                     started.insert(message.partition_id);
-                    self.handle(message);
+                    bytes += message.encoded_len();
+                    self.receive(message);
                 }
                 Ok(Some(Err(status))) => return Err(status),
                 Ok(None) => self.changes = None,
@@ -177,86 +180,97 @@ impl EventStream {
         Ok(())
     }
 
-    fn events(self) -> impl Stream<Item = Result<Event, Infallible>> {
-        futures::stream::unfold(self, |mut this| async move {
-            loop {
-                if let Some(event) = this.queue.pop_front() {
-                    return Some((Ok(event), this));
-                }
-                match this.changes.as_mut()?.next().await {
-                    Some(Ok(message)) => this.handle(message),
-                    Some(Err(status)) => {
-                        this.queue.push_back(error_event(&status));
-                        this.changes = None;
-                    }
-                    None => return None,
-                }
-            }
-        })
+    fn events(mut self) -> impl Stream<Item = Result<Event, Infallible>> {
+        // Without data it is no event, but the client still remembers the id.
+        let start = [Event::default().comment("watching"), Event::default().id(self.id())];
+        let rest = futures::stream::unfold(self, |mut this| async move { Some((this.next().await?, this)) });
+        futures::stream::iter(start).chain(rest).map(Ok)
     }
 
-    fn handle(&mut self, message: WatchResponse) {
-        let WatchResponse { partition_id, events, position, cluster_uuid } = message;
+    async fn next(&mut self) -> Option<Event> {
+        loop {
+            while let Some(step) = self.queue.pop_front() {
+                if let Some(event) = self.take(step) {
+                    return Some(event);
+                }
+            }
+            match self.changes.as_mut()?.next().await? {
+                Ok(message) => self.receive(message),
+                Err(status) => {
+                    self.changes = None;
+                    return Some(error_event(&status));
+                }
+            }
+        }
+    }
+
+    fn receive(&mut self, message: WatchResponse) {
+        let WatchResponse { partition_id: partition, events, position, cluster_uuid } = message;
         if self.cursor.cluster.is_none() {
             self.cursor.cluster =
                 uuid_to_issue(ClusterUuid::from_wire(&cluster_uuid), &self.topology.borrow());
             self.has_moved |= self.cursor.cluster.is_some();
         }
-        let mut events = events.into_iter().peekable();
-        if events.peek().is_none() {
-            self.has_moved |= self.cursor.reach(partition_id, position);
-            self.send_cursor();
-            return;
+        let position_of =
+            |event: &WatchEvent| event.record.as_ref().map_or(position, |record| record.position);
+        if self.cursor.positions.get(&partition) == Some(&Cursor::NOT_BEGUN) {
+            let before = events.first().map_or(position, |first| position_of(first).saturating_sub(1));
+            self.has_moved |= self.cursor.reach(partition, before);
         }
+        if events.is_empty() {
+            self.queue.push_back(Step { partition, event: None, reached: position, inside: 0 });
+        }
+        let (mut events, mut inside) = (events.into_iter().peekable(), 0);
         while let Some(event) = events.next() {
-            let Some(record) = &event.record else { continue };
-            let next = events.peek().and_then(|next| next.record.as_ref()).map(|next| next.position);
-            let reached = match next {
-                None => position,
-                // A batch: a client that resumes in the middle of it gets all of it.
-                Some(next) if next == record.position => record.position.saturating_sub(1),
-                Some(_) => record.position,
+            let at = position_of(&event);
+            let reached;
+            (reached, inside) = match events.peek().map(position_of) {
+                None => (position, 0),
+                Some(next) if next == at => (at.saturating_sub(1), inside + 1),
+                Some(_) => (at, 0),
             };
-            self.has_moved |= self.cursor.reach(partition_id, reached);
-            let (name, data) = match event.kind() {
-                watch_event::Kind::Delete => ("delete", deleted_json(record)),
-                _ => ("put", record_json(record)),
-            };
-            let data = serde_json::to_string(&data).expect("a record has only string keys");
-            self.bytes_since_id += data.len();
-            let event = Event::default().event(name).data(data);
-            // Without an id of its own, the one before it holds.
-            let event = match self.id() {
-                Some(id) => event.id(id),
-                None => event,
-            };
-            self.queue.push_back(event);
+            self.queue.push_back(Step { partition, event: Some(event), reached, inside });
         }
     }
 
-    /// Without data it is no event, but the client still remembers the id.
-    fn send_cursor(&mut self) {
-        let id = self.id();
-        self.queue.extend(id.map(|id| Event::default().id(id)));
-    }
-
-    /// The cursor, if it has moved and an id is due.
-    fn id(&mut self) -> Option<String> {
-        let started = self.cursor.positions.len();
-        let id_is_complete = started == self.last_id_partitions;
-        let interval_max = if id_is_complete { ID_INTERVAL_MAX } else { LATE_ID_INTERVAL_MAX };
-        let is_due = || {
-            started <= PARTITIONS_PER_ID_MAX
-                || self.bytes_since_id >= EVENTS_PER_ID * self.last_id_bytes
-                || self.last_id_at.elapsed() >= interval_max
+    /// Advances the cursor. Returns what is to be sent, if anything.
+    fn take(&mut self, Step { partition, event, reached, inside }: Step) -> Option<Event> {
+        if self.cursor.reach(partition, reached) {
+            self.has_moved = true;
+            self.inside.remove(&partition);
+        }
+        if inside > 0 {
+            let sent = self.inside.entry(partition).or_default();
+            if inside <= *sent {
+                return None;
+            }
+            *sent = inside;
+        }
+        let Some(event) = event else {
+            let is_due = self.cursor.positions.len() <= PARTITIONS_PER_ID_MAX
+                || self.last_id_at.elapsed() >= PROGRESS_INTERVAL;
+            return (self.has_moved && is_due).then(|| Event::default().id(self.id()));
         };
-        if started < self.partitions || !self.has_moved || !is_due() {
-            return None;
+        let record = event.record.as_ref()?;
+        let (name, data) = match event.kind() {
+            watch_event::Kind::Delete => ("delete", deleted_json(record)),
+            _ => ("put", record_json(record)),
+        };
+        Some(
+            Event::default()
+                .event(name)
+                .json_data(data)
+                .expect("a record has only string keys")
+                .id(self.id()),
+        )
+    }
+
+    fn id(&mut self) -> String {
+        (self.has_moved, self.last_id_at) = (false, Instant::now());
+        if self.inside.is_empty() {
+            return self.cursor.to_string();
         }
-        let id = self.cursor.to_string();
-        (self.has_moved, self.bytes_since_id) = (false, 0);
-        (self.last_id_bytes, self.last_id_partitions, self.last_id_at) = (id.len(), started, Instant::now());
-        Some(id)
+        format!("{}~{}", self.cursor, Cursor { cluster: None, positions: self.inside.clone() })
     }
 }
 
@@ -268,7 +282,7 @@ fn error_event(status: &Status) -> Event {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use evenkeel_protocol::v1::{Record, WatchEvent};
+    use evenkeel_protocol::v1::Record;
     use http_body_util::BodyExt;
 
     use super::*;
@@ -284,15 +298,6 @@ mod tests {
             cursor.reach(partition, 1);
         });
         cursor
-    }
-
-    /// A stream of this many partitions that has already sent an id.
-    fn started(partitions: u32) -> EventStream {
-        let mut stream =
-            EventStream::new(Box::pin(futures::stream::pending()), cursor_over(partitions), no_topology());
-        stream.partitions = partitions as usize;
-        assert!(stream.id().is_some());
-        stream
     }
 
     fn message(partition_id: u32, positions: &[u64], value_bytes: usize) -> WatchResponse {
@@ -314,52 +319,50 @@ mod tests {
         WatchResponse { partition_id, position, events: Vec::new(), ..Default::default() }
     }
 
-    /// Which of the queued events have ids.
-    fn with_ids(stream: &mut EventStream) -> Vec<bool> {
-        stream.queue.drain(..).map(|event| format!("{event:?}").contains("id: ")).collect()
+    /// The id of each event that a watch sends after this id.
+    async fn ids_after(id: &str) -> Vec<String> {
+        let (cursor, inside) = parse_id(id).unwrap();
+        let messages = [(1, vec![5, 5, 5, 6]), (2, vec![3, 9, 9])].map(|(partition, mut positions)| {
+            let after = cursor.positions[&partition];
+            positions.retain(|at| *at > after);
+            [
+                Ok(idle(partition, after)),
+                Ok(if positions.is_empty() {
+                    idle(partition, after)
+                } else {
+                    message(partition, &positions, 1)
+                }),
+            ]
+        });
+        let changes = Box::pin(futures::stream::iter(messages.into_iter().flatten()));
+        let stream = EventStream { inside, ..EventStream::new(changes, cursor, no_topology()) };
+        let text = response(stream, LargeMessage::default()).into_body().collect().await.unwrap().to_bytes();
+        let events =
+            std::str::from_utf8(&text).unwrap().split("\n\n").filter(|event| event.contains("data:"));
+        events.map(|event| event.split_once("\nid: ").unwrap().1.to_owned()).collect()
     }
 
-    #[test]
-    fn every_event_has_an_id_if_ids_are_short() {
-        for (positions, expected) in [
-            ([5, 6, 7], [true, true, true]),
-            // One write: a client that resumes inside it gets all of it.
-            ([5, 5, 5], [true, false, true]),
-        ] {
-            let mut stream = started(3);
-            stream.handle(message(1, &positions, 1));
-            assert_eq!(with_ids(&mut stream), expected);
+    #[tokio::test]
+    async fn every_id_resumes_exactly_also_inside_a_batch() {
+        for partitions in [2, 1_000] {
+            let all = ids_after(&cursor_over(partitions).to_string()).await;
+            assert_eq!(all.len(), 7);
+            for (index, id) in all.iter().enumerate() {
+                assert_eq!(ids_after(id).await, all[index + 1..]);
+            }
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn long_ids_come_with_many_events_or_after_a_while() {
-        const PARTITIONS: u32 = 1_000;
-        let mut stream = started(PARTITIONS);
-        (1..=PARTITIONS).for_each(|partition| stream.handle(idle(partition, 9)));
-        assert_eq!(with_ids(&mut stream), [false; 0], "only the cursor has changed");
-        stream.handle(message(1, &[10, 11], EVENTS_PER_ID * stream.last_id_bytes));
-        assert_eq!(with_ids(&mut stream), [true, true]);
-        stream.handle(message(1, &[12], 1));
-        assert_eq!(with_ids(&mut stream), [false]);
-        tokio::time::advance(ID_INTERVAL_MAX).await;
-        // The last event had no id, and nothing has changed since.
-        stream.handle(idle(1, 12));
-        assert_eq!(with_ids(&mut stream), [true]);
-        tokio::time::advance(ID_INTERVAL_MAX).await;
-        stream.handle(idle(1, 12));
-        assert_eq!(with_ids(&mut stream), [false; 0], "nothing is new");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_late_partition_is_soon_in_an_id() {
-        const PARTITIONS: u32 = PARTITIONS_PER_ID_MAX as u32 + 1;
-        let mut stream = started(PARTITIONS);
-        tokio::time::advance(LATE_ID_INTERVAL_MAX).await;
-        stream.handle(idle(PARTITIONS, 9));
-        assert_eq!(with_ids(&mut stream), [false; 0], "the last id has it");
-        stream.handle(idle(PARTITIONS + 1, 7));
-        assert_eq!(with_ids(&mut stream), [true]);
+    #[test]
+    fn an_id_names_the_partitions_that_have_not_begun() {
+        let mut stream = EventStream::new(
+            Box::pin(futures::stream::pending()),
+            "1:?,2:?,3:?".parse().unwrap(),
+            no_topology(),
+        );
+        stream.receive(idle(1, 7));
+        stream.receive(message(3, &[4], 1));
+        assert_eq!(stream.id(), "1:7,2:?,3:3");
     }
 
     #[tokio::test]
@@ -380,18 +383,16 @@ mod tests {
         let delivered = Box::pin(delivered.map(|changes| changes.map_err(Status::from)));
         let stream = EventStream::new(delivered, Cursor::default(), no_topology());
         let mut body = response(stream, sent).into_body();
-        for _ in 0..30 {
+        for number in 0..30 {
             let event = body.frame().await.unwrap().unwrap().into_data().unwrap();
-            assert!(event.starts_with(b"event: put"), "{event:?}");
+            assert!(number < 2 || event.starts_with(b"event: put"), "{event:?}");
             tokio::time::sleep(TIMEOUT * 3 / 4).await;
         }
     }
 
     #[test]
     fn a_watch_with_oversized_ids_is_refused() {
-        assert_eq!(check_length(&cursor_over(10_000), 10_000), Ok(()));
-        for started in [1_000, 20_000] {
-            assert!(check_length(&cursor_over(started), 20_000).is_err(), "{started}");
-        }
+        assert_eq!(check_length(&cursor_over(10_000)), Ok(()));
+        assert!(check_length(&cursor_over(20_000)).is_err());
     }
 }

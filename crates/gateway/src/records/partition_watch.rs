@@ -34,6 +34,9 @@ use crate::refusals::Refusal;
 const UNWATCHABLE_MAX: Duration = Duration::from_secs(60);
 /// It ends after this long if the client should try another gateway.
 const CUT_OFF_MAX: Duration = Duration::from_secs(2);
+/// A watch that has found no leader for this long begins at the last position that a replica has reported.
+/// Writes that wait for the same leader may reach it first.
+const LEADERLESS_START: Duration = Duration::from_secs(1);
 /// A broker that has not accepted a watch within this time is asked again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -202,6 +205,11 @@ impl PartitionWatch {
         asked: Option<NodeId>,
         unwatched_since: Instant,
     ) -> Result<(), Refusal> {
+        if self.after.is_none() && unwatched_since.elapsed() >= LEADERLESS_START {
+            let topology = self.topology.borrow();
+            let replicas = topology.brokers.iter().filter_map(|broker| broker.replica(self.partition));
+            self.after = replicas.map(|replica| replica.indices.applied).max().filter(|applied| *applied > 0);
+        }
         let give_up_at = unwatched_since + UNWATCHABLE_MAX;
         let is_cut_off = unwatched_since.elapsed() >= CUT_OFF_MAX && self.may_be_cut_off();
         if Instant::now() >= give_up_at || is_cut_off {

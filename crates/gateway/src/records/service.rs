@@ -109,11 +109,6 @@ impl RecordsService {
         self.router.topology.borrow().partitions_count as usize
     }
 
-    /// How many of them have a leader.
-    pub(crate) fn partitions_led(&self) -> usize {
-        self.router.topology.borrow().partitions.iter().filter(|partition| partition.leader.is_some()).count()
-    }
-
     /// Follows the cluster as this gateway sees it.
     pub(crate) fn topology(&self) -> &tokio::sync::watch::Receiver<SharedTopology> {
         &self.router.topology

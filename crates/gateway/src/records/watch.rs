@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{WatchRequest, WatchResponse};
-use evenkeel_protocol::{ClusterUuid, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, Cursor, PartitionId, SYSTEM_GROUP};
 use evenkeel_transport::Connection;
 use futures::stream::{self, Stream, StreamExt};
 use tokio::time::timeout;
@@ -115,6 +115,9 @@ pub(crate) fn starts(request: &WatchRequest, partitions_count: u32) -> Result<St
     }
     let mut starts: Starts = asked.into_iter().map(|partition| (PartitionId(partition), None)).collect();
     for (index, after) in request.after.iter().enumerate() {
+        if after.position == Cursor::NOT_BEGUN {
+            return Err(Refusal::NotBegun { partition: PartitionId(after.partition_id) });
+        }
         let problem = match starts.get_mut(&PartitionId(after.partition_id)) {
             Some(start @ None) => {
                 *start = Some(after.position);

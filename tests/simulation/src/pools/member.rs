@@ -280,7 +280,16 @@ impl Process {
             sleep(there?).await;
             let pools = world.gateways[gateway].pools();
             let response = match call {
-                Call::Join(request) => pools.join(Request::new(request)).await,
+                Call::Join(join) => {
+                    // The first member joins as those of release 0.3.0 do.
+                    let confirms = if join.automatic { "false" } else { "true" };
+                    let mut request = Request::new(join);
+                    request.metadata_mut().insert(
+                        evenkeel_protocol::CONFIRMS_OFFERS,
+                        tonic::metadata::MetadataValue::from_static(confirms),
+                    );
+                    pools.join(request).await
+                }
                 Call::Heartbeat(request) => pools.heartbeat(Request::new(request)).await,
                 Call::Await(request) => pools.await_assignment(Request::new(request)).await,
             };

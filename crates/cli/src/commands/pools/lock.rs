@@ -12,6 +12,7 @@ use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_client::{Client, Lock};
 
+use super::guard::Ending;
 use crate::commands::polling::parse_timeout;
 use crate::commands::pools::member::{Launcher, MemberArgs};
 use crate::commands::pools::pool_name;
@@ -27,14 +28,18 @@ pub struct LockArgs {
     #[arg(value_parser = pool_name)]
     name: String,
     /// Exit with 5 if the lock is not acquired within this time [default: wait until it is]
-    #[arg(long = "for", value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = super::member::duration)]
     wait: Option<Duration>,
+    /// Exit with 5 at once if the lock is held, as `flock -n` does
+    #[arg(long = "try", short = 'n', conflicts_with = "wait")]
+    only_if_free: bool,
     #[command(flatten)]
     member: MemberArgs,
 }
 
 pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure> {
-    let LockArgs { name, wait, member } = args;
+    let LockArgs { name, wait, only_if_free, member } = args;
+    let wait = wait.or(only_if_free.then_some(Duration::ZERO));
     let launcher = Launcher::new(member, connection)?;
     let client = connection.client().await?;
     let mut stop = pin!(stopped_early()?);
@@ -59,21 +64,19 @@ async fn acquire(
     stop: impl Future<Output = Failure>,
 ) -> Result<Lock, Failure> {
     let holder = format!("`evenkeel pools describe {name}` shows who holds it");
-    let late = async {
-        let reported = async {
-            tokio::time::sleep(WAIT_EXPECTED).await;
-            note(format_args!("waiting for the lock {name}; {holder}"));
-            std::future::pending::<()>().await;
-        };
-        let _ = tokio::time::timeout(wait.unwrap_or(Duration::MAX), reported).await;
+    let reported = async {
+        tokio::time::sleep(WAIT_EXPECTED).await;
+        note(format_args!("waiting for the lock {name}; {holder}"));
+        std::future::pending().await
     };
+    let held = || Failure::timed_out(format!("the lock {name} was not acquired in time; {holder}"));
     let mut options = launcher.join_options(name, 1);
     // Only this process has this text, so it can find itself in the queue.
     options.info = format!("evenkeel lock {:016x}", rand::random::<u64>());
     let info = options.info.clone();
     let failure = tokio::select! {
-        lock = client.lock_with(options) => return Ok(lock?),
-        () = late => Failure::timed_out(format!("the lock {name} was not acquired in time; {holder}")),
+        lock = client.lock_within(options, wait.unwrap_or(Duration::MAX)) => return lock?.ok_or_else(held),
+        never = reported => never,
         failure = stop => failure,
     };
     // The dropped contender leaves in the background, which the end of this process would cut short.
@@ -93,27 +96,22 @@ async fn hold(
     name: &str,
     stop: impl Future<Output = Failure>,
 ) -> Result<ExitStatus, Failure> {
-    let lost = |what: &str| {
-        Failure::timed_out(format!(
-            "the lock {name} was lost, so the command was {what}: heartbeats were not confirmed in time; if that \
-             recurs, raise --timeout"
-        ))
-    };
-    let mut stop = pin!(stop);
-    let mut group = tokio::select! {
+    let mut job = launcher.start(lock, 1, true)?;
+    tokio::select! {
         biased;
-        () = lock.lost() => return Err(lost("not started")),
-        failure = &mut stop => return Err(failure),
-        started = launcher.start(lock, 1, true) => started?,
-    };
-    let is_lost = tokio::select! {
-        biased;
-        () = lock.lost() => true,
-        _ = group.exited() => false,
-        _ = stop => false,
-    };
-    let status = group.stop(launcher.grace).await?;
-    if is_lost { Err(lost("stopped")) } else { Ok(status) }
+        () = lock.lost() => {}
+        () = job.run() => {}
+        _ = stop => {}
+    }
+    let is_held = lock.is_held();
+    match job.stop().await {
+        Ending::Exited(status) if is_held => Ok(ExitStatus::from_raw(status)),
+        Ending::NotStarted(error) if is_held => Err(launcher.not_started(&error)),
+        _ => Err(Failure::timed_out(format!(
+            "the lock {name} was lost, so the command was stopped: this process was suspended or evicted, or its \
+             heartbeats were not confirmed in time; if that recurs, raise --timeout"
+        ))),
+    }
 }
 
 /// As in a shell.

@@ -14,7 +14,7 @@ use evenkeel_input::{parse_duration, shell_word};
 use rustix::fs::{Access, access};
 use tokio::process::Command;
 
-use crate::commands::pools::process_group::ProcessGroup;
+use crate::commands::pools::job::Job;
 use crate::commands::records::fence::FENCE_VARIABLE;
 
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ pub struct MemberArgs {
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = timeout)]
     timeout: Duration,
     /// Time between SIGTERM and SIGKILL; at most 40 % of --timeout [default: 20 %]
-    #[arg(long, value_name = "DURATION", value_parser = |text: &str| parse_duration(text).map_err(|error| error.to_string()))]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
     /// Do not fence earlier owners off, which takes a write to every partition; for commands that write no
     /// records
@@ -42,8 +42,12 @@ pub struct MemberArgs {
     command: Vec<OsString>,
 }
 
+pub fn duration(text: &str) -> Result<Duration, String> {
+    parse_duration(text).map_err(|error| error.to_string())
+}
+
 fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = parse_duration(text).map_err(|error| error.to_string())?;
+    let timeout = duration(text)?;
     if (TIMEOUT_MIN..=TIMEOUT_MAX).contains(&timeout) { Ok(timeout) } else { Err("give 2s to 5m".to_owned()) }
 }
 
@@ -51,7 +55,7 @@ fn timeout(text: &str) -> Result<Duration, String> {
 pub struct Launcher {
     args: MemberArgs,
     /// Time between SIGTERM and SIGKILL.
-    pub grace: Duration,
+    grace: Duration,
     /// The command's own calls of `evenkeel` reach the same cluster through these.
     connection: Vec<(&'static str, Option<OsString>)>,
 }
@@ -85,21 +89,29 @@ impl Launcher {
             format!("{}:{}", host.trim(), std::process::id())
         });
         let mut options = JoinOptions::new(pool, shards, name);
+        options.fence_earlier_holders = !self.args.no_fence;
         options.timeout = self.args.timeout;
         // The rest is for SIGKILL to take effect.
         options.unload_time = Some(self.grace + self.args.timeout / 20);
         options
     }
 
-    /// Fences earlier owners off, and starts the command. Only a single command can share standard input.
-    pub async fn start(
-        &self,
-        grant: &FencedClient,
-        shards: u32,
-        shares_input: bool,
-    ) -> Result<ProcessGroup, Failure> {
-        let mut command = Command::new(&self.args.command[0]);
-        command.args(&self.args.command[1..]);
+    /// Makes the partitions refuse a shard's earlier owners, unless the user has declined that.
+    pub async fn fence(&self, grant: &FencedClient) -> Result<(), Failure> {
+        if !self.args.no_fence {
+            grant.raise(&[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the command. Only a single command can share standard input.
+    pub fn start(&self, grant: &FencedClient, shards: u32, shares_input: bool) -> Result<Job, Failure> {
+        let prepare = |command: &mut Command| self.prepare(command, grant, shards, shares_input);
+        Job::start(&self.args.command, grant, self.grace, prepare)
+            .map_err(|error| self.not_started(&error.to_string()))
+    }
+
+    fn prepare(&self, command: &mut Command, grant: &FencedClient, shards: u32, shares_input: bool) {
         // Outside the terminal's foreground group, a read would stop the command.
         if !shares_input || std::io::stdin().is_terminal() {
             command.stdin(Stdio::null());
@@ -114,13 +126,13 @@ impl Launcher {
         command.env("EVENKEEL_SHARD", grant.shard().to_string());
         command.env("EVENKEEL_FENCE_TOKEN", grant.token().to_string());
         if !self.args.no_fence {
-            grant.raise(&[]).await?;
             command.env(FENCE_VARIABLE, grant.fence().to_string());
         }
-        ProcessGroup::start(command).await.map_err(|error| {
-            let program = shell_word(self.args.command[0].as_encoded_bytes());
-            Failure::new(1, format!("cannot start {program}: {error}"))
-        })
+    }
+
+    pub fn not_started(&self, error: &str) -> Failure {
+        let program = shell_word(self.args.command[0].as_encoded_bytes());
+        Failure::new(1, format!("cannot start {program}: {error}"))
     }
 }
 

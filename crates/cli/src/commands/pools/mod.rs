@@ -1,8 +1,11 @@
 //! `evenkeel pools` and `evenkeel lock`: pools without any code, and the operator's view of them.
 
+mod descendants;
+pub mod guard;
+mod interventions;
+mod job;
 pub mod lock;
 mod member;
-pub mod process_group;
 mod run;
 
 use std::collections::BTreeMap;
@@ -42,6 +45,8 @@ enum Part {
         #[arg(long)]
         dry_run: bool,
     },
+    #[command(flatten)]
+    Intervene(interventions::Intervention),
     /// Delete a pool or lock that has no members
     Delete(PoolArgs),
 }
@@ -69,6 +74,7 @@ fn pool_name(text: &str) -> Result<String, String> {
 pub async fn run(args: PoolsArgs, connection: &Connection) -> Result<(), Failure> {
     match args.part {
         Part::Run(args) => Box::pin(run::run(args, connection)).await,
+        Part::Intervene(intervention) => interventions::run(intervention, connection).await,
         Part::List(PrintArgs { output }) => {
             let pools = connection.cluster_api()?.pools().await?;
             let text = || {
@@ -133,13 +139,21 @@ fn pool_text(pool: &Pool, output: Output) -> String {
     }
     right_align(&mut rows, &[2]);
     let Pool { name, shards, unowned, members, .. } = pool;
-    let summary = format!("pool {name}: shards {shards}, unowned {unowned}, members {}", members.len());
+    let mut summary = format!("pool {name}: shards {shards}, unowned {unowned}, members {}", members.len());
+    if !pool.failing.is_empty() {
+        let mut failing = table(["failing shard", "failures", "last error"]);
+        for shard in &pool.failing {
+            failing.add_row([shard.shard.to_string(), shard.failures.to_string(), shard.error.clone()]);
+        }
+        summary = format!("{summary}, failing {}\n\n{failing}", pool.failing.len());
+    }
     if members.is_empty() { summary } else { format!("{rows}\n{summary}") }
 }
 
 fn state(member: &PoolMember) -> String {
     match member.unloading.len() {
         _ if member.leaving => "leaving".to_owned(),
+        _ if !matches!(member.state.as_str(), "" | "active") => member.state.clone(),
         0 => "active".to_owned(),
         shards => format!("unloading {shards}"),
     }

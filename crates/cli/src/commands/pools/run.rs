@@ -1,6 +1,8 @@
 //! `evenkeel pools run`: joins a pool, and keeps one process running for each shard that it owns.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::guard::Ending;
 use crate::commands::pools::member::{Launcher, MemberArgs};
 use crate::commands::pools::pool_name;
 
@@ -24,6 +27,9 @@ const RESTART_DELAY_INITIAL: Duration = Duration::from_millis(200);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 /// A command that has run this long starts the backoff anew.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
+
+/// A command that fails this often in a row hands its shard to another member.
+const FAILURES_MAX: u32 = 3;
 
 #[derive(Args, Debug)]
 pub struct RunArgs {
@@ -66,7 +72,7 @@ pub async fn run(args: RunArgs, connection: &Connection) -> Result<(), Failure> 
         async move {
             if let Some(Supervisor { stop, task }) = supervisor {
                 drop(stop);
-                // A task that has panicked has killed its command.
+
                 let _ = task.await;
                 note(format_args!("shard {}: stopped, {}", grant.shard(), reason(why)));
             }
@@ -87,7 +93,7 @@ pub async fn run(args: RunArgs, connection: &Connection) -> Result<(), Failure> 
 fn reason(why: Unload) -> &'static str {
     match why {
         Unload::Asked => "for a rebalance",
-        Unload::Leaving => "to leave the pool",
+        Unload::Leaving => "to hand it on",
         Unload::LeaseEnded => "because heartbeats were not confirmed in time",
     }
 }
@@ -101,33 +107,46 @@ async fn supervise(
 ) {
     let (shard, first_delays) = (grant.shard(), Backoff::new(RESTART_DELAY_INITIAL, RESTART_DELAY_MAX));
     let mut delays = first_delays;
+    let mut failures = 0;
     loop {
-        let started = tokio::select! {
+        let fenced = tokio::select! {
             biased;
             _ = &mut stop => return,
-            started = launcher.start(&grant, shards, false) => started,
+            fenced = launcher.fence(&grant) => fenced,
         };
-        let ended = match started {
-            Ok(mut group) => {
+        // A cluster that cannot be written to is no fault of this member.
+        let (ended, has_failed) = match fenced.map(|()| launcher.start(&grant, shards, false)) {
+            Ok(Ok(mut job)) => {
                 note(format_args!("shard {shard}: started, with token {}", grant.token()));
                 let began = Instant::now();
                 let is_stopped = tokio::select! {
                     biased;
                     _ = &mut stop => true,
-                    _ = group.exited() => false,
+                    () = job.run() => false,
                 };
-                let status = group.stop(launcher.grace).await;
+                let ending = job.stop().await;
                 if is_stopped {
                     return;
                 }
                 if began.elapsed() >= STABLE_AFTER {
-                    delays = first_delays;
+                    (delays, failures) = (first_delays, 0);
                 }
-                status
-                    .map_or_else(|error| error.to_string(), |status| format!("the command ended ({status})"))
+                match ending {
+                    Ending::Exited(status) => {
+                        (format!("the command ended ({})", ExitStatus::from_raw(status)), status != 0)
+                    }
+                    Ending::LeaseEnded => ("the lease ran out".to_owned(), false),
+                    Ending::NotStarted(error) => (launcher.not_started(&error).message, true),
+                }
             }
-            Err(failure) => failure.message,
+            Ok(Err(failure)) => (failure.message, true),
+            Err(failure) => (failure.message, false),
         };
+        failures = if has_failed { failures + 1 } else { 0 };
+        if failures == FAILURES_MAX {
+            note(format_args!("shard {shard}: {ended}, {failures} times in a row"));
+            return grant.fail(ended);
+        }
         let delay = delays.next_delay(rand::random(), None);
         note(format_args!("shard {shard}: {ended}; restarting in {:.1} s", delay.as_secs_f64()));
         if tokio::time::timeout(delay, &mut stop).await.is_ok() {

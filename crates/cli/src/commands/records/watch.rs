@@ -63,7 +63,8 @@ fn joined(starts: Vec<Cursor>) -> Result<Cursor, Failure> {
 /// The flags that continue after a cursor. Without a cluster they are those that release 0.1.0 reads.
 fn from_flags(cursor: &Cursor) -> String {
     if cursor.cluster.is_some() {
-        return format!(" --from {cursor}");
+        let text = cursor.to_string();
+        return if text.contains('?') { flag("from", text) } else { format!(" --from {text}") };
     }
     cursor.positions.iter().map(|(partition, position)| format!(" --from {partition}={position}")).collect()
 }
