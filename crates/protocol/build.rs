@@ -3,11 +3,12 @@ use std::path::PathBuf;
 
 use prost::Message;
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/v1/pools.proto",
     "evenkeel/v2/pools.proto",
+    "evenkeel/v2/records.proto",
     "evenkeel/internal/v1/command.proto",
     "evenkeel/internal/v1/raft.proto",
     "evenkeel/internal/v1/broker.proto",
@@ -29,6 +30,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // openraft wants its response type to be serializable.
         .type_attribute(".evenkeel.internal.v1.Outcome", serde)
         .type_attribute(".evenkeel.v1.BatchResult", serde)
+        .type_attribute(".evenkeel.internal.v1.Misrouted", serde)
+        // The system group holds these as JSON.
+        .type_attribute(".evenkeel.internal.v1.Routing", serde)
+        .type_attribute(".evenkeel.v2.Colocation", serde)
+        // Rare, and the messages around them are moved for every write.
+        .boxed(".evenkeel.internal.v1.Misrouted.routing")
+        .boxed(".evenkeel.internal.v1.Command.routing")
+        .boxed(".evenkeel.internal.v1.Command.tick")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -327,7 +327,7 @@ impl Cluster {
                 let Some(broker_list_response::Result::Page(page)) = page else {
                     return Err(format!("broker {broker}: {page:?}"));
                 };
-                records.extend(page.records);
+                records.extend(page.records.into_iter().map(Record::from));
                 if !page.more {
                     break;
                 }

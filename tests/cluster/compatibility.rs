@@ -134,6 +134,16 @@ impl Fixture {
         self.answers[ALL_RECORDS]["records"].as_array().unwrap().iter().map(record).collect()
     }
 
+    /// The partition of each record with a TTL.
+    fn expiring(&self) -> impl Iterator<Item = &Value> {
+        self.answers[ALL_RECORDS]["records"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|record| record["ttlMs"].is_u64())
+            .map(|record| &record["partitionId"])
+    }
+
     fn record(&self, key: &str) -> Record {
         self.records().into_iter().find(|record| record.key == key).unwrap()
     }
@@ -333,7 +343,13 @@ async fn fixtures_have_tables_blobs_and_a_wal_tail() {
 }
 
 fn stored_records(reader: &PartitionReader) -> Vec<Record> {
-    reader.list_page(b"", b"", b"", usize::MAX, usize::MAX).unwrap().records
+    reader
+        .list_page(b"", b"", b"", usize::MAX, usize::MAX)
+        .unwrap()
+        .records
+        .into_iter()
+        .map(Into::into)
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -352,11 +368,17 @@ async fn snapshots_of_every_release_install() {
             let meta = raft::SnapshotMeta { last_log_id: Some(log_id(index)), ..Default::default() };
             machine.install_snapshot(&meta, receiver.finish().await.unwrap()).await.unwrap();
             assert_eq!(stored_records(&reader), fixture.records_of(partition), "{release}");
+            let deadlines = reader.deadlines(&Default::default(), u64::MAX, usize::MAX).unwrap();
+            assert_eq!(
+                deadlines.len(),
+                fixture.expiring().filter(|of| **of == partition).count(),
+                "{release}"
+            );
             // Format 1 has no changes.
             if release != "0.1.0" {
                 let kept = reader.changes(Position(0), b"", usize::MAX, usize::MAX).unwrap().events;
                 let recorded = fixture.changes.iter().filter(|change| change.0 == partition).cloned();
-                let mut kept: Vec<Change> = kept.into_iter().map(change_of).collect();
+                let mut kept: Vec<Change> = kept.into_iter().map(Into::into).map(change_of).collect();
                 kept.sort();
                 assert_eq!(kept, recorded.collect::<Vec<_>>(), "{release}");
             }
@@ -377,7 +399,7 @@ async fn snapshots_of_every_release_install() {
 
 fn payload_of(PutRequest { key, value, precondition, request_id }: PutRequest) -> raft::Payload {
     let put = BatchOperation { operation: Some(Operation::Put(BatchPut { key, value, precondition })) };
-    let command = Command { request_id, operations: vec![put], ..Default::default() };
+    let command = Command { request_id, operations: vec![put.into()], ..Default::default() };
     EntryPayload::Normal(evenkeel_raft_storage::Command(command.encode_to_vec().into()))
 }
 
@@ -395,6 +417,15 @@ async fn the_backup_of_every_release_restores() {
             records.into_iter().map(|record| (record.key, record.value)).collect()
         };
         assert_eq!(contents(restored.unwrap().records), contents(fixture.records()), "{release}");
+        let listed = cluster
+            .client()
+            .list_with_ttls(ListQuery { page_size: 1000, ..Default::default() })
+            .await
+            .unwrap();
+        assert_eq!(
+            listed.records.iter().filter(|record| record.ttl_ms > 0).count(),
+            fixture.expiring().count()
+        );
     }
 }
 

@@ -242,3 +242,17 @@ async fn the_wal_waits_out_a_full_disk() {
         assert!(broker.is_running(), "{} did not survive", broker.name);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn records_expire_and_are_touched_on_full_disks() {
+    let cluster = Cluster::start(spec()).await;
+    let client = cluster.client();
+    client.put_with_ttl("brief", "", Duration::from_secs(10)).await.unwrap();
+    for (node, disk) in cluster.disks.iter().enumerate() {
+        disk.fill(FREE_BYTES_MIN / 2);
+        wait_until_full(&cluster, node, true).await;
+        client.touch("brief").await.unwrap();
+    }
+    super::expiry::until_gone(&client, "brief").await;
+}

@@ -129,10 +129,12 @@ async fn a_lock_runs_one_command_at_a_time_and_fences_a_paused_holder() {
     let mut paused = scene.member("paused", "lock job");
     let first = scene.workers("job", 1).await[&0].clone();
     scene.exits(5, "lock job --for 500ms -- true", &[]).await;
+    scene.exits(5, "lock job --try -- true", &[]).await;
     scene.until_members("job", 1).await;
     scene.exits(0, "put result second --fence", &[&first.fence]).await;
     paused.signal(Signal::STOP);
     scene.exits(0, "lock job -- true", &[]).await;
+    assert!(!first.runs(), "the job of a suspended holder has outlived its lock");
     for write in ["put result late", "delete result", "delete --prefix res --yes"] {
         scene.exits(1, &format!("{write} --fence"), &[&first.fence]).await;
     }
@@ -219,4 +221,42 @@ async fn bench_pool_reports_every_figure() {
     for figure in ["/handover_ms/p99", "/takeover_ms/max", "/restart_seconds"] {
         assert!(report.pointer(figure).and_then(Value::as_f64) > Some(0.0), "{figure}: {report}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_daemon_gets_its_grace_and_ends_before_the_lock_passes_on() {
+    let scene = Scene::start().await;
+    let folder = scene.folder.path().to_str().unwrap();
+    // `$PPID` is the guard.
+    for (at, (ending, code)) in
+        [("exit 3", 3), ("kill -9 $PPID; sleep 99", 137), ("kill -9 0", 137)].into_iter().enumerate()
+    {
+        let job = format!(
+            r#"(setsid sh -c "$1" "$0" &); until [ -s "$0/job-{at}.started" ]; do sleep 0.1; done; {ending}"#
+        );
+        scene
+            .exits(code, &format!("lock job-{at} --try --timeout 60s -- sh -c"), &[&job, folder, WORKER])
+            .await;
+        assert!(!scene.workers(&format!("job-{at}"), 1).await[&0].runs(), "{ending}");
+        assert_eq!(scene.read("terminated").lines().count(), at + 1, "{ending}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_moves_a_shard_and_drains_and_evicts_members() {
+    let scene = Scene::start().await;
+    let _first = scene.member("first", "pools run work --shards 3");
+    scene.workers("work", 3).await;
+    let _second = scene.member("second", "pools run work --shards 3");
+    scene.until_members("work", 2).await;
+    scene.exits(1, "pools evict work third", &[]).await;
+    scene.exits(0, "pools move work second --shard 1", &[]).await;
+    assert_eq!(scene.read("terminated"), "1\n");
+    assert!(scene.exits(0, "pools drain work first", &[]).await.contains("drained"));
+    let of_second = scene.workers("work", 6).await;
+    scene.exits(0, "pools undrain work first", &[]).await;
+    scene.exits(0, "pools evict work second", &[]).await;
+    scene.workers("work", 9).await;
+    assert!(!of_second.values().any(Worker::runs));
+    assert_eq!(scene.read("overlaps"), "");
 }

@@ -110,7 +110,7 @@ async fn records_on(cluster: &Cluster, node: usize, partition: u32) -> Result<Ve
             cluster.broker_service(node).list(request).await.map_err(|status| status.to_string())?;
         match response.into_inner().result {
             Some(broker_list_response::Result::Page(page)) => {
-                records.extend(page.records);
+                records.extend(page.records.into_iter().map(Record::from));
                 if !page.more {
                     return Ok(records);
                 }

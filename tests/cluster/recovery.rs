@@ -51,7 +51,11 @@ async fn a_broker_behind_the_purged_log_gets_a_snapshot() {
         };
         let response = cluster.broker_service(2).list(request).await.map_err(|status| status.to_string())?;
         match response.into_inner().result {
-            Some(broker_list_response::Result::Page(page)) if page.records == expected => Ok(()),
+            Some(broker_list_response::Result::Page(page))
+                if page.records.iter().cloned().eq(expected.iter().cloned().map(Into::into)) =>
+            {
+                Ok(())
+            }
             Some(broker_list_response::Result::Page(page)) => Err(format!("{} records", page.records.len())),
             other => Err(format!("{other:?}")),
         }

@@ -54,6 +54,10 @@ async fn records_are_listed_by_prefix_and_shown_as_text() {
     page.until_contains("#records", "The first 65,536 characters").await;
     assert_accessible(&page, "odd records").await;
 
+    client.put_with_ttl("brief", "", std::time::Duration::from_secs(3_600)).await.unwrap();
+    page.show("#/records?prefix=brief").await;
+    page.until_contains("#records", "1 h").await;
+
     page.show("#/records?prefix=nothing").await;
     page.until_contains("#records", "No key starts with this prefix.").await;
     page.show("#/records?partition=9").await;

@@ -217,3 +217,24 @@ async fn the_cache_follows_changes_and_the_job_runs_once() {
     }
     assert_eq!(steps, 20);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python and PyPI"]
+async fn the_registry_forgets_the_dead_and_the_limit_is_shared() {
+    python_with_client();
+    let cluster = Cluster::start(Spec::new(1, 3)).await;
+    let launcher = Launcher::new(&cluster).await;
+    let mut first = launcher.python("a", "registry.py");
+    wait_for_output(&first, "['a']").await;
+    let second = launcher.python("b", "registry.py");
+    wait_for_output(&second, "['a', 'b']").await;
+    first.kill();
+    wait_for_output(&second, "['b']").await;
+
+    // They share a log.
+    let mut servers = ["user"; 2].map(|name| launcher.python(name, "rate_limiter.py"));
+    for server in &mut servers {
+        assert!(server.ended().await.success(), "{}", server.log());
+    }
+    assert_eq!(["allowed", "refused"].map(|word| servers[0].log().matches(word).count()), [5, 3]);
+}

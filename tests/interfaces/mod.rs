@@ -8,6 +8,7 @@ mod camunda_sdk;
 mod examples;
 mod export_receivers;
 mod exporting;
+mod holders;
 mod http_records;
 mod openapi;
 mod python;

@@ -89,3 +89,20 @@ async fn the_python_client_passes_its_tests() {
         panic!("{failure}");
     }
 }
+
+#[test]
+#[ignore = "needs Python and PyPI"]
+fn the_source_distribution_installs_alone_with_its_licence() {
+    let (python, sources, alone) = (python_with_client(), copy_of_sources(), tempfile::tempdir().unwrap());
+    let build = ["-m", "build", "--sdist", "clients/python", "--outdir"];
+    run(Command::new(&python).args(build).arg(alone.path()).current_dir(sources.path())).unwrap();
+    drop(sources);
+    let name = format!("evenkeel_client-{}", env!("CARGO_PKG_VERSION"));
+    run(pip(&python)
+        .args(["install", "--no-deps", &format!("{name}.tar.gz"), "--target", "."])
+        .current_dir(alone.path()))
+    .unwrap();
+    for file in [&format!("{name}.dist-info/licenses/LICENSE"), "evenkeel/v2/records_pb2.py"] {
+        assert!(alone.path().join(file).exists(), "{file}");
+    }
+}

@@ -259,10 +259,21 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     upgrade.roll_gateways(Release::New).await;
     upgrade.roll_brokers(&BROKERS[..2], Release::New).await;
     assert_eq!(upgrade.wait_for_version(OLD.version).await, uuid, "one broker still holds the version back");
+    let (client, ttl) = (upgrade.cluster.client_of(0), Duration::from_secs(3_600));
+    assert_eq!(
+        client.put_with_ttl("a/1", "", ttl).await.unwrap_err().refusal().unwrap().reason,
+        "CLUSTER_VERSION_TOO_LOW"
+    );
     upgrade.roll_brokers(&BROKERS[2..], Release::New).await;
     assert_eq!(upgrade.wait_for_version(ClusterVersion::NEWEST).await, uuid);
     upgrade.cluster.wait_for_map("the imported layout", |map| map.brokers.len() == BROKERS.len()).await;
 
+    client.put_with_ttl("a/1", "", ttl).await.unwrap();
+    assert!(upgrade.cluster.client_of(OLD_GATEWAY).put_with_ttl("a/2", "", ttl).await.is_err());
+    let gateway = format!("--gateway=127.0.0.1:{}", upgrade.cluster.ports.gateways[0][0]);
+    let file = upgrade.cluster.config_file(0).with_extension("jsonl");
+    let backup = Command::new(&OLD.binary).args(["backup", &gateway]).arg(&file).output().unwrap();
+    assert!(!file.exists() && String::from_utf8_lossy(&backup.stderr).contains("TTLs"), "{backup:?}");
     upgrade.assert_no_way_back(2).await;
     for command in ["rebalance", "verify", "health"] {
         upgrade.command(&[command]).await;

@@ -1,4 +1,4 @@
-//! Writes to etcd: its `KV.Put` over gRPC, with the two messages that this needs.
+//! Writes to etcd: its gRPC calls, with the messages that they need.
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ pub struct PutRequest {
     key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     value: Bytes,
+    #[prost(int64, tag = "3")]
+    lease: i64,
 }
 
 /// The response header is ignored.
@@ -39,21 +41,70 @@ pub async fn write(
     value: Bytes,
     mut recorder: Recorder,
 ) -> anyhow::Result<Recorder> {
-    let mut grpc = Grpc::new(channel);
     while !recorder.is_stopped() {
         let began = Instant::now();
-        let request = PutRequest { key: keys.take().into(), value: value.clone() };
-        recorder.record(began, put(&mut grpc, request).await).await;
+        recorder.record(began, put(&channel, keys.take().into(), value.clone(), 0).await).await;
     }
     Ok(recorder)
 }
 
-async fn put(grpc: &mut Grpc<Channel>, request: PutRequest) -> anyhow::Result<()> {
+pub async fn put(channel: &Channel, key: Bytes, value: Bytes, lease: i64) -> anyhow::Result<()> {
+    call(channel, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await
+}
+
+/// `LockRequest`. Without the lease, it is also `UnlockRequest` and `RangeRequest`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Named {
+    #[prost(bytes = "bytes", tag = "1")]
+    name: Bytes,
+    #[prost(int64, tag = "2")]
+    lease: i64,
+}
+
+/// The key of a `LockResponse`, or the record of a `RangeResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Found {
+    #[prost(bytes = "bytes", tag = "2")]
+    found: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct LeaseGrantRequest {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+    #[prost(int64, tag = "2")]
+    id: i64,
+}
+
+pub async fn grant(channel: &Channel, ttl: Duration) -> anyhow::Result<i64> {
+    let id = rand::random_range(1..i64::MAX);
+    call(channel, "/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest { seconds: ttl.as_secs(), id })
+        .await
+        .map(|()| id)
+}
+
+pub async fn lock_and_release(channel: &Channel, name: Bytes, lease: i64) -> anyhow::Result<()> {
+    let Found { found } = call(channel, "/v3lockpb.Lock/Lock", Named { name, lease }).await?;
+    call(channel, "/v3lockpb.Lock/Unlock", Named { name: found, lease: 0 }).await
+}
+
+pub async fn has(channel: &Channel, name: Bytes) -> anyhow::Result<bool> {
+    call(channel, "/etcdserverpb.KV/Range", Named { name, lease: 0 })
+        .await
+        .map(|Found { found }| !found.is_empty())
+}
+
+async fn call<R: prost::Message + Default + 'static>(
+    channel: &Channel,
+    path: &'static str,
+    request: impl prost::Message + 'static,
+) -> anyhow::Result<R> {
+    let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await?;
-    let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
-    let codec: ProstCodec<PutRequest, PutResponse> = ProstCodec::default();
-    grpc.unary(tonic::Request::new(request), path, codec).await?;
-    Ok(())
+    Ok(grpc
+        .unary(tonic::Request::new(request), PathAndQuery::from_static(path), ProstCodec::default())
+        .await?
+        .into_inner())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ mod compare;
 mod etcd;
 mod evenkeel;
 mod keys;
+mod leases;
 mod load;
 mod nats;
 mod processes;
@@ -26,6 +27,8 @@ struct Cli {
 enum Command {
     /// Load a cluster and print one line of JSON
     Load(load::LoadArgs),
+    /// Measure locks, and then kill a leader and measure the write pause and the expiry of keys
+    Leases(leases::LeasesArgs),
     /// Create the NATS streams that `load` writes to
     NatsCreateStreams(nats::StreamsArgs),
     /// Move the leaders of NATS streams away
@@ -52,6 +55,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 async fn main() -> anyhow::Result<()> {
     match Cli::parse().what {
         Command::Load(args) => println!("{}", serde_json::to_string(&load::run(args).await?)?),
+        Command::Leases(args) => println!("{}", Box::pin(leases::run(args)).await?),
         Command::NatsCreateStreams(args) => nats::create_streams(args).await?,
         Command::NatsStepDown(args) => nats::step_down(args).await?,
         Command::Answer { port } => answers::serve(port).await?,

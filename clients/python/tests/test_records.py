@@ -3,6 +3,7 @@ import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -59,7 +60,7 @@ def test_bad_input_gets_a_typed_error(client):
 
 def test_a_write_whose_response_is_lost_is_applied_once(client, gateways, proxy, name):
     with Client([proxy.address, gateways[1]], timeout=60, attempt_timeout=1) as failing:
-        failing._gateways.failed(1)
+        failing._gateways.calls.failed(1)
         failing.get(name)
         proxy.drops_responses = True
         assert failing.put(name, "v", expect=ABSENT).version == 1
@@ -113,3 +114,23 @@ def test_tls_and_tokens(name):
         Client(gateway, tls=tls).get(name)
     with pytest.raises(evenkeel.Unavailable):
         Client(gateway, tls=evenkeel.Tls(), timeout=1).put(name, "w")
+
+
+def test_credentials_come_from_variables_and_are_reloaded(name, tmp_path, monkeypatch, proxy, until):
+    folder, token = Path(os.environ["SECURED_FOLDER"]), tmp_path / "token"
+    token.write_text((folder / "reader.token").read_text())
+    monkeypatch.setenv("EVENKEEL_TOKEN_FILE", str(token))
+    with monkeypatch.context() as proxied:
+        proxied.setenv("grpc_proxy", f"http://{proxy.address}")
+        proxied.setenv("no_grpc_proxy", "nothing.invalid")
+        assert Client().get(name) is None and not proxy._sockets
+    monkeypatch.setenv("EVENKEEL_CA", str(folder / "ca.crt"))
+    client = Client(os.environ["SECURED_GATEWAY"])
+
+    def may_write():
+        with suppress(evenkeel.PermissionDenied):
+            return client.put(name, "v")
+
+    assert not may_write()
+    token.write_text((folder / "writer.token").read_text())
+    until(may_write)

@@ -53,3 +53,25 @@ def test_a_mirror_lists_again_when_it_has_missed_changes(client, proxy, name):
         proxy.restore()
         assert mirror.wait_for(lambda mirror: mirror[f"{name}/count"].version == last.version, 60)
         assert list(mirror) == [f"{name}/count".encode()]
+
+
+def test_every_cursor_inside_a_batch_resumes_exactly(client, name):
+    cursor = client.page(name).cursor
+    client.batch([evenkeel.Put(name, value) for value in "abc"])
+    client.put(name, "d")
+    for value in "abcd":
+        with client.watch(name, after=Cursor.parse(str(cursor))) as watch:
+            assert next(watch).record.value == value.encode()
+            cursor = watch.cursor
+
+
+def test_a_loop_over_a_mirror_survives_deletes(client, name):
+    keys = [f"{name}/a", f"{name}/b"]
+    for key in keys:
+        client.put(key, "v")
+    with client.mirror(name) as mirror:
+        for key in mirror:
+            client.delete(keys[1])
+            assert mirror.wait_for(lambda mirror: len(mirror) == 1, 60) and mirror[key].value == b"v"
+        with pytest.raises(KeyError):
+            mirror[keys[1]]

@@ -14,6 +14,7 @@
 pub mod activity;
 pub mod actuator;
 pub mod audit;
+pub mod batch;
 pub mod brokers;
 pub mod caller;
 pub mod changes;

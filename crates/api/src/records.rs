@@ -35,6 +35,14 @@ pub struct Record {
     pub value_base64: Option<String>,
     /// 1 for a key's first write, and one more for each later write. Restarts after a delete.
     pub version: u64,
+    /// Absent if the record is permanent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub ttl_ms: Option<u64>,
+    /// Absent unless this is the `delete` event at the end of a TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub expired: Option<bool>,
 }
 
 /// One page of a list.
@@ -59,6 +67,10 @@ pub struct Written {
     /// Identifies this write, and never repeats for a key. Null while the cluster has no UUID.
     pub revision: Option<String>,
     pub version: u64,
+    /// Greater than the partition's earlier tokens. Absent without a TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub token: Option<u64>,
 }
 
 /// The response to a delete.

@@ -19,6 +19,7 @@ pub mod config;
 mod disk;
 pub mod election;
 mod error;
+mod expiry;
 mod export;
 pub mod fuzz;
 mod identity;

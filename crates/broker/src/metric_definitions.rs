@@ -80,6 +80,11 @@ evenkeel_protocol::metric_table! {
     histogram TRANSFER_FROZEN_SECONDS = "evenkeel_transfer_frozen_seconds", "How long a transfer paused writes.";
     histogram TRANSFER_PHASE_SECONDS = "evenkeel_transfer_phase_seconds",
         "How long transfers were in each phase: probe, catch_up, freeze, election.";
+    gauge EXPIRING_RECORDS = "evenkeel_expiring_records", "Records with a TTL in the partitions that this broker leads.";
+    counter EXPIRED_RECORDS = "evenkeel_expired_records_total", "Records that have expired while this broker led.";
+    histogram EXPIRY_LATENESS_SECONDS = "evenkeel_expiry_lateness_seconds",
+        "How long records outlived their TTL, by their partition's clock, which stands still without a leader.",
+        LATENESS_SECONDS;
     counter LEADERSHIPS_LOADED = "evenkeel_leaderships_loaded_total",
         "Times this broker's replica started its leader-only services.";
     counter LEADERSHIPS_UNLOADED = "evenkeel_leaderships_unloaded_total",
@@ -114,6 +119,7 @@ const SYSTEM_GROUP_NAME: &str = "system";
 
 const LATENCY_SECONDS: &[f64] =
     &[0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0];
+const LATENESS_SECONDS: &[f64] = &[1.25, 1.5, 2.0, 5.0, 15.0, 60.0, 300.0];
 const HEARTBEAT_SECONDS: &[f64] = &[0.01, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 1.0, 2.0, 5.0];
 
 /// Installs the process's recorder. Every histogram gets explicit buckets: without them the exporter emits
@@ -142,6 +148,8 @@ fn describe() {
         counter!(TRANSFERS, "result" => result.as_str_name()).increment(0);
     }
     drop(histogram!(TRANSFER_FROZEN_SECONDS));
+    expiring_records(0);
+    expired(std::iter::empty());
 }
 
 fn partition_labels(partition: u32) -> [(&'static str, String); 2] {
@@ -456,6 +464,19 @@ pub fn set_replica_gauges(partition: u32, replica: &ReplicaGauges, others: impl 
         let labels = [group, part, ("follower", other.to_string())];
         gauge!(NON_REPLICATED_ENTRIES, &labels).set(lag.map_or(0.0, |l| l.1 as f64));
         gauge!(NON_REPLICATED_BYTES, &labels).set(lag.map_or(0.0, |l| l.2));
+    }
+}
+
+pub fn expiring_records(count: u64) {
+    gauge!(EXPIRING_RECORDS).set(count as f64);
+}
+
+/// Takes each record's lateness.
+pub fn expired(records: impl Iterator<Item = Duration>) {
+    let (count, lateness) = (counter!(EXPIRED_RECORDS), histogram!(EXPIRY_LATENESS_SECONDS));
+    for late in records {
+        count.increment(1);
+        lateness.record(late.as_secs_f64());
     }
 }
 

@@ -28,7 +28,7 @@ use evenkeel_devtools::{bench, demo, dev};
 
 use crate::commands::backup::{self, restore};
 use crate::commands::pools::{self, guard, lock};
-use crate::commands::records::{delete, get, import, list, put, watch};
+use crate::commands::records::{colocate, delete, get, import, list, operations, put, watch};
 use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, kubernetes,
     ownership, partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
@@ -125,6 +125,14 @@ enum Command {
     /// Delete a record, or all under a prefix
     #[command(visible_aliases = ["del", "rm"])]
     Delete(delete::DeleteArgs),
+    /// Restart a record's TTL
+    Touch(operations::KeyArgs),
+    /// Add to a number, and print the sum
+    Increment(operations::IncrementArgs),
+    /// Apply operations to keys of one partition, all or none
+    Batch(operations::BatchArgs),
+    /// Keep the keys under a prefix together, so that a batch can span them
+    Colocate(colocate::ColocateArgs),
     /// List records in key order
     #[command(visible_alias = "ls")]
     List(list::ListArgs),
@@ -226,8 +234,8 @@ fn main() -> ExitCode {
     let matches = command_line().try_get_matches().unwrap_or_else(|error| refuse(as_typed(error)));
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let serves = matches!(cli.command, Command::Broker(_) | Command::Gateway(_));
-    let result =
-        runtime::start(threads(&mut cli.command)).and_then(|runtime| runtime.block_on(run(cli, &matches)));
+    let result = runtime::start(threads(&mut cli.command))
+        .and_then(|runtime| runtime.block_on(Box::pin(run(cli, &matches))));
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -277,6 +285,10 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::Put(args) => put::run(args, connection).await,
         Command::Get(args) => get::run(args, connection).await,
         Command::Delete(args) => delete::run(args, connection).await,
+        Command::Touch(args) => operations::touch(args, connection).await,
+        Command::Increment(args) => operations::increment(args, connection).await,
+        Command::Batch(args) => operations::batch(args, connection).await,
+        Command::Colocate(args) => colocate::run(args, connection).await,
         Command::List(args) => list::run(args, connection).await,
         Command::Watch(args) => watch::run(args, connection).await,
         Command::Lock(args) => Box::pin(lock::run(args, connection)).await,

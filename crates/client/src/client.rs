@@ -22,7 +22,7 @@ use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
 
 /// Roughly the size at which gateways cut a page.
-const PAGE_BYTES_MAX: usize = 2 << 20;
+pub(crate) const PAGE_BYTES_MAX: usize = 2 << 20;
 
 /// Up to this many writes in flight are sent as unary calls, so that occasional writers keep no streams open.
 const CALLS_MAX: usize = 8;
@@ -42,10 +42,24 @@ pub struct ListQuery {
     pub consistency: Consistency,
 }
 
+impl ListQuery {
+    pub(crate) fn into_request(self) -> ListRequest {
+        let Self { prefix, partition_id, page_size, page_token, consistency } = self;
+        ListRequest {
+            prefix,
+            partition_id,
+            page_size: page_size.try_into().unwrap_or(i32::MAX),
+            page_token,
+            consistency: consistency.into(),
+        }
+    }
+}
+
 /// A handle to a cluster; clones share connections and request ids.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) core: Arc<Core>,
+    pub(crate) requires_ttls: bool,
 }
 
 impl Client {
@@ -76,7 +90,7 @@ impl Client {
     /// # Errors
     /// `BadAddress`.
     pub fn new(options: Options) -> Result<Self, ClientError> {
-        Ok(Self { core: Arc::new(Core::new(options)?) })
+        Ok(Self { core: Arc::new(Core::new(options)?), requires_ttls: false })
     }
 
     /// How many retries this client has made, over all its calls. A call that succeeded on a retry did not
@@ -211,15 +225,12 @@ impl Client {
     /// `Refused` for an unknown partition or a bad page token; with `OUT_OF_RANGE` for a token of another
     /// cluster.
     pub async fn list(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
-        let request = ListRequest {
-            prefix: query.prefix,
-            partition_id: query.partition_id,
-            page_size: i32::try_from(query.page_size).unwrap_or(i32::MAX),
-            page_token: query.page_token,
-            consistency: query.consistency.into(),
-        };
+        let request = query.into_request();
         let deadline = Instant::now() + self.core.options.call_timeout;
-        let send = |link: Link, request| async move { records(link.channel).list(request).await };
+        let send = |link: Link, mut request: tonic::Request<ListRequest>| async move {
+            request.metadata_mut().insert(evenkeel_protocol::KNOWS_TTLS, 1.into());
+            records(link.channel).list(request).await
+        };
         let route = &mut self.core.gateways.first();
         self.core.call_until(route, deadline, PAGE_BYTES_MAX, "list", request, send).await
     }
@@ -231,7 +242,7 @@ impl Client {
     /// `Refused` with `OUT_OF_RANGE` if a position is no longer retained, with `RESOURCE_EXHAUSTED` when too
     /// many watches are open; `DeadlineExceeded` if no partition has a leader for too long.
     pub async fn watch(&self, query: WatchQuery) -> Result<Watch, ClientError> {
-        Watch::open(Arc::clone(&self.core), query, None).await
+        Watch::open(Arc::clone(&self.core), query, None, self.requires_ttls).await
     }
 
     /// Watches the changes after a cursor, which a list or an earlier watch gave. Its positions replace
@@ -240,8 +251,13 @@ impl Client {
     /// # Errors
     /// As [`Client::watch`]; `Refused` with `OUT_OF_RANGE` if the cursor is from another cluster.
     pub async fn watch_from(&self, cursor: Cursor, query: WatchQuery) -> Result<Watch, ClientError> {
-        Watch::open(Arc::clone(&self.core), WatchQuery { after: cursor.positions, ..query }, cursor.cluster)
-            .await
+        Watch::open(
+            Arc::clone(&self.core),
+            WatchQuery { after: cursor.positions, ..query },
+            cursor.cluster,
+            self.requires_ttls,
+        )
+        .await
     }
 
     /// The cluster as a gateway sees it.

@@ -117,13 +117,50 @@ impl ClientError {
     #[must_use]
     pub fn is_precondition_failed(&self) -> bool {
         // A caller reads the record and tries again, which never gets past a fence.
-        self.code() == Some(Code::FailedPrecondition) && !self.is_fenced()
+        self.code() == Some(Code::FailedPrecondition)
+            && !["FENCED", "NOT_A_NUMBER", "OVERFLOW"].iter().any(|reason| self.has_reason(reason))
     }
 
     /// Whether a write was refused because its shard has passed to another owner. Nothing was written then.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.has_reason("FENCED")
+    }
+
+    /// With authentication, a gateway demands its highest role for a method that it does not know.
+    pub(crate) fn is_unknown_method(&self) -> bool {
+        self.refusal().is_some_and(|refusal| {
+            refusal.code == Code::Unimplemented && refusal.reason.is_empty()
+                || refusal.metadata.get("needs").is_some_and(|role| role == "operate")
+        })
+    }
+
+    pub(crate) fn explaining_old_gateway(self) -> Self {
+        match self {
+            Self::Refused { call, .. } if self.is_unknown_method() => Self::refused(
+                call,
+                &Status::unimplemented(
+                    "the gateway is older than 0.4.0 and knows no TTLs, so nothing was done; upgrade it",
+                ),
+            ),
+            other => other,
+        }
+    }
+
+    /// The index of the operation whose condition has failed.
+    pub(crate) fn failed_operation(&self) -> Option<usize> {
+        self.refusal().filter(|_| self.is_precondition_failed())?.metadata.get("operation")?.parse().ok()
+    }
+
+    /// A lease has ended, and nothing was written.
+    pub(crate) fn fenced(call: &'static str, message: &str) -> Self {
+        let refusal = Refusal {
+            code: Code::FailedPrecondition,
+            message: message.to_owned(),
+            reason: "FENCED".to_owned(),
+            metadata: HashMap::new(),
+        };
+        Self::Refused { call, refusal: Box::new(refusal) }
     }
 
     pub(crate) fn has_reason(&self, reason: &str) -> bool {

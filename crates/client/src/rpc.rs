@@ -6,6 +6,7 @@ use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{BatchOperation, StreamedWrite, StreamedWrites, batch_operation};
+use evenkeel_protocol::v2;
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -25,6 +26,10 @@ pub(crate) struct AttemptTimeout(pub(crate) Duration);
 
 pub(crate) fn records(channel: Channel) -> RecordsClient<Channel> {
     RecordsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub(crate) fn records_v2(channel: Channel) -> v2::records_client::RecordsClient<Channel> {
+    v2::records_client::RecordsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 pub(crate) fn cluster(channel: Channel) -> ClusterClient<Channel> {

@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{PartitionPosition, WatchRequest, WatchResponse};
-use evenkeel_protocol::{ClusterUuid, Cursor};
+use evenkeel_protocol::v1::WatchRequest;
+use evenkeel_protocol::v2::WatchResponse;
+use evenkeel_protocol::{ClusterUuid, Cursor, v1};
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use crate::call::Core;
 use crate::error::{ClientError, Retry, is_exhausted, retry_advice};
-use crate::gateways::Route;
+use crate::gateways::{Link, Route};
 use crate::resumption::Resumption;
-use crate::rpc::{records, without_deadline};
+use crate::rpc::{records, records_v2, without_deadline};
 
 const CALL: &str = "watch";
 
@@ -39,9 +40,26 @@ pub struct Watch {
     cluster: Option<ClusterUuid>,
     /// Where the stream is open, or will be opened next.
     route: Route,
-    stream: Option<Streaming<WatchResponse>>,
+    stream: Option<Changes>,
+    requires_ttls: bool,
     /// The partitions that had no leader when the watch was opened, and have sent nothing since.
     not_begun: BTreeSet<u32>,
+}
+
+#[derive(Debug)]
+enum Changes {
+    V2(Streaming<WatchResponse>),
+    /// From a gateway of release 0.3.0 or earlier.
+    V1(Streaming<v1::WatchResponse>),
+}
+
+impl Changes {
+    async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
+        match self {
+            Self::V2(stream) => stream.message().await,
+            Self::V1(stream) => Ok(stream.message().await?.map(Into::into)),
+        }
+    }
 }
 
 impl Watch {
@@ -49,10 +67,12 @@ impl Watch {
         core: Arc<Core>,
         query: WatchQuery,
         cluster: Option<ClusterUuid>,
+        requires_ttls: bool,
     ) -> Result<Self, ClientError> {
         let timeout = core.options.call_timeout;
         let route = core.gateways.first();
-        let mut watch = Self { core, query, cluster, route, stream: None, not_begun: BTreeSet::new() };
+        let mut watch =
+            Self { core, query, cluster, route, requires_ttls, stream: None, not_begun: BTreeSet::new() };
         let mut missing = BTreeSet::new();
         match tokio::time::timeout(timeout, watch.learn_positions(&mut missing)).await {
             Ok(learned) => learned?,
@@ -90,6 +110,7 @@ impl Watch {
                 query,
                 cluster: self.cluster,
                 route: self.route,
+                requires_ttls: self.requires_ttls,
                 stream: None,
                 not_begun: BTreeSet::new(),
             };
@@ -98,7 +119,7 @@ impl Watch {
             let timeout = self.core.options.attempt_timeout.max(silence);
             let outcome = tokio::time::timeout(timeout, async {
                 while !missing.is_empty() {
-                    let WatchResponse { partition_id, position, .. } = newest.next().await?;
+                    let WatchResponse { partition_id, position, .. } = newest.next_with_ttls().await?;
                     self.cluster = newest.cluster;
                     if missing.remove(&partition_id) {
                         self.query.after.insert(partition_id, position);
@@ -120,7 +141,7 @@ impl Watch {
         Ok(())
     }
 
-    async fn open_stream(&mut self) -> Result<Streaming<WatchResponse>, ClientError> {
+    async fn open_stream(&mut self) -> Result<Changes, ClientError> {
         let request = WatchRequest {
             prefix: self.query.prefix.clone(),
             partition_ids: self.query.partition_ids.clone(),
@@ -129,11 +150,20 @@ impl Watch {
         };
         let core = &self.core;
         let deadline = Instant::now() + core.options.call_timeout;
-        core.call_until(&mut self.route, deadline, 0, CALL, request, |link, request| {
-            let request = without_deadline(request);
-            async move { records(link.channel).watch(request).await }
-        })
-        .await
+        let falls_back = !self.requires_ttls;
+        let open = |link: Link, request: Request<WatchRequest>| async move {
+            let (metadata, extensions, message) = without_deadline(request).into_parts();
+            let request = || Request::from_parts(metadata.clone(), extensions.clone(), message.clone());
+            match records_v2(link.channel.clone()).watch(request()).await {
+                Err(status) if falls_back && ClientError::refused(CALL, &status).is_unknown_method() => {
+                    Ok(records(link.channel).watch(request()).await?.map(Changes::V1))
+                }
+                opened => Ok(opened?.map(Changes::V2)),
+            }
+        };
+        Box::pin(core.call_until(&mut self.route, deadline, 0, CALL, request, open))
+            .await
+            .map_err(ClientError::explaining_old_gateway)
     }
 
     /// The next changes of one partition. Resumes by itself if the stream breaks, or was cut because this had
@@ -144,7 +174,15 @@ impl Watch {
     /// `Refused` if a position is no longer retained, if another cluster answers, or if the stream broke before the
     /// watch had begun in every partition; `DeadlineExceeded` if the
     /// watch could not be resumed for [`crate::Options::watch_timeout`].
-    pub async fn next(&mut self) -> Result<WatchResponse, ClientError> {
+    pub async fn next(&mut self) -> Result<v1::WatchResponse, ClientError> {
+        self.next_with_ttls().await.map(Into::into)
+    }
+
+    /// As [`Watch::next`], with the TTL of each put, and whether a delete is an expiry.
+    ///
+    /// # Errors
+    /// As [`Watch::next`].
+    pub async fn next_with_ttls(&mut self) -> Result<WatchResponse, ClientError> {
         let timeout = self.core.options.watch_timeout;
         let mut resumption = Resumption::new(CALL, timeout);
         loop {

@@ -12,7 +12,7 @@ use evenkeel_protocol::internal::v1::{
     BrokerListRequest, BrokerStatus, ChangeMembersRequest, ChangeMembersResponse, EncodedMap, GetMapRequest,
     Page, PutMapResponse, StepDownRequest, StepDownResponse, WatchStatusRequest,
 };
-use evenkeel_protocol::v1::{BatchOperation, Record};
+use evenkeel_protocol::v2::{BatchOperation, Record};
 use futures::stream::BoxStream;
 use tokio::sync::watch;
 use tokio::time::Instant;

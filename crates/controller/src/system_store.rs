@@ -11,9 +11,8 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use evenkeel_protocol::SYSTEM_GROUP;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
-use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, Precondition, Record, batch_operation, precondition,
-};
+use evenkeel_protocol::v1::{BatchDelete, Precondition, precondition};
+use evenkeel_protocol::v2::{BatchOperation, BatchPut, Record, batch_operation};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -115,6 +114,7 @@ impl Batch {
             key: Bytes::copy_from_slice(key.as_bytes()),
             value: value.into(),
             precondition: precondition(expect),
+            ttl_ms: None,
         };
         self.push(key, batch_operation::Operation::Put(put));
         Ok(())

@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { announce, fill, h, partitionLink, remember, table, trouble } from "./page.js";
-import { bytes, count, plural } from "./words.js";
+import { bytes, count, duration, plural } from "./words.js";
 
 /**
  * @typedef {object} StoredRecord
@@ -12,6 +12,7 @@ import { bytes, count, plural } from "./words.js";
  * @property {string} [valueBase64]
  * @property {number} partitionId
  * @property {number} version
+ * @property {number} [ttlMs]
  *
  * @typedef {{records: StoredRecord[], nextPageToken: string | null}} RecordPage
  */
@@ -65,7 +66,7 @@ const size = ({ value, valueBase64 }) =>
  * @param {string} none what to say if it is empty
  */
 function recordsTable({ records }, none) {
-  const numbers = ["Size", "Version", "Partition"].map((title) => ({ title, n: true }));
+  const numbers = ["Size", "Version", "Partition", "TTL"].map((title) => ({ title, n: true }));
   const columns = [{ title: "Key", class: "text" }, { title: "Value", class: "value" }, ...numbers];
   const row = (record) => [
     keyCell(record),
@@ -73,6 +74,7 @@ function recordsTable({ records }, none) {
     bytes(size(record)),
     count(record.version),
     partitionLink(record.partitionId),
+    record.ttlMs ? duration(record.ttlMs) : "–",
   ];
   return table("Records in key order", columns, records.map(row), none);
 }

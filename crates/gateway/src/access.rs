@@ -5,47 +5,55 @@ use evenkeel_transport::{Need, Role};
 /// The call whose request is a stream.
 pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";
 /// Every method of the packages `evenkeel.v1` and `evenkeel.v2`.
-const METHODS: [(&str, Role); 17] = [
-    ("v1.Records/Put", Role::Write),
-    ("v1.Records/Get", Role::Read),
-    ("v1.Records/Delete", Role::Write),
-    ("v1.Records/Batch", Role::Write),
-    ("v1.Records/WriteStream", Role::Write),
-    ("v1.Records/List", Role::Read),
-    ("v1.Records/Watch", Role::Read),
-    ("v1.Pools/Join", Role::Write),
-    ("v1.Pools/Heartbeat", Role::Write),
-    ("v2.Pools/ReportFailure", Role::Write),
-    ("v1.Pools/Write", Role::Write),
-    ("v1.Pools/RaiseFence", Role::Write),
-    ("v1.Pools/AwaitAssignment", Role::Read),
-    ("v1.Pools/WatchPool", Role::Read),
-    ("v1.Cluster/Topology", Role::Read),
-    ("v1.Cluster/WatchTopology", Role::Read),
+const METHODS: [(&str, Need); 24] = [
+    ("v1.Records/Put", Need::Keyed(Role::Write)),
+    ("v1.Records/Get", Need::Keyed(Role::Read)),
+    ("v1.Records/Delete", Need::Keyed(Role::Write)),
+    ("v1.Records/Batch", Need::Keyed(Role::Write)),
+    ("v1.Records/WriteStream", Need::Keyed(Role::Write)),
+    ("v1.Records/List", Need::Keyed(Role::Read)),
+    ("v1.Records/Watch", Need::Keyed(Role::Read)),
+    ("v1.Pools/Join", Need::Keyed(Role::Write)),
+    ("v1.Pools/Heartbeat", Need::Keyed(Role::Write)),
+    ("v2.Pools/ReportFailure", Need::Keyed(Role::Write)),
+    ("v1.Pools/Write", Need::Keyed(Role::Write)),
+    ("v1.Pools/RaiseFence", Need::Keyed(Role::Write)),
+    ("v1.Pools/AwaitAssignment", Need::Keyed(Role::Read)),
+    ("v1.Pools/WatchPool", Need::Keyed(Role::Read)),
+    ("v1.Cluster/Topology", Need::Keyed(Role::Read)),
+    ("v1.Cluster/WatchTopology", Need::Keyed(Role::Read)),
     // A backup needs no other role, and whoever has it can take one.
-    ("v1.Cluster/RecordBackup", Role::Read),
+    ("v1.Cluster/RecordBackup", Need::Role(Role::Read)),
+    ("v2.Records/Describe", Need::Role(Role::Read)),
+    ("v2.Records/RaiseTokens", Need::Role(Role::Write)),
+    ("v2.Records/Colocate", Need::Role(Role::Operate)),
+    ("v2.Records/Write", Need::Keyed(Role::Write)),
+    ("v2.Records/Get", Need::Keyed(Role::Read)),
+    ("v2.Records/List", Need::Keyed(Role::Read)),
+    ("v2.Records/Watch", Need::Keyed(Role::Read)),
 ];
 
 /// The role that a gRPC call requires, from its path `/package.Service/Method`.
 pub(crate) fn grpc_need(path: &str) -> Need {
     if let Some(method) = path.strip_prefix("/evenkeel.") {
-        return Need::Role(
-            METHODS.iter().find(|(name, _)| *name == method).map_or(Role::Operate, |(_, role)| *role),
-        );
+        return METHODS
+            .iter()
+            .find(|(name, _)| *name == method)
+            .map_or(Need::Role(Role::Operate), |(_, need)| *need);
     }
     match path.trim_start_matches('/').split_once('/') {
         Some(("grpc.health.v1.Health", _)) => Need::Nothing,
         Some(
             ("gateway_protocol.Gateway", "Topology")
             | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _),
-        ) => Need::Role(Role::Read),
+        ) => Need::Keyed(Role::Read),
         _ => Need::Role(Role::Operate),
     }
 }
 
-/// Whether a call carries requests for as long as it is open. Each of them requires what the call did.
+/// Whether a call stays open, and has its credentials checked again as it goes on.
 pub(crate) fn stays_open(path: &str) -> bool {
-    path == WRITE_STREAM
+    path == WRITE_STREAM || path.ends_with("Records/Watch") || path.ends_with("Pools/WatchPool")
 }
 
 #[cfg(test)]
@@ -58,6 +66,10 @@ mod tests {
     const READ: Need = Need::Role(Role::Read);
     const WRITE: Need = Need::Role(Role::Write);
     const OPERATE: Need = Need::Role(Role::Operate);
+
+    fn role(need: Need) -> Need {
+        if let Need::Keyed(role) = need { Need::Role(role) } else { need }
+    }
 
     #[test]
     fn calls_require_the_least_role() {
@@ -84,7 +96,7 @@ mod tests {
             ("", OPERATE),
         ];
         for (path, need) in table {
-            assert_eq!(grpc_need(path), need, "{path}");
+            assert_eq!(role(grpc_need(path)), need, "{path}");
         }
     }
 
@@ -114,7 +126,7 @@ mod tests {
     fn the_page_on_security_names_every_call_that_writes() {
         let page = include_str!("../../../docs/operations/security.md");
         let row = page.lines().find(|line| line.starts_with("| `write` |")).unwrap();
-        let writes = METHODS.iter().filter(|(_, role)| *role == Role::Write);
+        let writes = METHODS.iter().filter(|(_, need)| *need == Need::Keyed(Role::Write));
         for call in writes.filter_map(|(name, _)| name.strip_prefix("v1.Records/")) {
             assert!(row.contains(&format!("`{call}`")), "{call} is not in {row}");
         }
@@ -169,7 +181,7 @@ mod tests {
             (&get, "/openapi.json", READ),
         ];
         for (method, path, need) in table {
-            assert_eq!(http_need(method, path), need, "{method} {path}");
+            assert_eq!(role(http_need(method, path)), need, "{method} {path}");
         }
     }
 }

@@ -14,7 +14,7 @@ use evenkeel_protocol::internal::v1::{
     EncodedMap, GetMapRequest, Page, PutMapResponse, SetDrainedRequest, StepDownRequest, StepDownResponse,
     WatchStatusRequest,
 };
-use evenkeel_protocol::v1::{BatchOperation, Record};
+use evenkeel_protocol::v2::{BatchOperation, Record};
 use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
 use futures::stream::BoxStream;
 use tokio::sync::{mpsc, watch};
@@ -149,7 +149,7 @@ impl SystemGroup for ControllerAdapter {
             )
             .await
         {
-            Ok(applied) => {
+            Ok((_, applied)) => {
                 Ok(Written::Applied(applied.results.iter().map(|result| result.version).collect()))
             }
             Err(Refusal::PreconditionFailed { operation, current_version }) => {

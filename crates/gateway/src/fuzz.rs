@@ -19,6 +19,12 @@ pub fn gzip_request(bytes: &[u8]) {
     }
 }
 
+/// Parses the bytes as the body of a batch, and as a tokens file.
+pub fn batch_and_tokens(bytes: &[u8]) {
+    let _ = crate::batch_json::parse(bytes);
+    let _ = String::from_utf8_lossy(bytes).parse::<evenkeel_transport::Tokens>();
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -78,6 +78,9 @@ pub(crate) fn routes(
     let pools = PoolsServer::from_arc(Arc::clone(&wired.http.pools))
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let records_v2 = v2::records_server::RecordsServer::new(wired.records_v2())
+        .max_decoding_message_size(message_bytes_max)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
     Ok(add_reflection(health_routes(health, stopping), &bodies)?
         .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()))
@@ -86,6 +89,9 @@ pub(crate) fn routes(
             bodies.clone(),
             message_bytes_max,
         ))
+        .add_service(
+            BodyLimiter::new(records_v2, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()),
+        )
         .add_service(BodyLimiter::new(pools, bodies.clone(), message_bytes_max).guarded(gatekeeper))
         .add_service(BodyLimiter::new(
             ClusterServer::new(topology()),

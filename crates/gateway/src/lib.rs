@@ -10,7 +10,7 @@
 //! | `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
 //! | `activity` | The last hour, for the console |
-//! | `pools`, `records`, `topology` | The gRPC services, routing and replay |
+//! | `records_v2`, `colocations`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
@@ -18,7 +18,9 @@
 mod access;
 mod activity;
 mod admission;
+pub mod batch_json;
 mod clock;
+mod colocations;
 mod control_plane;
 mod controller_adapter;
 pub mod fuzz;
@@ -26,6 +28,7 @@ mod gateway;
 mod grpc_server;
 mod health;
 mod http;
+mod json_body;
 mod latency;
 mod links;
 mod memory;
@@ -33,7 +36,9 @@ mod metric_definitions;
 mod options;
 mod pools;
 mod records;
+mod records_v2;
 mod refusals;
+mod rights;
 mod topology;
 mod verdict;
 mod verify;

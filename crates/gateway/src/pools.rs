@@ -11,7 +11,7 @@ use evenkeel_protocol::v1::{
     pools_server,
 };
 use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, v2};
-use evenkeel_transport::Connection;
+use evenkeel_transport::{Connection, Role};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -19,8 +19,9 @@ use tonic::{Request, Response, Status};
 use crate::admission::responses::{connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::metric_definitions::MethodMetrics;
-use crate::records::service::{RecordsService, observe};
+use crate::records::service::{RecordsService, WriteMethod, observe};
 use crate::refusals::Refusal;
+use crate::rights::Rights;
 
 pub(crate) struct PoolsService {
     pub(crate) pools: Pools,
@@ -39,12 +40,19 @@ impl PoolsService {
         Self { pools, records, watchers, join, heartbeat, watch, raise }
     }
 
-    /// The fence of a write, if a pool has granted it.
-    pub(crate) async fn checked(&self, fence: Fence) -> Result<Fence, Refusal> {
-        // Until the fence is checked the write waits here, so it counts as in flight.
-        let _permit = self.records.admit()?;
-        Box::pin(self.pools.check_fence(&fence)).await?;
-        Ok(fence)
+    /// Carries out a write once a pool has confirmed its fence, if it has one.
+    pub(crate) async fn write_fenced(
+        &self,
+        method: WriteMethod,
+        request: Request<v2::WriteRequest>,
+    ) -> Result<v2::WriteResponse, Status> {
+        if let Some(fence) = &request.get_ref().fence {
+            Rights::of(request.extensions()).check(Role::Write, &fence.pool)?;
+            // Until the fence is checked the write waits here, so it counts as in flight.
+            let _permit = self.records.admit()?;
+            or_refusal(Box::pin(self.pools.check_fence(fence))).await?;
+        }
+        self.records.write(method, request).await
     }
 
     /// The pool now, and after each change.
@@ -54,14 +62,18 @@ impl PoolsService {
     ) -> Result<Response<BoxStream<'static, Result<api::Pool, Status>>>, Status> {
         let (connection, responses) = (connection_of(&request), self.records.responses.clone());
         observe(&self.watch, async {
+            let rights = Rights::of(request.extensions());
+            rights.check(Role::Read, &request.get_ref().pool)?;
             let watcher = self.watchers.admit()?;
             let changes = self.pools.watch(&request.get_ref().pool).await?;
             // A message is charged until the connection asks for the next one.
             let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
                 drop(sent);
                 let (connection, responses) = (connection.clone(), responses.clone());
+                let mut rights = rights.clone();
                 async move {
                     let pool = or_refusal(changes.next()).await?;
+                    rights.recheck(&pool.name)?;
                     let unsent = responses.try_acquire(to_v1(pool.clone()).encoded_len(), connection)?;
                     Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
                 }
@@ -102,6 +114,7 @@ async fn or_refusal<T>(work: impl Future<Output = Result<T, Refused>>) -> Result
 #[tonic::async_trait]
 impl pools_server::Pools for PoolsService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<Assignment>, Status> {
+        Rights::of(request.extensions()).check(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let confirms_offers = request.metadata().get(CONFIRMS_OFFERS).is_some_and(|value| value == "true");
         self.charged(
@@ -111,6 +124,7 @@ impl pools_server::Pools for PoolsService {
     }
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<Assignment>, Status> {
+        Rights::of(request.extensions()).check(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let renewed = or_refusal(self.pools.heartbeat(request.into_inner()));
         self.charged(observe(&self.heartbeat, renewed).await?, connection)
@@ -121,6 +135,7 @@ impl pools_server::Pools for PoolsService {
         &self,
         request: Request<AwaitAssignmentRequest>,
     ) -> Result<Response<Assignment>, Status> {
+        Rights::of(request.extensions()).check(Role::Read, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let assignment = or_refusal(self.pools.await_assignment(request.into_inner())).await?;
         self.charged(Response::new(assignment), connection)
@@ -138,8 +153,15 @@ impl pools_server::Pools for PoolsService {
 
     async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {
         let (metadata, extensions, FencedWrite { fence, operations, request_id }) = request.into_parts();
-        let batch = Request::from_parts(metadata, extensions, BatchRequest { operations, request_id });
-        self.records.batch_fenced(batch, Some(self.checked(required(fence)?).await?)).await
+        let write = v2::WriteRequest {
+            fence: Some(required(fence)?),
+            ..BatchRequest { operations, request_id }.into()
+        };
+        Ok(Response::new(
+            self.write_fenced(WriteMethod::Batch, Request::from_parts(metadata, extensions, write))
+                .await?
+                .into(),
+        ))
     }
 
     async fn raise_fence(
@@ -147,9 +169,11 @@ impl pools_server::Pools for PoolsService {
         request: Request<RaiseFenceRequest>,
     ) -> Result<Response<RaiseFenceResponse>, Status> {
         let deadline = self.records.deadline(request.metadata());
+        let rights = Rights::of(request.extensions());
         let RaiseFenceRequest { fence, partition_ids, keys } = request.into_inner();
         observe(&self.raise, async {
             let (fence, _permit) = (required(fence)?, self.records.admit()?);
+            rights.check(Role::Write, &fence.pool)?;
             self.pools.check_fence(&fence).await?;
             Box::pin(self.records.raise_fence(fence, partition_ids, keys, deadline)).await
         })
@@ -163,6 +187,7 @@ impl v2::pools_server::Pools for PoolsService {
         &self,
         request: Request<v2::FailureReport>,
     ) -> Result<Response<v2::FailureReported>, Status> {
+        Rights::of(request.extensions()).check(Role::Write, &request.get_ref().pool)?;
         or_refusal(self.pools.report_failure(request.into_inner())).await?;
         Ok(Response::new(v2::FailureReported {}))
     }

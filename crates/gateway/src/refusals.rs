@@ -8,6 +8,7 @@ use evenkeel_controller::backups::NotRecorded;
 use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::v1::{RequestId, WriteError};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, ERROR_DOMAIN, NodeId, PartitionId, Revision};
+use evenkeel_transport::Denied;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -145,6 +146,26 @@ pub(crate) enum Refusal {
          the shard"
     )]
     Fenced { current_token: u64 },
+    #[error(
+        "TTLs, checks, touches, increments and co-location need cluster version 0.4, and the cluster is at {version}; \
+         upgrade every broker and remove cluster.version_max from their settings"
+    )]
+    NeedsV0_4 { version: ClusterVersion },
+    #[error(
+        "operation {operation}: the record is not a decimal int64, and nothing was written; put a number, or delete it"
+    )]
+    NotANumber { operation: u32 },
+    #[error(
+        "operation {operation}: the sum does not fit an int64, and nothing was written; add less, or put a new number"
+    )]
+    Overflow { operation: u32 },
+    #[error("the key's prefix has just been co-located, and nothing was done; retry")]
+    Misrouted,
+    /// The cluster's state does not allow it.
+    #[error("{problem}")]
+    Conflict { reason: &'static str, problem: String },
+    #[error(transparent)]
+    Denied(#[from] Denied),
     #[error(transparent)]
     Pool(#[from] Refused),
     #[error(transparent)]
@@ -205,7 +226,9 @@ impl Refusal {
                 (Code::FailedPrecondition, "PRECONDITION_FAILED")
             }
             // Not FAILED_PRECONDITION, which makes a client read the record and try again forever.
-            Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
+            Self::NeedsV0_4 { .. } | Self::ClusterVersionTooLow { .. } => {
+                (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW")
+            }
             Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION"),
             Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
             Self::NotBegun { .. }
@@ -213,6 +236,14 @@ impl Refusal {
             | Self::BeyondEnd { .. }
             | Self::ForeignCursor { .. } => (Code::OutOfRange, "POSITION_NOT_AVAILABLE"),
             Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
+            Self::NotANumber { .. } => (Code::FailedPrecondition, "NOT_A_NUMBER"),
+            Self::Overflow { .. } => (Code::FailedPrecondition, "OVERFLOW"),
+            Self::Misrouted => (Code::Unavailable, "NO_TOPOLOGY"),
+            Self::Conflict { reason, .. } => (Code::FailedPrecondition, reason),
+            Self::Denied(denied) => (
+                if denied.is_forbidden() { Code::PermissionDenied } else { Code::Unauthenticated },
+                denied.reason(),
+            ),
             Self::Pool(refused) => refused.code_and_reason(),
             Self::Backup(refused) => refused.code_and_reason(),
             Self::Stopping => (Code::Unavailable, "STOPPING"),
@@ -261,7 +292,12 @@ impl Refusal {
                 vec![("operation", operation.to_string()), ("cluster_uuid", ours.to_string())]
             }
             Self::ForeignCursor { ours, .. } => vec![("cluster_uuid", ClusterUuid::to_wire(*ours))],
-            Self::ClusterVersionTooLow { version } => vec![("cluster_version", version.to_string())],
+            Self::NotANumber { operation } | Self::Overflow { operation } => {
+                vec![("operation", operation.to_string())]
+            }
+            Self::NeedsV0_4 { version } | Self::ClusterVersionTooLow { version } => {
+                vec![("cluster_version", version.to_string())]
+            }
             Self::UnknownPartition { partition, partitions_count } => vec![
                 ("partition_id", partition.to_string()),
                 ("partitions_count", partitions_count.to_string()),
@@ -277,6 +313,9 @@ impl Refusal {
             Self::Fenced { current_token } => vec![("current_token", current_token.to_string())],
             Self::NoTopology
             | Self::Pool(_)
+            | Self::Misrouted
+            | Self::Conflict { .. }
+            | Self::Denied(_)
             | Self::Backup(_)
             | Self::RequestIdReused
             | Self::RequestLate { .. }
@@ -308,11 +347,17 @@ impl Refusal {
             | Self::ReadTimedOut { .. }
             | Self::OutcomeUnknown { id_given: true, .. }
             | Self::Stopping => Some(RETRY_WHEN_LEADERLESS),
+            Self::Misrouted => Some(Duration::ZERO),
             Self::Pool(Refused::Busy) => Some(RETRY_WHEN_FULL),
             Self::Pool(Refused::Stopping | Refused::Store(_))
             | Self::Backup(NotRecorded::Busy | NotRecorded::Store(_)) => Some(RETRY_WHEN_LEADERLESS),
             Self::RequestLate { .. }
             | Self::Pool(_)
+            | Self::NeedsV0_4 { .. }
+            | Self::NotANumber { .. }
+            | Self::Overflow { .. }
+            | Self::Conflict { .. }
+            | Self::Denied(_)
             | Self::Backup(_)
             | Self::Fenced { .. }
             | Self::SlowWatcher { .. }

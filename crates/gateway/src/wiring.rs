@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::activity::ActivityLog;
 use crate::admission::watchers::Watchers;
+use crate::colocations::Colocations;
 use crate::controller_adapter::ControllerAdapter;
 use crate::http::{HttpState, Permits, api_routes, monitoring_routes};
 use crate::links::broker_links::BrokerLinks;
@@ -27,6 +28,7 @@ use crate::options::{Options, OptionsError, bound};
 use crate::pools::PoolsService;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
+use crate::records_v2::RecordsV2;
 use crate::topology::leaderships::Leaderships;
 use crate::topology::{discovery, feed};
 use crate::verdict::Verdicts;
@@ -86,7 +88,10 @@ impl Wired {
         let records = Arc::new(records);
         let verdicts = Verdicts { topology: topology.clone(), operations, security };
         background.spawn(verdicts.clone().export());
+        let colocations = Colocations { router: Arc::clone(&router), store: store.clone() };
+        background.spawn(colocations.clone().run());
         let http = HttpState {
+            colocations,
             verdicts,
             topology,
             rebalancer,
@@ -108,6 +113,13 @@ impl Wired {
             progress,
         };
         Ok(Self { records, watchers, router, http, runs, background })
+    }
+}
+
+impl Wired {
+    pub(crate) fn records_v2(&self) -> RecordsV2 {
+        let HttpState { records, pools, colocations, audit, .. } = self.http.clone();
+        RecordsV2 { records, pools, colocations, audit }
     }
 }
 
@@ -142,6 +154,11 @@ impl InProcess {
     /// The service that clients call.
     pub fn records(&self) -> &impl Records {
         &*self.0.records
+    }
+
+    /// Its extension.
+    pub fn records_v2(&self) -> impl evenkeel_protocol::v2::records_server::Records + use<> {
+        self.0.records_v2()
     }
 
     /// The service that members of pools call.

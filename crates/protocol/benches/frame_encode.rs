@@ -9,9 +9,8 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use evenkeel_protocol::internal::v1::{
     AppendFrame, AppendRequest, Command, Entry, LogId, RaftVote, Write, WriteFrame, entry,
 };
-use evenkeel_protocol::v1::{
-    BatchOperation, BatchPut, RequestId, StreamedWrite, StreamedWrites, batch_operation,
-};
+use evenkeel_protocol::v1::{RequestId, StreamedWrite, StreamedWrites};
+use evenkeel_protocol::v2::{BatchOperation, BatchPut, batch_operation};
 use prost::Message;
 
 const WRITES: u64 = 256;
@@ -19,7 +18,7 @@ const VALUE_BYTES: usize = 256;
 
 fn put(number: u64) -> (RequestId, BatchOperation) {
     let key = Bytes::from(format!("key-{number}"));
-    let put = BatchPut { key, value: Bytes::from(vec![b'x'; VALUE_BYTES]), precondition: None };
+    let put = BatchPut { key, value: Bytes::from(vec![b'x'; VALUE_BYTES]), precondition: None, ttl_ms: None };
     let id = RequestId { client_id: number.wrapping_mul(0x9e37_79b9_7f4a_7c15), sequence: number };
     (id, BatchOperation { operation: Some(batch_operation::Operation::Put(put)) })
 }
@@ -58,6 +57,7 @@ fn frames(criterion: &mut Criterion) {
     measure(criterion, "append_frame", &AppendFrame { requests: vec![request], ..AppendFrame::default() });
     let streamed = |n| {
         let (id, operation) = put(n);
+        let operation = Message::decode(&*operation.encode_to_vec()).unwrap();
         StreamedWrite { tag: n, operations: vec![operation], request_id: Some(id), timeout_ms: 0 }
     };
     measure(criterion, "streamed_writes", &StreamedWrites { writes: (0..WRITES).map(streamed).collect() });

@@ -21,7 +21,8 @@ impl ClusterVersion {
     pub const V0_2: Self = Self(2);
     /// The cluster map, membership changes and fenced writes: data directory 3 and wire 3.
     pub const V0_3: Self = Self(3);
-    /// Groups that begin again after an accepted loss: data directory 4 and wire 4.
+    /// Groups that begin again after an accepted loss, TTLs, increments and co-location: data directory 4,
+    /// snapshot 4 and wire 4.
     pub const V0_4: Self = Self(4);
     /// The highest version that this program supports.
     pub const NEWEST: Self = Self::V0_4;

@@ -31,9 +31,15 @@ impl Cursor {
     /// runs release 0.1, or the list is stale and has several pages.
     #[must_use]
     pub fn of_list(page: &ListResponse) -> Option<Self> {
-        (!page.positions.is_empty()).then(|| Self {
-            cluster: ClusterUuid::from_wire(&page.cluster_uuid),
-            positions: page.positions.iter().map(|at| (at.partition_id, at.position)).collect(),
+        Self::of_positions(&page.cluster_uuid, &page.positions)
+    }
+
+    /// As [`Cursor::of_list`], from the two fields of a page.
+    #[must_use]
+    pub fn of_positions(cluster_uuid: &str, positions: &[PartitionPosition]) -> Option<Self> {
+        (!positions.is_empty()).then(|| Self {
+            cluster: ClusterUuid::from_wire(cluster_uuid),
+            positions: positions.iter().map(|at| (at.partition_id, at.position)).collect(),
         })
     }
 

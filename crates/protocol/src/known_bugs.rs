@@ -1,14 +1,14 @@
-//! Planted bugs of pools. Each removes one safety rule, and is dormant until it is enabled by name.
+//! Planted bugs of pools and records. Each removes one safety rule, and is dormant until it is enabled by name.
 //!
-//! Compiled only with the feature `known-bugs`, which only the simulation enables. They are here because the
-//! client and the controller have no other crate in common.
+//! Compiled only with the feature `known-bugs`, which only the simulation enables. They are here because
+//! their crates have no other in common.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// The bugs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The bugs; those of pools come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 #[repr(u8)]
-pub enum PoolBug {
+pub enum SharedBug {
     /// A heartbeat that does not decline a shard counts as its release.
     SilenceReleases = 1,
     /// A member loads a grant that it has released, if an assignment still has it.
@@ -17,15 +17,39 @@ pub enum PoolBug {
     FollowOldAssignment,
     /// A member keeps its shards until it hears that it has expired.
     OutliveLease,
+    /// A partition's clock follows its leader's alone.
+    TrustLeaderClock,
+    /// A tick deletes its keys although they have been written or touched since.
+    ExpireWithoutRecheck,
+    /// A new leader sets the partition's clock back.
+    RestartTtlOnElection,
+    /// A received snapshot gets no index of deadlines.
+    SnapshotDropsDeadlines,
+    /// An expiry is no event.
+    SilentExpiry,
+    /// A retried increment returns 0.
+    ForgetIncrementResult,
+    /// A touch ignores the revision in its condition.
+    TouchAnyRevision,
+    /// A prefix is found empty, and its rule activated, without a seal.
+    ActivateBeforeSealed,
 }
 
-impl PoolBug {
+impl SharedBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 4] = [
+    pub const ALL: [(Self, &str); 12] = [
         (Self::SilenceReleases, "silence-releases"),
         (Self::ReloadReleased, "reload-released"),
         (Self::FollowOldAssignment, "follow-old-assignment"),
         (Self::OutliveLease, "outlive-lease"),
+        (Self::TrustLeaderClock, "trust-leader-clock"),
+        (Self::ExpireWithoutRecheck, "expire-without-recheck"),
+        (Self::RestartTtlOnElection, "restart-ttl-on-election"),
+        (Self::SnapshotDropsDeadlines, "snapshot-drops-deadlines"),
+        (Self::SilentExpiry, "silent-expiry"),
+        (Self::ForgetIncrementResult, "forget-increment-result"),
+        (Self::TouchAnyRevision, "touch-any-revision"),
+        (Self::ActivateBeforeSealed, "activate-before-sealed"),
     ];
 
     /// Gives this process the bug from now on.

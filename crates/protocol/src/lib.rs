@@ -14,9 +14,11 @@ mod ids;
 #[cfg(feature = "known-bugs")]
 pub mod known_bugs;
 mod metric_table;
+mod operations;
 mod revision;
 mod routing;
 pub mod unclaimed;
+mod v1_conversions;
 pub mod wire_version;
 
 pub use agent_prefix::{AgentPrefix, PrefixedChannel};
@@ -30,8 +32,10 @@ pub use fence::{
     token_floor,
 };
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
+pub use operations::TTL_MS;
 pub use revision::{NotARevision, Revision};
-pub use routing::partition_of;
+pub use routing::{partition_of, partition_under};
+pub use v1_conversions::KNOWS_TTLS;
 
 /// The public data and cluster interface, `evenkeel.v1`.
 pub mod v1 {
@@ -43,6 +47,7 @@ pub mod v1 {
 pub mod v2 {
     #![allow(clippy::all, missing_docs)]
     tonic::include_proto!("evenkeel.v2");
+    pub use crate::v1::watch_event;
 }
 
 /// What brokers and gateways use among themselves, `evenkeel.internal.v1`.
@@ -75,3 +80,23 @@ pub const COMMAND_BYTES_MAX: usize = 40 << 20;
 
 /// Domain of the `google.rpc.ErrorInfo` in our errors.
 pub const ERROR_DOMAIN: &str = "evenkeel";
+
+/// Whether a planted bug is enabled.
+#[cfg(feature = "known-bugs")]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! has_bug {
+    ($bug:ident) => {
+        $crate::known_bugs::SharedBug::$bug.is_awake()
+    };
+}
+
+/// No bug is compiled in.
+#[cfg(not(feature = "known-bugs"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! has_bug {
+    ($bug:ident) => {
+        false
+    };
+}

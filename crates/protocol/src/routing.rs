@@ -1,6 +1,8 @@
 //! How a key finds its partition.
 
 use crate::PartitionId;
+use crate::internal::v1::{Misrouted, Routing};
+use crate::v2::Colocation;
 
 /// The partition that owns `key`: `xxh3_64(key) % partitions + 1`.
 ///
@@ -12,6 +14,40 @@ use crate::PartitionId;
 pub fn partition_of(key: &[u8], partitions: u32) -> PartitionId {
     let hash = xxhash_rust::xxh3::xxh3_64(key);
     PartitionId((hash % u64::from(partitions)) as u32 + 1)
+}
+
+/// As [`partition_of`], where some prefixes are co-located.
+#[must_use]
+pub fn partition_under(rules: &[Colocation], key: &[u8], partitions: u32) -> PartitionId {
+    partition_of(rules.iter().find_map(|rule| rule.hashed_part(key)).unwrap_or(key), partitions)
+}
+
+impl Colocation {
+    /// `None` if the rule is not about this key.
+    fn hashed_part<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        let rest = key.strip_prefix(self.prefix.as_bytes())?;
+        let segments = rest.split(|byte| *byte == b'/').take(self.segments as usize);
+        let with_slashes: usize = segments.map(|segment| segment.len() + 1).sum();
+        Some(&key[..self.prefix.len() + with_slashes.saturating_sub(1)])
+    }
+}
+
+impl Routing {
+    /// Why a partition with these rules does not serve a key, if it does not.
+    pub fn refuses(&self, partition: u32, key: &[u8]) -> Option<Misrouted> {
+        if self.sealed.as_ref().is_some_and(|rule| rule.hashed_part(key).is_some()) {
+            return Some(Misrouted { routing: None });
+        }
+        let hashed = self.rules.iter().find_map(|rule| rule.hashed_part(key))?;
+        (partition_of(hashed, self.partitions_count.max(1)).0 != partition)
+            .then(|| Misrouted { routing: Some(Box::new(self.clone())) })
+    }
+}
+
+impl Misrouted {
+    /// What a gateway that knows no rules tells its client.
+    pub const REASON: &str =
+        "the key has a co-located prefix, which this gateway cannot route; upgrade it to 0.4.0";
 }
 
 #[cfg(test)]
@@ -34,5 +70,23 @@ mod tests {
             counts[partition_of(format!("key-{i}").as_bytes(), 12).0 as usize - 1] += 1;
         }
         assert!(counts.iter().all(|c| (800..1200).contains(c)), "{counts:?}");
+    }
+
+    #[test]
+    fn a_rule_hashes_its_prefix_and_so_many_segments() {
+        for (segments, key, hashed) in [
+            (1, "o/42/lines/1", Some("o/42")),
+            (1, "o/42", Some("o/42")),
+            (2, "o/42/lines/1", Some("o/42/lines")),
+            (2, "o/42", Some("o/42")),
+            (0, "o/42/a", Some("o/")),
+            (1, "o//a", Some("o/")),
+            (1, "other", None),
+        ] {
+            assert_eq!(
+                Colocation { prefix: "o/".into(), segments }.hashed_part(key.as_bytes()),
+                hashed.map(str::as_bytes)
+            );
+        }
     }
 }

@@ -41,9 +41,9 @@ pub use offload::Offload;
 pub use rebuild::{Rebuild, RebuildError, Wiped};
 pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
-    EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, OpenPartitionError, OpenStoreError,
-    PartitionReader, PartitionStateMachine, RecordsHasher, Snapshot, SnapshotBuilder, SnapshotChunks,
-    SnapshotReceiver, StateStore, Trim, entry_checksum, forget_replica,
+    DEADLINE_MARGIN_MS, Deadline, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait,
+    OpenPartitionError, OpenStoreError, PartitionReader, PartitionStateMachine, RecordsHasher, Snapshot,
+    SnapshotBuilder, SnapshotChunks, SnapshotReceiver, StateStore, Trim, entry_checksum, forget_replica,
 };
 pub use store_options::StoreOptions;
 pub use type_config::{Command, GroupId, TypeConfig};

@@ -41,10 +41,17 @@ impl Secured {
         this
     }
 
-    /// Adds a token. The servers know it once they have read the file again.
+    /// Adds a token; flags may follow its roles. The servers know it once they have read the file again.
     pub async fn add_token(&self, name: &str, roles: &str) {
         let out = self.path(&format!("{name}.token"));
-        let line = self.run(&["token", name, "--role", roles, "--out", &out]).await;
+        let line = self
+            .run(
+                &["token", name, "--out", &out, "--role"]
+                    .into_iter()
+                    .chain(roles.split(' '))
+                    .collect::<Vec<_>>(),
+            )
+            .await;
         let mut file =
             std::fs::OpenOptions::new().create(true).append(true).open(self.path("tokens")).unwrap();
         file.write_all(line.as_bytes()).unwrap();

@@ -97,7 +97,7 @@ async fn read(shared: Shared, node: usize, partition: u32, key: String) {
     let mut checker = shared.lock();
     // This call names no cluster, so a broker that has got a foreign disk since then cannot refuse it.
     if let Some(Got::Found(found)) = reply.into_inner().result.filter(|_| !checker.is_on_foreign_disk(node)) {
-        let reply = Reply::Read(found.record.as_ref().map(stored));
+        let reply = Reply::Read(found.record.map(|record| stored(&record.into())));
         checker.reply(partition, operation, &format!("broker {node} {key}"), reply);
     }
 }

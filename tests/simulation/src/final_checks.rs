@@ -1,7 +1,7 @@
 //! What must hold once all faults have ended.
 
 use evenkeel_broker::Observed;
-use evenkeel_protocol::v1::Record;
+use evenkeel_protocol::v2::Record;
 
 use crate::checker::Checker;
 use crate::foreign_disk::{is_foreign, records};

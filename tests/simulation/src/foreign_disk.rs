@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use evenkeel_broker::Observed;
 use evenkeel_protocol::Epoch;
-use evenkeel_protocol::v1::Record;
+use evenkeel_protocol::v2::Record;
 
 /// Every value that the other cluster's clients write begins with this.
 pub const FOREIGN_VALUE: &str = "foreign ";

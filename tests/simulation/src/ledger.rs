@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_protocol::v1::Record;
+use evenkeel_protocol::v2::Record;
 use evenkeel_test_support::history::{Change, Delivery, History, OperationId, Reply, Request, WatchLog};
 
 /// Keys with this prefix are written once and never deleted, so no later write hides their loss.

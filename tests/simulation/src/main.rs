@@ -9,6 +9,7 @@ mod checker;
 mod clients;
 mod direct_calls;
 mod disk_image;
+mod expiry;
 mod final_checks;
 mod flipped_bit;
 mod foreign_disk;
@@ -45,7 +46,7 @@ const USAGE: &str = "\
 usage: evenkeel-simulation seed N [--seconds S] [--focus F] [--bug NAME] [--trace]
        evenkeel-simulation seeds FROM..TO [--seconds S] [--focus F] [--bug NAME] [--jobs J]
        evenkeel-simulation fish [--seconds S] [--jobs J]      each known bug, until it is found; needs --features known-bugs
-F is fixed, changes, moves, sole-moves, pools or losses";
+F is fixed, changes, moves, sole-moves, pools, losses, half-failures or expiry";
 
 fn main() -> ExitCode {
     match command() {
@@ -112,11 +113,11 @@ fn command() -> anyhow::Result<bool> {
 
 #[cfg(feature = "known-bugs")]
 fn wake(bug: Option<&str>) -> anyhow::Result<()> {
-    use evenkeel_protocol::known_bugs::PoolBug;
+    use evenkeel_protocol::known_bugs::SharedBug;
     use evenkeel_raft_storage::known_bugs::KnownBug;
     let Some(bug) = bug else { return Ok(()) };
-    if let Some((of_pools, _)) = PoolBug::ALL.iter().find(|(_, name)| *name == bug) {
-        of_pools.wake();
+    if let Some((shared, _)) = SharedBug::ALL.iter().find(|(_, name)| *name == bug) {
+        shared.wake();
         return Ok(());
     }
     let known = KnownBug::ALL.iter().find(|(_, name)| *name == bug);

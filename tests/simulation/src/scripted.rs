@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use evenkeel_raft_storage::testing::faulty_disk::Crash;
 use tokio::time::{Instant, sleep};
 use turmoil::Sim;
 
 use crate::checker::Shared;
+use crate::machine::{Machine, name};
 use crate::process;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,4 +40,12 @@ pub async fn until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> 
             Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// A power loss.
+pub fn crash(sim: &mut Sim<'_>, machine: &Machine, shared: &Shared) {
+    sim.crash(name(machine.node));
+    shared.lock().broker_reset(machine.node);
+    machine.disk.crash(Crash::LosesUnsynced);
+    machine.state.lock().crash(0);
 }

@@ -233,8 +233,11 @@ fn bugs() -> Vec<(&'static str, Focus)> {
         | KnownBug::ReuseGeneration => Focus::Moves,
         _ => Focus::Fixed,
     };
-    let of_pools = evenkeel_protocol::known_bugs::PoolBug::ALL.map(|(_, name)| (name, Focus::Pools));
-    KnownBug::ALL.iter().map(|(bug, name)| (*name, focus(*bug))).chain(of_pools).collect()
+    use evenkeel_protocol::known_bugs::SharedBug;
+    let shared = SharedBug::ALL.map(|(bug, name)| {
+        (name, if bug < SharedBug::TrustLeaderClock { Focus::Pools } else { Focus::Expiry })
+    });
+    KnownBug::ALL.iter().map(|(bug, name)| (*name, focus(*bug))).chain(shared).collect()
 }
 
 #[cfg(not(feature = "known-bugs"))]

@@ -18,7 +18,7 @@ const REPLICAS_MAX: u32 = 8;
 const CHANGES_PERCENT: u64 = 33;
 /// The last of so many seeds has a pool.
 const POOL_SEEDS: u64 = 16;
-/// The fourth of so many seeds has losses, and the sixth half-failures.
+/// The second of so many seeds has TTLs, the fourth losses, and the sixth half-failures.
 const LOSS_SEEDS: u64 = 8;
 
 /// How accurate the clocks are in a run.
@@ -72,10 +72,12 @@ pub enum Focus {
     Losses,
     /// Lasting cuts, slow disks and distance: see [`crate::half_failures`].
     HalfFailures,
+    /// TTLs, increments, key locks and co-location: see [`crate::expiry`].
+    Expiry,
 }
 
 impl Focus {
-    pub const ALL: [(Self, &str); 7] = [
+    pub const ALL: [(Self, &str); 8] = [
         (Self::Fixed, "fixed"),
         (Self::Changes, "changes"),
         (Self::Moves, "moves"),
@@ -83,6 +85,7 @@ impl Focus {
         (Self::Pools, "pools"),
         (Self::Losses, "losses"),
         (Self::HalfFailures, "half-failures"),
+        (Self::Expiry, "expiry"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -108,6 +111,8 @@ pub struct Shape {
     pub has_losses: bool,
     /// Whether the run is one of [`crate::half_failures`].
     pub has_half_failures: bool,
+    /// Whether the run is one of [`crate::expiry`].
+    pub has_expiry: bool,
 }
 
 impl Shape {
@@ -117,6 +122,7 @@ impl Shape {
         let drawn = if (seed % POOL_SEEDS) + 1 == POOL_SEEDS { Focus::Pools } else { drawn };
         let drawn = if seed % LOSS_SEEDS == 3 { Focus::Losses } else { drawn };
         let drawn = if seed % LOSS_SEEDS == 5 { Focus::HalfFailures } else { drawn };
+        let drawn = if seed % LOSS_SEEDS == 1 { Focus::Expiry } else { drawn };
         let (brokers, replication_factor, partitions) = match focus.unwrap_or(drawn) {
             Focus::Fixed => return fixed,
             Focus::Pools => {
@@ -147,6 +153,18 @@ impl Shape {
                     has_half_failures: true,
                     ..founded
                 };
+            }
+            Focus::Expiry => {
+                let changes = Some(Changes { spares: 0, zones: 0, only_moves: true });
+                let founded = Self {
+                    brokers: 4,
+                    replication_factor: 3,
+                    partitions: 2,
+                    lease: Duration::from_millis(500),
+                    changes,
+                    ..fixed
+                };
+                return Self { clocks: Clocks::Wild, disks: Disks::Kept, has_expiry: true, ..founded };
             }
             Focus::Changes => (fixed.brokers.min(5), fixed.replication_factor, fixed.partitions.min(3)),
             Focus::Moves => (3, 3, 1),
@@ -190,6 +208,7 @@ impl Shape {
             has_pool: false,
             has_losses: false,
             has_half_failures: false,
+            has_expiry: false,
         }
     }
 

@@ -1,6 +1,6 @@
-"""The client of Evenkeel, a replicated key-value store. Start with `Client`."""
+"""The client of Evenkeel, a replicated key-value store. Start with `Client`, or `evenkeel.aio.Client`."""
 
-from evenkeel._gateways import Tls
+from evenkeel._settings import Tls
 from evenkeel.client import Client
 from evenkeel.errors import (
     EvenkeelError,
@@ -21,21 +21,27 @@ from evenkeel.grant import Grant
 from evenkeel.lock import Lock
 from evenkeel.member import Member
 from evenkeel.mirror import Mirror
+from evenkeel.pools import Pool, PoolMember
 from evenkeel.records import (
     ABSENT,
     ANY,
     PRESENT,
     Change,
+    Check,
+    Colocation,
     Condition,
     Cursor,
     Delete,
+    Increment,
     Page,
     Put,
     Record,
     Revision,
+    Touch,
     Version,
     Written,
 )
+from evenkeel.session import KeyLock, Session
 from evenkeel.watch import Watch
 
 __all__ = [
@@ -43,14 +49,18 @@ __all__ = [
     "ANY",
     "PRESENT",
     "Change",
+    "Check",
     "Client",
+    "Colocation",
     "Condition",
     "Cursor",
     "Delete",
     "EvenkeelError",
     "Fenced",
     "Grant",
+    "Increment",
     "InvalidArgument",
+    "KeyLock",
     "Lock",
     "LockTimeout",
     "Member",
@@ -60,13 +70,17 @@ __all__ = [
     "Overloaded",
     "Page",
     "PermissionDenied",
+    "Pool",
+    "PoolMember",
     "PositionNotAvailable",
     "PreconditionFailed",
     "Put",
     "Record",
     "Refused",
     "Revision",
+    "Session",
     "Tls",
+    "Touch",
     "Unauthenticated",
     "Unavailable",
     "Version",

@@ -17,7 +17,7 @@ class Task(NamedTuple):
 
 
 class Membership:
-    """The state of one member id. Once its lease has ended, it only unloads."""
+    """Once the lease has ended, it only unloads, until `restart` begins that of a new member id."""
 
     def __init__(self, lease_end: float) -> None:
         self.lease_end = lease_end
@@ -27,13 +27,21 @@ class Membership:
         # To be sent with heartbeats.
         self.released: set[Token] = set()
         self.declined: set[Token] = set()
+        # Loaded as far as it went, and to be unloaded.
+        self.failed: set[Token] = set()
         self._ended = False
         self._keep: set[Token] = set()
         self._asked: set[Token] = set()
         # The shards for which a callback runs.
         self._busy: set[int] = set()
-        # Grants that may need a task, unloads first.
+        self._occupied: set[int] = set()
+        # Grants that may need a task. Loads wait apart, so that none holds up an unload.
         self._due: deque[Token] = deque()
+        self._loads: deque[Token] = deque()
+
+    def restart(self, lease_end: float) -> None:
+        """Callbacks of the last id may still run. A new grant of their shard waits for them."""
+        self.lease_end, self.revision, self._ended = lease_end, -1, False
 
     def has_ended(self, now: float) -> bool:
         if now >= self.lease_end:
@@ -67,19 +75,20 @@ class Membership:
         return not self.loaded and not self._busy
 
     @property
-    def owns_nothing(self) -> bool:
-        return not self._keep and not self._asked
+    def granted(self) -> set[Token]:
+        return self._keep | self._asked
 
-    def next_task(self, now: float) -> Task | None:
+    def next_task(self, now: float, *, may_load: bool = True, may_unload: bool = True) -> Task | None:
         """Begins a task. Report its end to `finish`."""
         must_unload = self.has_ended(now) or self.leaving
-        while self._due:
-            grant = self._due.popleft()
-            if grant.shard in self._busy or grant in self.released:
-                continue
-            if task := self._task_for(grant, must_unload):
-                self._busy.add(grant.shard)
-                return task
+        for queue, is_open in ((self._due, may_unload), (self._loads, may_load or must_unload)):
+            while queue and is_open:
+                grant = queue.popleft()
+                if grant.shard in self._busy or grant in self.released:
+                    continue
+                if task := self._task_for(grant, must_unload):
+                    self._busy.add(grant.shard)
+                    return task
         return None
 
     def finish(self, task: Task, *, declined: bool = False) -> None:
@@ -87,25 +96,31 @@ class Membership:
         self._busy.remove(grant.shard)
         if task.load:
             self.loaded.add(grant)
+            self._occupied.add(grant.shard)
         elif declined and task.may_decline:
             self.declined.add(grant)
         else:
             self.loaded.remove(grant)
-            self.released.add(grant)
-            self._due.extend(newer for newer in self._keep if newer.shard == grant.shard)
+            self.failed.discard(grant)
+            self._occupied.remove(grant.shard)
+            if grant in self._keep or grant in self._asked:
+                self.released.add(grant)
+            else:
+                self._review()
         self._due.appendleft(grant)
 
     def _task_for(self, grant: Token, must_unload: bool) -> Task | None:
         is_kept, is_asked = grant in self._keep, grant in self._asked
         if grant in self.loaded:
-            if must_unload or not (is_kept or is_asked):
+            if must_unload or grant in self.failed or not (is_kept or is_asked):
                 return Task(grant, load=False)
             return Task(grant, load=False, may_decline=True) if is_asked and grant not in self.declined else None
         if is_kept and not must_unload:
-            return Task(grant, load=True)
+            return None if grant.shard in self._occupied else Task(grant, load=True)
         if is_kept or is_asked:
             self.released.add(grant)
         return None
 
     def _review(self) -> None:
-        self._due = deque([*self.loaded, *(self._asked - self.loaded), *sorted(self._keep - self.loaded)])
+        self._due = deque([*self.loaded, *(self._asked - self.loaded)])
+        self._loads = deque(sorted(self._keep - self.loaded))

@@ -44,7 +44,7 @@ class Status:
     @classmethod
     def of(cls, error: grpc.RpcError) -> "Status":
         status = cls(error.code(), error.details() or "")
-        trailers = dict(cast("Iterable[tuple[str, bytes]]", error.trailing_metadata() or ()))
+        trailers = dict(iter(cast("Iterable[tuple[str, bytes]]", error.trailing_metadata() or ())))
         with suppress(DecodeError):
             status._read_details(trailers.get("grpc-status-details-bin", b""))
         return status
@@ -62,6 +62,11 @@ class Status:
         """Whether the same request may succeed later."""
         broke = self.code in (Code.INTERNAL, Code.UNKNOWN) and not self.reason
         return self.retry_after is not None or self.code in _TRANSIENT or broke or self.reason == "SLOW_WATCHER"
+
+    @property
+    def is_unknown_method(self) -> bool:
+        """With authentication, a gateway demands its highest role for a method that it does not know."""
+        return (self.code == Code.UNIMPLEMENTED and not self.reason) or self.metadata.get("needs") == "operate"
 
     @property
     def is_overload(self) -> bool:

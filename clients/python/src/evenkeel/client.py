@@ -1,19 +1,24 @@
 """The entry point: a client of one cluster."""
 
-import os
-import socket
 from collections.abc import Sequence
 
 from typing_extensions import Self
 
-from evenkeel._gateways import Gateways, Tls
+from evenkeel import errors
+from evenkeel._calls import Calls, Wait
+from evenkeel._gateways import Gateways, Stream
+from evenkeel._lease import join_request, process_name
+from evenkeel._operations import Operations, parse_fence
+from evenkeel._settings import File, Settings, Tls
 from evenkeel._store import Store
+from evenkeel._streams import PoolFeed
 from evenkeel.lock import Lock
 from evenkeel.member import Load, Member, Unload
 from evenkeel.mirror import Mirror
-from evenkeel.records import Cursor, Data, to_bytes
-from evenkeel.v1 import pools_pb2, records_pb2
-from evenkeel.watch import Watch, cursor_of_list
+from evenkeel.pools import Pool
+from evenkeel.records import Colocation, Cursor, Data
+from evenkeel.session import KeyLock, Session, acquire
+from evenkeel.watch import Watch
 
 
 class Client(Store):
@@ -22,6 +27,9 @@ class Client(Store):
     `gateways` are `HOST:PORT`, as a list or separated by commas; by default `EVENKEEL_GATEWAY`, or this machine.
     A call tries them in turn for `timeout` seconds, and gives a silent one `attempt_timeout` at first. A write is
     applied at most once, however often it is tried.
+
+    TLS, the token and the `fence` of its writes default to the variables that `evenkeel lock` hands to its job.
+    `fence=""` writes without one.
     """
 
     def __init__(
@@ -30,13 +38,13 @@ class Client(Store):
         *,
         tls: Tls | None = None,
         token: str | None = None,
+        token_file: File | None = None,
+        fence: str | None = None,
         timeout: float = 15,
         attempt_timeout: float = 2,
     ) -> None:
-        if gateways is None:
-            gateways = os.environ.get("EVENKEEL_GATEWAY") or "127.0.0.1"
-        addresses = gateways.split(",") if isinstance(gateways, str) else gateways
-        super().__init__(Gateways(addresses, tls, token, timeout, attempt_timeout))
+        calls = Calls(Settings(gateways, tls, token, token_file), timeout, attempt_timeout)
+        super().__init__(Gateways(calls), Operations(calls, parse_fence(fence)))
 
     def close(self) -> None:
         """Closes the connections. Leave pools and release locks first."""
@@ -50,12 +58,11 @@ class Client(Store):
 
     def watch(self, prefix: Data = b"", *, after: Cursor | None = None) -> Watch:
         """Watches the keys that begin with `prefix`, from a cursor or else from now."""
-        start = after or cursor_of_list(self.page(prefix, size=1).cursor)
-        return Watch(self._gateways, to_bytes(prefix), start)
+        return Watch(self._gateways, self._gateways.run(self._operations.watch(prefix, after)))
 
     def mirror(self, prefix: Data = b"") -> Mirror:
         """Returns a local copy of the records whose keys begin with `prefix`, once it is complete."""
-        return Mirror(self, to_bytes(prefix))
+        return Mirror(self, prefix)
 
     def join(
         self,
@@ -73,42 +80,63 @@ class Client(Store):
     ) -> Member:
         """Joins a pool, and creates it if it is new.
 
-        `load(grant)` and `unload(grant)` run on `workers` threads, and never at once for one shard. `unload`
-        returns `False` to keep a shard, which counts only if `grant.may_decline`. An exception in either stops
-        the member, and `Member.wait` raises it.
+        `load(grant)` and `unload(grant)` each run on `workers` threads, and never at once for one shard. `unload`
+        returns `False` to keep a shard, which counts only if `grant.may_decline`. If `load` raises, the shard is
+        unloaded and goes to another member. If an `unload` that may not decline raises, `Member.wait` raises too.
 
         The member expires `timeout` seconds after its last heartbeat. Its own lease ends `unload_time` earlier,
-        by default a tenth of that. It then unloads everything and joins again, so all callbacks together must
+        by default a tenth of that. It then unloads everything and joins again, so each unload must
         fit into that time. With `automatic`, the pool rebalances by itself.
         """
-        unload_time = timeout / 10 if unload_time is None else unload_time
-        if not 0 <= unload_time <= timeout / 2:
-            raise ValueError(f"unload_time={unload_time}: it must be from 0 to half of timeout={timeout}")
-        if workers < 1:
-            raise ValueError(f"workers={workers}: at least one thread must run the callbacks")
-        request = _join_request(pool, shards, name, timeout)
+        request = join_request(pool, shards, name, timeout)
         request.info, request.automatic = info, automatic
-        member = Member(self._gateways, request, load, unload, unload_time)
-        member._start(workers)
+        member = Member(self._gateways, request, load, unload, unload_time, workers)
+        member._start(self._gateways.calls.timeout)
         return member
 
-    def lock(self, name: str, *, wait: float | None = None, timeout: float = 10, holder: str | None = None) -> Lock:
-        """Returns once the lock is held, or raises `LockTimeout` after `wait` seconds.
+    def pool(self, name: str) -> Pool:
+        """Who is in a pool, and who owns what."""
+        with Stream(self._gateways, PoolFeed(self._gateways.calls, name, self._gateways.calls.timeout)) as pools:
+            return next(pools)
 
-        If this process dies, the lock passes on after `timeout` seconds.
+    def watch_pool(self, name: str) -> Stream[Pool]:
+        """Yields the pool now, and after each change."""
+        return Stream(self._gateways, PoolFeed(self._gateways.calls, name))
+
+    def lock(
+        self,
+        name: str,
+        *,
+        wait: float | None = None,
+        timeout: float = 10,
+        holder: str | None = None,
+        fence: bool = True,
+    ) -> Lock:
+        """Returns once the lock is held, or raises `LockTimeout` after `wait` seconds; in an outage 2 s later.
+
+        If this process dies, the lock passes on after `timeout` seconds. `fence` makes every partition refuse
+        earlier holders. That takes a write to each, and is needless if the lock guards no records.
         """
-        return Lock(self._gateways, _join_request(name, 1, holder, timeout), wait)
+        return Lock(self._gateways, join_request(name, 1, holder, timeout))._acquire(Wait(wait), fence)
 
-    def _write(
-        self, operations: list[records_pb2.BatchOperation], request_id: records_pb2.RequestId
-    ) -> records_pb2.BatchResponse:
-        request = records_pb2.BatchRequest(operations=operations, request_id=request_id)
-        return self._gateways.call("Records/Batch", request, records_pb2.BatchResponse, writes=True)
+    def try_lock(self, name: str, *, timeout: float = 10, holder: str | None = None, fence: bool = True) -> Lock | None:
+        """Takes the lock if it is free, as `flock -n` does."""
+        try:
+            return self.lock(name, wait=0, timeout=timeout, holder=holder, fence=fence)
+        except errors.LockTimeout:
+            return None
 
+    def session(self, ttl: float = 10) -> Session:
+        """Its records expire `ttl` seconds after this process has died."""
+        return Session(self._gateways, self._operations, ttl)
 
-def _join_request(pool: str, shards: int, name: str | None, timeout: float) -> pools_pb2.JoinRequest:
-    # On the wire, 0 would ask for the default.
-    if timeout < 0.001:
-        raise ValueError(f"timeout={timeout}: it must be from 2 to 300 seconds")
-    name = f"{socket.gethostname()}-{os.getpid()}" if name is None else name
-    return pools_pb2.JoinRequest(pool=pool, shards=shards, name=name, timeout_ms=round(timeout * 1000))
+    def lock_key(self, key: Data, ttl: float = 10, wait: float | None = None) -> KeyLock:
+        """As `lock`, for any number of names: the lock is the record `key`. Waiters get it in no order."""
+        return acquire(self.session(ttl), key, process_name(), Wait(wait))
+
+    def colocate(self, prefix: str, segments: int = 1) -> None:
+        """Declares for good that keys share a partition if they agree in `prefix` and so many further parts."""
+        self._gateways.run(self._operations.colocate(prefix, segments))
+
+    def colocations(self) -> list[Colocation]:
+        return self._gateways.run(self._operations.colocations())

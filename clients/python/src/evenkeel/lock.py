@@ -1,38 +1,32 @@
 """A lock: a pool with one shard."""
 
-import threading
-
 from typing_extensions import Self
 
 from evenkeel import errors
+from evenkeel._calls import Wait, now
 from evenkeel._gateways import Gateways
 from evenkeel.grant import Grant
 from evenkeel.member import Member
 from evenkeel.v1 import pools_pb2 as pb
 
+# How long a contender that gives up waits until it has left the queue.
+_LEAVE_SECONDS = 0.5
+
 
 class Lock(Grant):
-    """A lock that is held. Write through it, so that a write is refused once the lock has passed on."""
+    """A lock that is held. Write through it, so that a write is refused once the lock has passed on.
 
-    def __init__(self, gateways: Gateways, join: pb.JoinRequest, wait: float | None) -> None:
-        # Set when the lock is released, or its lease has ended.
-        self.lost = threading.Event()
-        self._member = Member(gateways, join, lambda _: None, self._unload, join.timeout_ms / 10_000)
-        self._member._start(workers=1)
-        try:
-            grant = self._member._first_grant(wait)
-        except BaseException:
-            self._member.leave()
-            raise
-        if grant is None:
-            self._member.leave()
-            raise errors.LockTimeout(f"somebody else held the lock {join.pool} for {wait} s; wait longer")
-        super().__init__(gateways, grant.pool, grant.shard, grant.token)
+    `lost` is set when it is released, or its lease has ended.
+    """
+
+    def __init__(self, gateways: Gateways, join: pb.JoinRequest) -> None:
+        self._gateways, self.pool = gateways, join.pool
+        self._member = Member(gateways, join, lambda _: None, self._unload, None, workers=1)
 
     @property
     def is_held(self) -> bool:
         """Whether the lease still runs. It may end at any moment, which is why writes are fenced."""
-        return bool(self._member.owned)
+        return not self.lost.is_set() and bool(self._member.owned)
 
     def release(self) -> None:
         self._member.leave()
@@ -43,10 +37,34 @@ class Lock(Grant):
     def __exit__(self, *_: object) -> None:
         self.release()
 
+    def _acquire(self, wait: Wait, fence: bool) -> Self:
+        self._member._start(min(wait.for_call(), self._gateways.calls.timeout))
+        try:
+            grant = self._await_grant(wait)
+            super().__init__(self._gateways, grant.pool, grant.shard, grant.token)
+            self.lost = grant.lost
+            if fence:
+                self._gateways.run(self._operations.raise_fence(timeout=wait.for_call()))
+        except BaseException:
+            self._member.leave(wait=False)
+            self._member._over.wait(_LEAVE_SECONDS)
+            raise
+        return self
+
+    def _await_grant(self, wait: Wait) -> Grant:
+        member, lease, state = self._member, self._member._lease, self._member._state
+        with lease.changed:
+            lease.changed.wait_for(lambda: state.leaving or member.owned, wait.left())
+            # One that is granted already is awaited even after the wait.
+            lease.changed.wait_for(lambda: state.leaving or member.owned or not state.granted or state.has_ended(now()))
+            if owned := member.owned:
+                return owned[0]
+            if state.leaving or state.has_ended(now()):
+                raise lease.failure or errors.Unavailable("the lease ended before the lock was held; try again")
+        raise wait.timed_out(self.pool)
+
     def _unload(self, grant: Grant) -> bool:
-        if grant.may_decline:
-            return False
-        self.lost.set()
-        # Otherwise the member would join again, and hold a lock that nobody uses.
-        self._member.leave(wait=False)
-        return True
+        if not grant.may_decline:
+            # Otherwise the member would join again, and hold a lock that nobody uses.
+            self._member.leave(wait=False)
+        return not grant.may_decline

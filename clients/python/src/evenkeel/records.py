@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from evenkeel.v1 import records_pb2 as pb
+from evenkeel.v2 import records_pb2 as v2
 
 # Text is stored as UTF-8.
 Data = bytes | str
@@ -32,7 +33,7 @@ class Revision:
 
 @dataclass(frozen=True)
 class Record:
-    """`version` counts the key's writes since its last delete."""
+    """`version` counts the key's writes since its last delete. `ttl` and `expires_in` are seconds, if it expires."""
 
     key: bytes
     value: bytes
@@ -40,22 +41,32 @@ class Record:
     partition: int
     position: int
     revision: Revision | None
+    ttl: float | None = None
+    expires_in: float | None = field(default=None, compare=False)
 
     @classmethod
-    def _of(cls, message: pb.Record) -> "Record":
+    def _of(cls, message: v2.Record) -> "Record":
         revision = Revision._of(message.revision) if message.HasField("revision") else None
-        return cls(message.key, message.value, message.version, message.partition_id, message.position, revision)
+        lifetime = (message.ttl_ms / 1000, message.expires_in_ms / 1000) if message.ttl_ms else (None, None)
+        return cls(
+            message.key, message.value, message.version, message.partition_id, message.position, revision, *lifetime
+        )
 
 
 @dataclass(frozen=True)
 class Written:
-    """The result of one put or delete. `version` is 0 after a delete."""
+    """The result of one operation. `version` is 0 if there is no record afterwards.
+
+    An increment has a `value`. A write with a TTL has a `token`, which is greater than the key's earlier ones.
+    """
 
     partition: int
     position: int
     version: int
     existed: bool
     revision: Revision | None
+    value: int | None = None
+    token: int | None = None
 
 
 @dataclass(frozen=True)
@@ -98,6 +109,11 @@ def _precondition(condition: Condition) -> pb.Precondition | None:
     raise TypeError(f"expect={condition!r}: pass a record's revision, Version(n), ABSENT or PRESENT")
 
 
+def _ttl_ms(ttl: float | None) -> int | None:
+    """The gateway refuses what is out of range."""
+    return None if ttl is None else round(min(max(ttl * 1000, 0), 2**63))
+
+
 @dataclass(frozen=True)
 class Put:
     """A put in a batch."""
@@ -105,10 +121,13 @@ class Put:
     key: Data
     value: Data
     expect: Condition = ANY
+    ttl: float | None = None
 
-    def _message(self) -> pb.BatchOperation:
+    def _message(self) -> v2.BatchOperation:
         key, value = to_bytes(self.key), to_bytes(self.value)
-        return pb.BatchOperation(put=pb.BatchPut(key=key, value=value, precondition=_precondition(self.expect)))
+        return v2.BatchOperation(
+            put=v2.BatchPut(key=key, value=value, precondition=_precondition(self.expect), ttl_ms=_ttl_ms(self.ttl))
+        )
 
 
 @dataclass(frozen=True)
@@ -118,9 +137,66 @@ class Delete:
     key: Data
     expect: Condition = ANY
 
-    def _message(self) -> pb.BatchOperation:
+    def _message(self) -> v2.BatchOperation:
         delete = pb.BatchDelete(key=to_bytes(self.key), precondition=_precondition(self.expect))
-        return pb.BatchOperation(delete=delete)
+        return v2.BatchOperation(delete=delete)
+
+
+@dataclass(frozen=True)
+class Check:
+    """Makes a batch depend on a record that it does not write."""
+
+    key: Data
+    expect: Condition = ANY
+
+    def _message(self) -> v2.BatchOperation:
+        return v2.BatchOperation(check=v2.BatchKey(key=to_bytes(self.key), precondition=_precondition(self.expect)))
+
+
+@dataclass(frozen=True)
+class Touch:
+    """Restarts a record's TTL. It fails if there is no record."""
+
+    key: Data
+    expect: Condition = ANY
+
+    def _message(self) -> v2.BatchOperation:
+        return v2.BatchOperation(touch=v2.BatchKey(key=to_bytes(self.key), precondition=_precondition(self.expect)))
+
+
+@dataclass(frozen=True)
+class Increment:
+    """Adds to a number in decimal text; no record counts as 0. `ttl` applies only if it creates the record."""
+
+    key: Data
+    by: int = 1
+    ttl: float | None = None
+    expect: Condition = ANY
+
+    def _message(self) -> v2.BatchOperation:
+        key, condition = to_bytes(self.key), _precondition(self.expect)
+        return v2.BatchOperation(
+            increment=v2.BatchIncrement(key=key, by=self.by, precondition=condition, ttl_ms=_ttl_ms(self.ttl))
+        )
+
+
+Operation = Put | Delete | Check | Touch | Increment
+
+
+@dataclass(frozen=True)
+class Colocation:
+    """Keys that agree in `prefix`, and in so many further parts between slashes, share a partition."""
+
+    prefix: str
+    segments: int
+
+
+def _parse_numbers(text: str) -> dict[int, int]:
+    return {int(partition): int(number) for partition, number in (pair.split(":") for pair in text.split(","))}
+
+
+def _format_numbers(numbers: Mapping[int, int]) -> str:
+    return ",".join(f"{partition}:{number}" for partition, number in sorted(numbers.items()))
 
 
 @dataclass(frozen=True)
@@ -129,18 +205,22 @@ class Cursor:
 
     cluster: str = ""
     positions: Mapping[int, int] = field(default_factory=dict)
+    # By partition, how many changes of a batch at its next position have been seen.
+    inside: Mapping[int, int] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, text: str) -> "Cursor":
         cluster, _, positions = text.strip().rpartition("@")
         try:
-            pairs = (position.split(":") for position in positions.split(","))
-            return cls(cluster and str(uuid.UUID(cluster)), {int(partition): int(at) for partition, at in pairs})
+            positions, _, inside = positions.partition("~")
+            return cls(
+                cluster and str(uuid.UUID(cluster)), _parse_numbers(positions), _parse_numbers(inside) if inside else {}
+            )
         except ValueError:
             raise ValueError(f"{text!r} is not a cursor; pass the one that a watch or a page returned") from None
 
     def __str__(self) -> str:
-        positions = ",".join(f"{partition}:{at}" for partition, at in sorted(self.positions.items()))
+        positions = _format_numbers(self.positions) + (f"~{_format_numbers(self.inside)}" if self.inside else "")
         return f"{self.cluster}@{positions}" if self.cluster else positions
 
     @classmethod
@@ -166,3 +246,4 @@ class Change:
 
     record: Record
     deleted: bool
+    expired: bool = False

@@ -35,6 +35,8 @@ pub struct Item {
     pub place: Place,
     pub key: Bytes,
     pub value: Bytes,
+    /// 0 for a permanent record.
+    pub ttl_ms: u64,
 }
 
 /// How much of the input an error affects.

@@ -131,7 +131,12 @@ mod tests {
         (1..).zip(keys.chars()).map(|(line, key)| match key {
             '?' => Err(ReadError::at(Scope::Record, Place::line(line), "bad")),
             '!' => Err(ReadError::at(Scope::Input, Place::line(line), "broken")),
-            key => Ok(Item { place: Place::line(line), key: key.to_string().into(), value: "".into() }),
+            key => Ok(Item {
+                ttl_ms: 0,
+                place: Place::line(line),
+                key: key.to_string().into(),
+                value: "".into(),
+            }),
         })
     }
 

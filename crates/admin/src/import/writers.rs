@@ -16,8 +16,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
 
-use evenkeel_client::{Client, ClientError, Condition, Pipeline, Refusal};
+use evenkeel_client::{Client, ClientError, Condition, Operation, Pipeline, Refusal};
 use evenkeel_protocol::v1::Consistency;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
@@ -211,7 +212,7 @@ impl Writer {
         let mut read = self.read_first.load(Relaxed);
         for _ in 0..CONTENDED_ATTEMPTS_MAX {
             let current = if read {
-                match self.client.get(line.key.clone(), Consistency::Linearizable).await {
+                match self.client.get_with_ttl(line.key.clone(), Consistency::Linearizable).await {
                     Ok(current) => current,
                     Err(error) => return self.refused(&line, error),
                 }
@@ -219,7 +220,7 @@ impl Writer {
                 None
             };
             let (condition, count) = match &current {
-                Some(record) if record.value == line.value => {
+                Some(record) if record.value == line.value && record.ttl_ms == line.ttl_ms => {
                     self.read_first.store(true, Relaxed);
                     tally.already_there.fetch_add(1, Relaxed);
                     return Ok(());
@@ -242,8 +243,8 @@ impl Writer {
                     (Condition::MustNotExist, &tally.written)
                 }
             };
-            match self.pipeline.put(line.key.clone(), line.value.clone(), Some(condition)).await {
-                Ok(_) => {
+            match self.put(&line, condition).await {
+                Ok(()) => {
                     count.fetch_add(1, Relaxed);
                     return Ok(());
                 }
@@ -256,6 +257,20 @@ impl Writer {
             1,
             format!("{key:?} keeps changing while it is written here; stop its other writers"),
         ))
+    }
+
+    async fn put(&self, line: &Item, condition: Condition) -> Result<(), ClientError> {
+        let (key, value) = (line.key.clone(), line.value.clone());
+        match line.ttl_ms {
+            0 => self.pipeline.put(key, value, Some(condition)).await.map(drop),
+            ttl_ms => {
+                Box::pin(self.client.write([
+                    Operation::put(key, value, Some(Duration::from_millis(ttl_ms))).only_if(condition),
+                ]))
+                .await
+                .map(drop)
+            }
+        }
     }
 
     /// Decides whether a refusal ends the work.
@@ -328,7 +343,12 @@ mod tests {
         let seen = Arc::clone(&in_flight_max);
         let lines = (0..64u64).map(move |number| {
             seen.fetch_max(number.saturating_sub(puts.load(Relaxed)), Relaxed);
-            Ok(Item { place: Place::line(number), key: number.to_string().into(), value: value.clone() })
+            Ok(Item {
+                ttl_ms: 0,
+                place: Place::line(number),
+                key: number.to_string().into(),
+                value: value.clone(),
+            })
         });
         let writers = Writers {
             count: 64,

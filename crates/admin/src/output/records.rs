@@ -4,7 +4,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use evenkeel_input::escape;
 use evenkeel_protocol::Revision;
-use evenkeel_protocol::v1::{self, Record};
+use evenkeel_protocol::v1::{self};
+use evenkeel_protocol::v2::Record;
 use serde_json::{Map, Value, json};
 
 /// Longest part of a value that a table shows.
@@ -52,6 +53,9 @@ pub fn record_json(record: &Record) -> Map<String, Value> {
     insert_bytes(&mut object, "value", &record.value);
     object.insert("version".into(), json!(record.version));
     object.insert("revision".into(), json!(revision_text(record.revision)));
+    if record.ttl_ms > 0 {
+        object.insert("ttlMs".into(), json!(record.ttl_ms));
+    }
     object.insert("position".into(), json!(record.position));
     object.insert("partitionId".into(), json!(record.partition_id));
     object

@@ -20,8 +20,8 @@ use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::broker_get_response::Result as Get;
 use evenkeel_protocol::internal::v1::write_result;
-use evenkeel_protocol::v1::batch_operation::Operation;
-use evenkeel_protocol::v1::{BatchOperation, BatchPut};
+use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v2::{BatchOperation, BatchPut};
 use evenkeel_protocol::{Dialer, Epoch, NodeId};
 use evenkeel_raft_storage::testing::SimulatedState;
 use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
@@ -332,7 +332,7 @@ fn metric_sum(recorder: &PrometheusRecorder, metric: &str) -> f64 {
 }
 
 fn put() -> pb::Command {
-    command(Operation::Put(BatchPut { key: "k".into(), value: "v".into(), precondition: None }))
+    command(Operation::Put(BatchPut { key: "k".into(), value: "v".into(), precondition: None, ttl_ms: None }))
 }
 
 fn command(operation: Operation) -> pb::Command {

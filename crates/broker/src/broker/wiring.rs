@@ -101,6 +101,7 @@ impl Broker {
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
         tasks.spawn(Retention::new(options, registry.clone(), store.clone(), free_space.clone()).run());
+        tasks.spawn(crate::expiry::run(registry.clone(), peers.clone(), free_space.clone()));
         tasks.spawn(log_trimming::run(
             free_space,
             options.raft.log_entries_kept,
@@ -149,6 +150,7 @@ impl Broker {
             identity: parts.identity.clone(),
         };
         let raft = RaftService {
+            stopwatch: crate::clock::Stopwatch::start(),
             registry: parts.registry.clone(),
             elector: parts.elector.clone(),
             peers: parts.peers.clone(),

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use evenkeel_protocol::v1;
+use evenkeel_protocol::v2;
 use evenkeel_raft_storage::PartitionReader;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -92,13 +92,13 @@ impl ChangeFeeds {
 }
 
 /// The approximate size of events in memory.
-pub fn size(events: &[v1::WatchEvent]) -> usize {
+pub fn size(events: &[v2::WatchEvent]) -> usize {
     let records = events.iter().filter_map(|event| event.record.as_ref());
     records.map(|record| record.key.len() + record.value.len() + EVENT_BYTES).sum()
 }
 
 /// Copies the events' bytes. They are slices of large rows, which they would otherwise keep in memory.
-pub fn detach(events: &mut [v1::WatchEvent]) {
+pub fn detach(events: &mut [v2::WatchEvent]) {
     for record in events.iter_mut().filter_map(|event| event.record.as_mut()) {
         let key_bytes = record.key.len();
         let own = Bytes::from([&*record.key, &*record.value].concat());

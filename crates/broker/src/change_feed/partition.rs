@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use evenkeel_protocol::Position;
-use evenkeel_protocol::v1::WatchEvent;
+use evenkeel_protocol::v2::WatchEvent;
 use evenkeel_raft_storage::{Changes, ChangesPage, PartitionReader};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -273,7 +273,7 @@ impl Drop for Subscription {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::Record;
+    use evenkeel_protocol::v2::Record;
     use proptest::prelude::*;
 
     use super::*;

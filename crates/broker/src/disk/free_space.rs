@@ -4,7 +4,7 @@
 //! | headroom | client writes | entries from leaders | leadership |
 //! | --- | --- | --- | --- |
 //! | enough | accepted | accepted | as usual |
-//! | low: less than `data.free_bytes_min` free | only deletes | accepted | transferred to brokers with space |
+//! | low: less than `data.free_bytes_min` free | only deletes, touches and checks | accepted | transferred to brokers with space |
 //! | none: less than an eighth of that, or the WAL hit a full disk | refused | commands refused, so the replica lags | the same |
 //!
 //! Space borrowed by compactions is returned soon. It counts as free until there is no headroom at all, so it
@@ -26,8 +26,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::v1::BatchOperation;
-use evenkeel_protocol::v1::batch_operation::Operation;
+use evenkeel_protocol::v2::BatchOperation;
+use evenkeel_protocol::v2::batch_operation::Operation;
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::{Command, DataDirectory, DiskSpace, Offload, StateStore};
 use prost::Message;
@@ -80,13 +80,15 @@ impl Headroom {
 
     /// Whether a write to this group is accepted. Pure.
     pub fn accepts(self, group: PartitionId, command: &Command) -> bool {
-        // Deletes free space.
-        self.lets_grow(group) || self == Self::Low && only_deletes(command)
+        // Deletes free space, and sessions must not expire for lack of it.
+        self.lets_grow(group) || self == Self::Low && adds_nothing(command)
     }
 }
 
-fn only_deletes(Command(bytes): &Command) -> bool {
-    let deletes = |write: &BatchOperation| matches!(write.operation, Some(Operation::Delete(_)));
+fn adds_nothing(Command(bytes): &Command) -> bool {
+    let deletes = |write: &BatchOperation| {
+        matches!(write.operation, Some(Operation::Delete(_) | Operation::Touch(_) | Operation::Check(_)))
+    };
     let command = pb::Command::decode(bytes.clone());
     command.is_ok_and(|command| !command.operations.is_empty() && command.operations.iter().all(deletes))
 }
@@ -292,7 +294,8 @@ impl FreeSpace {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::{BatchDelete, BatchPut};
+    use evenkeel_protocol::v1::BatchDelete;
+    use evenkeel_protocol::v2::BatchPut;
     use evenkeel_raft_storage::StoreOptions;
     use evenkeel_raft_storage::testing::SimulatedState;
 

@@ -15,7 +15,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
-use evenkeel_protocol::v1::{WatchEvent, watch_event};
+use evenkeel_protocol::v1::watch_event;
+use evenkeel_protocol::v2::WatchEvent;
 use evenkeel_protocol::{PartitionId, Position};
 use serde_json::{Map, Value, json};
 
@@ -71,6 +72,12 @@ fn line(partition: PartitionId, change: usize, event: &WatchEvent) -> Value {
         line.insert("change".to_owned(), json!(change));
         line.insert("version".to_owned(), json!(record.version));
         show_bytes(&mut line, "key", &record.key);
+        if event.expired {
+            line.insert("expired".to_owned(), json!(true));
+        }
+        if record.ttl_ms > 0 {
+            line.insert("ttlMs".to_owned(), json!(record.ttl_ms));
+        }
         if !deleted {
             show_bytes(&mut line, "value", &record.value);
         }
@@ -87,7 +94,7 @@ fn show_bytes(line: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::Record;
+    use evenkeel_protocol::v2::Record;
 
     use super::*;
 
@@ -96,6 +103,7 @@ mod tests {
         WatchEvent {
             kind: kind.into(),
             record: Some(Record { key, value, version: 1, position, partition_id: 1, ..Default::default() }),
+            expired: false,
         }
     }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_cluster::{Quorum, roster};
 use evenkeel_protocol::internal::v1::{self as pb, handshake_server};
-use evenkeel_protocol::v1::{BatchOperation, BatchPut, Precondition, batch_operation, precondition};
+use evenkeel_protocol::v1::{Precondition, precondition};
+use evenkeel_protocol::v2::{BatchOperation, BatchPut, batch_operation};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP, wire_version};
 use evenkeel_raft_storage::data_dir::ClusterIdentity;
 use evenkeel_raft_storage::{Command, StateStore};
@@ -340,6 +341,7 @@ impl Handshake {
             key: Bytes::from_static(RECORD_KEY.as_bytes()),
             value: value.into(),
             precondition: Some(Precondition { condition: Some(precondition::Condition::MustNotExist(true)) }),
+            ttl_ms: None,
         };
         let operations = vec![BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }];
         let command = Command(pb::Command { operations, ..Default::default() }.encode_to_vec().into());

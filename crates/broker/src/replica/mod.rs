@@ -322,5 +322,5 @@ pub fn role_of(metrics: &RaftMetrics) -> Role {
 }
 
 pub fn refused(reason: Reason, detail: impl Into<String>) -> Refused {
-    Refused { reason: reason as i32, detail: detail.into() }
+    Refused { reason: reason as i32, detail: detail.into(), misrouted: None }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_server;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_protocol::{NodeId, v1};
 use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -77,7 +77,8 @@ impl broker_server::Broker for BrokerService {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
             Ok((replica, _permit)) => match get(&replica, request.key).await {
-                Ok(record) => R::Found(counted(&replica, request.stale, pb::Found { record })),
+                Ok(R::Found(found)) => R::Found(counted(&replica, request.stale, found)),
+                Ok(refusal) => refusal,
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
         };
@@ -102,8 +103,13 @@ impl broker_server::Broker for BrokerService {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
             Ok((replica, _permit)) => match list(&replica, request).await {
-                Ok(ListPage { records, more, position }) => {
-                    R::Page(counted(&replica, stale, pb::Page { records, more, position: Some(position) }))
+                Ok(ListPage { records, more, position, last_token }) => {
+                    let routing = replica.reader().routing().as_deref().cloned();
+                    R::Page(counted(
+                        &replica,
+                        stale,
+                        pb::Page { records, more, position: Some(position), last_token, routing },
+                    ))
                 }
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
@@ -214,8 +220,8 @@ fn counted<T: prost::Message>(replica: &Replica, stale: bool, response: T) -> T 
 
 /// Runs off the runtime. It usually takes microseconds, but readers block while the state database adds a
 /// table.
-async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<Option<v1::Record>> {
-    replica.reader().off_runtime(move |reader| reader.get(&key)).await?
+async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<pb::broker_get_response::Result> {
+    replica.reader().off_runtime(move |reader| super::gets::read_one(reader, &key)).await
 }
 
 async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> std::io::Result<ListPage> {

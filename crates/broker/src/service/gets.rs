@@ -137,14 +137,24 @@ fn are_cached(reader: &PartitionReader, gets: &[Get]) -> bool {
     gets.len() <= INLINE_READS_MAX && gets.iter().all(|get| reader.is_cached(&get.key))
 }
 
+pub fn read_one(reader: &PartitionReader, key: &[u8]) -> GetResult {
+    if let Some(misrouted) = reader.refuses(key) {
+        return GetResult::Refused(pb::Refused {
+            misrouted: Some(misrouted),
+            ..refused(Reason::Malformed, pb::Misrouted::REASON)
+        });
+    }
+    match reader.get(key) {
+        Ok(record) => GetResult::Found(pb::Found { record }),
+        Err(error) => GetResult::Refused(refused(Reason::Storage, error.to_string())),
+    }
+}
+
 /// The responses to as many of the first gets as fit, at least one, and their size in bytes.
 fn read_some(reader: &PartitionReader, gets: &[Get]) -> (usize, Vec<pb::TaggedGetResponse>) {
     let (mut bytes, mut responses) = (0, Vec::with_capacity(gets.len()));
     for get in gets {
-        let result = match reader.get(&get.key) {
-            Ok(record) => GetResult::Found(pb::Found { record }),
-            Err(error) => GetResult::Refused(refused(Reason::Storage, error.to_string())),
-        };
+        let result = read_one(reader, &get.key);
         let tagged = tagged(get.tag, result);
         bytes += tagged.encoded_len();
         responses.push(tagged);

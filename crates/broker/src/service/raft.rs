@@ -112,6 +112,13 @@ fn has_no_vote(group: u32) -> Status {
 impl raft_server::Raft for RaftService {
     type ExchangeStream = BoxStream<'static, Result<pb::AppendResultFrame, Status>>;
 
+    async fn read_clock(
+        &self,
+        _: Request<pb::ReadClockRequest>,
+    ) -> Result<Response<pb::ClockReading>, Status> {
+        Ok(Response::new(self.stopwatch.read()))
+    }
+
     async fn exchange(
         &self,
         request: Request<Streaming<pb::AppendFrame>>,

@@ -10,6 +10,7 @@ use crate::registry::Registry;
 use crate::replication::peers::Peers;
 
 pub struct RaftService {
+    pub stopwatch: crate::clock::Stopwatch,
     pub registry: Registry,
     pub elector: Elector,
     pub peers: Peers,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_watch_response::Result as R;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_protocol::{Position, v1};
+use evenkeel_protocol::{Position, v2};
 use evenkeel_raft_storage::{Changes, ChangesError, PartitionReader};
 use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
 use futures::StreamExt;
@@ -98,9 +98,9 @@ async fn watch_partition(
     }
 }
 
-fn changes(replica: &Replica, events: Vec<v1::WatchEvent>, position: u64) -> pb::BrokerWatchResponse {
+fn changes(replica: &Replica, events: Vec<v2::WatchEvent>, position: u64) -> pb::BrokerWatchResponse {
     let changes =
-        v1::WatchResponse { partition_id: replica.partition().0, events, position, ..Default::default() };
+        v2::WatchResponse { partition_id: replica.partition().0, events, position, ..Default::default() };
     message(R::Changes(changes))
 }
 

@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
 use evenkeel_input::{needs_escape, shell_word};
-use evenkeel_transport::{Tokens, hashed};
+use evenkeel_transport::{Prefixes, Role, Tokens, hashed};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 
@@ -22,6 +23,12 @@ pub struct TokenArgs {
     /// Roles of the holder; write and operate include read
     #[arg(long = "role", required = true, value_delimiter = ',', value_enum)]
     roles: Vec<TokenRole>,
+    /// Limit the token to keys and pools that begin with this; may be repeated
+    #[arg(long, value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
+    prefix: Vec<String>,
+    /// The same for keys that it may only read
+    #[arg(long, value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
+    read_prefix: Vec<String>,
     /// File for the token, readable by its owner only; must not exist yet
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
@@ -63,7 +70,18 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
 }
 
 fn make(args: &TokenArgs) -> Result<(String, String), Failure> {
-    generate(&args.name, &args.roles.iter().map(Into::into).collect::<Vec<&str>>().join(","))
+    let (token, line) =
+        generate(&args.name, &args.roles.iter().map(Into::into).collect::<Vec<&str>>().join(","))?;
+    let role = if args.roles.contains(&TokenRole::Write) { Role::Write } else { Role::Read };
+    let prefixes = args
+        .prefix
+        .iter()
+        .map(|prefix| (role, prefix))
+        .chain(args.read_prefix.iter().map(|prefix| (Role::Read, prefix)));
+    let prefixes = Prefixes(prefixes.map(|(role, prefix)| (role, prefix.clone().into())).collect());
+    let line = format!("{line} {prefixes}").trim_end().to_owned();
+    line.parse::<Tokens>().map_err(|error| Failure::usage(format!("--prefix: {}", error.problem)))?;
+    Ok((token, line))
 }
 
 /// A new token, and its line for the servers. `roles` are comma-separated.
@@ -94,7 +112,15 @@ mod tests {
         let out = directory.path().join("prometheus.token");
         let roles = vec![TokenRole::Read];
         let shown = PrintArgs::default();
-        run(&TokenArgs { name: "prometheus".into(), roles, out: out.clone(), shown }).unwrap();
+        run(&TokenArgs {
+            name: "prometheus".into(),
+            roles,
+            out: out.clone(),
+            shown,
+            prefix: Vec::new(),
+            read_prefix: Vec::new(),
+        })
+        .unwrap();
         let written = std::fs::read_to_string(out).unwrap();
         assert_eq!(written.len(), 2 * TOKEN_BYTES, "{written:?}");
         assert!(written.bytes().all(|byte| byte.is_ascii_hexdigit()), "{written:?}");
@@ -103,6 +129,8 @@ mod tests {
     #[test]
     fn line_is_readable_by_servers_and_holds_no_token() {
         let args = |name: &str| TokenArgs {
+            prefix: Vec::new(),
+            read_prefix: Vec::new(),
             name: name.to_owned(),
             roles: vec![TokenRole::Write, TokenRole::Operate],
             out: "x".into(),

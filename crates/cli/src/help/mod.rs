@@ -5,7 +5,10 @@ use clap::Command;
 /// The commands for each task, in the order of the help.
 const GROUPS: [(&str, &[&str]); 11] = [
     ("Try it", &["dev", "demo", "bench"]),
-    ("Read and write records", &["put", "get", "delete", "list", "watch"]),
+    (
+        "Read and write records",
+        &["put", "get", "delete", "list", "watch", "touch", "increment", "batch", "colocate"],
+    ),
     ("Share out work", &["lock", "pools"]),
     ("Load and save records", &["import", "backup", "restore"]),
     (

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, BatchResponse, Consistency, DeleteResponse, Fence, FencedWrite,
-    Grant, ListResponse, Precondition, PutResponse, RaiseFenceRequest, Record,
+    GetRequest, Grant, ListResponse, Precondition, PutResponse, RaiseFenceRequest, Record,
 };
+use evenkeel_protocol::{partition_of, v2};
 use parking_lot::Mutex;
 
 use super::shared::Shared;
@@ -18,7 +18,8 @@ use crate::client::{Client, ListQuery};
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
 use crate::gateways::Link;
-use crate::rpc::pools;
+use crate::rpc::{pools, records};
+use crate::session::Session;
 
 /// A client whose writes carry a fence. A partition refuses them once a later owner of the shard has written
 /// or read there; see [`ClientError::is_fenced`].
@@ -161,7 +162,26 @@ impl FencedClient {
     /// # Errors
     /// As [`Client::batch`]; `Refused` with the reason `FENCED` if the shard has passed on.
     pub async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
-        self.write("batch", operations).await
+        self.send_write("batch", operations).await
+    }
+
+    /// As [`Client::write`].
+    ///
+    /// # Errors
+    /// As [`Client::write`] and [`FencedClient::batch`].
+    pub async fn write(
+        &self,
+        operations: impl IntoIterator<Item = impl Into<v2::BatchOperation>>,
+    ) -> Result<v2::WriteResponse, ClientError> {
+        self.client
+            .write_fenced(operations.into_iter().map(Into::into).collect(), Some(self.fence.clone()))
+            .await
+    }
+
+    /// As [`Client::session`]. Its puts carry the fence.
+    #[must_use]
+    pub fn session(&self, ttl: Duration) -> Session {
+        self.client.fenced_session(ttl, Some(self.fence.clone()))
     }
 
     /// Reads a record linearizably.
@@ -174,7 +194,21 @@ impl FencedClient {
         if !is_raised {
             self.send_raise(Vec::new(), vec![key.clone()]).await?;
         }
-        self.client.get(key, Consistency::Linearizable).await
+        let was_raised_everywhere = self.raised.lock().has_partition(0);
+        let request = GetRequest { key, consistency: Consistency::Linearizable.into() };
+        let get = || {
+            self.client.core.call("get", request.clone(), |link, request| async move {
+                records(link.channel).get(request).await
+            })
+        };
+        let found = get().await?;
+        let count = self.raised.lock().partitions_count;
+        if was_raised_everywhere || count == 0 || found.partition_id == partition_of(&request.key, count).0 {
+            return Ok(found.record);
+        }
+        // The key is co-located.
+        self.raise(&[]).await?;
+        Ok(get().await?.record)
     }
 
     /// As [`Client::list`].
@@ -217,7 +251,7 @@ impl FencedClient {
     ) -> Result<PutResponse, ClientError> {
         let operation = Some(Operation::Put(BatchPut { key, value, precondition }));
         let BatchResponse { partition_id, position, results, revision } =
-            self.write("put", vec![BatchOperation { operation }]).await?;
+            self.send_write("put", vec![BatchOperation { operation }]).await?;
         let version = results.first().map_or(0, |result| result.version);
         Ok(PutResponse { partition_id, position, version, revision })
     }
@@ -229,12 +263,12 @@ impl FencedClient {
     ) -> Result<DeleteResponse, ClientError> {
         let operation = Some(Operation::Delete(BatchDelete { key, precondition }));
         let BatchResponse { partition_id, position, results, .. } =
-            self.write("delete", vec![BatchOperation { operation }]).await?;
+            self.send_write("delete", vec![BatchOperation { operation }]).await?;
         let existed = results.first().is_some_and(|result| result.existed);
         Ok(DeleteResponse { partition_id, position, existed })
     }
 
-    async fn write(
+    async fn send_write(
         &self,
         call: &'static str,
         operations: Vec<BatchOperation>,

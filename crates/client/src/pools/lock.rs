@@ -14,9 +14,8 @@ use super::member::{JoinOptions, Member};
 use super::membership::Unload;
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::waits::bounded;
 
-/// However short a wait is, the cluster gets this long to say whether the lock is free.
-const RESPONSE_TIME_MIN: Duration = Duration::from_secs(2);
 /// How long a contender that gives up waits until it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -76,19 +75,7 @@ impl Client {
         options: JoinOptions,
         wait: Duration,
     ) -> Result<Option<Lock>, ClientError> {
-        let allowed = wait.saturating_add(RESPONSE_TIME_MIN);
-        timeout(allowed, Box::pin(self.acquire(options, Instant::now().checked_add(wait))))
-            .await
-            .unwrap_or_else(|_| {
-                let last = "the cluster did not confirm the lock".to_owned();
-                Err(ClientError::DeadlineExceeded {
-                    call: "lock",
-                    timeout: allowed,
-                    attempts: 1,
-                    in_doubt: false,
-                    last,
-                })
-            })
+        bounded(wait, Box::pin(self.acquire(options, Instant::now().checked_add(wait)))).await
     }
 
     async fn acquire(

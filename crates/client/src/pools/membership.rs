@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 #[cfg(feature = "known-bugs")]
-use evenkeel_protocol::known_bugs::PoolBug;
+use evenkeel_protocol::known_bugs::SharedBug;
 use evenkeel_protocol::v1::{Assignment, Grant};
 
 /// The longest pause after a heartbeat that failed.
@@ -129,7 +129,7 @@ impl Membership {
     pub fn assigned(&mut self, assignment: &Assignment) {
         let is_old = assignment.revision < self.revision;
         #[cfg(feature = "known-bugs")]
-        let is_old = is_old && !PoolBug::FollowOldAssignment.is_awake();
+        let is_old = is_old && !SharedBug::FollowOldAssignment.is_awake();
         if is_old {
             return;
         }
@@ -138,7 +138,7 @@ impl Membership {
         self.assigned = keep.chain(assignment.unload.iter().map(|grant| (key(grant), true))).collect();
         self.released.retain(|released| self.assigned.contains_key(released));
         #[cfg(feature = "known-bugs")]
-        if PoolBug::ReloadReleased.is_awake() {
+        if SharedBug::ReloadReleased.is_awake() {
             self.released.retain(|released| self.assigned.get(released) == Some(&true));
         }
     }
@@ -266,7 +266,7 @@ impl Membership {
     #[must_use]
     pub fn has_lease(&self, now: Duration) -> bool {
         #[cfg(feature = "known-bugs")]
-        if PoolBug::OutliveLease.is_awake() {
+        if SharedBug::OutliveLease.is_awake() {
             return !self.has_ended;
         }
         !self.has_ended && now < self.lease_ends

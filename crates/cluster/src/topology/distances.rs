@@ -31,3 +31,29 @@ impl Topology {
         led.map_or((0, 0), |(leader, load)| load.during(2 * distance(self.round_trip(leader, follower))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_distant_follower_has_entries_in_flight() {
+        let mut leader = crate::topology::BrokerView::reachable(0);
+        leader.vitals.peers = [(1, 1), (2, 150)]
+            .map(|(node_id, round_trip_ms)| evenkeel_protocol::internal::v1::PeerLink {
+                node_id,
+                round_trip_ms,
+            })
+            .into();
+        let partition = PartitionView {
+            leader: Some(NodeId(0)),
+            load: Some(crate::load::Load::per_second(0, 100, 10_000)),
+            ..PartitionView::unknown(1)
+        };
+        let topology = Topology { brokers: vec![leader], partitions: vec![partition], ..Topology::default() };
+        assert_eq!(
+            [1, 2].map(|node| topology.in_flight(PartitionId(1), NodeId(node))),
+            [(0, 0), (30, 3_000)]
+        );
+    }
+}

@@ -19,9 +19,9 @@ use evenkeel_protocol::internal::v1::{
     BrokerListRequest, BrokerStatus, ChangeMembersRequest, ChangeMembersResponse, EncodedMap, GetMapRequest,
     Page, PutMapResponse, StepDownRequest, StepDownResponse, WatchStatusRequest,
 };
-use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::precondition::Condition;
-use evenkeel_protocol::v1::{BatchOperation, Record};
+use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v2::{BatchOperation, Record};
 use evenkeel_protocol::{NodeId, Priority};
 use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
@@ -229,6 +229,7 @@ fn apply(records: &mut BTreeMap<Bytes, Record>, operations: Vec<BatchOperation>)
         let (key, value, precondition) = match change.operation.unwrap() {
             Operation::Put(put) => (put.key, Some(put.value), put.precondition),
             Operation::Delete(delete) => (delete.key, None, delete.precondition),
+            other => panic!("{other:?} is not modelled"),
         };
         let current_version = next.remove(&key).map_or(0, |record| record.version);
         let expected = match precondition.and_then(|precondition| precondition.condition) {

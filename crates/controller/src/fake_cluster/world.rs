@@ -15,7 +15,7 @@ use evenkeel_protocol::internal::v1::{
     ChangeMembersRequest, ChangeMembersResponse, EncodedMap, GroupMembers, JoinRequest, StepDownRequest,
     StepDownResponse,
 };
-use evenkeel_protocol::v1::Record;
+use evenkeel_protocol::v2::Record;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId};
 
 /// Every group has this size, of which a learner receives a third in each tick.

@@ -42,6 +42,7 @@ pub(super) enum Change {
     /// Counts as declined what these members were asked for at these revisions.
     Withdraw(Vec<(MemberRef, u64)>),
     Delete(String),
+    RaiseTokens(u64),
 }
 
 impl Change {
@@ -64,6 +65,10 @@ impl Change {
             Self::Ask(pool) => ask(draft, pool),
             Self::Withdraw(asks) => {
                 withdraw(draft, asks);
+                Ok(())
+            }
+            Self::RaiseTokens(floor) => {
+                draft.last_token = draft.last_token.max(*floor);
                 Ok(())
             }
             Self::Delete(pool) => delete(draft, pool),
@@ -143,7 +148,7 @@ fn report(draft: &mut State, heartbeat: &HeartbeatRequest) -> Result<(), Refused
     let released = shards(released);
     let declined = &(&shards(declined) & &member.asked) - &released;
     #[cfg(feature = "known-bugs")]
-    let released = match evenkeel_protocol::known_bugs::PoolBug::SilenceReleases.is_awake() {
+    let released = match evenkeel_protocol::known_bugs::SharedBug::SilenceReleases.is_awake() {
         true => &released | &(&member.asked - &declined),
         false => released,
     };

@@ -151,10 +151,14 @@ impl Rounds {
     async fn commit(&mut self) {
         let mut draft = self.store.state().draft();
         draft.last_token = draft.last_token.max(token_floor(SystemTime::now()));
-        let last_token = draft.last_token;
+        let (floor, mut grants) = (draft.last_token, 0);
         let (mut results, mut conditions) = (Vec::new(), Batch::default());
         for proposal in &self.proposals {
+            let before = draft.last_token;
             let result = proposal.change.apply(&mut draft);
+            if !matches!(proposal.change, Change::RaiseTokens(_)) {
+                grants += draft.last_token - before;
+            }
             let own = proposal.conditions.as_ref().filter(|_| result.is_ok());
             results.push(result);
             if let Some(own) = own {
@@ -162,10 +166,14 @@ impl Rounds {
                 break;
             }
         }
+        // The passing of time alone is no change.
+        if draft.last_token == floor {
+            draft.last_token = self.store.state().last_token;
+        }
         match self.store.commit(draft, conditions).await {
             Ok(()) => {
                 let state = self.publish();
-                metric_definitions::pool_grants().increment(state.last_token.saturating_sub(last_token));
+                metric_definitions::pool_grants().increment(grants);
                 for (proposal, result) in self.proposals.drain(..results.len()).zip(results) {
                     let _ = proposal.reply.send(result.map(|()| Arc::clone(&state)));
                 }

@@ -172,6 +172,16 @@ impl Pools {
         self.committer.commit(Change::Delete(name.to_owned()), None).await.map(drop)
     }
 
+    /// The highest token that this gateway has seen.
+    pub fn last_token(&self) -> u64 {
+        self.committer.cached().last_token
+    }
+
+    /// Makes all future tokens exceed this one.
+    pub async fn raise_tokens(&self, floor: u64) -> Result<(), Refused> {
+        self.committer.commit(Change::RaiseTokens(floor), None).await.map(drop)
+    }
+
     /// Refuses a fence that no grant has had. A partition would keep it forever, and a token that is too high
     /// would lock out every real owner. Whether the token is outdated is for the partition to say.
     pub async fn check_fence(&self, fence: &Fence) -> Result<(), Refused> {

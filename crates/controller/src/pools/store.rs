@@ -113,7 +113,7 @@ impl PoolStore {
     /// changes is not stored.
     pub(super) async fn commit(&mut self, draft: State, conditions: Batch) -> Result<(), SystemStoreError> {
         let delta = self.state.delta_to(&draft);
-        if delta.pools.is_empty() {
+        if delta.pools.is_empty() && draft.last_token == self.state.last_token {
             return Ok(());
         }
         // The head is written by every commit and by nothing else, so its version is the revision.

@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use bytesize::ByteSize;
 use clap::Args;
-use evenkeel_admin::client::http::Http;
-use evenkeel_admin::client::metrics_text::samples;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
@@ -19,7 +17,9 @@ use evenkeel_protocol::v1::Consistency;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::bench::own_cluster::{LoadedCluster, balance_leaders, fill, filled_key, on_own_cluster};
+use crate::bench::own_cluster::{
+    LoadedCluster, balance_leaders, fill, filled_key, on_own_cluster, resident_bytes,
+};
 use crate::bench::sampler::{Sampled, sample};
 use crate::local_cluster::LocalCluster;
 
@@ -112,14 +112,6 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
         });
     }
     Ok(steps)
-}
-
-async fn resident_bytes(cluster: &LocalCluster) -> Result<u64, Failure> {
-    const METRIC: &str = "process_resident_memory_bytes";
-    let (_, monitoring) = cluster.plan.ports.brokers[0];
-    let response = Http::default().get(&format!("http://127.0.0.1:{monitoring}/metrics")).await?;
-    let resident = samples(&response.text(), METRIC).first().map(|sample| sample.value as u64);
-    resident.ok_or_else(|| Failure::new(1, format!("broker 0 does not report {METRIC}")))
 }
 
 /// The broker is running, so files may vanish while they are counted.

@@ -1,6 +1,7 @@
 //! `evenkeel bench`: measures throughput, latency and write gaps.
 
 mod catch_up;
+mod expiry;
 mod failover;
 mod growth;
 mod overload;
@@ -64,6 +65,9 @@ enum Action {
     /// Measure pools on a temporary cluster: how long shards have no owner; exits 0 only if none had two, and no
     /// member expired in a rolling restart
     Pool(PoolBenchArgs),
+    /// Measure TTLs on a temporary cluster: their cost, a mass expiry, and sessions in a rolling restart; exits 0 only
+    /// if no request failed and no session was lost
+    Expiry(expiry::ExpiryBenchArgs),
 }
 
 /// Prepares this process to generate load beside the four processes of `evenkeel dev` without taking their
@@ -82,6 +86,7 @@ pub async fn run(args: BenchArgs, connection: &Connection) -> Result<(), Failure
         Some(Action::CatchUp(args)) => Box::pin(catch_up::run(args)).await,
         Some(Action::Growth(args)) => Box::pin(growth::run(args)).await,
         Some(Action::Overload(args)) => Box::pin(overload::run(args)).await,
+        Some(Action::Expiry(args)) => Box::pin(expiry::run(args)).await,
         Some(Action::Pool(args)) => Box::pin(pool::run(args)).await,
         Some(Action::Scale(args)) => Box::pin(scale::run(args)).await,
         Some(Action::Rebalance(args)) => Box::pin(rebalance::run(args, connection)).await,

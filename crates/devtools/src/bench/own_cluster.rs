@@ -8,6 +8,8 @@ use clap::Args;
 use evenkeel_admin::changes;
 use evenkeel_admin::changes::follow::Watcher;
 use evenkeel_admin::changes::report::progress_sentence;
+use evenkeel_admin::client::http::Http;
+use evenkeel_admin::client::metrics_text::samples;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::bar;
 use evenkeel_admin::process::signals::stopped_early;
@@ -180,4 +182,33 @@ pub async fn until_replaced(
         all_led(topology) && topology.partitions.iter().all(|p| p.leader != Some(node))
     };
     Ok(cluster.wait_for(client, "leaders on the other brokers", survives, abandoned).await?.1)
+}
+
+/// Stops and starts each broker, and then the gateway, each once the cluster is whole again.
+pub async fn restart_in_turn(cluster: &mut LocalCluster, client: &Client) -> Result<(), Failure> {
+    let is_whole = |topology: &TopologyResponse| {
+        all_led(topology)
+            && lags_are_known(topology)
+            && topology.brokers.iter().all(|broker| broker.reachable)
+    };
+    for node in 0..cluster.brokers.len() {
+        cluster.brokers[node].process.stop().await?;
+        let is_missed = |topology: &TopologyResponse| topology.brokers.iter().any(|broker| !broker.reachable);
+        cluster.wait_for(client, "the gateway to miss the broker", |_| false, is_missed).await?;
+        cluster.restart_broker(node)?;
+        cluster.wait_for(client, "the broker to return", |_| true, is_whole).await?;
+    }
+    cluster.gateway.process.stop().await?;
+    cluster.gateway.restart()?;
+    cluster.wait_for(client, "the gateway to return", |_| true, is_whole).await?;
+    Ok(())
+}
+
+/// Of broker 0.
+pub async fn resident_bytes(cluster: &LocalCluster) -> Result<u64, Failure> {
+    const METRIC: &str = "process_resident_memory_bytes";
+    let (_, monitoring) = cluster.plan.ports.brokers[0];
+    let response = Http::default().get(&format!("http://127.0.0.1:{monitoring}/metrics")).await?;
+    let resident = samples(&response.text(), METRIC).first().map(|sample| sample.value as u64);
+    resident.ok_or_else(|| Failure::new(1, format!("broker 0 does not report {METRIC}")))
 }

@@ -3,10 +3,9 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{
-    BatchOperation, Precondition, RequestId, Revision, batch_operation, precondition,
-};
-use evenkeel_protocol::{PartitionId, partition_of};
+use evenkeel_protocol::v1::{Precondition, RequestId, Revision, precondition};
+use evenkeel_protocol::v2::{BatchOperation, batch_operation};
+use evenkeel_protocol::{PartitionId, TTL_MS};
 
 use crate::options::Limits;
 use crate::refusals::Refusal;
@@ -62,22 +61,33 @@ impl Limits {
         operation: &BatchOperation,
         at: impl Display,
     ) -> Result<(), Refusal> {
-        let key = key_of(operation).ok_or_else(|| {
-            let problem = format!("{at}operation is neither put nor delete; set one");
+        let key = operation.key().ok_or_else(|| {
+            let problem = format!("{at}operation is missing or unknown; set put or delete, or in evenkeel.v2 check, touch or increment");
             Refusal::invalid("EMPTY_OPERATION", format!("{at}operation"), problem)
         })?;
         self.check_key(key, format_args!("{at}key"))?;
-        if let Some(batch_operation::Operation::Put(put)) = &operation.operation {
-            self.check_value(&put.value, format_args!("{at}value"))?;
+        self.check_value(operation.value(), format_args!("{at}value"))?;
+        if let Some(ttl_ms) = operation.ttl_ms().filter(|ttl_ms| !TTL_MS.contains(ttl_ms)) {
+            let problem = format!("a TTL of {ttl_ms} ms is out of range; give 1 second to 365 days, or none");
+            return Err(Refusal::invalid("BAD_TTL", format!("{at}ttl_ms"), problem));
         }
-        check_precondition(precondition_of(operation), &at)
+        if matches!(operation.operation, Some(batch_operation::Operation::Check(_)))
+            && operation.precondition().is_none()
+        {
+            return Err(Refusal::invalid(
+                "BAD_PRECONDITION",
+                format!("{at}precondition"),
+                "a check has no condition, and would always pass; give one",
+            ));
+        }
+        check_precondition(operation.precondition(), &at)
     }
 
     /// Checks a whole batch: not empty, within the limits, and all in one partition, which is returned.
     pub(crate) fn check_batch(
         &self,
         operations: &[BatchOperation],
-        partitions_count: u32,
+        partition_of: impl Fn(&[u8]) -> PartitionId,
     ) -> Result<PartitionId, Refusal> {
         if operations.len() > OPERATIONS_MAX {
             let problem = format!(
@@ -90,16 +100,17 @@ impl Limits {
         let mut bytes = 0;
         for (index, operation) in operations.iter().enumerate() {
             self.check_operation(operation, format_args!("operations[{index}]."))?;
-            let Some(key) = key_of(operation) else { continue };
-            bytes += bytes_of(operation);
-            let partition = partition_of(key, partitions_count);
+            let Some(key) = operation.key() else { continue };
+            bytes += key.len() + operation.value().len();
+            let partition = partition_of(key);
             match first {
                 None => first = Some((key, partition)),
                 Some((_, expected)) if expected == partition => {}
                 Some((expected_key, expected)) => {
                     let problem = format!(
                         "keys of a batch must belong to one partition: \"{}\" belongs to partition {expected}, \
-                         \"{}\" to partition {partition}; send them apart",
+                         \"{}\" to partition {partition}; send them apart, or keep such keys together under a new \
+                         prefix with `evenkeel colocate add PREFIX`",
                         expected_key.escape_ascii(),
                         key.escape_ascii(),
                     );
@@ -139,30 +150,6 @@ pub(crate) fn check_request_id(given: Option<&RequestId>) -> Result<(), Refusal>
     Err(Refusal::invalid("BAD_REQUEST_ID", format!("request_id.{left_out}"), problem))
 }
 
-/// The key that an operation is about.
-pub(crate) fn key_of(operation: &BatchOperation) -> Option<&Bytes> {
-    match operation.operation.as_ref()? {
-        batch_operation::Operation::Put(put) => Some(&put.key),
-        batch_operation::Operation::Delete(delete) => Some(&delete.key),
-    }
-}
-
-/// The condition of an operation, if it has one.
-pub(crate) fn precondition_of(operation: &BatchOperation) -> Option<&Precondition> {
-    match operation.operation.as_ref()? {
-        batch_operation::Operation::Put(put) => put.precondition.as_ref(),
-        batch_operation::Operation::Delete(delete) => delete.precondition.as_ref(),
-    }
-}
-
-fn bytes_of(operation: &BatchOperation) -> usize {
-    match &operation.operation {
-        Some(batch_operation::Operation::Put(put)) => put.key.len() + put.value.len(),
-        Some(batch_operation::Operation::Delete(delete)) => delete.key.len(),
-        None => 0,
-    }
-}
-
 fn check_precondition(precondition: Option<&Precondition>, at: &impl Display) -> Result<(), Refusal> {
     let problem = match precondition.map(|given| given.condition.as_ref()) {
         Some(Some(precondition::Condition::MustNotExist(false))) => {
@@ -186,7 +173,9 @@ fn check_precondition(precondition: Option<&Precondition>, at: &impl Display) ->
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::{BatchDelete, BatchPut};
+    use evenkeel_protocol::partition_of;
+    use evenkeel_protocol::v1::BatchDelete;
+    use evenkeel_protocol::v2::BatchPut;
 
     use super::*;
 
@@ -197,6 +186,7 @@ mod tests {
             key: Bytes::copy_from_slice(key.as_bytes()),
             value: Bytes::copy_from_slice(value.as_bytes()),
             precondition: None,
+            ttl_ms: None,
         };
         BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }
     }
@@ -257,7 +247,8 @@ mod tests {
             .map(|byte| char::from(byte).to_string())
             .find(|key| partition_of(key.as_bytes(), 2) != partition_of(b"a", 2))
             .unwrap();
-        let refusal = LIMITS.check_batch(&[put("a", "1"), put(&other, "2")], 2).unwrap_err();
+        let refusal =
+            LIMITS.check_batch(&[put("a", "1"), put(&other, "2")], |key| partition_of(key, 2)).unwrap_err();
         assert_eq!(reason(&refusal), "SEVERAL_PARTITIONS");
         let text = refusal.to_string();
         for (key, partition) in [("a", partition_of(b"a", 2)), (&other, partition_of(other.as_bytes(), 2))] {
@@ -268,14 +259,27 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_as_a_whole_and_never_empty() {
-        assert_eq!(reason(&LIMITS.check_batch(&[], 1).unwrap_err()), "EMPTY_BATCH");
+        assert_eq!(reason(&LIMITS.check_batch(&[], |key| partition_of(key, 1)).unwrap_err()), "EMPTY_BATCH");
         let batch = [put("a", "12345678"), put("b", "12345678")];
-        assert_eq!(reason(&LIMITS.check_batch(&batch, 1).unwrap_err()), "BATCH_TOO_LARGE");
-        assert_eq!(LIMITS.check_batch(&batch[..1], 1), Ok(PartitionId(1)));
+        assert_eq!(
+            reason(&LIMITS.check_batch(&batch, |key| partition_of(key, 1)).unwrap_err()),
+            "BATCH_TOO_LARGE"
+        );
+        assert_eq!(LIMITS.check_batch(&batch[..1], |key| partition_of(key, 1)), Ok(PartitionId(1)));
         let tight = Limits { batch_bytes_max: 8, ..LIMITS };
-        assert_eq!(tight.check_batch(&batch[..1], 1), Ok(PartitionId(1)), "its value is not too large");
+        assert_eq!(
+            tight.check_batch(&batch[..1], |key| partition_of(key, 1)),
+            Ok(PartitionId(1)),
+            "its value is not too large"
+        );
         let many = vec![BatchOperation { operation: None }; OPERATIONS_MAX + 1];
-        assert_eq!(reason(&LIMITS.check_batch(&many, 1).unwrap_err()), "TOO_MANY_OPERATIONS");
-        assert_eq!(reason(&LIMITS.check_batch(&many[1..], 1).unwrap_err()), "EMPTY_OPERATION");
+        assert_eq!(
+            reason(&LIMITS.check_batch(&many, |key| partition_of(key, 1)).unwrap_err()),
+            "TOO_MANY_OPERATIONS"
+        );
+        assert_eq!(
+            reason(&LIMITS.check_batch(&many[1..], |key| partition_of(key, 1)).unwrap_err()),
+            "EMPTY_OPERATION"
+        );
     }
 }

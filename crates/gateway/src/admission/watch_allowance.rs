@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use evenkeel_protocol::v1::{WatchEvent, WatchResponse};
+use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -98,7 +98,7 @@ impl WatchAllowance {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::Record;
+    use evenkeel_protocol::v2::Record;
 
     use super::*;
 

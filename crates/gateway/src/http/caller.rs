@@ -13,6 +13,7 @@ use super::operation::{Operation, get};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/cluster/v2/caller", show)
+            .keyed()
             .named("caller", "The name and the roles of whoever asks")
             .json::<api::Caller>(200, "The caller"),
     ]

@@ -24,12 +24,13 @@ use super::errors::{
     BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE, UNAVAILABLE, problem, problem_with,
     store_failed,
 };
+use super::map_json;
 use super::operation::{Operation, delete, get, integer_from, post, string, switch};
 use super::rebalance::{dry_run, idempotency_key, idempotency_key_schema};
 use super::rules::Rules;
 use super::state::{HttpState, LastChange, SharedState};
-use super::{json_body, map_json};
 use crate::http::rebalance::is_dry_run;
+use crate::json_body;
 
 pub(super) const CHANGES_PATH: &str = "/cluster/v2/changes";
 pub(super) const ACCEPT_LOSS_PATH: &str = "/cluster/v2/accept-loss";

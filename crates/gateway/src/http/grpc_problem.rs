@@ -49,6 +49,8 @@ pub(super) fn http_status(status: &Status) -> StatusCode {
         (Code::FailedPrecondition, _) => StatusCode::CONFLICT,
         (Code::NotFound, "MEMBER_GONE") => StatusCode::GONE,
         (Code::NotFound, _) => StatusCode::NOT_FOUND,
+        (Code::PermissionDenied, _) => StatusCode::FORBIDDEN,
+        (Code::Unauthenticated, _) => StatusCode::UNAUTHORIZED,
         (Code::OutOfRange, _) => StatusCode::GONE,
         (Code::ResourceExhausted, "DISK_FULL") => StatusCode::INSUFFICIENT_STORAGE,
         (Code::ResourceExhausted, _) => StatusCode::TOO_MANY_REQUESTS,

@@ -13,6 +13,7 @@
 mod activity;
 mod actuator;
 mod audit;
+mod batch;
 mod brokers;
 mod caller;
 mod changes;
@@ -25,7 +26,6 @@ mod event_streams;
 mod exporting;
 mod grpc_problem;
 mod health;
-mod json_body;
 mod map_json;
 mod openapi;
 mod openapi_page;

@@ -66,7 +66,7 @@ pub(super) fn document(sections: Vec<Section>) -> OpenApi {
 /// Adds the schemas and the shared errors that the operation refers to to `components`.
 fn describe(mut operation: Operation, components: &mut Components) -> path::OperationBuilder {
     let mut described = match operation.rules.need {
-        Need::Role(role) => {
+        Need::Keyed(role) | Need::Role(role) => {
             operation = operation.errors(&[UNAUTHENTICATED, FORBIDDEN]).with_schema::<Problem>();
             operation.request.extensions(Some(extension("x-evenkeel-role", role.name())))
         }

@@ -5,6 +5,7 @@ use axum::handler::Handler;
 use axum::http::Method;
 use axum::routing::{self, MethodRouter};
 use evenkeel_api::problem::Problem;
+use evenkeel_transport::Need;
 use utoipa::ToSchema;
 use utoipa::openapi::path::{self, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
@@ -90,6 +91,14 @@ impl Operation {
 
     pub(super) fn under(self, rules: Rules) -> Self {
         Self { rules, ..self }
+    }
+
+    /// Admits tokens that are limited to prefixes. The handler must check every key.
+    pub(super) fn keyed(mut self) -> Self {
+        if let Need::Role(role) = self.rules.need {
+            self.rules.need = Need::Keyed(role);
+        }
+        self
     }
 
     /// Serves it on these ports in place of the API port.

@@ -21,8 +21,8 @@ use evenkeel_transport::Role;
 use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tonic::Status;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Status};
 use utoipa::openapi::Content;
 
 use super::errors::{BAD_REQUEST, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE};
@@ -31,16 +31,19 @@ use super::query::{Parameters, decoded};
 use super::rebalance::dry_run;
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
-use super::{esc, event_streams, grpc_problem, json_body, pools_json};
+use super::{esc, event_streams, grpc_problem, pools_json};
 use crate::admission::responses::with_permit_in_bytes;
 use crate::http::rebalance::is_dry_run;
+use crate::json_body;
 use crate::refusals::Refusal;
+use crate::rights::Rights;
 
 pub(super) const FENCE_HEADER: &str = "Evenkeel-Fence";
 const GONE: &str = "The member has expired or left (MEMBER_GONE): unload everything, and join with a new id";
 
 pub(super) fn operations() -> Vec<Operation> {
-    let of_pool = |operation: Operation| operation.path_parameter("pool", string(), "The pool's name");
+    let of_pool =
+        |operation: Operation| operation.keyed().path_parameter("pool", string(), "The pool's name");
     let of_member = |operation| of_pool(operation).path_parameter("memberId", string(), "As given to join");
     let intervening =
         |operation: Operation| operation.json::<Pool>(200, "The pool afterwards").errors(&[NOT_FOUND]);
@@ -118,7 +121,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("moveShard", "Moves one shard to a member")
             .json_body::<MoveShard>("The shard and its next owner")
             .errors(&[TOO_LARGE]),
-        fence_parameter(put("/v1/fence", raise, Rules::role(Role::Write)))
+        fence_parameter(put("/v1/fence", raise, Rules::role(Role::Write)).keyed())
             .named("raiseFence", "Makes partitions refuse the writes of a shard's earlier owners")
             .json_body::<RaiseFence>("Which partitions. No body means all")
             .json::<FenceRaised>(200, "Where it is raised")
@@ -137,15 +140,8 @@ pub(super) fn fence_parameter(operation: Operation) -> Operation {
     operation.header(FENCE_HEADER, string(), description)
 }
 
-/// The fence that the headers name, if any, once a pool has confirmed it.
-pub(super) async fn checked_fence(state: &HttpState, headers: &HeaderMap) -> Result<Option<Fence>, Refusal> {
-    match fence(headers)? {
-        Some(fence) => state.pools.checked(fence).await.map(Some),
-        None => Ok(None),
-    }
-}
-
-fn fence(headers: &HeaderMap) -> Result<Option<Fence>, Refusal> {
+/// The fence that the headers name, if any.
+pub(super) fn fence(headers: &HeaderMap) -> Result<Option<Fence>, Refusal> {
     let mut given = headers.get_all(FENCE_HEADER).iter();
     let Some(first) = given.next() else { return Ok(None) };
     let fence = first.to_str().ok().and_then(|text| text.parse().ok()).filter(|_| given.next().is_none());
@@ -175,7 +171,7 @@ fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, Refusal> {
     json_body::object(body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))
 }
 
-fn required<T: DeserializeOwned>(body: &[u8], fields: &str) -> Result<T, Refusal> {
+pub(super) fn required<T: DeserializeOwned>(body: &[u8], fields: &str) -> Result<T, Refusal> {
     parsed(body)?.ok_or_else(|| {
         Refusal::invalid("BAD_BODY", "body", format!("body: send a JSON object with {fields}"))
     })
@@ -189,7 +185,7 @@ fn no_content(uri: &Uri, done: Result<(), Refusal>) -> Response {
 }
 
 /// Responds with JSON, which is held against the budget of unread responses.
-async fn respond<T: Serialize>(
+pub(super) async fn respond<T: Serialize>(
     state: &HttpState,
     uri: &Uri,
     work: impl Future<Output = Result<T, Status>>,
@@ -218,20 +214,23 @@ async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
     respond(&state, &uri, listed).await
 }
 
-async fn show(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) -> Response {
+async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> Response {
     if event_streams::are_accepted(&headers) {
-        return watch(&state, &uri).await.unwrap_or_else(|status| grpc_problem::response(&status, &uri));
+        return watch(&state, &rights, &uri)
+            .await
+            .unwrap_or_else(|status| grpc_problem::response(&status, &uri));
     }
     let found = async {
         let (pool, _) = names_only(&uri)?;
+        rights.check(Role::Read, &pool)?;
         Ok(state.pools.pools.get(&pool).await.map_err(Refusal::from)?)
     };
     respond(&state, &uri, found).await
 }
 
-async fn watch(state: &HttpState, uri: &Uri) -> Result<Response, Status> {
+async fn watch(state: &HttpState, rights: &Rights, uri: &Uri) -> Result<Response, Status> {
     let (pool, _) = names_only(uri)?;
-    let pools = state.pools.follow(Request::new(WatchPoolRequest { pool })).await?.into_inner();
+    let pools = state.pools.follow(rights.request(WatchPoolRequest { pool })).await?.into_inner();
     let instance = uri.path().to_owned();
     let events = pools.map(move |pool| {
         let event = match pool {
@@ -257,35 +256,35 @@ async fn remove(State(state): State<SharedState>, uri: Uri) -> Response {
     no_content(&uri, removed.await)
 }
 
-async fn join(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+async fn join(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> Response {
     let joined = async {
         let (pool, _) = names_only(&uri)?;
         let join: JoinPool = required(&body, "memberId, name and shards")?;
         let confirms = MetadataValue::from_static(if join.confirms_offers { "true" } else { "false" });
-        let mut request = Request::new(pools_json::join(pool, join));
+        let mut request = rights.request(pools_json::join(pool, join));
         request.metadata_mut().insert(CONFIRMS_OFFERS, confirms);
         state.pools.join(request).await.map(assignment)
     };
     respond(&state, &uri, joined).await
 }
 
-async fn heartbeat(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+async fn heartbeat(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> Response {
     let renewed = async {
         let (pool, member_id) = names_only(&uri)?;
         let heartbeat = pools_json::heartbeat(pool, member_id, parsed(&body)?.unwrap_or_default());
-        state.pools.heartbeat(Request::new(heartbeat)).await.map(assignment)
+        state.pools.heartbeat(rights.request(heartbeat)).await.map(assignment)
     };
     respond(&state, &uri, renewed).await
 }
 
-async fn await_assignment(State(state): State<SharedState>, uri: Uri) -> Response {
+async fn await_assignment(State(state): State<SharedState>, rights: Rights, uri: Uri) -> Response {
     let awaited = async {
         let ((pool, member_id), parameters) =
             (names(&uri)?, Parameters::of(&uri, &["afterRevision", "waitMs"])?);
         let (after_revision, wait_ms) =
             (from_zero(&parameters, "afterRevision")?, from_zero(&parameters, "waitMs")?);
         let request = AwaitAssignmentRequest { pool, member_id, after_revision, wait_ms };
-        state.pools.await_assignment(Request::new(request)).await.map(assignment)
+        state.pools.await_assignment(rights.request(request)).await.map(assignment)
     };
     respond(&state, &uri, awaited).await
 }
@@ -319,22 +318,30 @@ async fn rebalance(State(state): State<SharedState>, uri: Uri, body: Bytes) -> R
     respond(&state, &uri, rebalanced).await
 }
 
-async fn raise(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
+async fn raise(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
     let raised = async {
         Parameters::of(&uri, &[])?;
         let fence = Some(fence(&headers)?.ok_or_else(bad_fence)?);
         let RaiseFence { partition_ids, keys } = parsed(&body)?.unwrap_or_default();
         let request =
             RaiseFenceRequest { fence, partition_ids, keys: keys.into_iter().map(Into::into).collect() };
-        let partition_ids = state.pools.raise_fence(Request::new(request)).await?.into_inner().partition_ids;
+        let partition_ids =
+            state.pools.raise_fence(rights.request(request)).await?.into_inner().partition_ids;
         Ok(FenceRaised { partition_ids })
     };
     respond(&state, &uri, raised).await
 }
 
-async fn report_failure(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+async fn report_failure(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> Response {
     let reported = async {
         let (pool, member_id) = names_only(&uri)?;
+        rights.check(Role::Write, &pool)?;
         let FailureReport { grant, error } = required(&body, "grant and error")?;
         let grant = Some(v1::Grant { shard: grant.shard, token: grant.token });
         Ok(state.pools.pools.report_failure(v2::FailureReport { pool, member_id, grant, error }).await?)

@@ -11,13 +11,14 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::Reason;
 use evenkeel_api::records::{Deleted, RecordPage, WatchError, Written};
-use evenkeel_protocol::v1::records_server::Records;
-use evenkeel_protocol::v1::{DeleteRequest, GetRequest, ListRequest, PutRequest, RequestId};
+use evenkeel_protocol::v2::{BatchPut, WriteRequest, batch_operation};
+
+use evenkeel_protocol::v1::{BatchDelete, GetRequest, ListRequest, RequestId};
 use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
 use evenkeel_server::http::RouteInput;
 use evenkeel_transport::Role;
-use tonic::{Request, Status};
-use utoipa::openapi::Content;
+use tonic::Status;
+use utoipa::openapi::{Content, KnownFormat, SchemaFormat};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::entity_tags::{ReadConditions, ReadOutcome, TagKind};
@@ -33,8 +34,9 @@ use super::state::{HttpState, SharedState};
 use super::{event_streams, grpc_problem, pools, watches};
 use crate::admission::responses::with_permit_in_bytes;
 use crate::records::cluster_identity::uuid_to_issue;
-use crate::records::service::RecordsService;
+use crate::records::service::{RecordsService, WriteMethod};
 use crate::refusals::Refusal;
+use crate::rights::Rights;
 
 const POSITION: &str = "evenkeel-position";
 const PARTITION: &str = "evenkeel-partition";
@@ -44,7 +46,8 @@ const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 pub(super) fn operations() -> Vec<Operation> {
     let (v1, v2) = (TagKind::Version, TagKind::Revision);
     let in_v1 = "Like /v2/records/{key}, but the ETag is the version, which restarts at 1 after a delete or a restore.";
-    let too_low = "If-Match needs cluster version 0.2 (CLUSTER_VERSION_TOO_LOW); nothing was written";
+    let too_low =
+        "If-Match needs cluster version 0.2, and ttlMs 0.4 (CLUSTER_VERSION_TOO_LOW); nothing was written";
     let not_modified = describe_read("/v2/records/{*key}", "readRecordV2", v2)
         .response(304, "The record has an ETag that If-None-Match names");
     let operations = [
@@ -62,6 +65,11 @@ pub(super) fn operations() -> Vec<Operation> {
             )
             .problem(412, "The record has no ETag that If-Match names"),
         describe_write("/v2/records/{*key}", "writeRecordV2", v2)
+            .query(
+                "ttlMs",
+                integer_from(1_000),
+                "The record expires after this many milliseconds, up to 365 days",
+            )
             .problem(
                 415,
                 "The body has a Content-Encoding, and would be stored undecoded; nothing was written",
@@ -73,7 +81,9 @@ pub(super) fn operations() -> Vec<Operation> {
         describe_write("/v1/records/{*key}", "writeRecord", v1).description(in_v1),
         describe_delete("/v1/records/{*key}", "deleteRecord", v1).description(in_v1),
     ];
-    operations.map(|operation| operation.errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE])).into()
+    operations
+        .map(|operation| operation.keyed().errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE]))
+        .into()
 }
 
 fn describe_list(path: &'static str, id: &str) -> Operation {
@@ -113,8 +123,15 @@ fn describe_read(path: &'static str, id: &str, tags: TagKind) -> Operation {
     let operation = consistency_parameter(key_parameter(get(path, read)))
         .named(id, "Reads the value of a record")
         .response(200, "The value")
-        .content(OCTET_STREAM, Content::default());
-    record_headers(operation, tags).errors(&[NOT_FOUND])
+        .content(OCTET_STREAM, any_bytes());
+    record_headers(operation, tags)
+        .response_header("Evenkeel-Ttl-Ms", string(), "Its TTL. Absent if it is permanent")
+        .response_header(
+            "Evenkeel-Expires-In-Ms",
+            string(),
+            "About how much of that is left. Absent if it is permanent",
+        )
+        .errors(&[NOT_FOUND])
 }
 
 fn write_rules(path: &str) -> Rules {
@@ -129,7 +146,7 @@ fn write_rules(path: &str) -> Rules {
 fn describe_write(path: &'static str, id: &str, tags: TagKind) -> Operation {
     let operation = write_parameters(put(path, write, write_rules(path)), tags)
         .named(id, "Writes a record")
-        .body(OCTET_STREAM, Content::default(), "The value: any bytes, or none")
+        .body(OCTET_STREAM, any_bytes(), "The value: any bytes, or none")
         .errors(&[TOO_LARGE]);
     let operation = record_headers(operation.json::<Written>(200, "The record was replaced"), tags);
     record_headers(operation.json::<Written>(201, "The record was created"), tags)
@@ -139,6 +156,11 @@ fn describe_delete(path: &'static str, id: &str, tags: TagKind) -> Operation {
     write_parameters(delete(path, remove, write_rules(path)), tags)
         .named(id, "Deletes a record")
         .json::<Deleted>(200, "The record was deleted, or did not exist")
+}
+
+/// Generators make no body without a schema.
+fn any_bytes() -> Content {
+    Content::new(Some(string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)))))
 }
 
 fn key_parameter(operation: Operation) -> Operation {
@@ -206,7 +228,7 @@ async fn ready(state: &HttpState, tags: TagKind) -> &RecordsService {
     &state.records
 }
 
-async fn read(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) -> Response {
+async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> Response {
     let tags = TagKind::of_path(uri.path());
     let conditions = match ReadConditions::of(tags, &headers) {
         Ok(conditions) => conditions,
@@ -215,7 +237,7 @@ async fn read(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) ->
     let found = async {
         let parameters = Parameters::of(&uri, &["consistency"])?;
         let request = GetRequest { key: key(&uri)?, consistency: parameters.consistency()?.into() };
-        ready(&state, tags).await.get(Request::new(request)).await
+        ready(&state, tags).await.get(rights.request(request)).await
     };
     let (_, found, mut extensions) = match found.await {
         Ok(found) => found.into_parts(),
@@ -238,6 +260,10 @@ async fn read(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) ->
             return problem_with(StatusCode::PRECONDITION_FAILED, &uri, detail, Reason::PreconditionFailed);
         }
     };
+    if record.ttl_ms > 0 {
+        response.headers_mut().insert("evenkeel-ttl-ms", record.ttl_ms.into());
+        response.headers_mut().insert("evenkeel-expires-in-ms", record.expires_in_ms.into());
+    }
     let tag = tags.etag(record.version, revision);
     add_headers(response.headers_mut(), tags, tag, record.position, record.partition_id);
     response
@@ -245,6 +271,7 @@ async fn read(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) ->
 
 async fn write(
     State(state): State<SharedState>,
+    rights: Rights,
     uri: Uri,
     method: Method,
     headers: HeaderMap,
@@ -252,24 +279,39 @@ async fn write(
 ) -> Response {
     let tags = TagKind::of_path(uri.path());
     let written = async {
-        Parameters::of(&uri, &[])?;
+        let parameters = Parameters::of(&uri, if tags == TagKind::Revision { &["ttlMs"] } else { &[] })?;
+        let bad_ttl = || {
+            Refusal::invalid(
+                "BAD_TTL",
+                "ttlMs",
+                "ttlMs: write a whole number of milliseconds, from 1 second to 365 days",
+            )
+        };
+        let ttl_ms = parameters
+            .given("ttlMs")
+            .map(|given| String::from_utf8_lossy(given).parse().map_err(|_| bad_ttl()))
+            .transpose()?;
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
-        let request_id = request_id(&headers, &method, &key, &value)?;
-        let fence = pools::checked_fence(&state, &headers).await?;
-        let request = Request::new(PutRequest { key, value, precondition, request_id });
-        Ok::<_, Status>(ready(&state, tags).await.put_fenced(request, fence).await?.into_inner())
+        let request_id = request_id(&headers, &method, &key, &value, ttl_ms)?;
+        let operations =
+            vec![batch_operation::Operation::Put(BatchPut { key, value, precondition, ttl_ms }).into()];
+        let request = rights.request(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
+        ready(&state, tags).await;
+        state.pools.write_fenced(WriteMethod::Put, request).await
     };
     match written.await {
         Ok(written) => {
-            let status = if written.version == 1 { StatusCode::CREATED } else { StatusCode::OK };
+            let version = written.results[0].version;
+            let status = if version == 1 { StatusCode::CREATED } else { StatusCode::OK };
             let body = Written {
                 partition_id: written.partition_id,
                 position: written.position,
                 revision: revision_text(written.revision),
-                version: written.version,
+                version,
+                token: (written.token > 0).then_some(written.token),
             };
             let mut response = (status, Json(body)).into_response();
-            let tag = tags.etag(written.version, written.revision.map(Revision::from));
+            let tag = tags.etag(version, written.revision.map(Revision::from));
             add_headers(response.headers_mut(), tags, tag, written.position, written.partition_id);
             response
         }
@@ -277,19 +319,25 @@ async fn write(
     }
 }
 
-async fn remove(State(state): State<SharedState>, uri: Uri, method: Method, headers: HeaderMap) -> Response {
+async fn remove(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    method: Method,
+    headers: HeaderMap,
+) -> Response {
     let tags = TagKind::of_path(uri.path());
     let removed = async {
         Parameters::of(&uri, &[])?;
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
-        let request_id = request_id(&headers, &method, &key, &[])?;
-        let fence = pools::checked_fence(&state, &headers).await?;
-        let request = Request::new(DeleteRequest { key, precondition, request_id });
-        Ok::<_, Status>(state.records.delete_fenced(request, fence).await?.into_inner())
+        let request_id = request_id(&headers, &method, &key, &[], None)?;
+        let operations = vec![batch_operation::Operation::Delete(BatchDelete { key, precondition }).into()];
+        let request = rights.request(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
+        state.pools.write_fenced(WriteMethod::Delete, request).await
     };
     match removed.await {
         Ok(removed) => Json(Deleted {
-            existed: removed.existed,
+            existed: removed.results[0].existed,
             partition_id: removed.partition_id,
             position: removed.position,
         })
@@ -298,11 +346,16 @@ async fn remove(State(state): State<SharedState>, uri: Uri, method: Method, head
     }
 }
 
-async fn list_or_watch(State(state): State<SharedState>, uri: Uri, headers: HeaderMap) -> Response {
+async fn list_or_watch(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Response {
     let tags = TagKind::of_path(uri.path());
     let records = ready(&state, tags).await;
     if event_streams::are_accepted(&headers) {
-        return watches::watch(records, &uri, &headers).await;
+        return watches::watch(records, &rights, &uri, &headers).await;
     }
     let listed = async {
         let parameters = Parameters::of(&uri, &["prefix", "limit", "pageToken", "consistency", "partition"])?;
@@ -313,9 +366,10 @@ async fn list_or_watch(State(state): State<SharedState>, uri: Uri, headers: Head
             page_token: page_token(&parameters.bytes("pageToken"))?,
             consistency: parameters.consistency()?.into(),
         };
-        let (_, page, _permit) = records.list(Request::new(request)).await?.into_parts();
+        let (_, page, _permit) = records.list(rights.request(request), false).await?.into_parts();
         let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
-        let positions = Cursor::of_list(&page).map(|cursor| Cursor { cluster, ..cursor }.to_string());
+        let positions = Cursor::of_positions(&page.cluster_uuid, &page.positions)
+            .map(|cursor| Cursor { cluster, ..cursor }.to_string());
         let page = RecordPage {
             next_page_token: token_text(&page.next_page_token),
             positions,
@@ -343,11 +397,12 @@ fn key(uri: &Uri) -> Result<Bytes, Refusal> {
 
 /// The request id that an `Idempotency-Key` stands for. It depends on the whole request: if a client sends
 /// something else with the same key, that is applied, and never gets the response to another request.
-fn request_id(
+pub(super) fn request_id(
     headers: &HeaderMap,
     method: &Method,
     key: &[u8],
     value: &[u8],
+    ttl_ms: Option<u64>,
 ) -> Result<Option<RequestId>, Refusal> {
     let Some(given) = headers.get("idempotency-key") else { return Ok(None) };
     let given = given.as_bytes();
@@ -364,6 +419,9 @@ fn request_id(
     {
         hash.update(&(part.len() as u64).to_le_bytes());
         hash.update(part);
+    }
+    if let Some(ttl_ms) = ttl_ms {
+        hash.update(&ttl_ms.to_le_bytes());
     }
     Ok(Some(RequestId { client_id: hash.digest(), sequence: 1 }))
 }
@@ -394,7 +452,7 @@ mod tests {
     #[test]
     fn an_idempotency_key_stands_for_one_request_only() {
         let of = |key: &'static str, method: Method, record: &[u8], value: &[u8]| {
-            request_id(&headers(&[("idempotency-key", key)]), &method, record, value)
+            request_id(&headers(&[("idempotency-key", key)]), &method, record, value, None)
                 .unwrap()
                 .unwrap()
                 .client_id
@@ -409,7 +467,7 @@ mod tests {
             of("a", Method::PUT, b"kv", b""),
         ];
         assert!(!others.contains(&first));
-        assert_eq!(request_id(&headers(&[]), &Method::PUT, b"k", b"v"), Ok(None));
-        assert!(request_id(&headers(&[("idempotency-key", "")]), &Method::PUT, b"k", b"v").is_err());
+        assert_eq!(request_id(&headers(&[]), &Method::PUT, b"k", b"v", None), Ok(None));
+        assert!(request_id(&headers(&[("idempotency-key", "")]), &Method::PUT, b"k", b"v", None).is_err());
     }
 }

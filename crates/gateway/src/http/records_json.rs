@@ -7,21 +7,27 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use evenkeel_api::records::Record;
-use evenkeel_protocol::Revision;
 use evenkeel_protocol::v1;
+use evenkeel_protocol::{Revision, v2};
 
 use crate::refusals::Refusal;
 
 /// A record with its value.
-pub(super) fn record_json(record: &v1::Record) -> Record {
+pub(super) fn record_json(record: &v2::Record) -> Record {
     let (value, value_base64) = text_or_base64(&record.value);
-    Record { value, value_base64, revision: Some(revision_text(record.revision)), ..deleted_json(record) }
+    Record {
+        value,
+        value_base64,
+        ttl_ms: (record.ttl_ms > 0).then_some(record.ttl_ms),
+        revision: Some(revision_text(record.revision)),
+        ..deleted_json(record)
+    }
 }
 
 /// A deleted record has neither a value nor a revision.
-pub(super) fn deleted_json(record: &v1::Record) -> Record {
+pub(super) fn deleted_json(record: &v2::Record) -> Record {
     let (key, key_base64) = text_or_base64(&record.key);
-    let v1::Record { partition_id, position, version, .. } = *record;
+    let v2::Record { partition_id, position, version, .. } = *record;
     Record { key, key_base64, partition_id, position, version, ..Record::default() }
 }
 
@@ -59,7 +65,7 @@ mod tests {
 
     #[test]
     fn text_is_shown_as_text_and_other_bytes_in_base64() {
-        let record = v1::Record {
+        let record = v2::Record {
             key: Bytes::from_static(b"a"),
             value: Bytes::from_static(b"\xff"),
             version: 3,

@@ -46,7 +46,11 @@ fn sections() -> Vec<Section> {
         operations: modules.iter().flat_map(|operations| operations()).map(event_streams::adapt).collect(),
     };
     vec![
-        section("Records", "Read, write, list and watch records.", &[records::operations]),
+        section(
+            "Records",
+            "Read, write, list and watch records.",
+            &[records::operations, super::batch::operations],
+        ),
         section("Pools", "Share out work among processes, and fence their writes.", &[pools::operations]),
         section(
             "Cluster",

@@ -33,6 +33,7 @@ pub(super) type SharedState = Arc<HttpState>;
 /// The parts of the gateway that handlers use.
 #[derive(Clone)]
 pub(crate) struct HttpState {
+    pub(crate) colocations: crate::colocations::Colocations,
     pub(crate) topology: watch::Receiver<SharedTopology>,
     pub(crate) rebalancer: Rebalancer,
     pub(crate) changes: Changes,

@@ -39,9 +39,11 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/v2/topology", show)
+            .keyed()
             .named("topology", "Brokers, their partitions and roles, in Zeebe's format")
             .json::<Topology>(200, "The topology"),
         get("/cluster/v2/topology/events", events)
+            .keyed()
             .named("topologyEvents", "Follows the cluster as it changes")
             .text("text/event-stream", "Events: snapshot (a ClusterSnapshot) and changed (ClusterChanges)")
             .with_schema::<ClusterSnapshot>()

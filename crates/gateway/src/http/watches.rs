@@ -23,14 +23,15 @@ use axum::response::{IntoResponse, Response};
 use evenkeel_api::records::WatchError;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::records_server::Records;
-use evenkeel_protocol::v1::{WatchEvent, WatchRequest, WatchResponse, watch_event};
+use evenkeel_protocol::v1::{WatchRequest, watch_event};
+use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
 use evenkeel_protocol::{ClusterUuid, Cursor};
 use evenkeel_server::http::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_chunks};
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Request, Status};
+use tonic::Status;
 
 use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
@@ -39,6 +40,7 @@ use super::records_json::{deleted_json, record_json};
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
+use crate::rights::Rights;
 
 /// Keeps proxies from closing an idle stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -55,12 +57,17 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// What fits into a request's header besides the rest of it.
 const ID_BYTES_MAX: usize = HEADER_BYTES_MAX - (16 << 10);
 
-type Changes = <RecordsService as Records>::WatchStream;
+type Changes = crate::records::service::WatchStream;
 
 /// Streams the changes of keys with a prefix, after `Last-Event-ID` or from now on.
-pub(super) async fn watch(records: &RecordsService, uri: &Uri, headers: &HeaderMap) -> Response {
+pub(super) async fn watch(
+    records: &RecordsService,
+    rights: &Rights,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Response {
     let sent = LargeMessage::default();
-    match start(records, uri, headers, sent.unsent()).await {
+    match start(records, rights, uri, headers, sent.unsent()).await {
         Ok(stream) => response(stream, sent),
         Err(status) => grpc_problem::response(&status, uri),
     }
@@ -76,6 +83,7 @@ fn response(stream: EventStream, sent: LargeMessage) -> Response {
 
 async fn start(
     records: &RecordsService,
+    rights: &Rights,
     uri: &Uri,
     headers: &HeaderMap,
     unsent: Unsent,
@@ -93,7 +101,7 @@ async fn start(
     })?;
     let (prefix, after) = (parameters.bytes("prefix"), cursor.after());
     let cluster_uuid = ClusterUuid::to_wire(cursor.cluster);
-    let mut request = Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
+    let mut request = rights.request(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
     request.extensions_mut().insert(unsent);
     let changes = records.watch(request).await?.into_inner();
     let partitions = records.partitions_known();
@@ -253,7 +261,13 @@ impl EventStream {
         };
         let record = event.record.as_ref()?;
         let (name, data) = match event.kind() {
-            watch_event::Kind::Delete => ("delete", deleted_json(record)),
+            watch_event::Kind::Delete => (
+                "delete",
+                evenkeel_api::records::Record {
+                    expired: event.expired.then_some(true),
+                    ..deleted_json(record)
+                },
+            ),
             _ => ("put", record_json(record)),
         };
         Some(
@@ -282,7 +296,7 @@ fn error_event(status: &Status) -> Event {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use evenkeel_protocol::v1::Record;
+    use evenkeel_protocol::v2::Record;
     use http_body_util::BodyExt;
 
     use super::*;

@@ -285,6 +285,7 @@ impl BrokerLink {
                 Completion::Overdue => Some(R::Refused(Refused {
                     reason: Reason::Overloaded.into(),
                     detail: "requests to the broker exceed what its connection carries".into(),
+                    misrouted: None,
                 })),
                 Completion::NotSent | Completion::Unknown => {
                     return Err(Status::unavailable("the connection to the broker broke"));

@@ -2,7 +2,7 @@
 
 use evenkeel_cluster::topology::SeenLeader;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_protocol::internal::v1::{outcome, write_result};
+use evenkeel_protocol::internal::v1::{Misrouted, outcome, write_result};
 use evenkeel_protocol::v1::BatchResponse;
 use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Position, Revision};
 
@@ -36,6 +36,9 @@ pub(crate) fn applied(
         outcome::Outcome::Superseded(newer) => {
             Err(Refusal::Superseded { last_sequence: newer.last_sequence })
         }
+        outcome::Outcome::NotIncremented(outcome::NotIncremented { operation, overflows }) => {
+            Err(if overflows { Refusal::Overflow { operation } } else { Refusal::NotANumber { operation } })
+        }
         outcome::Outcome::Malformed(malformed) if malformed.request_id_reused => {
             Err(Refusal::RequestIdReused)
         }
@@ -47,7 +50,7 @@ pub(crate) fn applied(
 pub(crate) fn batch_response(
     partition: PartitionId,
     operations: usize,
-    outcome::Applied { position, results }: outcome::Applied,
+    outcome::Applied { position, results, .. }: outcome::Applied,
     cluster: Option<ClusterUuid>,
 ) -> Result<BatchResponse, Refusal> {
     if results.len() != operations {
@@ -87,6 +90,11 @@ impl From<write_result::Result> for Attempt {
     fn from(result: write_result::Result) -> Self {
         match result {
             write_result::Result::Outcome(outcome) => match outcome.outcome {
+                // A seal lasts a moment.
+                Some(outcome::Outcome::Malformed(outcome::Malformed {
+                    misrouted: Some(Misrouted { routing: None }),
+                    ..
+                })) => Self::Retry(RetryReason::Stopped),
                 Some(outcome) => Self::Known(outcome),
                 None => Self::Retry(RetryReason::UnknownOutcome),
             },

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use evenkeel_cluster::topology::{SharedTopology, Topology};
-use evenkeel_protocol::v1::{self, Record};
+use evenkeel_protocol::v1::{self};
+use evenkeel_protocol::v2::Record;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Position, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};

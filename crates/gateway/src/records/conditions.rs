@@ -5,11 +5,10 @@
 
 use evenkeel_cluster::topology::Topology;
 use evenkeel_controller::pools::Refused;
-use evenkeel_protocol::v1::BatchOperation;
 use evenkeel_protocol::v1::precondition::Condition;
+use evenkeel_protocol::v2::BatchOperation;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Revision};
 
-use crate::admission::limits::precondition_of;
 use crate::refusals::Refusal;
 
 /// Outlives the operations, which are dropped once they are encoded.
@@ -19,6 +18,8 @@ pub(crate) struct Requirements {
     needs_v0_2: bool,
     /// The write has a fence, which brokers before cluster version 0.3 would ignore.
     is_fenced: bool,
+    /// Brokers before cluster version 0.4 would ignore a TTL, and each would refuse the rest in its own way.
+    needs_v0_4: bool,
     /// The first operation that names each cluster. Two are enough to hold one that is foreign.
     clusters: Vec<(u32, ClusterUuid)>,
 }
@@ -27,7 +28,8 @@ impl Requirements {
     pub(crate) fn of(operations: &[BatchOperation]) -> Self {
         let mut requirements = Self::default();
         for (index, operation) in (0..).zip(operations) {
-            match precondition_of(operation).and_then(|given| given.condition) {
+            requirements.needs_v0_4 |= !operation.is_plain();
+            match operation.precondition().and_then(|given| given.condition) {
                 Some(Condition::RevisionEquals(revision)) => {
                     requirements.needs_v0_2 = true;
                     let (clusters, cluster) = (&mut requirements.clusters, Revision::from(revision).cluster);
@@ -52,6 +54,9 @@ impl Requirements {
         if self.is_fenced && version < ClusterVersion::V0_3 {
             return Err(Refused::ClusterVersionTooLow { version }.into());
         }
+        if self.needs_v0_4 && version < ClusterVersion::V0_4 {
+            return Err(Refusal::NeedsV0_4 { version });
+        }
         if !self.needs_v0_2 {
             return Ok(());
         }
@@ -68,7 +73,8 @@ impl Requirements {
 #[cfg(test)]
 mod tests {
     use evenkeel_protocol::Position;
-    use evenkeel_protocol::v1::{BatchDelete, Precondition, batch_operation};
+    use evenkeel_protocol::v1::{BatchDelete, Precondition};
+    use evenkeel_protocol::v2::batch_operation;
 
     use super::*;
 

@@ -29,7 +29,8 @@ pub(super) async fn raise(
     }
     let of_keys = keys.into_iter().map(|key| partition_of(&key, partitions_count).0);
     let mut partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
-    if partitions.is_empty() {
+    // Clients of release 0.3.0 remember where a fence is raised by routing keys themselves, without rules.
+    if partitions.is_empty() || router.routing().is_some() {
         partitions.extend(1..=partitions_count);
     }
     let partition_ids: Vec<u32> = partitions.into_iter().collect();

@@ -17,7 +17,8 @@ use std::pin::pin;
 use bytes::Bytes;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
-use evenkeel_protocol::v1::{Consistency, ListRequest, ListResponse, PartitionPosition, Record};
+use evenkeel_protocol::v1::{Consistency, ListRequest, PartitionPosition};
+use evenkeel_protocol::v2::{ListResponse, Record};
 use evenkeel_protocol::{ClusterUuid, PartitionId};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
@@ -42,7 +43,7 @@ const PARTITION_BYTES_MIN: usize = 64 << 10;
 /// How many pages are merged at once, and how many partitions are asked at once if values are small.
 const FAN_OUT_MAX: usize = 32;
 
-/// Builds one page, under a permit of `pages`.
+/// Builds one page, under a permit of `pages`. Also says whether its partitions have had TTLs or rules.
 pub(crate) async fn page(
     router: &Router,
     pages: &Semaphore,
@@ -50,7 +51,7 @@ pub(crate) async fn page(
     partitions_count: u32,
     value_bytes_max: usize,
     deadline: Instant,
-) -> Result<ListResponse, Refusal> {
+) -> Result<(ListResponse, bool), Refusal> {
     let partitions = match request.partition_id {
         0 => (1..=partitions_count).map(PartitionId).collect::<Vec<_>>(),
         one if one <= partitions_count => vec![PartitionId(one)],
@@ -85,7 +86,8 @@ pub(crate) async fn page(
     };
     // Each sends at least one record, however large.
     let fan_out = (PAGE_BYTES / 2 / value_bytes_max).clamp(1, FAN_OUT_MAX);
-    let (merged, read_at) = read_parts(router, &partitions, &ask, page_size, fan_out, deadline).await?;
+    let (merged, read_at, is_extended) =
+        read_parts(router, &partitions, &ask, page_size, fan_out, deadline).await?;
     if let Some(theirs) = cluster {
         // Another cluster may have taken over the brokers' addresses while a partition had no leader.
         check_cluster(&router.topology, theirs, deadline).await?;
@@ -93,7 +95,7 @@ pub(crate) async fn page(
     router.topology.borrow().map.iter().try_for_each(|map| token.check_history(map))?;
     let cluster = cluster.or_else(|| router.cluster_uuid());
     let positions = positions(&partitions, &token, read_at, stale, merged.more);
-    Ok(response(merged, positions, cluster, &router.topology.borrow()))
+    Ok((response(merged, positions, cluster, &router.topology.borrow()), is_extended))
 }
 
 /// Asks each partition once, `fan_out` at a time. Returns the merged page, and the position of each partition
@@ -105,9 +107,10 @@ async fn read_parts(
     page_size: usize,
     fan_out: usize,
     deadline: Instant,
-) -> Result<(Page, BTreeMap<u32, u64>), Refusal> {
+) -> Result<(Page, BTreeMap<u32, u64>, bool), Refusal> {
     let (mut partitions, mut asked) = (partitions.iter().copied(), FuturesUnordered::new());
     let mut read_at = BTreeMap::new();
+    let mut is_extended = false;
     let (mut merged, mut fresh, mut fresh_bytes) = (Page::default(), Vec::new(), 0);
     loop {
         // Once the page has to end with its last record, only what precedes that can still get into it.
@@ -120,6 +123,8 @@ async fn read_parts(
         }));
         let Some((partition, page)) = asked.try_next().await? else { break };
         read_at.extend(page.position.map(|position| (partition.0, position)));
+        is_extended |=
+            page.last_token > 0 || page.routing.as_ref().is_some_and(|routing| !routing.rules.is_empty());
         fresh_bytes += page.encoded_len();
         fresh.push(page);
         // All of them together may hold far more than a page, but each merge goes through a whole one.
@@ -128,7 +133,7 @@ async fn read_parts(
             fresh_bytes = 0;
         }
     }
-    Ok((merge(merged, fresh, page_size, PAGE_BYTES_MAX), read_at))
+    Ok((merge(merged, fresh, page_size, PAGE_BYTES_MAX), read_at, is_extended))
 }
 
 /// The positions after which a watch misses no change to the list: one for each of its partitions, or none.
@@ -156,7 +161,11 @@ fn positions(
 }
 
 /// What one partition has for a page.
-async fn read_part(router: &Router, ask: BrokerListRequest, deadline: Instant) -> Result<Page, Refusal> {
+pub(crate) async fn read_part(
+    router: &Router,
+    ask: BrokerListRequest,
+    deadline: Instant,
+) -> Result<Page, Refusal> {
     let partition = PartitionId(ask.partition_id);
     let call = router.read(partition, ask.stale, false, deadline, |broker, _| {
         let ask = ask.clone();
@@ -229,15 +238,19 @@ fn merge(merged: Page, fresh: Vec<Page>, page_size: usize, bytes_max: usize) -> 
             match rest.peek() {
                 Some(next) => next_keys.push(Reverse((next.key.clone(), at))),
                 // The next record of its partition may precede everything that the others have.
-                None if *more => return Page { records, more: true, position: None },
+                None if *more => {
+                    return Page { records, more: true, position: None, last_token: 0, routing: None };
+                }
                 None => {}
             }
         }
         let next = next_keys.pop().and_then(|Reverse((_, at))| Some((at, pages[at].0.next()?)));
-        let Some((at, next)) = next else { return Page { records, more: false, position: None } };
+        let Some((at, next)) = next else {
+            return Page { records, more: false, position: None, last_token: 0, routing: None };
+        };
         bytes += next.key.len() + next.value.len();
         if records.len() == page_size || (!records.is_empty() && bytes > bytes_max) {
-            return Page { records, more: true, position: None };
+            return Page { records, more: true, position: None, last_token: 0, routing: None };
         }
         records.push(if at == 0 { next } else { detached(next) });
         unseen.push(at);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_cluster::topology::{BrokerView, Topology};
+use evenkeel_protocol::internal::v1::Refused;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
@@ -60,6 +61,13 @@ impl Router {
                         biased;
                         response = call(Arc::clone(&link), until) => match response {
                             Ok(ReadResponse::Value(value)) => return Ok(value),
+                            Ok(ReadResponse::Refused(Refused { misrouted: Some(misrouted), .. })) => match misrouted.routing {
+                                Some(routing) => {
+                                    self.learn(*routing);
+                                    return Err(Refusal::Misrouted);
+                                }
+                                None => RetryReason::Stopped,
+                            },
                             response => retry_reason(response)?,
                         },
                         () = futile => RetryReason::NoResponse,

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
-use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::internal::v1::Routing;
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, partition_under};
 use metrics::Gauge;
+use parking_lot::RwLock;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -56,6 +58,8 @@ pub(crate) struct Router {
     pub(super) large_changes: LargeChanges,
     pub(super) watch_messages: Budget,
     pub(super) park_timeout: Duration,
+    /// The newest rules of co-location that this gateway has seen, and their cluster. Partitions correct them.
+    routing: RwLock<(Option<ClusterUuid>, Arc<Routing>)>,
 }
 
 /// As many calls wait for a leader as are allowed to.
@@ -87,6 +91,7 @@ impl Router {
             large_changes: LargeChanges::new(memory.changes),
             watch_messages: Budget::new(memory.watch_messages),
             park_timeout: options.routing.park_timeout,
+            routing: RwLock::default(),
         }
     }
 
@@ -99,6 +104,29 @@ impl Router {
     /// `None` until the cluster has one and a broker has reported it.
     pub(crate) fn cluster_uuid(&self) -> Option<ClusterUuid> {
         self.topology.borrow().cluster_uuid
+    }
+
+    /// `None` if no rule was ever declared.
+    pub(crate) fn routing(&self) -> Option<Arc<Routing>> {
+        let (cluster, routing) = &*self.routing.read();
+        (routing.version > 0 && *cluster == self.cluster_uuid()).then(|| Arc::clone(routing))
+    }
+
+    /// Adopts rules unless newer ones are known.
+    pub(crate) fn learn(&self, routing: Routing) {
+        let cluster = self.cluster_uuid();
+        let mut known = self.routing.write();
+        if known.0 != cluster || known.1.version < routing.version {
+            *known = (cluster, Arc::new(routing));
+        }
+    }
+
+    /// Maps keys to partitions by the rules as they are now.
+    pub(crate) fn partitioner(&self, partitions_count: u32) -> impl Fn(&[u8]) -> PartitionId + use<> {
+        let routing = self.routing();
+        move |key| {
+            partition_under(routing.as_ref().map_or(&[], |routing| &routing.rules), key, partitions_count)
+        }
     }
 
     /// The number of partitions in the cluster. Waits for the first broker if necessary.

@@ -1,4 +1,4 @@
-//! The gRPC service `evenkeel.v1.Records`: checks a request, finds its partition, and routes it.
+//! What gRPC and HTTP share for records: checks a request, finds its partition, and routes it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
-use evenkeel_protocol::internal::v1::{BrokerGetRequest, outcome};
+use evenkeel_protocol::internal::v1::BrokerGetRequest;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, BatchRequest, BatchResponse, BatchResult, Consistency,
-    DeleteRequest, DeleteResponse, Fence, GetRequest, GetResponse, ListRequest, ListResponse, PutRequest,
-    PutResponse, RaiseFenceResponse, StreamedWrites, WatchRequest, WatchResponse, batch_operation,
+    BatchResponse, BatchResult, Consistency, Fence, GetRequest, ListRequest, RaiseFenceResponse,
+    StreamedWrites, WatchRequest,
 };
-use evenkeel_protocol::{PartitionId, partition_of};
+use evenkeel_protocol::v2::{
+    GetResponse, ListResponse, OperationResult, WatchResponse, WriteRequest, WriteResponse, batch_operation,
+};
 use evenkeel_server::http::{LargeMessage, with_permits};
-use evenkeel_transport::{Admission, Connection};
+use evenkeel_transport::{Connection, Role};
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -25,13 +26,14 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::attempt::batch_response;
-use super::cluster_identity::{self, check_cluster, revision, set_revision};
+use super::cluster_identity::{self, check_cluster, set_revision};
+use super::old_backups::OldBackups;
 use super::router::{Router, less_margin};
 use super::streamed_writes::StreamedWriteResults;
 use super::writes::Write;
 use super::{fences, list, watch, watch_delivery};
 use crate::admission::budget::{Budget, Permit};
-use crate::admission::limits::{check_request_id, key_of};
+use crate::admission::limits::check_request_id;
 use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::unread_streams::DropIfUnread;
@@ -39,8 +41,21 @@ use crate::admission::watchers::Watchers;
 use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
+use crate::rights::Rights;
+
+pub(crate) type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
+pub(super) type WriteResults = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;
+
+/// Under which name a write is counted, and its errors name fields.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteMethod {
+    Put,
+    Delete,
+    Batch,
+}
 
 pub(crate) struct RecordsService {
+    pub(super) old_backups: Arc<OldBackups>,
     router: Arc<Router>,
     limits: Limits,
     watchers: Watchers,
@@ -71,6 +86,7 @@ impl RecordsService {
         let responses = ResponseBudget::new(memory.responses);
         Self {
             router,
+            old_backups: Arc::default(),
             limits: options.request_limits(),
             watchers,
             responses,
@@ -158,92 +174,6 @@ impl RecordsService {
             observe(metrics, admitted).await
         }
     }
-
-    pub(crate) async fn put_fenced(
-        &self,
-        request: Request<PutRequest>,
-        fence: Option<Fence>,
-    ) -> Result<Response<PutResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-
-        let PutRequest { key, value, precondition, request_id } = request.into_inner();
-        let operation = batch_operation::Operation::Put(BatchPut { key, value, precondition });
-        self.run_unary(&self.put, async {
-            let operation = BatchOperation { operation: Some(operation) };
-            let (partition, position, result) =
-                self.write_one(operation, request_id, fence, deadline).await?;
-            let revision = revision(self.router.cluster_uuid(), position);
-            Ok(PutResponse { partition_id: partition.0, position, version: result.version, revision })
-        })
-        .await
-    }
-
-    pub(crate) async fn delete_fenced(
-        &self,
-        request: Request<DeleteRequest>,
-        fence: Option<Fence>,
-    ) -> Result<Response<DeleteResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-
-        let DeleteRequest { key, precondition, request_id } = request.into_inner();
-        let operation = batch_operation::Operation::Delete(BatchDelete { key, precondition });
-        self.run_unary(&self.delete, async {
-            let operation = BatchOperation { operation: Some(operation) };
-            let (partition, position, result) =
-                self.write_one(operation, request_id, fence, deadline).await?;
-            Ok(DeleteResponse { partition_id: partition.0, position, existed: result.existed })
-        })
-        .await
-    }
-
-    pub(crate) async fn batch_fenced(
-        &self,
-        request: Request<BatchRequest>,
-        fence: Option<Fence>,
-    ) -> Result<Response<BatchResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-
-        let request = request.into_inner();
-        self.run_unary(&self.batch, async {
-            check_request_id(request.request_id.as_ref())?;
-            let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
-            let BatchRequest { operations, request_id } = request;
-            let partition = self.limits.check_batch(&operations, partitions)?;
-            let expected = operations.len();
-            let applied =
-                self.router.write(partition, Write { operations, request_id, fence, deadline }).await?;
-            batch_response(partition, expected, applied, self.router.cluster_uuid())
-        })
-        .await
-    }
-
-    /// Carries out a write of a single operation.
-    async fn write_one(
-        &self,
-        operation: BatchOperation,
-        request_id: Option<evenkeel_protocol::v1::RequestId>,
-        fence: Option<Fence>,
-        deadline: Instant,
-    ) -> Result<(PartitionId, u64, BatchResult), Refusal> {
-        self.limits.check_operation(&operation, "")?;
-        check_request_id(request_id.as_ref())?;
-        let (operation, partitions) = self.router.partitions_count_for(operation, deadline).await?;
-        let partition = key_of(&operation).map_or(PartitionId(1), |key| partition_of(key, partitions));
-        let applied = self
-            .router
-            .write(partition, Write { operations: vec![operation], request_id, fence, deadline })
-            .await?;
-        let result = sole_result(&applied)?;
-        Ok((partition, applied.position, result))
-    }
-}
-
-fn sole_result(applied: &outcome::Applied) -> Result<BatchResult, Refusal> {
-    applied
-        .results
-        .first()
-        .cloned()
-        .ok_or_else(|| Refusal::BrokerMisbehaved { detail: "an applied write without a result".into() })
 }
 
 /// Records the metrics of a request.
@@ -257,26 +187,54 @@ pub(crate) async fn observe<T>(
     result.map(Response::new)
 }
 
-#[tonic::async_trait]
-impl Records for RecordsService {
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.put_fenced(request, None).await
+impl RecordsService {
+    /// A pool must have confirmed the fence. The response has a result for each operation.
+    pub(crate) async fn write(
+        &self,
+        method: WriteMethod,
+        request: Request<WriteRequest>,
+    ) -> Result<WriteResponse, Status> {
+        let (deadline, rights) = (self.deadline(request.metadata()), Rights::of(request.extensions()));
+        let request = request.into_inner();
+        let metrics = match method {
+            WriteMethod::Put => &self.put,
+            WriteMethod::Delete => &self.delete,
+            WriteMethod::Batch => &self.batch,
+        };
+        let written = self.run_unary(metrics, async {
+            if method != WriteMethod::Batch {
+                request.operations.iter().try_for_each(|only| self.limits.check_operation(only, ""))?;
+            }
+            rights.check_batch(&request.operations)?;
+            check_request_id(request.request_id.as_ref())?;
+            let (WriteRequest { operations, request_id, fence }, partitions) =
+                self.router.partitions_count_for(request, deadline).await?;
+            let partition = self.limits.check_batch(&operations, self.router.partitioner(partitions))?;
+            let count = operations.len();
+            let increments: Vec<usize> = (0..count)
+                .filter(|at| {
+                    matches!(operations[*at].operation, Some(batch_operation::Operation::Increment(_)))
+                })
+                .collect();
+            let (partition, mut applied) =
+                self.router.write(partition, Write { operations, request_id, fence, deadline }).await?;
+            let (values, token) = (std::mem::take(&mut applied.values), applied.token);
+            let BatchResponse { partition_id, position, results, revision } =
+                batch_response(partition, count, applied, self.router.cluster_uuid())?;
+            let mut results: Vec<_> = results
+                .into_iter()
+                .map(|BatchResult { version, existed }| OperationResult { version, existed, value: None })
+                .collect();
+            increments.into_iter().zip(values).for_each(|(at, value)| results[at].value = Some(value));
+            Ok(WriteResponse { partition_id, position, results, revision, token })
+        });
+        Ok(written.await?.into_inner())
     }
 
-    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
-        self.delete_fenced(request, None).await
-    }
-
-    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        self.batch_fenced(request, None).await
-    }
-
-    type WriteStreamStream = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;
-
-    async fn write_stream(
+    pub(super) async fn open_write_stream(
         &self,
         request: Request<Streaming<StreamedWrites>>,
-    ) -> Result<Response<Self::WriteStreamStream>, Status> {
+    ) -> Result<Response<WriteResults>, Status> {
         // A stream has no end, so each of its writes has a deadline of its own.
         let deadline = Instant::now() + self.router.park_timeout;
         let opened = async {
@@ -292,13 +250,14 @@ impl Records for RecordsService {
             Status::from(refusal)
         })?;
         let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());
-        let admission = request.extensions().get::<Admission>().cloned();
-        let inbound = (request.into_inner(), admission);
+        let rights = Rights::of(request.extensions());
+        let inbound = (request.into_inner(), rights);
         let responses = StreamedWriteResults::new(router, limits, inbound, stopping, open);
         Ok(Response::new(DropIfUnread::new(responses, self.slow_watcher_timeout)))
     }
 
-    async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+    pub(crate) async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        Rights::of(request.extensions()).check(Role::Read, &request.get_ref().key)?;
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
@@ -310,13 +269,18 @@ impl Records for RecordsService {
             let key = Bytes::copy_from_slice(&request.key);
             drop(request);
             let partitions = self.router.partitions_count(deadline).await?;
-            let partition = partition_of(&key, partitions);
-            let ask = BrokerGetRequest { partition_id: partition.0, key, stale };
-            let found = self.router.read(partition, stale, true, deadline, |broker, until| {
-                let ask = ask.clone();
-                async move { broker.get(ask, until).await }
-            });
-            let mut record = found.await?.record;
+            let mut is_rerouted = false;
+            let (partition, mut record) = loop {
+                let partition = self.router.partitioner(partitions)(&key);
+                let found = self.router.read(partition, stale, true, deadline, |broker, until| {
+                    let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };
+                    async move { broker.get(ask, until).await }
+                });
+                match found.await {
+                    Err(Refusal::Misrouted) if !is_rerouted => is_rerouted = true,
+                    found => break (partition, found?.record),
+                }
+            };
             if let Some(record) = &mut record {
                 set_revision(record, self.router.cluster_uuid());
             }
@@ -328,7 +292,12 @@ impl Records for RecordsService {
         .map(|found| with_permit(found, permit))
     }
 
-    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+    pub(crate) async fn list(
+        &self,
+        request: Request<ListRequest>,
+        may_be_old_backup: bool,
+    ) -> Result<Response<ListResponse>, Status> {
+        Rights::of(request.extensions()).check(Role::Read, &request.get_ref().prefix)?;
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
@@ -337,8 +306,11 @@ impl Records for RecordsService {
             self.limits.check_prefix(&request.prefix, "prefix")?;
             let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
-            let page =
+            let (page, is_extended) =
                 list::page(&self.router, &self.pages, request, partitions, value_bytes_max, deadline).await?;
+            if may_be_old_backup {
+                self.old_backups.check_page(is_extended)?;
+            }
             permit = self.responses.try_acquire(page.encoded_len(), connection)?;
             Ok(page)
         })
@@ -346,9 +318,12 @@ impl Records for RecordsService {
         .map(|page| with_permit(page, permit))
     }
 
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
-
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    pub(crate) async fn watch(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> Result<Response<WatchStream>, Status> {
+        let mut rights = Rights::of(request.extensions());
+        rights.check(Role::Read, &request.get_ref().prefix)?;
         // A watch has no end, so the caller's deadline does not bound the wait for the first broker.
         let deadline = Instant::now() + self.router.park_timeout;
         // An HTTP/1 connection has only one watch at a time, so it shares its count with no other.
@@ -368,19 +343,20 @@ impl Records for RecordsService {
             }
             let starts = watch::starts(&request, partitions)?;
             let permits = (permit, self.watchers.admit_partitions(starts.len())?);
+            let prefix = request.prefix.to_vec();
             let stopping = self.stopping.clone();
             let changes =
                 watch::changes(&self.router, &request.prefix, cluster, starts, &connection, stopping);
             // Released with the changes, even if the watcher was cut off and does not read even that.
             let held = changes.map(move |item| {
                 let _ = &permits;
-                item
+                rights.recheck(&prefix).and(item)
             });
             let delivered = watch_delivery::deliver(Box::pin(held), unsent, self.slow_watcher_timeout);
             Ok(Box::pin(delivered.map(|item| item.map_err(Status::from))))
         })
         .await
-        .map(|changes| with_permits(changes, message).map(|changes| Box::pin(changes) as Self::WatchStream))
+        .map(|changes| with_permits(changes, message).map(|changes| Box::pin(changes) as WatchStream))
     }
 }
 
@@ -411,6 +387,7 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_protocol::v1::PutRequest;
     use std::pin::pin;
     use std::task::Poll;
 
@@ -432,7 +409,7 @@ mod tests {
         assert!(get.is_unique());
         let asked = ListRequest { prefix: "a".into(), page_token: "\u{1}ab".into(), ..Default::default() };
         let list = Bytes::from(asked.encode_to_vec());
-        let mut waiting = pin!(service.list(Request::new(ListRequest::decode(list.clone()).unwrap())));
+        let mut waiting = pin!(service.list(Request::new(ListRequest::decode(list.clone()).unwrap()), false));
         assert!(poll!(&mut waiting).is_pending());
         assert!(list.is_unique());
     }

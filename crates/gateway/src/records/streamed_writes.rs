@@ -20,9 +20,8 @@ use evenkeel_protocol::internal::v1::outcome;
 use evenkeel_protocol::v1::{
     BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
 };
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId, v2};
 use evenkeel_server::traces::{Kind, Span, begin};
-use evenkeel_transport::Admission;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
@@ -32,7 +31,7 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Code, Status};
 
-use super::attempt::{Attempt, Attempted, applied, batch_response};
+use super::attempt::{Attempt, Attempted, batch_response};
 use super::replay::{Replay, RetryReason};
 use super::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router, less_margin};
 use super::stream_load::StreamLoad;
@@ -44,6 +43,7 @@ use crate::links::write_stream::{Completion, Reply};
 use crate::metric_definitions::MethodMetrics;
 use crate::options::Limits;
 use crate::refusals::Refusal;
+use crate::rights::Rights;
 
 /// Most results in one message.
 const MESSAGE_RESULTS_MAX: usize = 1_024;
@@ -87,6 +87,7 @@ type Outcome = Result<outcome::Outcome, Refusal>;
 
 /// Where a valid write goes first, and its deadline.
 struct Route {
+    operations: Vec<v2::BatchOperation>,
     partition: PartitionId,
     leader: Option<NodeId>,
     seen: SeenLeader,
@@ -120,7 +121,7 @@ pub(crate) struct StreamedWriteResults<S> {
     is_stopping: bool,
     failure: Option<Status>,
     /// What the client was admitted with. Checked again for each message.
-    admission: Option<Admission>,
+    rights: Rights,
     _open: Permit,
 }
 
@@ -133,7 +134,7 @@ where
     pub(crate) fn new(
         router: Arc<Router>,
         limits: Limits,
-        (inbound, admission): (S, Option<Admission>),
+        (inbound, rights): (S, Rights),
         stopping: CancellationToken,
         open: Permit,
     ) -> Self {
@@ -158,7 +159,7 @@ where
             stopping: Box::pin(stopping.cancelled_owned()),
             is_stopping: false,
             failure: None,
-            admission,
+            rights,
             _open: open,
         }
     }
@@ -181,7 +182,9 @@ where
         if is_over || self.is_stopping || topology.partitions_count == 0 || !self.load.is_full_of_waiting() {
             return false;
         }
-        let partition = self.limits.check_batch(&next.operations, topology.partitions_count);
+        let first = next.operations.first().cloned().map(v2::BatchOperation::from);
+        let partition =
+            self.limits.check_batch(first.as_slice(), self.router.partitioner(topology.partitions_count));
         partition.is_ok_and(|id| topology.partition(id).is_none_or(|view| view.leader.is_none()))
     }
 
@@ -215,7 +218,7 @@ where
             let Some(inbound) = &mut self.inbound else { return };
             match inbound.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(message))) => {
-                    if let Some(Err(denied)) = self.admission.as_ref().map(Admission::check) {
+                    if let Err(denied) = self.rights.refresh() {
                         self.inbound = None;
                         self.failure = Some(denied.into());
                         return;
@@ -237,8 +240,8 @@ where
         }
     }
 
-    /// Checks a write and finds its leader.
-    fn route(&self, write: &StreamedWrite, topology: &Topology, now: Instant) -> Result<Route, Refusal> {
+    /// Checks a write, takes its operations, and finds its leader.
+    fn route(&self, write: &mut StreamedWrite, topology: &Topology, now: Instant) -> Result<Route, Refusal> {
         if self.load.must_refuse(|| write.encoded_len()) {
             return Err(Refusal::BytesInFlightFull { bytes_max: self.router.stream_bytes.capacity() });
         }
@@ -250,7 +253,10 @@ where
             return Err(Refusal::NoTopology);
         }
         check_request_id(write.request_id.as_ref())?;
-        let partition = self.limits.check_batch(&write.operations, topology.partitions_count)?;
+        let operations: Vec<_> = std::mem::take(&mut write.operations).into_iter().map(Into::into).collect();
+        self.rights.check_batch(&operations)?;
+        let partition =
+            self.limits.check_batch(&operations, self.router.partitioner(topology.partitions_count))?;
         let (leader, seen) = topology
             .partition(partition)
             .map_or((None, (None, None)), |view| (Replay::default().target(view), view.seen()));
@@ -262,13 +268,14 @@ where
         if is_late {
             return Err(Refusal::BrokerOverloaded { partition });
         }
-        Ok(Route { partition, leader, seen, deadline })
+        Ok(Route { operations, partition, leader, seen, deadline })
     }
 
     /// Queues a write for its leader. An error means that nothing was sent.
-    fn start(&mut self, write: StreamedWrite, topology: &Topology, now: Instant) -> Result<(), Refusal> {
-        let Route { partition, leader, seen, deadline } = self.route(&write, topology, now)?;
-        let StreamedWrite { tag, operations, request_id, .. } = write;
+    fn start(&mut self, mut write: StreamedWrite, topology: &Topology, now: Instant) -> Result<(), Refusal> {
+        let Route { operations, partition, leader, seen, deadline } =
+            self.route(&mut write, topology, now)?;
+        let StreamedWrite { tag, request_id, .. } = write;
         let id = request_id.unwrap_or_else(|| self.router.lanes.take().id());
         let count = operations.len();
         // A stream has no end, so each of its writes is a trace by itself.
@@ -400,7 +407,7 @@ where
         }
         let cluster = self.router.cluster_uuid();
         let written = outcome
-            .and_then(|outcome| applied(outcome, cluster))
+            .and_then(|outcome| self.router.applied(outcome))
             .and_then(|applied| batch_response(sent.partition, sent.operations, applied, cluster));
         self.push_result(sent.tag, now.saturating_duration_since(sent.at), written);
     }
@@ -471,7 +478,13 @@ mod tests {
     fn results(router: &Arc<Router>, inbound: Inbound) -> StreamedWriteResults<Inbound> {
         let open = Budget::new(1).empty_permit();
         let limits = Options::default().request_limits();
-        StreamedWriteResults::new(Arc::clone(router), limits, (inbound, None), CancellationToken::new(), open)
+        StreamedWriteResults::new(
+            Arc::clone(router),
+            limits,
+            (inbound, Rights::default()),
+            CancellationToken::new(),
+            open,
+        )
     }
 
     fn delete(key: u8) -> BatchOperation {

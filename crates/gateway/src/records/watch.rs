@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{WatchRequest, WatchResponse};
+use evenkeel_protocol::v1::WatchRequest;
+use evenkeel_protocol::v2::WatchResponse;
 use evenkeel_protocol::{ClusterUuid, Cursor, PartitionId, SYSTEM_GROUP};
 use evenkeel_transport::Connection;
 use futures::stream::{self, Stream, StreamExt};
@@ -134,7 +135,8 @@ pub(crate) fn starts(request: &WatchRequest, partitions_count: u32) -> Result<St
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::{PartitionPosition, WatchEvent};
+    use evenkeel_protocol::v1::PartitionPosition;
+    use evenkeel_protocol::v2::WatchEvent;
     use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
     use prost::Message;
     use tokio::sync::watch as published;

@@ -98,7 +98,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use evenkeel_protocol::v1::{Record, WatchEvent, WatchResponse};
+    use evenkeel_protocol::v2::{Record, WatchEvent, WatchResponse};
     use evenkeel_server::http::{LargeMessage, MemoryPermit, in_chunks, with_permits};
     use http_body_util::{BodyExt, StreamBody};
     use hyper::body::Frame;

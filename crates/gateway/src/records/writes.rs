@@ -2,13 +2,14 @@
 //! the same request id until its outcome is known or its deadline passes. Clients see no error while a leader
 //! changes.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SeenLeader, Topology};
-use evenkeel_protocol::internal::v1::{self as internal, Command, outcome};
-use evenkeel_protocol::v1::{BatchOperation, Fence, RequestId};
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::internal::v1::{self as internal, Command, Misrouted, outcome};
+use evenkeel_protocol::v1::{Fence, RequestId};
+use evenkeel_protocol::v2::BatchOperation;
+use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, token_floor};
 use metrics::Gauge;
 use prost::Message;
 use tokio::time::Instant;
@@ -46,7 +47,16 @@ impl Write {
     /// `id` is the client's request id, or one of this gateway's.
     pub(super) fn into_command(self, id: RequestId, trace: Bytes) -> Command {
         let fence = self.fence.map(|Fence { pool, shard, token }| internal::Fence { pool, shard, token });
-        Command { request_id: Some(id), operations: self.operations, fence, trace, ..Default::default() }
+        let has_ttl = self.operations.iter().any(|operation| operation.ttl_ms().is_some());
+        let token_floor = if has_ttl { token_floor(SystemTime::now()).max(1) } else { 0 };
+        Command {
+            request_id: Some(id),
+            token_floor,
+            operations: self.operations,
+            fence,
+            trace,
+            ..Default::default()
+        }
     }
 }
 
@@ -93,12 +103,13 @@ impl Router {
         Ok(EncodedCommand { bytes, requirements })
     }
 
-    /// Carries out a write to `partition` at most once, and returns the outcome.
+    /// Carries out a write at most once. Returns the outcome, and the partition: another one, if `partition` has
+    /// said that the keys belong there.
     pub(crate) async fn write(
         &self,
-        partition: PartitionId,
+        mut partition: PartitionId,
         write: Write,
-    ) -> Result<outcome::Applied, Refusal> {
+    ) -> Result<(PartitionId, outcome::Applied), Refusal> {
         let Write { request_id, deadline, .. } = write;
         let (id, lane) = match request_id {
             Some(id) => (id, None),
@@ -110,24 +121,17 @@ impl Router {
         let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
         evenkeel_server::traces::note("evenkeel.partition", partition.0);
         let command = write.into_command(id, trace);
-        let in_doubt = Refusal::OutcomeUnknown { partition, id, id_given: lane.is_none() };
         let result = match self.encoded(partition, command, Source::Call) {
             Ok(command) => {
-                let first = self.attempt_at_leader(&Replay::default(), partition, &command, deadline).await;
-                if let Attempt::Known(outcome) = first.attempt {
-                    Ok(outcome)
-                } else {
-                    let first = Some(first);
-                    // Boxed because it is large and rarely needed.
-                    Box::pin(self.send_until_known(
-                        partition,
-                        &command,
-                        in_doubt,
-                        deadline,
-                        Source::Call,
-                        first,
-                    ))
-                    .await
+                let mut is_rerouted = false;
+                loop {
+                    let in_doubt = Refusal::OutcomeUnknown { partition, id, id_given: lane.is_none() };
+                    match self.send(partition, &command, in_doubt, deadline).await {
+                        Err(Refusal::Misrouted) if !is_rerouted => {
+                            (partition, is_rerouted) = (self.reroute(&command)?, true)
+                        }
+                        result => break result,
+                    }
                 }
             }
             Err(full) => Err(full),
@@ -137,7 +141,64 @@ impl Router {
         {
             lane.settle();
         }
-        applied(result?, self.cluster_uuid())
+        Ok((partition, result?))
+    }
+
+    async fn send(
+        &self,
+        partition: PartitionId,
+        command: &EncodedCommand,
+        in_doubt: Refusal,
+        deadline: Instant,
+    ) -> Result<outcome::Applied, Refusal> {
+        let first = self.attempt_at_leader(&Replay::default(), partition, command, deadline).await;
+        self.applied(match first.attempt {
+            Attempt::Known(outcome) => outcome,
+            // Boxed because it is large and rarely needed.
+            _ => {
+                Box::pin(self.send_until_known(
+                    partition,
+                    command,
+                    in_doubt,
+                    deadline,
+                    Source::Call,
+                    Some(first),
+                ))
+                .await?
+            }
+        })
+    }
+
+    /// Sends a command that is safe to repeat.
+    pub(crate) async fn send_idempotent(
+        &self,
+        partition: PartitionId,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        let command = self.encoded(partition, command, Source::Call)?;
+        self.send(partition, &command, Refusal::ReadTimedOut { partition }, deadline).await.map(drop)
+    }
+
+    /// What a known outcome means for the caller. Adopts the rules in it.
+    pub(super) fn applied(&self, outcome: outcome::Outcome) -> Result<outcome::Applied, Refusal> {
+        if let outcome::Outcome::Malformed(outcome::Malformed {
+            misrouted: Some(Misrouted { routing: Some(routing) }),
+            ..
+        }) = outcome
+        {
+            self.learn(*routing);
+            return Err(Refusal::Misrouted);
+        }
+        applied(outcome, self.cluster_uuid())
+    }
+
+    /// The partition of all keys of a command, by the rules that have just been learned.
+    fn reroute(&self, command: &EncodedCommand) -> Result<PartitionId, Refusal> {
+        let partition_of = self.partitioner(self.routing().ok_or(Refusal::Misrouted)?.partitions_count);
+        let operations = Command::decode(command.bytes.clone()).unwrap_or_default().operations;
+        let mut partitions = operations.iter().filter_map(|operation| Some(partition_of(operation.key()?)));
+        partitions.next().filter(|first| partitions.all(|other| other == *first)).ok_or(Refusal::Misrouted)
     }
 
     /// Sends a command until its outcome is known, or until `deadline`. `first` is an attempt that has
@@ -252,9 +313,18 @@ impl Router {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let checked = requirements.check(&self.topology.borrow());
-        let Err(Refusal::ClusterVersionTooLow { .. }) = checked else { return checked };
-        let is_decided =
-            |view: &Topology| !matches!(requirements.check(view), Err(Refusal::ClusterVersionTooLow { .. }));
+        // A new cluster goes from the first version to the newest in a moment.
+        let is_early = |checked: &Result<(), Refusal>| {
+            matches!(
+                checked,
+                Err(Refusal::ClusterVersionTooLow { .. }
+                    | Refusal::NeedsV0_4 { version: ClusterVersion::V0_1 })
+            )
+        };
+        if !is_early(&checked) {
+            return checked;
+        }
+        let is_decided = |view: &Topology| !is_early(&requirements.check(view));
         // Boxed because it is large and rarely needed.
         Box::pin(wait_for_new_cluster(&self.topology, deadline, is_decided)).await;
         requirements.check(&self.topology.borrow())
@@ -358,7 +428,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_parked_revision_is_not_replayed_to_another_cluster() {
         use evenkeel_protocol::ClusterVersion;
-        use evenkeel_protocol::v1::{BatchDelete, Precondition, batch_operation, precondition};
+        use evenkeel_protocol::v1::{BatchDelete, Precondition, precondition};
+        use evenkeel_protocol::v2::batch_operation;
 
         use crate::records::reads::tests::{contacts, led_by};
 

@@ -14,7 +14,9 @@ use evenkeel_protocol::internal::v1::broker_server::{Broker, BrokerServer};
 use evenkeel_protocol::internal::v1::integrity_server::{Integrity, IntegrityServer};
 use evenkeel_protocol::internal::v1::membership_server::MembershipServer;
 use evenkeel_protocol::internal::v1::{self as pb, outcome, refused, step_down_response, write_result};
-use evenkeel_protocol::v1::{self, batch_operation, precondition, watch_event};
+use evenkeel_protocol::v1::{self, precondition, watch_event};
+use evenkeel_protocol::v2;
+use evenkeel_protocol::v2::batch_operation;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -52,8 +54,8 @@ struct Partition {
     leader: Option<u64>,
     term: u64,
     priorities: Vec<(u64, u32)>,
-    records: BTreeMap<Bytes, v1::Record>,
-    events: Vec<v1::WatchEvent>,
+    records: BTreeMap<Bytes, v2::Record>,
+    events: Vec<v2::WatchEvent>,
     first_available: u64,
     position: u64,
     sessions: HashMap<u64, (u64, outcome::Outcome)>,
@@ -113,7 +115,7 @@ struct State {
 
 /// Takes effect right before the next write to the system group that names the last of its keys.
 struct Rival {
-    operations: Vec<v1::BatchOperation>,
+    operations: Vec<v2::BatchOperation>,
     /// The records keep their versions, see [`FakeCluster::write_anew`].
     anew: bool,
 }
@@ -525,7 +527,11 @@ impl FakeCluster {
             state.nodes[node as usize].manner
         };
         let refused = |reason: refused::Reason| {
-            Some(write_result::Result::Refused(pb::Refused { reason: reason.into(), detail: String::new() }))
+            Some(write_result::Result::Refused(pb::Refused {
+                reason: reason.into(),
+                detail: String::new(),
+                misrouted: None,
+            }))
         };
         match manner {
             Manner::Silent | Manner::Dead => return None,
@@ -593,21 +599,22 @@ fn followers(leader: u64, nodes: &[Node]) -> Vec<pb::FollowerLag> {
         .collect()
 }
 
-fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v1::BatchOperation {
-    let put = v1::BatchPut { key: key.into(), value: value.into(), precondition: None };
-    v1::BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }
+fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v2::BatchOperation {
+    let put = v2::BatchPut { key: key.into(), value: value.into(), precondition: None, ttl_ms: None };
+    v2::BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }
 }
 
 /// The key that is written, and the condition for that.
-fn target(operation: &v1::BatchOperation) -> (&Bytes, Option<&v1::Precondition>) {
+fn target(operation: &v2::BatchOperation) -> (&Bytes, Option<&v1::Precondition>) {
     match operation.operation.as_ref().unwrap() {
         batch_operation::Operation::Put(put) => (&put.key, put.precondition.as_ref()),
         batch_operation::Operation::Delete(delete) => (&delete.key, delete.precondition.as_ref()),
+        other => panic!("{other:?} is not modelled"),
     }
 }
 
 /// Puts records of the system group without changing their versions.
-fn apply_anew(system: &mut Partition, puts: &[v1::BatchOperation]) {
+fn apply_anew(system: &mut Partition, puts: &[v2::BatchOperation]) {
     let before: Vec<_> =
         puts.iter().map(|put| system.records.get(target(put).0).map(|record| record.version)).collect();
     apply(system, 0, puts);
@@ -617,7 +624,7 @@ fn apply_anew(system: &mut Partition, puts: &[v1::BatchOperation]) {
     }
 }
 
-fn apply(partition: &mut Partition, id: u32, operations: &[v1::BatchOperation]) -> outcome::Outcome {
+fn apply(partition: &mut Partition, id: u32, operations: &[v2::BatchOperation]) -> outcome::Outcome {
     for (operation, index) in operations.iter().zip(0..) {
         let (key, condition) = target(operation);
         let version = partition.records.get(key).map_or(0, |record| record.version);
@@ -642,7 +649,7 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v1::BatchOperation]) 
         match operation.operation.clone().unwrap() {
             batch_operation::Operation::Put(put) => {
                 let existing = partition.records.get(&put.key).map_or(0, |record| record.version);
-                let record = v1::Record {
+                let record = v2::Record {
                     key: put.key.clone(),
                     value: put.value,
                     version: existing + 1,
@@ -652,21 +659,22 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v1::BatchOperation]) 
                 };
                 results.push(v1::BatchResult { version: existing + 1, existed: existing > 0 });
                 let kind = watch_event::Kind::Put.into();
-                partition.events.push(v1::WatchEvent { kind, record: Some(record.clone()) });
+                partition.events.push(v2::WatchEvent { kind, record: Some(record.clone()), expired: false });
                 partition.records.insert(put.key, record);
             }
             batch_operation::Operation::Delete(delete) => {
                 let removed = partition.records.remove(&delete.key);
                 results.push(v1::BatchResult { version: 0, existed: removed.is_some() });
                 if let Some(removed) = removed {
-                    let record = v1::Record { value: Bytes::new(), position, ..removed };
+                    let record = v2::Record { value: Bytes::new(), position, ..removed };
                     let kind = watch_event::Kind::Delete.into();
-                    partition.events.push(v1::WatchEvent { kind, record: Some(record) });
+                    partition.events.push(v2::WatchEvent { kind, record: Some(record), expired: false });
                 }
             }
+            other => panic!("{other:?} is not modelled"),
         }
     }
-    outcome::Outcome::Applied(outcome::Applied { position, results })
+    outcome::Outcome::Applied(outcome::Applied { position, results, token: 0, values: Vec::new() })
 }
 
 struct FakeBroker {
@@ -766,7 +774,7 @@ impl Broker for FakeBroker {
             .take_while(|(key, _)| request.before_key.is_empty() || **key < request.before_key)
             .filter(|(key, _)| key.starts_with(&request.prefix))
             .map(|(_, record)| record.clone());
-        let page: Vec<v1::Record> = rest.by_ref().take(request.limit as usize).collect();
+        let page: Vec<v2::Record> = rest.by_ref().take(request.limit as usize).collect();
         let page = pb::Page { records: page, more: rest.next().is_some(), ..Default::default() };
         state.listed += page.records.len() as u64;
         let result = Some(pb::broker_list_response::Result::Page(page));
@@ -819,7 +827,7 @@ impl Broker for FakeBroker {
                             events.clear();
                         }
                         after = Some(position);
-                        pb::broker_watch_response::Result::Changes(v1::WatchResponse {
+                        pb::broker_watch_response::Result::Changes(v2::WatchResponse {
                             partition_id: request.partition_id,
                             events,
                             position,

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::{Buf, Bytes};
-use evenkeel_protocol::v1::WatchEvent;
+use evenkeel_protocol::v2::WatchEvent;
 use prost::Message;
 
 use super::layout::{Cursor, Kind, PartitionRow, Scope, damaged, number_of_key};
@@ -348,7 +348,7 @@ pub(crate) fn decode(mut row: Bytes) -> io::Result<impl Iterator<Item = io::Resu
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::Record;
+    use evenkeel_protocol::v2::Record;
 
     use super::*;
     use crate::lsm::database::{KeyIter, RowIter, StateView, UserValue};

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use evenkeel_protocol::Position;
-use evenkeel_protocol::v1::WatchEvent;
+use evenkeel_protocol::v2::WatchEvent;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

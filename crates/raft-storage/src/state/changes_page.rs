@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use evenkeel_protocol::Position;
-use evenkeel_protocol::v1::WatchEvent;
+use evenkeel_protocol::v2::WatchEvent;
 
 /// Changes that one page examines, however few of them it returns.
 const CHANGES_SCANNED_MAX: usize = 10_000;

@@ -3,9 +3,10 @@
 use std::num::NonZeroU64;
 
 use evenkeel_protocol::internal::v1::Fence;
-use evenkeel_protocol::v1::batch_operation::Operation;
+use evenkeel_protocol::v1::Precondition;
 use evenkeel_protocol::v1::precondition::Condition;
-use evenkeel_protocol::v1::{BatchOperation, Precondition};
+use evenkeel_protocol::v2::BatchOperation;
+use evenkeel_protocol::v2::batch_operation::Operation;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A hash of a command's operations, in order. It is stored, so it must not change between releases.
@@ -17,13 +18,19 @@ pub(crate) struct Fingerprint(pub NonZeroU64);
 impl Fingerprint {
     pub(crate) fn of(operations: &[BatchOperation]) -> Self {
         let hash = operations.iter().fold(0, |earlier, operation| {
-            let (kind, key, value, precondition) = match &operation.operation {
-                None => (0, 0, 0, None),
-                Some(Operation::Put(put)) => (1, xxh3_64(&put.key), xxh3_64(&put.value), put.precondition),
-                Some(Operation::Delete(delete)) => (2, xxh3_64(&delete.key), 0, delete.precondition),
+            let (kind, value) = match &operation.operation {
+                None => (0, 0),
+                Some(Operation::Put(put)) => (1, xxh3_64(&put.value)),
+                Some(Operation::Delete(_)) => (2, 0),
+                Some(Operation::Check(_)) => (3, 0),
+                Some(Operation::Touch(_)) => (4, 0),
+                Some(Operation::Increment(increment)) => (5, increment.by.unwrap_or(1).cast_unsigned()),
             };
-            let (condition, operand) = precondition.map_or((0, 0), condition_and_operand);
-            hash([earlier, kind, key, value, condition, operand])
+            let key = operation.key().map_or(0, |key| xxh3_64(key));
+            let (condition, operand) =
+                operation.precondition().copied().map_or((0, 0), condition_and_operand);
+            let permanent = hash([earlier, kind, key, value, condition, operand]);
+            operation.ttl_ms().map_or(permanent, |ttl_ms| hash([permanent, ttl_ms]))
         });
         Self(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN))
     }
@@ -54,7 +61,8 @@ fn hash<const N: usize>(numbers: [u64; N]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::{BatchDelete, BatchPut};
+    use evenkeel_protocol::v1::BatchDelete;
+    use evenkeel_protocol::v2::BatchPut;
 
     use super::*;
 
@@ -62,7 +70,7 @@ mod tests {
     fn operations_keep_their_fingerprint_across_releases() {
         let precondition = Some(Precondition { condition: Some(Condition::VersionEquals(7)) });
         let operations = [
-            Operation::Put(BatchPut { key: "a".into(), value: "x".into(), precondition }),
+            Operation::Put(BatchPut { key: "a".into(), value: "x".into(), precondition, ttl_ms: None }),
             Operation::Delete(BatchDelete { key: "b".into(), precondition: None }),
         ];
         let operations = operations.map(|operation| BatchOperation { operation: Some(operation) });

@@ -110,7 +110,7 @@ fn drop_generation(
     stop: &AtomicBool,
     pause: fn(Duration),
 ) -> io::Result<()> {
-    for kind in [Kind::Record, Kind::Responses, Kind::Change, Kind::Fence] {
+    for kind in [Kind::Record, Kind::Responses, Kind::Change, Kind::Fence, Kind::Deadline, Kind::Routing] {
         let mut from = scope.prefix(kind).to_vec();
         let mut keys: KeyIter = Box::new(std::iter::empty());
         for batch in 0.. {

@@ -6,7 +6,9 @@
 //! | `p` partition u32 | [`PartitionRow`]: what is applied, counts, and the running checksum |
 //! | `m` partition u32 | JSON of openraft's stored membership; separate: it is large and rarely changes |
 //! | `g` scope | empty; this generation is not (or no longer) live and is to be dropped |
-//! | `r` scope, key | version u64, position u64, value |
+//! | `r` scope, key | version u64, position u64, value. If the version's top bit is set, TTL u64 and deadline u64 precede the value |
+//! | `d` scope, deadline u64, key | empty; one for each record with a TTL. Only from cluster version 0.4 on |
+//! | `o` scope | the rules of co-location, an encoded `Routing`. Only from cluster version 0.4 on |
 //! | `a` scope, number u64 | responses to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` with the write's fingerprint as an extra field |
 //! | `c` scope, position u64 of the last event | event count u32, then each `WatchEvent` length-delimited |
 //! | `e` scope, shard u32, pool | a fence: token u64. Only from cluster version 0.3 on |
@@ -20,10 +22,12 @@
 
 use std::io;
 
+use bytes::Bytes;
 use evenkeel_protocol::internal::v1 as internal;
+use evenkeel_protocol::v2::Record;
 use prost::Message;
 
-use crate::lsm::database::StateView;
+use crate::lsm::database::{StateView, UserValue};
 use crate::type_config::{GroupId, raft};
 
 /// Version of everything described here.
@@ -45,6 +49,8 @@ pub(crate) enum Kind {
     Responses = b'a',
     Change = b'c',
     Fence = b'e',
+    Deadline = b'd',
+    Routing = b'o',
 }
 
 /// Which of a partition's states a key belongs to: installing a snapshot begins a new generation.
@@ -85,6 +91,10 @@ impl Scope {
         key
     }
 
+    pub(crate) fn deadline_key(self, deadline: u64, key: &[u8]) -> Vec<u8> {
+        [&self.number_key(Kind::Deadline, deadline), key].concat()
+    }
+
     /// The scope in a key.
     pub(crate) fn of_key(key: &[u8]) -> io::Result<Self> {
         let mut numbers = Cursor(key.get(1..).unwrap_or_default());
@@ -110,12 +120,55 @@ pub(crate) fn number_of_key(key: &[u8]) -> io::Result<u64> {
     tail.map(u64::from_be_bytes).ok_or_else(|| damaged("key without its number"))
 }
 
-pub(crate) fn encode_record(version: u64, position: u64, value: &[u8]) -> Vec<u8> {
-    let mut stored = Vec::with_capacity(RECORD_HEAD_BYTES + value.len());
-    stored.extend_from_slice(&version.to_le_bytes());
-    stored.extend_from_slice(&position.to_le_bytes());
-    stored.extend_from_slice(value);
-    stored
+/// Set in the stored version of a record with a TTL.
+const EXPIRES: u64 = 1 << 63;
+
+/// The value of a row `r`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct StoredRecord {
+    pub version: u64,
+    pub position: u64,
+    /// Both are 0 if it is permanent.
+    pub ttl_ms: u64,
+    pub deadline: u64,
+    pub value: Bytes,
+}
+
+impl StoredRecord {
+    pub(crate) fn decode(stored: Bytes) -> io::Result<Self> {
+        let mut numbers = Cursor(&stored);
+        let (version, position) = (numbers.u64_le()?, numbers.u64_le()?);
+        let (ttl_ms, deadline) =
+            if version & EXPIRES == 0 { (0, 0) } else { (numbers.u64_le()?, numbers.u64_le()?) };
+        let value = stored.slice(stored.len() - numbers.0.len()..);
+        Ok(Self { version: version & !EXPIRES, position, ttl_ms, deadline, value })
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let numbers: &[u64] = match self.deadline {
+            0 => &[self.version, self.position],
+            deadline => &[self.version | EXPIRES, self.position, self.ttl_ms, deadline],
+        };
+        let mut stored = Vec::with_capacity(self.head().bytes as usize);
+        numbers.iter().for_each(|number| stored.extend_from_slice(&number.to_le_bytes()));
+        stored.extend_from_slice(&self.value);
+        stored
+    }
+
+    pub(crate) fn head(&self) -> RecordHead {
+        let bytes = RECORD_HEAD_BYTES * if self.deadline == 0 { 1 } else { 2 } + self.value.len();
+        RecordHead {
+            version: self.version,
+            position: self.position,
+            bytes: bytes as u32,
+            deadline: self.deadline,
+        }
+    }
+
+    pub(crate) fn into_record(self, partition_id: GroupId, key: Bytes) -> Record {
+        let Self { version, position, ttl_ms, value, .. } = self;
+        Record { key, value, version, position, partition_id, revision: None, ttl_ms, expires_in_ms: 0 }
+    }
 }
 
 /// What a precondition can compare, and the record's size. All are 0 for a record that does not exist.
@@ -125,6 +178,8 @@ pub(crate) struct RecordHead {
     pub position: u64,
     /// Of the stored value, with version and position.
     pub bytes: u32,
+    /// By the partition's clock; 0 if it is permanent.
+    pub deadline: u64,
 }
 
 impl RecordHead {
@@ -132,12 +187,6 @@ impl RecordHead {
     pub(crate) fn size(self, key: &[u8]) -> u64 {
         if self.version == 0 { 0 } else { key.len() as u64 + u64::from(self.bytes) }
     }
-}
-
-/// The head of a stored record.
-pub(crate) fn record_head(stored: &[u8]) -> io::Result<RecordHead> {
-    let mut numbers = Cursor(stored);
-    Ok(RecordHead { version: numbers.u64_le()?, position: numbers.u64_le()?, bytes: stored.len() as u32 })
 }
 
 /// Reads numbers off the front of bytes from disk or network.
@@ -193,6 +242,17 @@ pub(crate) struct PartitionRow {
     /// Bytes of the records' keys and stored values. Releases before 0.3.0 drop it; it is then estimated.
     #[prost(uint64, optional, tag = "11")]
     pub records_bytes: Option<u64>,
+    /// Milliseconds that ticks have counted.
+    #[prost(uint64, tag = "12")]
+    pub clock_ms: u64,
+    /// How many records have a TTL.
+    #[prost(uint64, tag = "13")]
+    pub expiring: u64,
+    #[prost(uint64, tag = "14")]
+    pub last_token: u64,
+    /// Whether there is a row `o`, which is separate because it is large and rarely changes.
+    #[prost(bool, tag = "15")]
+    pub has_routing: bool,
 }
 
 impl PartitionRow {
@@ -209,6 +269,20 @@ impl PartitionRow {
     /// complete there, because a generation is dropped only after the row names another.
     pub(crate) fn of_view(view: &dyn StateView, partition: GroupId) -> io::Result<Self> {
         view.get(&row_key(partition))?.map_or(Ok(Self::empty(0)), |row| Self::parse(partition, &row))
+    }
+
+    /// `get` reads a row of the state that this one describes.
+    pub(crate) fn routing(
+        &self,
+        partition: GroupId,
+        get: impl FnOnce(&[u8]) -> io::Result<Option<UserValue>>,
+    ) -> io::Result<Option<internal::Routing>> {
+        if !self.has_routing {
+            return Ok(None);
+        }
+        let stored = get(&Scope { partition, generation: self.generation }.prefix(Kind::Routing))?;
+        let routing = stored.and_then(|stored| internal::Routing::decode(&*stored).ok());
+        routing.map(Some).ok_or_else(|| damaged("the rules of co-location cannot be decoded"))
     }
 
     /// Approximate bytes of a snapshot.

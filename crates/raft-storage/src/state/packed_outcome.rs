@@ -30,7 +30,15 @@ struct Runs {
 impl PackedOutcome {
     pub(crate) fn new(position: u64, outcome: &Outcome) -> Self {
         match &outcome.outcome {
-            Some(outcome::Outcome::Applied(applied)) if applied.position == position => {
+            Some(outcome::Outcome::Applied(applied))
+                if evenkeel_protocol::has_bug!(ForgetIncrementResult) =>
+            {
+                let forgotten = outcome::Applied { values: vec![0; applied.values.len()], ..applied.clone() };
+                Self::Other(Box::new(Outcome { outcome: Some(outcome::Outcome::Applied(forgotten)) }))
+            }
+            Some(outcome::Outcome::Applied(applied))
+                if applied.position == position && applied.values.is_empty() && applied.token == 0 =>
+            {
                 match applied.results[..] {
                     [result] => Self::Single(result),
                     _ => Self::Batch(Box::new(EncodedRuns::of(&applied.results))),
@@ -47,7 +55,14 @@ impl PackedOutcome {
             Self::Batch(runs) => runs.results(),
             Self::Other(outcome) => return Outcome::clone(outcome),
         };
-        Outcome { outcome: Some(outcome::Outcome::Applied(outcome::Applied { position, results })) }
+        Outcome {
+            outcome: Some(outcome::Outcome::Applied(outcome::Applied {
+                position,
+                results,
+                token: 0,
+                values: Vec::new(),
+            })),
+        }
     }
 }
 
@@ -84,7 +99,7 @@ mod tests {
             (vec![result(u64::MAX, true), result(u64::MAX, false), result(0, true)], 30),
         ];
         for (results, bytes_max) in table {
-            let applied = outcome::Applied { position: 7, results };
+            let applied = outcome::Applied { position: 7, results, token: 0, values: Vec::new() };
             let outcome = Outcome { outcome: Some(outcome::Outcome::Applied(applied)) };
             let kept = PackedOutcome::new(7, &outcome);
             assert_eq!(kept.outcome(7), outcome);

@@ -11,8 +11,8 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use evenkeel_protocol::Position;
-use evenkeel_protocol::internal::v1::ExportedPosition;
-use evenkeel_protocol::v1::Record;
+use evenkeel_protocol::internal::v1::{ExportedPosition, Misrouted, Routing};
+use evenkeel_protocol::v2::Record;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -21,8 +21,9 @@ use super::change_tail::{ChangeTail, TailSlot};
 use super::changes_page::{Changes, ChangesPage};
 use super::checksum::Checksum;
 use super::incarnation::Incarnation;
-use super::layout::{Kind, PartitionRow, RECORD_HEAD_BYTES, RecordHead, Scope, record_head};
+use super::layout::{Kind, PartitionRow, Scope, StoredRecord, number_of_key};
 use super::markers::{MarkerWait, Markers};
+use super::records::DEADLINE_MARGIN_MS;
 use super::store_inner::StoreInner;
 use crate::lsm::database::StateView;
 use crate::type_config::GroupId;
@@ -40,6 +41,9 @@ pub(crate) struct PartitionShared {
     pub records_count: AtomicU64,
     pub size_bytes: AtomicU64,
     pub changes_bytes: AtomicU64,
+    pub clock_ms: AtomicU64,
+    pub expiring: AtomicU64,
+    pub routing: Mutex<Option<Arc<Routing>>>,
     pub incarnation: Arc<Incarnation>,
     pub exported: Mutex<Vec<ExportedPosition>>,
     pub checksum: Mutex<Checksum>,
@@ -67,7 +71,11 @@ pub struct ListPage {
     pub more: bool,
     /// The page shows the records exactly as of this log index.
     pub position: u64,
+    pub last_token: u64,
 }
+
+/// When a record is due by its partition's clock, and its key.
+pub type Deadline = (u64, Bytes);
 
 /// Reads one partition. Cheap to clone.
 ///
@@ -144,12 +152,12 @@ impl PartitionReader {
                 break;
             }
             if records.len() >= limit || (bytes >= bytes_max && !records.is_empty()) {
-                return Ok(ListPage { records, more: true, position });
+                return Ok(ListPage { records, more: true, position, last_token: row.last_token });
             }
             bytes += key.len() + stored.len();
             records.push(self.record(key, stored.into())?);
         }
-        Ok(ListPage { records, more: false, position })
+        Ok(ListPage { records, more: false, position, last_token: row.last_token })
     }
 
     /// Changes after a position, in order, for keys that begin with `prefix`. Stops at about `limit` events
@@ -218,6 +226,42 @@ impl PartitionReader {
         Markers::register(&self.shared.markers, marker)
     }
 
+    /// The partition's clock, which only ticks advance.
+    pub fn clock_ms(&self) -> u64 {
+        self.shared.clock_ms.load(Ordering::Acquire)
+    }
+
+    /// Number of records with a TTL.
+    pub fn expiring(&self) -> u64 {
+        self.shared.expiring.load(Ordering::Acquire)
+    }
+
+    /// `None` until a rule of co-location was first declared.
+    pub fn routing(&self) -> Option<Arc<Routing>> {
+        self.shared.routing.lock().clone()
+    }
+
+    /// Why the partition does not serve this key, if it does not.
+    pub fn refuses(&self, key: &[u8]) -> Option<Misrouted> {
+        self.routing()?.refuses(self.shared.partition, key)
+    }
+
+    /// The first deadlines after one, and before a time. Forces a flush, like `list_page`.
+    pub fn deadlines(&self, (at, key): &Deadline, before: u64, limit: usize) -> io::Result<Vec<Deadline>> {
+        if *at >= before {
+            return Ok(Vec::new());
+        }
+        let (view, scope, _) = self.view()?;
+        let from = [&scope.deadline_key(*at, key)[..], &[0]].concat();
+        let rows = view.keys(&from, &scope.deadline_key(before, &[])).take(limit);
+        rows.map(|row| {
+            let row = row?;
+            let (head, key) = row.split_at(row.len().min(Scope::PREFIX_BYTES + 8));
+            Ok((number_of_key(head)?, Bytes::copy_from_slice(key)))
+        })
+        .collect()
+    }
+
     /// Number of records.
     pub fn records_count(&self) -> u64 {
         self.shared.records_count.load(Ordering::Acquire)
@@ -280,8 +324,9 @@ impl PartitionReader {
     }
 
     fn record(&self, key: Bytes, stored: Bytes) -> io::Result<Record> {
-        let RecordHead { version, position, .. } = record_head(&stored)?;
-        let value = stored.slice(RECORD_HEAD_BYTES..);
-        Ok(Record { key, value, version, position, partition_id: self.shared.partition, revision: None })
+        let stored = StoredRecord::decode(stored)?;
+        let expires_in_ms =
+            stored.deadline.saturating_sub(DEADLINE_MARGIN_MS).saturating_sub(self.clock_ms());
+        Ok(Record { expires_in_ms, ..stored.into_record(self.shared.partition, key) })
     }
 }

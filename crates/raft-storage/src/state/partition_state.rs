@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use evenkeel_protocol::internal::v1 as internal;
-use evenkeel_protocol::internal::v1::{Outcome, outcome};
-use evenkeel_protocol::v1::batch_operation::Operation;
-use evenkeel_protocol::v1::{BatchOperation, RequestId, WatchEvent};
+use evenkeel_protocol::internal::v1::{Misrouted, Outcome, Routing, outcome};
+use evenkeel_protocol::v1::RequestId;
+use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v2::{BatchOperation, WatchEvent};
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use prost::Message;
@@ -20,12 +21,11 @@ use super::checksum::Checksum;
 use super::fences::{self, Fences};
 use super::fingerprint::Fingerprint;
 use super::layout::{
-    Kind, PartitionRow, RecordHead, Scope, encode_membership, encode_record, membership_key, record_head,
-    row_key,
+    Kind, PartitionRow, RecordHead, Scope, StoredRecord, encode_membership, membership_key, row_key,
 };
 use super::markers::Markers;
 use super::partition_reader::{PartitionReader, PartitionShared};
-use super::records::{Rejection, StagedRecord, StagedRecords, Written};
+use super::records::{Moment, Staged, StagedRecords, Stored, Written};
 use super::request_ids::{RequestIds, Seen};
 use super::response_rows::Response;
 use super::snapshot::{Snapshot, SnapshotView};
@@ -47,6 +47,7 @@ pub(super) struct Batch {
     records: StagedRecords,
     changes: ChangeRows,
     membership: Option<Vec<u8>>,
+    routing: Option<Vec<u8>>,
 }
 
 /// The state that a partition's next entry is applied to.
@@ -62,6 +63,7 @@ pub(super) struct PartitionState {
     pub(super) requests: RequestIds,
     versions: VersionCache,
     fences: Fences,
+    routing: Option<Arc<Routing>>,
     /// Rows of changes since `applied` was last published, if the partition has a tail.
     tail: Option<Vec<UserValue>>,
     /// Shared by the snapshots in flight to other replicas.
@@ -86,6 +88,7 @@ impl PartitionState {
             row.records_bytes = Some(size_estimate::records_bytes(&*store.database.view()?, scope, &row));
         }
         let checksum = Checksum::of_row(&row);
+        let routing = row.routing(partition, |key| store.database.get(key))?.map(Arc::new);
         let (applied_sender, _) = watch::channel(row.position());
         let shared = Arc::new(PartitionShared {
             partition,
@@ -94,6 +97,9 @@ impl PartitionState {
             records_count: AtomicU64::new(row.records_count),
             size_bytes: AtomicU64::new(row.size_bytes()),
             changes_bytes: AtomicU64::new(row.changes_bytes),
+            clock_ms: AtomicU64::new(row.clock_ms),
+            expiring: AtomicU64::new(row.expiring),
+            routing: Mutex::new(routing.clone()),
             incarnation: store.incarnation(partition),
             exported: Mutex::new(row.exported.clone()),
             checksum: Mutex::new(checksum),
@@ -117,6 +123,7 @@ impl PartitionState {
             requests,
             versions,
             fences: Fences::default(),
+            routing,
             tail: None,
             in_flight: Arc::default(),
             usable: true,
@@ -155,14 +162,16 @@ impl PartitionState {
         if command.fence.as_ref().is_some_and(|fence| !self.fences.knows(&fences::key(self.scope(), fence))) {
             return false;
         }
-        command.operations.iter().all(|operation| {
-            let key = match &operation.operation {
-                Some(Operation::Put(put)) => &put.key,
-                Some(Operation::Delete(delete)) => &delete.key,
-                None => return true,
-            };
-            self.versions.knows(key) || self.store.database.is_cached(&self.scope().key(Kind::Record, key))
-        })
+        let is_cached = |key: &[u8], needs_value: bool| {
+            !needs_value && self.versions.knows(key)
+                || self.store.database.is_cached(&self.scope().key(Kind::Record, key))
+        };
+        command.tick.as_ref().is_none_or(|tick| tick.keys.is_empty())
+            && command.operations.iter().all(|operation| {
+                let needs_value =
+                    matches!(operation.operation, Some(Operation::Touch(_) | Operation::Increment(_)));
+                operation.key().is_none_or(|key| is_cached(key, needs_value))
+            })
     }
 
     /// Adds one entry to the batch; its command may have been decoded already.
@@ -225,13 +234,41 @@ impl PartitionState {
         {
             return Ok(malformed(reason));
         }
-        let outcome = match &command.fence {
+        if let Some(tick) = command.tick {
+            return self.stage_tick(batch, position, *tick);
+        }
+        if let Some(routing) = command
+            .routing
+            .filter(|new| self.routing.as_ref().is_none_or(|known| known.version < new.version))
+        {
+            (batch.routing, self.routing, self.row.has_routing) =
+                (Some(routing.encode_to_vec()), Some(routing.into()), true);
+        }
+        // Not remembered: the same request is served once the seal has gone.
+        if let Some(routing) = &self.routing
+            && let Some(misrouted) = command
+                .operations
+                .iter()
+                .find_map(|operation| routing.refuses(self.partition, operation.key()?))
+        {
+            let refusal = outcome::Malformed {
+                reason: Misrouted::REASON.into(),
+                request_id_reused: false,
+                misrouted: Some(misrouted),
+            };
+            return Ok(Outcome { outcome: Some(outcome::Outcome::Malformed(refusal)) });
+        }
+        let mut outcome = match &command.fence {
             None => self.stage_operations(batch, position, command.operations)?,
             Some(fence) if !fences::is_well_formed(fence) => {
                 return Ok(malformed("a fence's pool name is empty or too long"));
             }
             Some(fence) => self.stage_fenced(batch, position, fence, command.operations)?,
         };
+        if let (outcome::Outcome::Applied(applied), 1..) = (&mut outcome, command.token_floor) {
+            applied.token = command.token_floor.max(self.row.last_token.saturating_add(1));
+            self.row.last_token = applied.token;
+        }
         let outcome = Outcome { outcome: Some(outcome) };
         let Some((id, fingerprint)) = request else { return Ok(outcome) };
         let response = Response { sequence: id.sequence, position, outcome, fingerprint: Some(fingerprint) };
@@ -265,27 +302,30 @@ impl PartitionState {
         position: u64,
         operations: Vec<BatchOperation>,
     ) -> io::Result<outcome::Outcome> {
-        let (scope, versions, database) = (self.scope(), &self.versions, &self.store.database);
-        let executed = batch.records.execute(self.partition, position, operations, |key| {
-            if let Some(head) = versions.get(key) {
-                return Ok(head);
-            }
-            let key = scope.key(Kind::Record, key);
-            // The batch cannot be retried: request ids and counts have changed by now.
-            let stored = wait_for_fd(|| database.get(&key))?;
-            stored.map_or(Ok(RecordHead::default()), |stored| record_head(&stored))
-        })?;
-        Ok(match executed {
-            Ok(Written { results, events, records_added, bytes_added }) => {
-                let bytes = self.row.records_bytes.get_or_insert_default();
-                *bytes = bytes.saturating_add_signed(bytes_added);
-                self.row.records_count = self.row.records_count.saturating_add_signed(records_added);
-                self.stage_changes(batch, position, events);
-                outcome::Outcome::Applied(outcome::Applied { position, results })
-            }
-            Err(Rejection::PreconditionFailed(failed)) => outcome::Outcome::PreconditionFailed(failed),
-            Err(Rejection::Malformed(malformed)) => outcome::Outcome::Malformed(malformed),
-        })
+        let executed = batch.records.execute(self.moment(position), operations, self)?;
+        Ok(executed.map_or_else(|rejection| rejection, |written| self.account(batch, position, written)))
+    }
+
+    fn stage_tick(&mut self, batch: &mut Batch, position: u64, tick: internal::Tick) -> io::Result<Outcome> {
+        if tick.from != self.row.clock_ms {
+            return Ok(malformed("another tick came first"));
+        }
+        self.row.clock_ms = tick.to;
+        let written = batch.records.expire(self.moment(position), tick.keys, self)?;
+        Ok(Outcome { outcome: Some(self.account(batch, position, written)) })
+    }
+
+    fn moment(&self, position: u64) -> Moment {
+        Moment { partition: self.partition, position, clock_ms: self.row.clock_ms }
+    }
+
+    fn account(&mut self, batch: &mut Batch, position: u64, written: Written) -> outcome::Outcome {
+        let Written { results, values, events, records_added, bytes_added } = written;
+        let bytes = self.row.records_bytes.get_or_insert_default();
+        *bytes = bytes.saturating_add_signed(bytes_added);
+        self.row.records_count = self.row.records_count.saturating_add_signed(records_added);
+        self.stage_changes(batch, position, events);
+        outcome::Outcome::Applied(outcome::Applied { position, results, values, token: 0 })
     }
 
     fn stage_changes(&mut self, batch: &mut Batch, position: u64, events: Vec<WatchEvent>) {
@@ -302,12 +342,21 @@ impl PartitionState {
         self.changes.take(&mut batch.changes, &mut self.row, scope, &*self.store.database, write)?;
         // Before the commit, so that no trimmed change is reported as available.
         self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
-        for (key, record) in batch.records.drain() {
-            self.versions.set(&key, record.as_ref().map(StagedRecord::head).unwrap_or_default());
+        for (key, Staged { record, stored_deadline }) in batch.records.drain() {
+            let head = record.as_ref().map(StoredRecord::head).unwrap_or_default();
+            self.versions.set(&key, head);
+            if ![0, head.deadline].contains(&stored_deadline) {
+                write.remove(scope.deadline_key(stored_deadline, &key));
+                self.row.expiring = self.row.expiring.saturating_sub(1);
+            }
+            if ![0, stored_deadline].contains(&head.deadline) {
+                write.insert(scope.deadline_key(head.deadline, &key), []);
+                self.row.expiring += 1;
+            }
             let key = scope.key(Kind::Record, &key);
             match record {
                 Some(record) => {
-                    write.insert(key, encode_record(record.version, record.position, &record.value));
+                    write.insert(key, record.encode());
                 }
                 None => write.remove(key),
             }
@@ -325,6 +374,9 @@ impl PartitionState {
         }
         self.requests.write_rows(scope, write);
         self.fences.write_rows(write);
+        if let Some(routing) = batch.routing {
+            write.insert(scope.prefix(Kind::Routing), routing);
+        }
         if let Some(membership) = batch.membership {
             write.insert(membership_key(self.partition), membership);
         }
@@ -340,6 +392,9 @@ impl PartitionState {
         self.shared.records_count.store(self.row.records_count, Ordering::Release);
         self.shared.size_bytes.store(self.row.size_bytes(), Ordering::Relaxed);
         self.shared.changes_bytes.store(self.row.changes_bytes, Ordering::Relaxed);
+        self.shared.clock_ms.store(self.row.clock_ms, Ordering::Release);
+        self.shared.expiring.store(self.row.expiring, Ordering::Release);
+        self.shared.routing.lock().clone_from(&self.routing);
         self.shared.exported.lock().clone_from(&self.row.exported);
         *self.shared.checksum.lock() = self.checksum;
         let applied = self.row.position();
@@ -396,23 +451,25 @@ impl PartitionState {
             // Otherwise this could bring back a partition that was forgotten meanwhile.
             let _in_use = in_use;
             let requests = wait_for_fd(|| load_requests(&store, scope))?;
+            let routing = row.routing(scope.partition, |key| wait_for_fd(|| store.database.get(key)))?;
             let mut rows = Rows::default();
             rows.insert(row_key(scope.partition), row.encode_to_vec());
             rows.insert(membership_key(scope.partition), membership);
             rows.remove(scope.prefix(Kind::Garbage));
             rows.insert(old.prefix(Kind::Garbage), []);
             store.database.commit(rows, true)?;
-            Ok((row, requests))
+            Ok((row, requests, routing))
         };
         // The installation continues even if nobody waits for it any more, for instance because the broker
         // stops; and what could not be synced may exist anyway. A generation that did not become live is
         // dropped at the next start.
         received.keep();
-        let (row, requests) = self.store.blocking(install).await?;
+        let (row, requests, routing) = self.store.blocking(install).await?;
         self.versions = VersionCache::new(self.store.version_budget.clone(), row.records_count);
         self.changes = RetainedChanges::new(&self.store.options, &row);
         self.row = row;
         self.requests = requests;
+        self.routing = routing.map(Arc::new);
         self.fences = Fences::default();
         self.checksum = checksum;
         self.membership = meta.last_membership.clone();
@@ -422,6 +479,23 @@ impl PartitionState {
         self.publish();
         self.store.cleaner.drop_later(old);
         Ok(())
+    }
+}
+
+impl Stored for PartitionState {
+    fn head(&self, key: &[u8]) -> io::Result<RecordHead> {
+        match self.versions.get(key) {
+            Some(head) => Ok(head),
+            None => Ok(self.record(key)?.map(|record| record.head()).unwrap_or_default()),
+        }
+    }
+
+    fn record(&self, key: &[u8]) -> io::Result<Option<StoredRecord>> {
+        let key = self.scope().key(Kind::Record, key);
+        // The batch cannot be retried: request ids and counts have changed by now.
+        wait_for_fd(|| self.store.database.get(&key))?
+            .map(|stored| StoredRecord::decode(stored.into()))
+            .transpose()
     }
 }
 
@@ -435,11 +509,11 @@ fn reused(RequestId { client_id, sequence }: RequestId) -> Outcome {
         "client id {client_id} has used sequence {sequence} for a different write, so this one was not applied; \
          give each new write a higher sequence, and each process its own random client id"
     );
-    let malformed = outcome::Malformed { reason, request_id_reused: true };
+    let malformed = outcome::Malformed { reason, request_id_reused: true, misrouted: None };
     Outcome { outcome: Some(outcome::Outcome::Malformed(malformed)) }
 }
 
 fn malformed(reason: &str) -> Outcome {
-    let malformed = outcome::Malformed { reason: reason.into(), request_id_reused: false };
+    let malformed = outcome::Malformed { reason: reason.into(), request_id_reused: false, misrouted: None };
     Outcome { outcome: Some(outcome::Outcome::Malformed(malformed)) }
 }

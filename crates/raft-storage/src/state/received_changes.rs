@@ -6,8 +6,8 @@
 use std::io;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::WatchEvent;
 use evenkeel_protocol::v1::watch_event::Kind as EventKind;
+use evenkeel_protocol::v2::WatchEvent;
 
 use super::change_rows::{self, ChangeRows, RetainedChanges};
 use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, Scope};

@@ -5,57 +5,70 @@
 //! often the batch wrote it, and later operations see earlier ones.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::io;
 
 use bytes::Bytes;
-use evenkeel_protocol::internal::v1::outcome::{Malformed, PreconditionFailed};
-use evenkeel_protocol::v1::{
-    BatchOperation, BatchResult, Precondition, Record, WatchEvent, batch_operation::Operation,
-    precondition::Condition, watch_event::Kind,
-};
+use evenkeel_protocol::has_bug;
+use evenkeel_protocol::internal::v1::outcome::{Malformed, NotIncremented, Outcome, PreconditionFailed};
+use evenkeel_protocol::v1::precondition::Condition;
+use evenkeel_protocol::v1::watch_event::Kind;
+use evenkeel_protocol::v1::{BatchResult, Precondition};
+use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v2::{BatchOperation, WatchEvent};
 
-use super::layout::{KEY_BYTES_MAX, RECORD_HEAD_BYTES, RecordHead};
-use crate::type_config::GroupId;
+use super::layout::{KEY_BYTES_MAX, RecordHead, StoredRecord};
+use crate::GroupId;
 
-/// A record as the batch leaves it.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct StagedRecord {
-    pub version: u64,
-    pub position: u64,
-    pub value: Bytes,
+/// A deadline is this much later than the TTL. The next two ticks may count time from before the write.
+pub const DEADLINE_MARGIN_MS: u64 = 1_000;
+
+/// The records before the current apply batch.
+pub(crate) trait Stored {
+    fn head(&self, key: &[u8]) -> io::Result<RecordHead>;
+    fn record(&self, key: &[u8]) -> io::Result<Option<StoredRecord>>;
 }
 
-impl StagedRecord {
-    pub(crate) fn head(&self) -> RecordHead {
-        let bytes = (RECORD_HEAD_BYTES + self.value.len()) as u32;
-        RecordHead { version: self.version, position: self.position, bytes }
+/// Where and when a command is applied.
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    pub partition: GroupId,
+    pub position: u64,
+    pub clock_ms: u64,
+}
+
+impl Moment {
+    fn deadline(self, ttl_ms: u64) -> u64 {
+        if ttl_ms == 0 { 0 } else { self.clock_ms.saturating_add(ttl_ms).saturating_add(DEADLINE_MARGIN_MS) }
     }
 }
 
-/// Why a command wrote nothing.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Rejection {
-    Malformed(Malformed),
-    PreconditionFailed(PreconditionFailed),
+/// A key as the apply batch leaves it.
+pub(crate) struct Staged {
+    /// `None` if it is deleted.
+    pub record: Option<StoredRecord>,
+    /// The deadline that it had before the batch.
+    pub stored_deadline: u64,
+}
+
+/// What one operation does to its key.
+enum Effect {
+    Nothing,
+    Put(StoredRecord),
+    Renew(StoredRecord),
+    Delete { expired: bool },
 }
 
 /// What a command did.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Written {
     pub results: Vec<BatchResult>,
+    pub values: Vec<i64>,
     pub events: Vec<WatchEvent>,
     /// How many more records there are than before.
     pub records_added: i64,
     /// How many more bytes they take.
     pub bytes_added: i64,
-}
-
-/// One operation, checked for form.
-struct Op {
-    key: Bytes,
-    /// Absent for a delete.
-    value: Option<Bytes>,
-    expected: Expected,
 }
 
 /// A precondition, checked for form.
@@ -69,92 +82,162 @@ enum Expected {
     Position(u64),
 }
 
-/// Records that the current apply batch wrote (`None`: deleted).
+/// Records that the current apply batch wrote .
 #[derive(Default)]
 pub(crate) struct StagedRecords {
-    records: HashMap<Bytes, Option<StagedRecord>, foldhash::fast::RandomState>,
+    records: HashMap<Bytes, Staged, foldhash::fast::RandomState>,
 }
 
 impl StagedRecords {
-    /// Executes a command's operations as one: each sees those before it, and all or none take effect.
-    ///
-    /// `stored_head` is called for keys that are not staged.
+    /// Executes a command's operations as one: each sees those before it, and all or none take effect. The inner
+    /// error says why none did.
     pub(crate) fn execute(
         &mut self,
-        partition: GroupId,
-        position: u64,
+        at: Moment,
         operations: Vec<BatchOperation>,
-        mut stored_head: impl FnMut(&[u8]) -> io::Result<RecordHead>,
-    ) -> io::Result<Result<Written, Rejection>> {
+        stored: &impl Stored,
+    ) -> io::Result<Result<Written, Outcome>> {
         let operations = match operations.into_iter().map(check_form).collect::<Result<Vec<_>, _>>() {
             Ok(operations) => operations,
             Err(reason) => {
-                return Ok(Err(Rejection::Malformed(Malformed {
+                return Ok(Err(Outcome::Malformed(Malformed {
                     reason: reason.into(),
-                    request_id_reused: false,
+                    ..Malformed::default()
                 })));
             }
         };
-        let operations_count = operations.len();
+        let count = operations.len();
         let mut written = Written {
-            results: Vec::with_capacity(operations_count),
-            events: Vec::with_capacity(operations_count),
-            records_added: 0,
-            bytes_added: 0,
+            results: Vec::with_capacity(count),
+            events: Vec::with_capacity(count),
+            ..Written::default()
         };
         let mut undo = Vec::new();
-        for (index, op) in operations.into_iter().enumerate() {
-            let current = match self.records.get(&op.key) {
-                Some(staged) => staged.as_ref().map(StagedRecord::head).unwrap_or_default(),
-                None => stored_head(&op.key)?,
-            };
-            let before = current.version;
-            if !op.expected.matches(current) {
-                self.roll_back(undo);
-                // Release 0.1.0 knows the other conditions, and must reach the same outcome for them.
-                let is_revision = matches!(op.expected, Expected::Position(_));
-                let failed = PreconditionFailed {
-                    operation: index as u32,
-                    current_version: before,
-                    current_position: if is_revision { current.position } else { 0 },
-                };
-                return Ok(Err(Rejection::PreconditionFailed(failed)));
-            }
-            let existed = before > 0;
-            let deletes = op.value.is_none();
-            if deletes && !existed {
-                written.results.push(BatchResult { version: 0, existed });
-                continue;
-            }
-            let version = if deletes { before } else { before + 1 };
-            written.results.push(BatchResult { version: if deletes { 0 } else { version }, existed });
-            written.events.push(WatchEvent {
-                kind: if deletes { Kind::Delete } else { Kind::Put }.into(),
-                record: Some(Record {
-                    key: op.key.clone(),
-                    value: op.value.clone().unwrap_or_default(),
-                    version,
-                    position,
-                    partition_id: partition,
-                    revision: None,
-                }),
-            });
-            written.records_added += i64::from(!deletes) - i64::from(existed);
-            let staged = op.value.map(|value| StagedRecord { version, position, value });
-            let size = staged.as_ref().map_or(0, |staged| staged.head().size(&op.key));
-            written.bytes_added += size as i64 - current.size(&op.key) as i64;
-            if operations_count == 1 {
-                self.records.insert(op.key, staged);
+        for (index, (key, operation, expected)) in (0..).zip(operations) {
+            let current = self.head(&key, stored)?;
+            let effect = if expected.matches(current)
+                && (current.version > 0 || !matches!(operation, Operation::Touch(_)))
+            {
+                effect(at, operation, current, || self.record(&key, stored), &mut written.values)?
+                    .map_err(|failed| Outcome::NotIncremented(NotIncremented { operation: index, ..failed }))
             } else {
-                let replaced = self.records.insert(op.key.clone(), staged);
-                undo.push((op.key, replaced));
+                // Release 0.1.0 knows the other conditions, and must reach the same outcome for them.
+                let current_position =
+                    if matches!(expected, Expected::Position(_)) { current.position } else { 0 };
+                Err(Outcome::PreconditionFailed(PreconditionFailed {
+                    operation: index,
+                    current_version: current.version,
+                    current_position,
+                }))
+            };
+            match effect {
+                Err(rejection) => {
+                    self.roll_back(undo);
+                    return Ok(Err(rejection));
+                }
+                Ok(effect) if count == 1 || matches!(effect, Effect::Nothing) => {
+                    drop(self.stage(at, key, current, effect, &mut written))
+                }
+                Ok(effect) => undo.push((key.clone(), self.stage(at, key, current, effect, &mut written))),
             }
         }
         Ok(Ok(written))
     }
 
+    /// Deletes those of the keys that are due.
+    pub(crate) fn expire(
+        &mut self,
+        at: Moment,
+        keys: Vec<Bytes>,
+        stored: &impl Stored,
+    ) -> io::Result<Written> {
+        let mut written = Written::default();
+        for key in keys.into_iter().filter(|key| key.len() <= KEY_BYTES_MAX) {
+            let current = self.head(&key, stored)?;
+            let is_due =
+                current.deadline > 0 && (current.deadline <= at.clock_ms || has_bug!(ExpireWithoutRecheck));
+            self.stage(
+                at,
+                key,
+                current,
+                if is_due { Effect::Delete { expired: true } } else { Effect::Nothing },
+                &mut written,
+            );
+        }
+        if has_bug!(SilentExpiry) {
+            written.events.clear();
+        }
+        Ok(written)
+    }
+
+    fn head(&self, key: &[u8], stored: &impl Stored) -> io::Result<RecordHead> {
+        match self.records.get(key) {
+            Some(staged) => Ok(staged.record.as_ref().map(StoredRecord::head).unwrap_or_default()),
+            None => stored.head(key),
+        }
+    }
+
+    fn record(&self, key: &[u8], stored: &impl Stored) -> io::Result<Option<StoredRecord>> {
+        self.records.get(key).map_or_else(|| stored.record(key), |staged| Ok(staged.record.clone()))
+    }
+
+    /// Returns what it has replaced.
+    fn stage(
+        &mut self,
+        at: Moment,
+        key: Bytes,
+        current: RecordHead,
+        effect: Effect,
+        written: &mut Written,
+    ) -> Option<Staged> {
+        let existed = current.version > 0;
+        let mut emit = |kind: Kind, record: StoredRecord, expired| {
+            written.events.push(WatchEvent {
+                kind: kind.into(),
+                record: Some(record.into_record(at.partition, key.clone())),
+                expired,
+            })
+        };
+        let record = match effect {
+            Effect::Nothing => {
+                written.results.push(BatchResult { version: current.version, existed });
+                return None;
+            }
+            Effect::Renew(record) => Some(record),
+            Effect::Put(record) => {
+                emit(Kind::Put, record.clone(), false);
+                Some(record)
+            }
+            Effect::Delete { expired } => {
+                emit(
+                    Kind::Delete,
+                    StoredRecord {
+                        version: current.version,
+                        position: at.position,
+                        ..StoredRecord::default()
+                    },
+                    expired,
+                );
+                None
+            }
+        };
+        let head = record.as_ref().map(StoredRecord::head).unwrap_or_default();
+        written.results.push(BatchResult { version: head.version, existed });
+        written.records_added += i64::from(record.is_some()) - i64::from(existed);
+        written.bytes_added += head.size(&key) as i64 - current.size(&key) as i64;
+        match self.records.entry(key) {
+            Entry::Occupied(mut earlier) => {
+                Some(earlier.insert(Staged { record, stored_deadline: earlier.get().stored_deadline }))
+            }
+            Entry::Vacant(first) => {
+                first.insert(Staged { record, stored_deadline: current.deadline });
+                None
+            }
+        }
+    }
+
     /// Restores what was staged for these keys, newest first. `None` if nothing was.
-    fn roll_back(&mut self, undo: Vec<(Bytes, Option<Option<StagedRecord>>)>) {
+    fn roll_back(&mut self, undo: Vec<(Bytes, Option<Staged>)>) {
         for (key, staged) in undo.into_iter().rev() {
             match staged {
                 Some(staged) => self.records.insert(key, staged),
@@ -164,25 +247,62 @@ impl StagedRecords {
     }
 
     /// The final state of every key written since the last call.
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = (Bytes, Option<StagedRecord>)> + '_ {
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = (Bytes, Staged)> + '_ {
         self.records.drain()
     }
 }
 
-fn check_form(operation: BatchOperation) -> Result<Op, &'static str> {
-    let (key, value, precondition) = match operation.operation {
-        Some(Operation::Put(put)) => (put.key, Some(put.value), put.precondition),
-        Some(Operation::Delete(delete)) => (delete.key, None, delete.precondition),
-        None => return Err("an operation is neither put nor delete"),
+/// Of an operation whose condition holds. An increment adds its sum to `values`.
+fn effect(
+    at: Moment,
+    operation: Operation,
+    current: RecordHead,
+    read: impl FnOnce() -> io::Result<Option<StoredRecord>>,
+    values: &mut Vec<i64>,
+) -> io::Result<Result<Effect, NotIncremented>> {
+    let next = |value, ttl_ms: u64| StoredRecord {
+        version: current.version + 1,
+        position: at.position,
+        ttl_ms,
+        deadline: at.deadline(ttl_ms),
+        value,
     };
+    Ok(Ok(match operation {
+        Operation::Put(put) => Effect::Put(next(put.value, put.ttl_ms.unwrap_or(0))),
+        Operation::Delete(_) if current.version > 0 => Effect::Delete { expired: false },
+        Operation::Touch(_) if current.deadline > 0 => read()?.map_or(Effect::Nothing, |record| {
+            Effect::Renew(StoredRecord { deadline: at.deadline(record.ttl_ms), ..record })
+        }),
+        Operation::Delete(_) | Operation::Touch(_) | Operation::Check(_) => Effect::Nothing,
+        Operation::Increment(increment) => {
+            let before =
+                read()?.unwrap_or_else(|| next(Bytes::from_static(b"0"), increment.ttl_ms.unwrap_or(0)));
+            let number = std::str::from_utf8(&before.value).ok().and_then(|text| text.parse::<i64>().ok());
+            let Some(sum) = number.and_then(|number| number.checked_add(increment.by.unwrap_or(1))) else {
+                return Ok(Err(NotIncremented { operation: 0, overflows: number.is_some() }));
+            };
+            values.push(sum);
+            Effect::Put(StoredRecord {
+                deadline: before.deadline,
+                ..next(sum.to_string().into(), before.ttl_ms)
+            })
+        }
+    }))
+}
+
+fn check_form(operation: BatchOperation) -> Result<(Bytes, Operation, Expected), &'static str> {
+    let precondition = operation.precondition().copied();
+    let (key, operation) =
+        operation.key().cloned().zip(operation.operation).ok_or("an operation is neither put nor delete")?;
     if key.is_empty() {
         return Err("a key is empty");
     }
     if key.len() > KEY_BYTES_MAX {
         return Err("a key is too long");
     }
-    let expected = precondition.map_or(Ok(Expected::Anything), Expected::parse)?;
-    Ok(Op { key, value, expected })
+    let precondition =
+        precondition.filter(|_| !(has_bug!(TouchAnyRevision) && matches!(operation, Operation::Touch(_))));
+    Ok((key, operation, precondition.map_or(Ok(Expected::Anything), Expected::parse)?))
 }
 
 impl Expected {

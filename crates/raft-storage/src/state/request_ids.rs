@@ -217,8 +217,12 @@ mod tests {
     }
 
     fn applied(position: u64, results: usize) -> Outcome {
-        let applied =
-            outcome::Applied { position, results: vec![BatchResult { version: 3, existed: true }; results] };
+        let applied = outcome::Applied {
+            position,
+            results: vec![BatchResult { version: 3, existed: true }; results],
+            token: 0,
+            values: Vec::new(),
+        };
         Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }
     }
 

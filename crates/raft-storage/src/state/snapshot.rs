@@ -8,6 +8,7 @@
 //! | kind | payload |
 //! | --- | --- |
 //! | 1 header, first | [`SnapshotHeader`] |
+//! | 8 rules of co-location; format 4 | an encoded `Routing` |
 //! | 2 record, in key order | length of the key u32, key, value as in the state database |
 //! | 7 fence; format 3 | an encoded `Fence` |
 //! | 3 request id | client id u64, its last response as in the state database |
@@ -18,7 +19,8 @@
 //! Format 1 has no changes for watchers: the receiver's first available change is the one after the sender's
 //! last. Format 2 has all that the sender retains. Release 0.1.0 refuses format 2, so it is sent from cluster
 //! version 0.2 on. Format 3 is format 2 with fences. It is sent exactly if the partition has any, so an older
-//! release refuses the snapshot instead of losing them. All formats are always accepted.
+//! release refuses the snapshot instead of losing them. Format 4 is sent, likewise, if the partition has had a TTL
+//! or a rule. All formats are always accepted.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -34,8 +36,9 @@ use super::layout::{Kind, PartitionRow, Scope, damaged};
 use super::request_ids::RequestIds;
 use super::response_rows::Response;
 use super::snapshot_frames::{
-    FORMAT_WITH_CHANGES, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST,
-    FRAME_END, FRAME_FENCE, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, SnapshotEnd, SnapshotHeader,
+    FORMAT_WITH_CHANGES, FORMAT_WITH_CLOCK, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES,
+    FRAME_CHANGES_LOST, FRAME_END, FRAME_FENCE, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, FRAME_ROUTING,
+    SnapshotEnd, SnapshotHeader,
 };
 use super::snapshot_receiver::{ReceivedGeneration, SnapshotReceiver};
 use super::store_inner::StoreInner;
@@ -194,6 +197,7 @@ enum Section {
 /// Reads a view as bytes.
 pub struct SnapshotChunks {
     section: Section,
+    routing: RowIter,
     records: RowIter,
     records_count: u64,
     fences: std::iter::Peekable<RowIter>,
@@ -217,6 +221,9 @@ impl SnapshotChunks {
         let mut fences = all(Kind::Fence).peekable();
         // A fence proves cluster version 0.3, even if this broker has not heard of it yet.
         let format = match fences.peek() {
+            _ if row.has_routing || row.last_token > 0 || row.expiring > 0 || row.clock_ms > 0 => {
+                FORMAT_WITH_CLOCK
+            }
             Some(_) => FORMAT_WITH_FENCES,
             None if store.cluster_version() >= ClusterVersion::V0_2 => FORMAT_WITH_CHANGES,
             None => FORMAT_WITHOUT_CHANGES,
@@ -231,10 +238,13 @@ impl SnapshotChunks {
             changes_last: row.changes_last,
             checksum_since: row.checksum_since,
             checksum: row.checksum,
+            clock_ms: row.clock_ms,
+            last_token: row.last_token,
             changes_first: if has_changes { row.changes_first } else { 0 },
         };
         Self {
             section: Section::Header(header),
+            routing: all(Kind::Routing),
             records: all(Kind::Record),
             records_count: row.records_count,
             fences,
@@ -255,6 +265,9 @@ impl SnapshotChunks {
                     let header = header.encode_to_vec();
                     self.section = Section::Records;
                     self.put_frame(FRAME_HEADER, &[&header])?;
+                    if let Some((_, routing)) = self.routing.next().transpose()? {
+                        self.put_frame(FRAME_ROUTING, &[&routing])?;
+                    }
                 }
                 Section::Records => match self.records.next() {
                     Some(item) => {

@@ -8,6 +8,7 @@ use evenkeel_protocol::internal::v1 as internal;
 pub(crate) const FORMAT_WITHOUT_CHANGES: u32 = 1;
 pub(crate) const FORMAT_WITH_CHANGES: u32 = 2;
 pub(crate) const FORMAT_WITH_FENCES: u32 = 3;
+pub(crate) const FORMAT_WITH_CLOCK: u32 = 4;
 pub(crate) const FRAME_HEADER: u8 = 1;
 pub(crate) const FRAME_RECORD: u8 = 2;
 pub(crate) const FRAME_REQUEST: u8 = 3;
@@ -15,6 +16,7 @@ pub(crate) const FRAME_END: u8 = 4;
 pub(crate) const FRAME_CHANGES: u8 = 5;
 pub(crate) const FRAME_CHANGES_LOST: u8 = 6;
 pub(crate) const FRAME_FENCE: u8 = 7;
+pub(crate) const FRAME_ROUTING: u8 = 8;
 /// Kind and length.
 pub(crate) const FRAME_HEAD_BYTES: usize = 5;
 
@@ -39,6 +41,11 @@ pub(crate) struct SnapshotHeader {
     /// Format 2: the snapshot has all changes from this position on.
     #[prost(uint64, tag = "8")]
     pub changes_first: u64,
+    /// Format 4: with `last_token`, as in `PartitionRow`.
+    #[prost(uint64, tag = "9")]
+    pub clock_ms: u64,
+    #[prost(uint64, tag = "10")]
+    pub last_token: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

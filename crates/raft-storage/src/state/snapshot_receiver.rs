@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, Bytes, BytesMut};
-use evenkeel_protocol::internal::v1::Fence;
+use evenkeel_protocol::internal::v1::{Fence, Routing};
 use prost::Message;
 
 use super::fences;
 use super::incarnation::Incarnation;
-use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope};
+use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope, StoredRecord};
 use super::received_changes::ReceivedChanges;
 use super::response_rows::{Response, ResponseRows};
 use super::snapshot_frames::{
-    FORMAT_WITH_CHANGES, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES, FRAME_CHANGES_LOST,
-    FRAME_END, FRAME_FENCE, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, SnapshotEnd,
-    SnapshotHeader, invalid,
+    FORMAT_WITH_CHANGES, FORMAT_WITH_CLOCK, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES,
+    FRAME_CHANGES_LOST, FRAME_END, FRAME_FENCE, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST,
+    FRAME_ROUTING, SnapshotEnd, SnapshotHeader, invalid,
 };
 use super::store_inner::StoreInner;
 use crate::lsm::database::Rows;
@@ -204,8 +204,23 @@ impl Receiving {
                 }
                 let key = payload.split_to(key_bytes);
                 self.counted.records_count += 1;
+                let record =
+                    StoredRecord::decode(payload.clone()).map_err(|_| invalid("a record is truncated"))?;
+                if let Some(row) = self
+                    .row
+                    .as_mut()
+                    .filter(|_| record.deadline > 0 && !evenkeel_protocol::has_bug!(SnapshotDropsDeadlines))
+                {
+                    row.expiring += 1;
+                    rows.insert(scope.deadline_key(record.deadline, &key), []);
+                }
                 // Copied: a slice would keep the whole chunk in the memtable.
                 rows.insert(scope.key(Kind::Record, &key), payload.as_ref());
+            }
+            FRAME_ROUTING => {
+                Routing::decode(&*payload).map_err(|e| invalid(format!("rules of co-location: {e}")))?;
+                self.row.iter_mut().for_each(|row| row.has_routing = true);
+                rows.insert(scope.prefix(Kind::Routing), payload.as_ref());
             }
             FRAME_FENCE if self.may_have_fences => {
                 let fence = Fence::decode(payload).ok().filter(fences::is_well_formed);
@@ -242,7 +257,7 @@ impl Receiving {
 
 /// Checks a header, and returns the row of a generation that has received nothing else yet.
 fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRow> {
-    if !(FORMAT_WITHOUT_CHANGES..=FORMAT_WITH_FENCES).contains(&header.format) {
+    if !(FORMAT_WITHOUT_CHANGES..=FORMAT_WITH_CLOCK).contains(&header.format) {
         let format = header.format;
         return Err(invalid(format!(
             "format {format} is unknown; upgrade this broker to the sender's release"
@@ -272,6 +287,8 @@ fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRo
         exported: header.exported,
         checksum_since: header.checksum_since,
         checksum: header.checksum,
+        clock_ms: header.clock_ms,
+        last_token: header.last_token,
         ..PartitionRow::default()
     })
 }

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1 as internal;
-use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, Record, RequestId, batch_operation::Operation,
-};
+use evenkeel_protocol::v1::{BatchDelete, RequestId};
+use evenkeel_protocol::v2::{BatchOperation, BatchPut, Record, batch_operation::Operation};
 use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{PartitionReader, PartitionStateMachine, StateStore, StoreOptions};
 use openraft::EntryPayload;
@@ -40,7 +39,8 @@ fn entry(partition: u32, index: u64) -> raft::Entry {
     // Large values are stored outside the tables.
     let bytes = if index.is_multiple_of(8) { 5_000 } else { 900 };
     let value = Bytes::from(vec![index as u8; bytes + (index % 200) as usize]);
-    let put = |n| Operation::Put(BatchPut { key: key(n), value: value.clone(), precondition: None });
+    let put =
+        |n| Operation::Put(BatchPut { key: key(n), value: value.clone(), precondition: None, ttl_ms: None });
     let delete = |n| Operation::Delete(BatchDelete { key: key(n), precondition: None });
     let operations = match index % 5 {
         0 => vec![put(index), delete(index + 1), put(index + 2)],

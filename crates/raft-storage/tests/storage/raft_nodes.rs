@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::outcome::Outcome;
-use evenkeel_protocol::v1::{BatchOperation, BatchPut, RequestId, batch_operation::Operation};
+use evenkeel_protocol::v1::RequestId;
+use evenkeel_protocol::v2::{BatchOperation, BatchPut, batch_operation::Operation};
 use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{
     Command, GroupId, GroupLog, OpenStoreError, PartitionReader, PartitionStateMachine, Snapshot, StateStore,
@@ -204,7 +205,7 @@ async fn seen(
 
 fn command(client_id: u64, sequence: u64) -> Command {
     let key = format!("key-{}", sequence % 40).into();
-    let put = BatchPut { key, value: vec![sequence as u8; 2_000].into(), precondition: None };
+    let put = BatchPut { key, value: vec![sequence as u8; 2_000].into(), precondition: None, ttl_ms: None };
     let operations = vec![BatchOperation { operation: Some(Operation::Put(put)) }];
     let request_id = Some(RequestId { client_id, sequence });
     Command(internal::Command { request_id, operations, ..Default::default() }.encode_to_vec().into())
@@ -243,7 +244,7 @@ async fn leader(brokers: &[&Broker]) -> Node {
     leader.running().raft.clone()
 }
 
-fn records(broker: &Broker) -> Vec<evenkeel_protocol::v1::Record> {
+fn records(broker: &Broker) -> Vec<evenkeel_protocol::v2::Record> {
     broker.running().reader.list_page(b"", b"", b"", usize::MAX, usize::MAX).unwrap().records
 }
 

@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::http::{Extensions, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use evenkeel_transport::{Caller, Connection, Denied, Guard, Need};
+use evenkeel_transport::{Admission, Caller, Connection, Denied, Guard, Need};
 use serde_json::json;
 
 /// What RFC 6750 requires in the response to a request without credentials, and to one with an unknown token.
@@ -38,6 +38,8 @@ pub(crate) fn guarded(routes: Router, guard: Option<Arc<Guard>>, need: fn(&Metho
                 Ok(caller) => {
                     if let Some(caller) = caller {
                         request.extensions_mut().insert(caller);
+                        let admission = Admission::new(&guard, need, request.headers(), connection);
+                        request.extensions_mut().insert(admission);
                     }
                     next.run(request).await
                 }

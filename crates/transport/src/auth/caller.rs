@@ -1,5 +1,6 @@
 //! Who is calling, and why a call may be refused.
 
+use super::prefixes::Prefixes;
 use crate::roles::{Role, Roles};
 
 /// A caller whose credentials are known.
@@ -9,11 +10,19 @@ pub struct Caller {
     pub name: String,
     /// What they may do.
     pub roles: Roles,
+    /// With which keys.
+    pub prefixes: Prefixes,
 }
 
 impl Caller {
     pub(crate) fn new(name: impl Into<String>, roles: Roles) -> Self {
-        Self { name: name.into(), roles }
+        Self { name: name.into(), roles, prefixes: Prefixes::default() }
+    }
+
+    /// The refusal of something, such as `write "a"`, that the caller's prefixes do not allow.
+    #[must_use]
+    pub fn beyond_prefixes(&self, what: String) -> Denied {
+        Denied::BeyondPrefixes { name: self.name.clone(), prefixes: self.prefixes.to_string(), what }
     }
 }
 
@@ -48,6 +57,18 @@ pub enum Denied {
         /// The role that this requires.
         needs: Role,
     },
+    /// The caller's token is limited to other keys.
+    #[error(
+        "{name} is limited to {prefixes} and may not {what}; stay within those prefixes, or use another token"
+    )]
+    BeyondPrefixes {
+        /// The caller.
+        name: String,
+        /// As in the token's line.
+        prefixes: String,
+        /// What was asked.
+        what: String,
+    },
     /// The caller is not the kind of cluster process that may do this.
     #[error(
         "only brokers may do this, and the certificate of {name} does not name that role; correct the certificate"
@@ -74,7 +95,7 @@ impl Denied {
             Self::NoCredentials { .. } => "NO_CREDENTIALS",
             Self::UnknownToken => "UNKNOWN_TOKEN",
             Self::CertificateExpired { .. } => "CERTIFICATE_EXPIRED",
-            Self::Forbidden { .. } => "FORBIDDEN",
+            Self::BeyondPrefixes { .. } | Self::Forbidden { .. } => "FORBIDDEN",
             Self::NotABroker { .. } => "NOT_A_BROKER",
         }
     }
@@ -82,6 +103,6 @@ impl Denied {
     /// Whether the caller is authenticated but not authorized.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {
-        matches!(self, Self::Forbidden { .. } | Self::NotABroker { .. })
+        matches!(self, Self::BeyondPrefixes { .. } | Self::Forbidden { .. } | Self::NotABroker { .. })
     }
 }

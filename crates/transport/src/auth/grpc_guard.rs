@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use tower::{Layer, Service};
 
-use super::caller::Denied;
+use super::caller::{Caller, Denied};
 use super::connection::Connection;
 use super::guard::{Guard, Need};
 
@@ -35,12 +35,28 @@ pub struct Admission {
 }
 
 impl Admission {
+    /// For a request that was admitted with these headers.
+    #[must_use]
+    pub fn new(
+        guard: &Arc<Guard>,
+        need: Need,
+        headers: &HeaderMap,
+        connection: Option<Arc<Connection>>,
+    ) -> Self {
+        let authorization = headers
+            .get(header::AUTHORIZATION)
+            .map(|given| (header::AUTHORIZATION, given.clone()))
+            .into_iter()
+            .collect();
+        Self { guard: Arc::clone(guard), need, authorization, connection }
+    }
+
     /// Checks whether the call would still be admitted now.
     ///
     /// # Errors
     /// If it would not. The refusal has been counted.
-    pub fn check(&self) -> Result<(), Denied> {
-        self.guard.admit(self.need, &self.authorization, self.connection.as_deref()).map(drop)
+    pub fn check(&self) -> Result<Option<Arc<Caller>>, Denied> {
+        self.guard.admit(self.need, &self.authorization, self.connection.as_deref())
     }
 }
 
@@ -106,12 +122,8 @@ where
                     connection.reset_errors();
                 }
                 if (self.guard.stays_open)(request.uri().path()) {
-                    let mut authorization = HeaderMap::new();
-                    if let Some(given) = request.headers().get(header::AUTHORIZATION) {
-                        authorization.insert(header::AUTHORIZATION, given.clone());
-                    }
-                    let guard = Arc::clone(guard);
-                    request.extensions_mut().insert(Admission { guard, need, authorization, connection });
+                    let admission = Admission::new(guard, need, request.headers(), connection);
+                    request.extensions_mut().insert(admission);
                 }
                 if let Some(caller) = caller {
                     request.extensions_mut().insert(caller);

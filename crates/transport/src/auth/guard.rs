@@ -20,8 +20,10 @@ const SCHEME: &[u8] = b"bearer ";
 pub enum Need {
     /// Nothing: anonymous requests are allowed.
     Nothing,
-    /// A caller with this role.
+    /// A caller with this role, and without prefixes.
     Role(Role),
+    /// A caller with this role. The handler checks its prefixes.
+    Keyed(Role),
     /// A broker of the cluster, identified by its certificate.
     Broker,
 }
@@ -65,7 +67,12 @@ impl Guard {
         let decided = match need {
             Need::Nothing => Ok(None),
             Need::Broker => broker(connection).map(|()| None),
-            Need::Role(role) => self.caller(headers, connection).and_then(|caller| allowed(caller, role)),
+            Need::Role(role) | Need::Keyed(role) => self.caller(headers, connection).and_then(|caller| {
+                if need == Need::Role(role) && !caller.prefixes.0.is_empty() {
+                    return Err(caller.beyond_prefixes("use the whole cluster".to_owned()));
+                }
+                allowed(caller, role)
+            }),
         };
         if let Err(denied) = &decided {
             metric_definitions::requests_denied(denied.reason()).increment(1);

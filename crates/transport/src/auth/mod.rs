@@ -4,10 +4,12 @@ mod caller;
 mod connection;
 mod grpc_guard;
 mod guard;
+mod prefixes;
 mod tokens;
 
 pub use caller::{Caller, Denied};
 pub use connection::{ANONYMOUS_REQUESTS_MAX, Connection};
 pub use grpc_guard::{Admission, GrpcGuard};
 pub use guard::{Guard, Need};
+pub use prefixes::Prefixes;
 pub use tokens::{TOKEN_BYTES_MIN, Token, Tokens, TokensError, hashed};

@@ -1,7 +1,7 @@
 //! Bearer tokens. A server stores only their hashes.
 //!
 //! Each line describes one token: a name, its roles, and `sha256:` with the token's SHA-256 in hexadecimal.
-//! A word that begins with `#` starts a comment.
+//! [`Prefixes`] may follow. A word that begins with `#` starts a comment.
 //! Tokens are long and random, so a plain hash is as good as a slow one. Every comparison takes the same
 //! time, whatever matches.
 
@@ -14,7 +14,8 @@ use ring::digest;
 use subtle::{Choice, ConditionallySelectable, ConstantTimeEq};
 
 use super::caller::Caller;
-use crate::roles::Roles;
+use super::prefixes::Prefixes;
+use crate::roles::{Role, Roles};
 
 /// Shorter tokens could be guessed.
 pub const TOKEN_BYTES_MIN: usize = 16;
@@ -95,7 +96,7 @@ impl FromStr for Tokens {
             }
             let words: Vec<&str> =
                 line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
-            let [name, roles, hash] = words[..] else {
+            let [name, roles, hash, ref prefixes @ ..] = words[..] else {
                 return Err(wrong(
                     "has not three words; write NAME ROLES sha256:HASH, as `evenkeel token` does".into(),
                 ));
@@ -121,7 +122,11 @@ impl FromStr for Tokens {
                 let problem = format!("repeats the token of {}; remove one", escape(&same.caller.name));
                 return Err(wrong(problem));
             }
-            tokens.push(Token { caller: Arc::new(Caller::new(name, roles)), hash });
+            let prefixes = Prefixes::parse(prefixes).map_err(wrong)?;
+            if prefixes.0.iter().any(|(role, _)| roles.include(Role::Operate) || !roles.include(*role)) {
+                return Err(wrong("a token with prefixes needs the role write to write, and cannot operate; change its roles".into()));
+            }
+            tokens.push(Token { caller: Arc::new(Caller { prefixes, ..Caller::new(name, roles) }), hash });
         }
         Ok(Self(tokens))
     }

@@ -8,7 +8,6 @@ mod operator;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_raft_storage::testing::faulty_disk::Crash;
 use tokio::sync::mpsc;
 use turmoil::Sim;
 
@@ -73,12 +72,7 @@ fn begin(fault: Fault, sim: &mut Sim<'_>, machines: &[Arc<Machine>], shared: &Sh
         Fault::Cut { from, to, is_one_way: true } => sim.partition_oneway(host(from), host(to)),
         Fault::Cut { from, to, .. } => sim.partition(host(from), host(to)),
         Fault::SlowDisk(node, sync) => machines[node].disk.slow_syncs(sync, sync, 0),
-        Fault::Down(node) => {
-            sim.crash(name(node));
-            shared.lock().broker_reset(node);
-            machines[node].disk.crash(Crash::LosesUnsynced);
-            machines[node].state.lock().crash(0);
-        }
+        Fault::Down(node) => scripted::crash(sim, &machines[node], shared),
     }
 }
 

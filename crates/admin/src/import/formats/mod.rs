@@ -146,7 +146,7 @@ impl Json {
             if key.is_empty() {
                 return Err(bad("its key is empty".to_owned()));
             }
-            return Ok(Some(Item { place, key, value }));
+            return Ok(Some(Item { ttl_ms: 0, place, key, value }));
         }
         Ok(None)
     }

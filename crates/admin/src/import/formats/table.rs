@@ -78,7 +78,7 @@ impl<R: BufRead> Table<R> {
             if !self.columns.repeats_header(cells) {
                 let pair = self.columns.select(cells);
                 let (key, value) = pair.map_err(|problem| ReadError::at(Scope::Record, place, problem))?;
-                return Ok(Some(Item { place, key, value }));
+                return Ok(Some(Item { ttl_ms: 0, place, key, value }));
             }
         }
         Ok(None)

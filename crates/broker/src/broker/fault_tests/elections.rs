@@ -162,7 +162,8 @@ async fn a_large_write_over_slow_links_causes_no_election() {
     let before = cluster.leader_of(|_| true).await;
     // At 32 Mbit/s this takes a second: two leases.
     cluster.network.0.lock().bytes_per_ms.set(4_000).unwrap();
-    let large = BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None };
+    let large =
+        BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None, ttl_ms: None };
     for _ in 0..3 {
         let response = cluster.write_command(0, &command(Operation::Put(large.clone()))).await;
         assert!(matches!(response, write_result::Result::Outcome(_)), "{response:?}");

@@ -199,8 +199,12 @@ async fn a_learner_catches_up_although_its_snapshot_outlasts_the_log() {
     let mut mover = Mover::start(4, 3, short_log_and_low_limit).await;
     // openraft purges at least 256 entries at once.
     for key in 0..300 {
-        let put =
-            BatchPut { key: format!("k{key}").into(), value: vec![7; 1_000].into(), precondition: None };
+        let put = BatchPut {
+            key: format!("k{key}").into(),
+            value: vec![7; 1_000].into(),
+            precondition: None,
+            ttl_ms: None,
+        };
         mover.cluster.write_command(0, &command(Operation::Put(put))).await;
     }
     mover.cluster.keep_full(0, 1, &put());
@@ -227,8 +231,12 @@ async fn only_a_planned_move_beside_clients_begins_slowly() {
         };
         let mut mover = Mover::start(4, 3, low_minimum).await;
         for key in 0..300 {
-            let put =
-                BatchPut { key: format!("k{key}").into(), value: vec![7; 4_000].into(), precondition: None };
+            let put = BatchPut {
+                key: format!("k{key}").into(),
+                value: vec![7; 4_000].into(),
+                precondition: None,
+                ttl_ms: None,
+            };
             mover.cluster.write_command(0, &command(Operation::Put(put))).await;
         }
         if has_clients {

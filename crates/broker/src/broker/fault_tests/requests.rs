@@ -14,7 +14,7 @@ async fn concurrent_large_writes_are_pipelined() {
     let cluster = Cluster::with(3, long_lease).await;
     let sync = Duration::from_millis(100);
     cluster.slow_disks(0..3, sync);
-    let put = BatchPut { key: "k".into(), value: vec![0; 1 << 20].into(), precondition: None };
+    let put = BatchPut { key: "k".into(), value: vec![0; 1 << 20].into(), precondition: None, ttl_ms: None };
     let command: Bytes = command(Operation::Put(put)).encode_to_vec().into();
     let frame = |tag| pb::WriteFrame {
         writes: vec![pb::Write { bulk: false, tag, partition_id: PARTITION, command: command.clone() }],
@@ -54,7 +54,8 @@ async fn writes_wait_for_a_lagging_follower_without_blaming_a_disk() {
         let is_down = Arc::new(AtomicBool::new(true));
         let down = is_down.clone();
         cluster.cut(move |from, to| down.load(Ordering::Relaxed) && [from, to].contains(&1));
-        let large = BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None };
+        let large =
+            BatchPut { key: "k".into(), value: vec![0; 4 << 20].into(), precondition: None, ttl_ms: None };
         for _ in 0..13 {
             cluster.write_command(0, &command(Operation::Put(large.clone()))).await;
         }

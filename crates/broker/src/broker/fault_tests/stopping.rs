@@ -75,7 +75,7 @@ async fn a_stopping_broker_waits_for_briefly_stalled_targets() {
 #[tokio::test(start_paused = true)]
 async fn a_stopping_broker_transfers_despite_a_large_backlog() {
     let sync = Duration::from_millis(60);
-    let put = BatchPut { key: "k".into(), value: vec![0; 64 << 10].into(), precondition: None };
+    let put = BatchPut { key: "k".into(), value: vec![0; 64 << 10].into(), precondition: None, ttl_ms: None };
     let put = command(Operation::Put(put));
     for stall in [sync, Duration::from_secs(2)] {
         let cluster = Cluster::with(3, |options| {

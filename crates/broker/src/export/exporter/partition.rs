@@ -296,8 +296,8 @@ mod tests {
 
     use axum::Router;
     use axum::routing::post;
-    use evenkeel_protocol::v1::batch_operation::Operation;
-    use evenkeel_protocol::v1::{BatchOperation, BatchPut};
+    use evenkeel_protocol::v2::batch_operation::Operation;
+    use evenkeel_protocol::v2::{BatchOperation, BatchPut};
     use evenkeel_raft_storage::testing::SimulatedState;
     use evenkeel_raft_storage::{
         DataDirectory, EXPORTERS_MAX, Offload, StateStore, StoreOptions, Wal, WalOptions,
@@ -378,7 +378,12 @@ mod tests {
         }
 
         async fn put(&self, value: &str) {
-            let put = BatchPut { key: "a".into(), value: value.to_owned().into(), precondition: None };
+            let put = BatchPut {
+                key: "a".into(),
+                value: value.to_owned().into(),
+                precondition: None,
+                ttl_ms: None,
+            };
             let put = BatchOperation { operation: Some(Operation::Put(put)) };
             self.write(pb::Command { operations: vec![put], ..Default::default() }).await;
         }

@@ -22,7 +22,8 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, ListQuery, Watch, WatchQuery};
-use evenkeel_protocol::v1::{ListResponse, WatchResponse};
+use evenkeel_protocol::ClusterVersion;
+use evenkeel_protocol::v2::{Keyspace, ListResponse, WatchResponse};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use indicatif::ProgressBar;
@@ -59,7 +60,12 @@ pub async fn capture(
     let brokers = topology.brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port));
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let cluster = ClusterUuid::from_wire(&topology.cluster_uuid);
-    let header = Header::new(begun_at, brokers.collect(), count, cluster);
+    let is_extended =
+        topology.cluster_version.parse().is_ok_and(|version: ClusterVersion| version >= ClusterVersion::V0_4);
+    let client = &if is_extended { client.requiring_ttls() } else { client.clone() };
+    let keyspace = async || if is_extended { client.keyspace().await } else { Ok(Keyspace::default()) };
+    let header = Header::new(begun_at, brokers.collect(), count, cluster)
+        .with_keyspace(keyspace().await.map_err(undescribed)?);
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let mut backup = Backup {
         client,
@@ -73,6 +79,9 @@ pub async fn capture(
     };
     backup.watch().await?;
     backup.write().await?;
+    if keyspace().await.map_err(undescribed)?.colocations != header.colocations {
+        return Err(Failure::new(1, "a prefix was co-located during the backup; take it again"));
+    }
     backup.file.end().map_err(unwritable)?;
     Ok(Summary { header, counts: backup.counts })
 }
@@ -256,7 +265,7 @@ impl<W: Write> Backup<'_, W> {
             known.position = watch.positions().get(id).copied();
         }
         // A read that has begun is kept while nobody waits for it, for example while a page is being written.
-        let changes = stream::unfold(watch, async |mut watch| Some((watch.next().await, watch)));
+        let changes = stream::unfold(watch, async |mut watch| Some((watch.next_with_ttls().await, watch)));
         self.changes = changes.boxed();
         Ok(())
     }
@@ -281,6 +290,14 @@ impl<W: Write> Backup<'_, W> {
     }
 }
 
+fn undescribed(error: ClientError) -> Failure {
+    if error.is_unreachable() {
+        Failure::unreachable(format!("a partition has no leader; see `evenkeel status` ({error})"))
+    } else {
+        error.into()
+    }
+}
+
 fn leaderless(partition: u32) -> Failure {
     Failure::unreachable(format!("partition {partition} has no leader; see `evenkeel status`"))
 }
@@ -289,7 +306,7 @@ fn leaderless(partition: u32) -> Failure {
 async fn list(client: &Client, query: ListQuery) -> Result<ListResponse, ClientError> {
     let mut attempts = 1;
     loop {
-        match client.list(query.clone()).await {
+        match client.list_with_ttls(query.clone()).await {
             Err(error) if error.may_pass() && attempts < ATTEMPTS_MAX => attempts += 1,
             response => return response,
         }

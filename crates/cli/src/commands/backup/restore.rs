@@ -10,6 +10,7 @@ use std::io::{self, Read, Seek, Write};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
@@ -20,12 +21,14 @@ use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_client::{Client, ListQuery};
 use evenkeel_input::{Stream, escape};
-use evenkeel_protocol::partition_of;
+use evenkeel_protocol::v2::Colocation;
+use evenkeel_protocol::{ClusterVersion, partition_under};
 use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::format::Checked;
 use super::source::{Source, check, unusable};
+use crate::commands::polling::poll_until;
 use crate::partition_range::partitions;
 
 #[derive(Args, Debug)]
@@ -96,8 +99,8 @@ impl Only {
         }
     }
 
-    fn has(&self, key: &[u8]) -> bool {
-        self.partitions.contains(&partition_of(key, self.partitions_count).0)
+    fn has(&self, rules: &[Colocation], key: &[u8]) -> bool {
+        self.partitions.contains(&partition_under(rules, key, self.partitions_count).0)
     }
 }
 
@@ -127,10 +130,11 @@ impl Restore<'_> {
                 ""
             }
         ));
+        let rules = prepare(client, &checked, self.only.is_some()).await?;
         file.rewind()?;
         let bar = lines_bar();
         bar.set_length(checked.lines);
-        let written = self.write(client, Source { name, file }, checked, &bar).await;
+        let written = self.write(client, Source { name, file }, checked, rules, &bar).await;
         bar.finish_and_clear();
         written.map_err(|failure| {
             let (said, so_far) = (&failure.message, self.tally.summary());
@@ -169,6 +173,7 @@ impl Restore<'_> {
         client: &Client,
         Source { name, file }: Source,
         checked: Checked,
+        rules: Vec<Colocation>,
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
         let other = bar.clone();
@@ -177,7 +182,7 @@ impl Restore<'_> {
         let (only, skipped) = (self.only.clone(), bar.clone());
         let records = records.filter(move |line| {
             let is_wanted =
-                only.as_ref().zip(line.as_ref().ok()).is_none_or(|(only, item)| only.has(&item.key));
+                only.as_ref().zip(line.as_ref().ok()).is_none_or(|(only, item)| only.has(&rules, &item.key));
             skipped.inc(u64::from(!is_wanted));
             is_wanted
         });
@@ -186,6 +191,39 @@ impl Restore<'_> {
         let (count, existing) = (self.writers, self.existing);
         Writers { count, existing, too_large: TooLarge::Fail, bar, tally }.write(client, lines).await
     }
+}
+
+/// Declares the backup's rules, and raises the tokens. Returns the cluster's rules, if they are needed.
+async fn prepare(client: &Client, checked: &Checked, needs_rules: bool) -> Result<Vec<Colocation>, Failure> {
+    let header = &checked.summary.header;
+    if !needs_rules && !checked.has_ttls && header.colocations.is_empty() && header.token_floor.is_none() {
+        return Ok(Vec::new());
+    }
+    let version =
+        async || Ok::<_, Failure>(client.found_topology().await?.cluster_version.parse().unwrap_or_default());
+    // A new cluster takes a moment to leave the first version.
+    let is_new = |version: &ClusterVersion| {
+        (*version == ClusterVersion::V0_1).then(|| "the cluster has no version yet".to_owned())
+    };
+    if poll_until(Some(Duration::from_secs(3)), version, is_new).await? < ClusterVersion::V0_4 {
+        if checked.has_ttls || !header.colocations.is_empty() {
+            return Err(Failure::refused(
+                "the backup has TTLs or co-located prefixes, which need cluster version 0.4; upgrade every broker",
+            ));
+        }
+        if header.token_floor.is_some() {
+            note("warning: below cluster version 0.4, tokens may repeat those from before the backup");
+        }
+        return Ok(Vec::new());
+    }
+    let mut rules = client.keyspace().await?.colocations;
+    for rule in &header.colocations {
+        if !rules.contains(rule) {
+            rules = client.colocate(&rule.prefix, rule.segments).await?;
+        }
+    }
+    client.raise_tokens(header.token_floor.unwrap_or(0)).await?;
+    Ok(rules)
 }
 
 /// The input of the first pass, and a file that has the same content once that is read.
@@ -225,8 +263,8 @@ mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
     use evenkeel_admin::testing::FakeGateway;
-    use evenkeel_protocol::v1::Record;
     use evenkeel_protocol::v1::watch_event::Kind;
+    use evenkeel_protocol::v2::Record;
     use tempfile::NamedTempFile;
 
     use super::*;

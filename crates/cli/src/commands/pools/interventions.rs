@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
+use evenkeel_admin::output::note;
 
 use evenkeel_api::pools::Pool;
 use serde_json::json;

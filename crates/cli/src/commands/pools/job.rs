@@ -10,7 +10,6 @@ use std::os::unix::process::ExitStatusExt;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use evenkeel_client::FencedClient;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, getpid, kill_process, set_child_subreaper};
 use tokio::process::{Child, Command};
@@ -32,7 +31,7 @@ static SPARED: LazyLock<Mutex<HashSet<Pid>>> =
 pub struct Job {
     guard: Child,
     guard_id: Pid,
-    grant: FencedClient,
+
     grace: Duration,
     /// Both ends of each pipe stay open, since the guard opens its own by their paths.
     lease: (PipeReader, PipeWriter),
@@ -43,7 +42,7 @@ impl Job {
     /// `prepare` sets the environment and the input, which the command inherits.
     pub fn start(
         words: &[OsString],
-        grant: &FencedClient,
+
         grace: Duration,
         prepare: impl FnOnce(&mut Command),
     ) -> io::Result<Self> {
@@ -61,15 +60,15 @@ impl Job {
         let guard_id = guard.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         let guard_id = guard_id.ok_or_else(|| io::Error::other("its guard has ended"))?;
         spared.insert(guard_id);
-        Ok(Self { guard, guard_id, grant: grant.clone(), grace, lease, ending })
+        Ok(Self { guard, guard_id, grace, lease, ending })
     }
 
     /// Lets the job run until it ends. It runs only while this is awaited.
-    pub async fn run(&mut self) {
+    pub async fn run(&mut self, lease_left: impl Fn() -> Duration) {
         loop {
             // The clock comes first, so that a pause in between shortens the lease.
             let now = uptime_ms();
-            let left = self.grant.lease_left().unwrap_or_default();
+            let left = lease_left();
             if left.is_zero() {
                 return;
             }

@@ -13,7 +13,7 @@ use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_client::{Client, Lock};
 
 use super::guard::Ending;
-use crate::commands::polling::parse_timeout;
+use super::member::TOKEN_VARIABLE;
 use crate::commands::pools::member::{Launcher, MemberArgs};
 use crate::commands::pools::pool_name;
 
@@ -25,8 +25,11 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Args, Debug)]
 pub struct LockArgs {
     /// Name of the lock, which is a pool with one shard
-    #[arg(value_parser = pool_name)]
-    name: String,
+    #[arg(value_parser = pool_name, required_unless_present = "key")]
+    name: Option<String>,
+    /// Lock this record instead, for any number of names; the command's writes are not fenced
+    #[arg(long, conflicts_with = "name", value_name = "KEY")]
+    key: Option<String>,
     /// Exit with 5 if the lock is not acquired within this time [default: wait until it is]
     #[arg(long = "for", value_name = "DURATION", value_parser = super::member::duration)]
     wait: Option<Duration>,
@@ -38,17 +41,36 @@ pub struct LockArgs {
 }
 
 pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure> {
-    let LockArgs { name, wait, only_if_free, member } = args;
+    let LockArgs { name, key, wait, only_if_free, member } = args;
     let wait = wait.or(only_if_free.then_some(Duration::ZERO));
     let launcher = Launcher::new(member, connection)?;
     let client = connection.client().await?;
     let mut stop = pin!(stopped_early()?);
-    let lock = acquire(&client, &launcher, &name, wait, &mut stop).await?;
-    let ended = hold(&lock, &launcher, &name, stop).await;
-    if let Err(error) = lock.release().await
+    let shown = name.clone().unwrap_or_else(|| format!("{:?}", key.as_deref().unwrap_or_default()));
+    let (ended, released) = if let Some(name) = name {
+        let lock = acquire(&client, &launcher, &name, wait, &mut stop).await?;
+        let lease_left = || lock.lease_left().unwrap_or_default();
+        (hold(&launcher, &launcher.variables(&lock, 1), lease_left, &shown, stop).await, lock.release().await)
+    } else {
+        let options = launcher.join_options("", 1);
+        let acquired =
+            client.lock_key(key.unwrap_or_default(), options.timeout, wait.unwrap_or(Duration::MAX));
+        let lock = tokio::select! {
+            lock = acquired => lock?.ok_or_else(|| Failure::timed_out(format!("the lock {shown} is held")))?,
+            failure = &mut stop => return Err(failure),
+        };
+        let lease_left = || lock.lease_left().saturating_sub(options.unload_time.unwrap_or_default());
+        (
+            hold(&launcher, &[(TOKEN_VARIABLE, lock.token().to_string())], lease_left, &shown, stop).await,
+            lock.release().await,
+        )
+    };
+    if let Err(error) = released
         && ended.is_ok()
     {
-        note(format_args!("the lock {name} passes on after its timeout, since it was not released: {error}"));
+        note(format_args!(
+            "the lock {shown} passes on after its timeout, since it was not released: {error}"
+        ));
     }
     match exit_code(ended?) {
         0 => Ok(()),
@@ -91,19 +113,19 @@ async fn acquire(
 
 /// Runs the command. When this returns, none of its processes is left.
 async fn hold(
-    lock: &Lock,
     launcher: &Launcher,
+    variables: &[(&str, String)],
+    lease_left: impl Fn() -> Duration,
     name: &str,
     stop: impl Future<Output = Failure>,
 ) -> Result<ExitStatus, Failure> {
-    let mut job = launcher.start(lock, 1, true)?;
+    let mut job = launcher.start(variables, true)?;
     tokio::select! {
         biased;
-        () = lock.lost() => {}
-        () = job.run() => {}
+        () = job.run(&lease_left) => {}
         _ = stop => {}
     }
-    let is_held = lock.is_held();
+    let is_held = !lease_left().is_zero();
     match job.stop().await {
         Ending::Exited(status) if is_held => Ok(ExitStatus::from_raw(status)),
         Ending::NotStarted(error) if is_held => Err(launcher.not_started(&error)),

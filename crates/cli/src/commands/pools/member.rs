@@ -17,6 +17,7 @@ use tokio::process::Command;
 use crate::commands::pools::job::Job;
 use crate::commands::records::fence::FENCE_VARIABLE;
 
+pub const TOKEN_VARIABLE: &str = "EVENKEEL_FENCE_TOKEN";
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Where a program is looked up if there is no `PATH`.
@@ -104,30 +105,35 @@ impl Launcher {
         Ok(())
     }
 
-    /// Starts the command. Only a single command can share standard input.
-    pub fn start(&self, grant: &FencedClient, shards: u32, shares_input: bool) -> Result<Job, Failure> {
-        let prepare = |command: &mut Command| self.prepare(command, grant, shards, shares_input);
-        Job::start(&self.args.command, grant, self.grace, prepare)
-            .map_err(|error| self.not_started(&error.to_string()))
+    /// What the command of a grant finds in its environment.
+    pub fn variables(&self, grant: &FencedClient, shards: u32) -> Vec<(&'static str, String)> {
+        let mut variables = vec![
+            ("EVENKEEL_POOL", grant.fence().pool.clone()),
+            ("EVENKEEL_SHARDS", shards.to_string()),
+            ("EVENKEEL_SHARD", grant.shard().to_string()),
+            (TOKEN_VARIABLE, grant.token().to_string()),
+        ];
+        variables.extend((!self.args.no_fence).then(|| (FENCE_VARIABLE, grant.fence().to_string())));
+        variables
     }
 
-    fn prepare(&self, command: &mut Command, grant: &FencedClient, shards: u32, shares_input: bool) {
-        // Outside the terminal's foreground group, a read would stop the command.
-        if !shares_input || std::io::stdin().is_terminal() {
-            command.stdin(Stdio::null());
-        }
-        for (name, value) in &self.connection {
-            match value {
-                Some(value) => command.env(name, value),
-                None => command.env_remove(name),
-            };
-        }
-        command.env("EVENKEEL_POOL", &grant.fence().pool).env("EVENKEEL_SHARDS", shards.to_string());
-        command.env("EVENKEEL_SHARD", grant.shard().to_string());
-        command.env("EVENKEEL_FENCE_TOKEN", grant.token().to_string());
-        if !self.args.no_fence {
-            command.env(FENCE_VARIABLE, grant.fence().to_string());
-        }
+    /// Starts the command. Only a single command can share standard input.
+    pub fn start(&self, variables: &[(&str, String)], shares_input: bool) -> Result<Job, Failure> {
+        let prepare = |command: &mut Command| {
+            // Outside the terminal's foreground group, a read would stop the command.
+            if !shares_input || std::io::stdin().is_terminal() {
+                command.stdin(Stdio::null());
+            }
+            for (name, value) in &self.connection {
+                match value {
+                    Some(value) => command.env(name, value),
+                    None => command.env_remove(name),
+                };
+            }
+            command.envs(variables.iter().cloned());
+        };
+        Job::start(&self.args.command, self.grace, prepare)
+            .map_err(|error| self.not_started(&error.to_string()))
     }
 
     pub fn not_started(&self, error: &str) -> Failure {

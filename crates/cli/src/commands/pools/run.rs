@@ -115,33 +115,34 @@ async fn supervise(
             fenced = launcher.fence(&grant) => fenced,
         };
         // A cluster that cannot be written to is no fault of this member.
-        let (ended, has_failed) = match fenced.map(|()| launcher.start(&grant, shards, false)) {
-            Ok(Ok(mut job)) => {
-                note(format_args!("shard {shard}: started, with token {}", grant.token()));
-                let began = Instant::now();
-                let is_stopped = tokio::select! {
-                    biased;
-                    _ = &mut stop => true,
-                    () = job.run() => false,
-                };
-                let ending = job.stop().await;
-                if is_stopped {
-                    return;
-                }
-                if began.elapsed() >= STABLE_AFTER {
-                    (delays, failures) = (first_delays, 0);
-                }
-                match ending {
-                    Ending::Exited(status) => {
-                        (format!("the command ended ({})", ExitStatus::from_raw(status)), status != 0)
+        let (ended, has_failed) =
+            match fenced.map(|()| launcher.start(&launcher.variables(&grant, shards), false)) {
+                Ok(Ok(mut job)) => {
+                    note(format_args!("shard {shard}: started, with token {}", grant.token()));
+                    let began = Instant::now();
+                    let is_stopped = tokio::select! {
+                        biased;
+                        _ = &mut stop => true,
+                        () = job.run(|| grant.lease_left().unwrap_or_default()) => false,
+                    };
+                    let ending = job.stop().await;
+                    if is_stopped {
+                        return;
                     }
-                    Ending::LeaseEnded => ("the lease ran out".to_owned(), false),
-                    Ending::NotStarted(error) => (launcher.not_started(&error).message, true),
+                    if began.elapsed() >= STABLE_AFTER {
+                        (delays, failures) = (first_delays, 0);
+                    }
+                    match ending {
+                        Ending::Exited(status) => {
+                            (format!("the command ended ({})", ExitStatus::from_raw(status)), status != 0)
+                        }
+                        Ending::LeaseEnded => ("the lease ran out".to_owned(), false),
+                        Ending::NotStarted(error) => (launcher.not_started(&error).message, true),
+                    }
                 }
-            }
-            Ok(Err(failure)) => (failure.message, true),
-            Err(failure) => (failure.message, false),
-        };
+                Ok(Err(failure)) => (failure.message, true),
+                Err(failure) => (failure.message, false),
+            };
         failures = if has_failed { failures + 1 } else { 0 };
         if failures == FAILURES_MAX {
             note(format_args!("shard {shard}: {ended}, {failures} times in a row"));

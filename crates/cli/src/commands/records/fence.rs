@@ -1,9 +1,12 @@
 //! `--fence`, and the writes that carry it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use clap::Args;
 use evenkeel_client::v1::{DeleteResponse, PutResponse};
-use evenkeel_client::{Client, ClientError, Expect, Fence};
+use evenkeel_client::{Client, ClientError, Expect, Fence, Session};
+use evenkeel_protocol::v2;
 
 /// `lock` and `pools run` set it for their commands.
 pub const FENCE_VARIABLE: &str = "EVENKEEL_FENCE";
@@ -16,6 +19,21 @@ pub struct FenceArgs {
 }
 
 impl FenceArgs {
+    pub fn session(&self, client: &Client, ttl: Duration) -> Session {
+        self.fence.clone().map_or_else(|| client.session(ttl), |fence| client.fenced(fence).session(ttl))
+    }
+
+    pub async fn write(
+        &self,
+        client: &Client,
+        operations: impl IntoIterator<Item = impl Into<v2::BatchOperation>>,
+    ) -> Result<v2::WriteResponse, ClientError> {
+        match self.fence.clone() {
+            Some(fence) => client.fenced(fence).write(operations).await,
+            None => client.write(operations).await,
+        }
+    }
+
     pub async fn put(
         &self,
         client: &Client,

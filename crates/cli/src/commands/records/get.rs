@@ -34,7 +34,7 @@ pub async fn run(args: GetArgs, connection: &Connection) -> Result<(), Failure> 
     let consistency = if args.stale { Consistency::Stale } else { Consistency::Linearizable };
     let key = args.keys.decode(&args.key)?;
     let client = connection.client().await?;
-    let Some(record) = client.get(key, consistency).await? else {
+    let Some(record) = client.get_with_ttl(key, consistency).await? else {
         let hint = args.keys.hint(&args.key).unwrap_or("; list records with `evenkeel list`");
         return Err(Failure::not_found(format!("there is no record {:?}{hint}", args.key)));
     };
@@ -44,6 +44,12 @@ pub async fn run(args: GetArgs, connection: &Connection) -> Result<(), Failure> 
     if args.output == Output::Wide {
         let revision = revision_text(record.revision).unwrap_or_else(|| "none yet".to_owned());
         note(format_args!("version {}, revision {revision}", record.version));
+        if record.ttl_ms > 0 {
+            note(format_args!(
+                "TTL {} ms, of which about {} ms are left",
+                record.ttl_ms, record.expires_in_ms
+            ));
+        }
     }
     write_out(&record.value)?;
     // A pipe or file gets the value and nothing else.

@@ -10,7 +10,8 @@ use evenkeel_admin::output::records::{insert_bytes, readable, record_json, short
 use evenkeel_admin::output::tables::LongTable;
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_client::{Cursor, ListQuery};
-use evenkeel_protocol::v1::{Consistency, Record};
+use evenkeel_protocol::v1::Consistency;
+use evenkeel_protocol::v2::Record;
 use serde_json::{Map, Value, json};
 
 use super::keys::KeyEncodingArgs;
@@ -80,7 +81,10 @@ async fn print_pages(args: &ListArgs, pages: &mut Pages<'_>) -> Result<(), Failu
         if args.positions && cursor.is_none() {
             let missing = "the list has no positions, because a broker or the gateway runs release 0.1; upgrade it, \
                            or leave out --positions";
-            cursor = Some(Cursor::of_list(&page).ok_or_else(|| Failure::refused(missing))?);
+            cursor = Some(
+                Cursor::of_positions(&page.cluster_uuid, &page.positions)
+                    .ok_or_else(|| Failure::refused(missing))?,
+            );
         }
         let mut records = page.records.iter();
         match args.output {

@@ -1,5 +1,6 @@
 //! Reading and writing records.
 
+pub mod colocate;
 pub mod delete;
 mod delete_prefix;
 pub mod fence;
@@ -7,6 +8,7 @@ pub mod get;
 pub mod import;
 mod keys;
 pub mod list;
+pub mod operations;
 mod pages;
 pub mod put;
 pub mod watch;

@@ -2,7 +2,7 @@
 
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::{Client, ListQuery};
-use evenkeel_protocol::v1::ListResponse;
+use evenkeel_protocol::v2::ListResponse;
 
 const PAGE_RECORDS_MAX: u32 = 1000;
 
@@ -29,7 +29,7 @@ impl<'a> Pages<'a> {
             return Ok(None);
         }
         self.query.page_size = remaining.min(PAGE_RECORDS_MAX.into()) as u32;
-        let mut page = self.client.list(self.query.clone()).await?;
+        let mut page = self.client.list_with_ttls(self.query.clone()).await?;
         page.records.truncate(self.query.page_size as usize);
         self.listed += page.records.len() as u64;
         self.has_more = !page.next_page_token.is_empty();

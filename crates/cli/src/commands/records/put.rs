@@ -1,6 +1,7 @@
 //! `evenkeel put`: writes one record.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
@@ -8,14 +9,18 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::records::revision_text;
-use evenkeel_client::{ClientError, Expect, Revision};
+use evenkeel_admin::process::signals::stopped_early;
+use evenkeel_client::{ClientError, Expect, Operation, Revision};
 use evenkeel_gateway::WRITE_BYTES_MAX;
 use evenkeel_input::read_bytes;
+use evenkeel_protocol::v1::PutResponse;
+use evenkeel_protocol::v2::{OperationResult, WriteResponse};
 use serde_json::json;
 use tonic::Code;
 
 use super::fence::FenceArgs;
 use super::keys::KeyEncodingArgs;
+use super::operations::ttl;
 
 #[derive(Args, Debug)]
 pub struct PutArgs {
@@ -36,6 +41,12 @@ pub struct PutArgs {
     /// Only if the record has this revision, which unlike a version never repeats
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["if_absent", "if_version"])]
     if_revision: Option<Revision>,
+    /// Delete the record after this time, unless it is touched; 1s to 365d
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    ttl: Option<Duration>,
+    /// Keep the record alive until this command is stopped, and then delete it; exits 5 if it is lost
+    #[arg(long, requires = "ttl")]
+    ephemeral: bool,
     #[command(flatten)]
     fence: FenceArgs,
     #[command(flatten)]
@@ -44,20 +55,47 @@ pub struct PutArgs {
 
 pub async fn run(args: PutArgs, connection: &Connection) -> Result<(), Failure> {
     let key = args.keys.decode(&args.key)?;
-    let value = Bytes::from(if args.value == "-" { read_value()? } else { args.value.into_encoded_bytes() });
+    let value =
+        Bytes::from(if args.value == "-" { read_value()? } else { args.value.as_encoded_bytes().to_vec() });
     let absent = args.if_absent.then_some(Expect::Absent);
     let expect = absent.or(args.if_version.map(Expect::Version)).or(args.if_revision.map(Expect::Revision));
     let client = connection.client().await?;
-    let put = args.fence.put(&client, key, value, expect).await.map_err(refused)?;
-    let (partition, position, version) = (put.partition_id, put.position, put.version);
+    let Some(ttl) = args.ttl else {
+        let PutResponse { partition_id, position, version, revision } =
+            args.fence.put(&client, key, value, expect).await.map_err(refused)?;
+        let results = vec![OperationResult { version, ..OperationResult::default() }];
+        return show(&args, &WriteResponse { partition_id, position, results, revision, token: 0 });
+    };
+    if !args.ephemeral {
+        let put = expect.into_iter().fold(Operation::put(key, value, Some(ttl)), Operation::only_if);
+        return show(&args, &args.fence.write(&client, [put]).await.map_err(refused)?);
+    }
+    let (stop, session) = (stopped_early()?, args.fence.session(&client, ttl));
+    show(&args, &session.put(key, value, expect).await.map_err(refused)?)?;
+    tokio::select! {
+        _ = stop => Ok(session.close().await?),
+        () = session.lost() => Err(Failure::timed_out(
+            "the record was changed by another writer, or not renewed in time; put it again, or raise --ttl",
+        )),
+    }
+}
+
+fn show(args: &PutArgs, put: &WriteResponse) -> Result<(), Failure> {
+    let (partition, position, version) =
+        (put.partition_id, put.position, put.results.first().map_or(0, |result| result.version));
     let revision = revision_text(put.revision);
+    let mut object =
+        json!({"partitionId": partition, "position": position, "version": version, "revision": revision});
+    if put.token > 0 {
+        object["token"] = json!(put.token);
+    }
     let line = format!("partition {partition}, position {position}, version {version}");
     args.shown.output.show(
         || match (args.shown.output, &revision) {
             (Output::Wide, Some(revision)) => format!("{line}, revision {revision}"),
             _ => line,
         },
-        || json!({"partitionId": partition, "position": position, "version": version, "revision": revision}),
+        || object,
     )
 }
 

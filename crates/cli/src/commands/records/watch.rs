@@ -12,7 +12,7 @@ use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::{Client, Cursor, WatchQuery};
 use evenkeel_protocol::v1::watch_event::Kind;
-use evenkeel_protocol::v1::{Record, WatchEvent};
+use evenkeel_protocol::v2::{Record, WatchEvent};
 use serde_json::{Value, json};
 
 use super::keys::KeyEncodingArgs;
@@ -96,23 +96,28 @@ async fn follow(args: WatchArgs, client: &Client) -> Result<(), Failure> {
     tokio::pin!(stop);
     let ended = loop {
         let changes = tokio::select! {
-            changes = watch.next() => match changes {
+            changes = watch.next_with_ttls() => match changes {
                 Ok(changes) => changes,
                 Err(error) => break Err(error),
             },
             _ = &mut stop => break Ok(()),
         };
-        for WatchEvent { kind, record } in changes.events {
+        for WatchEvent { kind, record, expired } in changes.events {
             let Some(record) = record else { continue };
             let deleted = kind == i32::from(Kind::Delete);
             match args.output {
-                Output::Table | Output::Wide => print(line(deleted, &record))?,
+                Output::Table | Output::Wide => {
+                    print(line(deleted, &record) + if expired { " (expired)" } else { "" })?
+                }
                 data => {
                     let mut object = record_json(&record);
                     object.insert("event".into(), json!(if deleted { "delete" } else { "put" }));
                     if deleted {
                         object.remove("value");
                         object.remove("revision");
+                    }
+                    if expired {
+                        object.insert("expired".into(), json!(true));
                     }
                     data.print_one_of_many(Value::Object(object))?;
                 }

@@ -27,7 +27,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::bench::own_cluster::{balance_leaders, on_own_cluster};
+use crate::bench::own_cluster::{balance_leaders, on_own_cluster, restart_in_turn};
 use crate::bench::pool::ledger::Ledger;
 use crate::bench::spread::Spread;
 use crate::local_cluster::LocalCluster;
@@ -253,24 +253,4 @@ async fn measure(args: &PoolBenchArgs, cluster: &mut LocalCluster) -> Result<Mea
         false_expiries: few.expiries() + many.expiries(),
         overlaps,
     })
-}
-
-/// Stops and starts each broker, and then the gateway, each once the cluster is whole again.
-async fn restart_in_turn(cluster: &mut LocalCluster, client: &Client) -> Result<(), Failure> {
-    let is_whole = |topology: &TopologyResponse| {
-        all_led(topology)
-            && lags_are_known(topology)
-            && topology.brokers.iter().all(|broker| broker.reachable)
-    };
-    for node in 0..cluster.brokers.len() {
-        cluster.brokers[node].process.stop().await?;
-        let is_missed = |topology: &TopologyResponse| topology.brokers.iter().any(|broker| !broker.reachable);
-        cluster.wait_for(client, "the gateway to miss the broker", |_| false, is_missed).await?;
-        cluster.restart_broker(node)?;
-        cluster.wait_for(client, "the broker to return", |_| true, is_whole).await?;
-    }
-    cluster.gateway.process.stop().await?;
-    cluster.gateway.restart()?;
-    cluster.wait_for(client, "the gateway to return", |_| true, is_whole).await?;
-    Ok(())
 }

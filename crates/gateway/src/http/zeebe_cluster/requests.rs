@@ -9,8 +9,8 @@ use evenkeel_cluster::map::{ClusterMap, MemberState};
 use evenkeel_input::parse_bool;
 use evenkeel_protocol::NodeId;
 
-use crate::http::json_body;
 use crate::http::query::Parameters;
+use crate::json_body;
 
 type Ids = BTreeSet<u64>;
 

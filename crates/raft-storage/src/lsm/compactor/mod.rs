@@ -32,6 +32,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lsm_tree::AbstractTree;
 use parking_lot::Mutex;
 
 use super::failure::FailureReporter;

@@ -17,10 +17,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{self as internal, Outcome, outcome};
-use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, Precondition, Record, RequestId, Revision,
-    batch_operation::Operation, precondition::Condition,
-};
+use evenkeel_protocol::v1::{BatchDelete, Precondition, RequestId, Revision, precondition::Condition};
+use evenkeel_protocol::v2::{BatchOperation, BatchPut, Record, batch_operation::Operation};
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
 use parking_lot::Mutex;
@@ -163,6 +161,7 @@ fn parse_operation(text: &str) -> BatchOperation {
             key: bytes(words[1]),
             value: bytes(words[2]),
             precondition: precondition(words.get(3)),
+            ttl_ms: None,
         }),
         "del" => {
             Operation::Delete(BatchDelete { key: bytes(words[1]), precondition: precondition(words.get(2)) })
@@ -187,6 +186,7 @@ fn describe(outcome: &Outcome) -> String {
                 if f.current_position > 0 { format!("@{}", f.current_position) } else { String::new() };
             format!("failed {} at v{}{position}", f.operation, f.current_version)
         }
+        Some(outcome::Outcome::NotIncremented(n)) => format!("not incremented: {}", n.operation),
         Some(outcome::Outcome::Fenced(f)) => format!("fenced by {}", f.current_token),
         Some(outcome::Outcome::Superseded(s)) => format!("superseded by {}", s.last_sequence),
         Some(outcome::Outcome::Malformed(m)) if m.request_id_reused => "reused".into(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use evenkeel_protocol::v1::WatchEvent;
+use evenkeel_protocol::v2::WatchEvent;
 use evenkeel_protocol::{ClusterVersion, Position};
 use proptest::prelude::*;
 

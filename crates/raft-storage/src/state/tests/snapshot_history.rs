@@ -1,6 +1,7 @@
 //! The change history in snapshots of format 2.
 
-use evenkeel_protocol::v1::{WatchEvent, watch_event};
+use evenkeel_protocol::v1::watch_event;
+use evenkeel_protocol::v2::WatchEvent;
 use evenkeel_protocol::{ClusterVersion, Position};
 use openraft::storage::RaftStateMachine;
 
@@ -167,7 +168,8 @@ async fn invalid_history_is_refused_and_leaves_nothing() {
     };
     let record =
         |position| Record { key: "k".into(), version: 1, position, partition_id: 1, ..Default::default() };
-    let put = |record| WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record) };
+    let put =
+        |record| WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record), expired: false };
     let at = |positions: &[u64]| changes(&positions.iter().map(|at| put(record(*at))).collect::<Vec<_>>());
     let of_rows = |frames: &[(u8, Vec<u8>)]| stream(&header, frames);
     let of_event = |event| of_rows(&[changes(&[event])]);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::BufRead;
 
 use evenkeel_admin::import::item::{Item, Place};
-use evenkeel_protocol::partition_of;
+use evenkeel_protocol::partition_under;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::entries::{Entries, Entry};
@@ -16,6 +16,7 @@ pub struct Checked {
     pub summary: Summary,
     /// How many lines there are, without the first and the last.
     pub lines: u64,
+    pub has_ttls: bool,
     /// The last lines of keys that changed after they were listed, by a hash that is too long to collide.
     last: HashMap<u128, u64>,
     /// For each partition that was started over, the line before which nothing counts.
@@ -30,8 +31,10 @@ impl Checked {
     pub fn read(input: impl BufRead, mut on_line: impl FnMut()) -> Result<Self, BackupError> {
         let (header, mut entries) = Entries::begin(input)?;
         let summary = Summary { header, counts: Counts::default() };
-        let mut checked = Self { summary, lines: 0, last: HashMap::new(), restarts: HashMap::new() };
+        let mut checked =
+            Self { summary, lines: 0, has_ttls: false, last: HashMap::new(), restarts: HashMap::new() };
         while let Some((number, entry)) = entries.next_entry()? {
+            checked.has_ttls |= matches!(entry, Entry::Record { ttl_ms: 1.., .. });
             match entry {
                 Entry::Record { key, is_change: false, .. } => {
                     checked.summary.counts.listed += 1;
@@ -75,8 +78,10 @@ impl Checked {
                     Err(_) => return state.take()?.err().map(Err),
                 };
                 match next {
-                    Ok(Some((number, Entry::Record { key, value, .. }))) if self.is_current(number, &key) => {
-                        return Some(Ok(Item { place: Place::line(number), key, value }));
+                    Ok(Some((number, Entry::Record { key, value, ttl_ms, .. })))
+                        if self.is_current(number, &key) =>
+                    {
+                        return Some(Ok(Item { place: Place::line(number), key, value, ttl_ms }));
                     }
                     Ok(Some(_)) => on_other(),
                     Ok(None) => state = None,
@@ -88,7 +93,8 @@ impl Checked {
 
     fn is_current(&self, number: u64, key: &[u8]) -> bool {
         let is_last = || self.last.get(&xxh3_128(key)).is_none_or(|last| *last == number);
-        let began = || self.restarts.get(&partition_of(key, self.summary.header.partitions).0);
+        let header = &self.summary.header;
+        let began = || self.restarts.get(&partition_under(&header.colocations, key, header.partitions).0);
         (self.last.is_empty() || is_last())
             && (self.restarts.is_empty() || began().is_none_or(|at| number > *at))
     }

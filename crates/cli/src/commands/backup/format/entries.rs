@@ -25,6 +25,7 @@ struct Fields {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    ttl_ms: u64,
     partition_id: Option<u32>,
     lines: Option<u64>,
     checksum: Option<String>,
@@ -32,7 +33,7 @@ struct Fields {
 
 /// What a line other than the first means.
 pub(super) enum Entry {
-    Record { key: Bytes, value: Bytes, is_change: bool },
+    Record { key: Bytes, value: Bytes, ttl_ms: u64, is_change: bool },
     Deleted { key: Bytes },
     Anew { partition: u32 },
     End { lines: u64, checksum: String },
@@ -53,8 +54,12 @@ impl Entry {
         let key = || bytes("key", fields.key, fields.key_base64);
         let value = || bytes("value", fields.value, fields.value_base64);
         match fields.event {
-            None => Ok(Self::Record { key: key()?, value: value()?, is_change: false }),
-            Some(Event::Put) => Ok(Self::Record { key: key()?, value: value()?, is_change: true }),
+            None => {
+                Ok(Self::Record { key: key()?, value: value()?, ttl_ms: fields.ttl_ms, is_change: false })
+            }
+            Some(Event::Put) => {
+                Ok(Self::Record { key: key()?, value: value()?, ttl_ms: fields.ttl_ms, is_change: true })
+            }
             Some(Event::Delete) => Ok(Self::Deleted { key: key()? }),
             Some(Event::Anew) => {
                 Ok(Self::Anew { partition: fields.partition_id.ok_or_else(|| missing("partitionId"))? })
@@ -151,7 +156,7 @@ fn add_line(checksum: &mut Xxh3, text: &str) {
 fn parse_header(text: &str) -> Result<Header, BackupError> {
     let value: Value = serde_json::from_str(text).map_err(|_| BackupError::NoBackup)?;
     match value["evenkeelBackup"].as_u64().and_then(|format| u32::try_from(format).ok()) {
-        Some(FORMAT) => {}
+        Some(FORMAT | super::FORMAT_WITH_RULES) => {}
         Some(found) => return Err(BackupError::OtherFormat { found }),
         None => return Err(BackupError::NoBackup),
     }

@@ -4,6 +4,7 @@
 //! {"evenkeelBackup":1,"begunAt":"2026-12-21T02:00:00Z","brokers":["10.0.0.1:26501"],"partitions":12,"clusterUuid":"…"}
 //! {"key":"a","value":"1"}                             a record, as it was listed
 //! {"keyBase64":"/w==","value":""}                     bytes that are not text
+//! {"key":"b","ttlMs":5000,"value":"1"}                a record with a TTL, which older releases refuse
 //! {"event":"put","key":"a","value":"2"}               it was written after it was listed,
 //! {"event":"delete","key":"a"}                        and deleted
 //! {"event":"anew","partitionId":3}                    no earlier line of partition 3 counts
@@ -26,6 +27,7 @@ use std::fmt;
 
 use evenkeel_input::Error as InputError;
 use evenkeel_protocol::ClusterUuid;
+use evenkeel_protocol::v2::{Colocation, Keyspace};
 use serde::{Deserialize, Serialize};
 
 pub use self::checked::Checked;
@@ -33,6 +35,8 @@ pub use self::writer::BackupWriter;
 
 /// Format of this version's backups. Another number means that older versions would misread them.
 const FORMAT: u32 = 1;
+/// The same with `colocations` in the header.
+const FORMAT_WITH_RULES: u32 = 2;
 
 /// The first line: where the records are from.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -47,6 +51,11 @@ pub struct Header {
     /// Absent if the cluster had none, and in the backups of releases before 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster_uuid: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub colocations: Vec<Colocation>,
+    /// The highest token when the backup began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_floor: Option<u64>,
 }
 
 impl Header {
@@ -57,7 +66,20 @@ impl Header {
         cluster: Option<ClusterUuid>,
     ) -> Self {
         let cluster_uuid = cluster.map(|uuid| uuid.to_string());
-        Self { evenkeel_backup: FORMAT, begun_at, brokers, partitions, cluster_uuid }
+        Self {
+            evenkeel_backup: FORMAT,
+            begun_at,
+            brokers,
+            partitions,
+            cluster_uuid,
+            colocations: Vec::new(),
+            token_floor: None,
+        }
+    }
+
+    pub fn with_keyspace(self, Keyspace { colocations, last_token }: Keyspace) -> Self {
+        let evenkeel_backup = if colocations.is_empty() { FORMAT } else { FORMAT_WITH_RULES };
+        Self { evenkeel_backup, colocations, token_floor: (last_token > 0).then_some(last_token), ..self }
     }
 
     pub fn cluster(&self) -> Option<ClusterUuid> {
@@ -95,7 +117,7 @@ pub enum BackupError {
     )]
     NoBackup,
     #[error(
-        "line 1: a backup of format {found}, and this version reads format {FORMAT}; use the `evenkeel restore` that belongs to it"
+        "line 1: a backup of format {found}, and this version reads up to format {FORMAT_WITH_RULES}; use the `evenkeel restore` that belongs to it"
     )]
     OtherFormat { found: u32 },
     #[error(

@@ -2,8 +2,8 @@ use std::io;
 
 use bytes::Bytes;
 use evenkeel_input::Stream;
-use evenkeel_protocol::v1::Record;
 use evenkeel_protocol::v1::watch_event::Kind;
+use evenkeel_protocol::v2::Record;
 use rand::prelude::*;
 
 use super::*;

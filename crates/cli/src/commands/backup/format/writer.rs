@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use evenkeel_admin::output::records::insert_bytes;
-use evenkeel_protocol::v1::Record;
 use evenkeel_protocol::v1::watch_event::Kind;
+use evenkeel_protocol::v2::Record;
 use serde::Serialize;
 use serde_json::{Map, json};
 use xxhash_rust::xxh3::Xxh3;
@@ -30,7 +30,7 @@ impl<W: Write> BackupWriter<W> {
     pub fn record(&mut self, record: &Record) -> io::Result<()> {
         let mut fields = Map::new();
         insert_bytes(&mut fields, "key", &record.key);
-        insert_bytes(&mut fields, "value", &record.value);
+        insert_value(&mut fields, record);
         self.write(&fields)
     }
 
@@ -42,7 +42,7 @@ impl<W: Write> BackupWriter<W> {
             fields.insert("event".into(), json!(Event::Delete));
         } else {
             fields.insert("event".into(), json!(Event::Put));
-            insert_bytes(&mut fields, "value", &record.value);
+            insert_value(&mut fields, record);
         }
         self.write(&fields)
     }
@@ -66,5 +66,12 @@ impl<W: Write> BackupWriter<W> {
         self.checksum.update(&self.line);
         self.lines += 1;
         self.out.write_all(&self.line)
+    }
+}
+
+fn insert_value(fields: &mut Map<String, serde_json::Value>, record: &Record) {
+    insert_bytes(fields, "value", &record.value);
+    if record.ttl_ms > 0 {
+        fields.insert("ttlMs".into(), json!(record.ttl_ms));
     }
 }

@@ -29,7 +29,6 @@ fn write_amplification(free_bytes: u64) -> f64 {
         file_bytes: scaled(defaults.file_bytes),
         one_level_bytes_max: scaled(defaults.one_level_bytes_max),
         bytes_per_l0_table: scaled(defaults.bytes_per_l0_table),
-        ..defaults
     };
     let database = TreeDatabase::open_with(dir.path(), &options, free_bytes, sizes).unwrap();
     // However slow this test is, its load never counts as light.

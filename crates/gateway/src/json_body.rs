@@ -4,12 +4,12 @@ use evenkeel_input::{decode, escape};
 use serde::de::DeserializeOwned;
 
 /// Parses a JSON object; `None` for no body, or `null`. An error names the field.
-pub(super) fn object<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, String> {
+pub(crate) fn object<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, String> {
     parse(body, '{', "a JSON object")
 }
 
 /// The same for an array.
-pub(super) fn array<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, String> {
+pub(crate) fn array<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, String> {
     parse(body, '[', "a JSON array")
 }
 

@@ -1,0 +1,44 @@
+"""The build backend: hatchling, with the messages compiled from the repository's .proto files."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+from hatchling import build
+from hatchling.builders.wheel import WheelBuilder
+
+get_requires_for_build_editable = build.get_requires_for_build_editable
+
+
+def _generate() -> bool:
+    """Returns whether this is a checkout. A source distribution has the messages already."""
+    if Path("PKG-INFO").exists():
+        return False
+    protos = Path("../../proto").resolve()
+    for version in ("v1", "v2"):
+        files = [str(protos / "evenkeel" / version / f"{name}.proto") for name in ("records", "pools")]
+        subprocess.run(
+            [sys.executable, "-m", "grpc_tools.protoc", f"-I{protos}", "--python_out=src", "--pyi_out=src", *files],
+            check=True,
+        )
+        Path("src/evenkeel", version, "__init__.py").touch()
+    return True
+
+
+def build_sdist(sdist_directory: str, config_settings: object = None) -> str:
+    _generate()
+    return build.build_sdist(sdist_directory)
+
+
+def build_editable(wheel_directory: str, config_settings: object = None, metadata_directory: object = None) -> str:
+    _generate()
+    return build.build_editable(wheel_directory)
+
+
+def build_wheel(wheel_directory: str, config_settings: object = None, metadata_directory: object = None) -> str:
+    builder = WheelBuilder(str(Path.cwd()))
+    if _generate():
+        # The commands of release 0.3.0 install `dist/evenkeel-*.whl`. Indexes refuse a wheel with this classifier.
+        builder.raw_config["project"]["name"] = "evenkeel"
+        builder.raw_config["project"]["classifiers"].append("Private :: Do Not Upload")
+    return Path(next(builder.build(directory=wheel_directory, versions=["standard"]))).name

@@ -1,0 +1,163 @@
+"""Calls and their retries, without I/O. The blocking and the asyncio client both carry these out."""
+
+import math
+import random
+import time
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import Any, TypeAlias, TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from evenkeel import errors
+from evenkeel._settings import Settings
+from evenkeel._status import Status
+
+T = TypeVar("T")
+Response = TypeVar("Response", bound=Message)
+
+# A large request gets the time that it takes at this rate.
+_BYTES_PER_SECOND_MIN = 512 << 10
+# However short a wait is, the cluster gets this long to say whether a lock is free.
+_RESPONSE_SECONDS_MIN = 2
+# A gateway of release 0.3.0 is asked for `evenkeel.v2` again after this many seconds.
+_UPGRADE_INTERVAL = 30
+# Their responses in `evenkeel.v1` decode as those of `evenkeel.v2`.
+_ALSO_IN_V1 = ("v2.Records/Get", "v2.Records/List", "v2.Records/Watch")
+
+
+def now() -> float:
+    """Monotonic seconds. On Linux they include the time that the machine was suspended, as a lease needs."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
+
+
+def backoff(failures: int) -> float:
+    """How long to wait after so many failures in a row."""
+    return random.uniform(0.5, 1) * min(0.02 * 2.0 ** min(failures, 6), 1)
+
+
+class Wait:
+    """How long a caller waits for a lock; `None` for ever."""
+
+    def __init__(self, seconds: float | None) -> None:
+        self._seconds, self._until = seconds, math.inf if seconds is None else now() + seconds
+
+    def left(self) -> float | None:
+        return None if self._until == math.inf else max(self._until - now(), 0)
+
+    def for_call(self) -> float:
+        return max(self._until + _RESPONSE_SECONDS_MIN - now(), 0.001)
+
+    def timed_out(self, lock: object) -> errors.LockTimeout:
+        return errors.LockTimeout(f"somebody else held the lock {lock} for {self._seconds} s; wait longer")
+
+
+@dataclass
+class Attempt:
+    """One request to one gateway. Its result is the encoded response, or a `Status`."""
+
+    gateway: int
+    path: str
+    request: bytes
+    timeout: float | None
+    metadata: tuple[tuple[str, str], ...]
+
+
+# Yields attempts to make, and seconds to sleep.
+Steps: TypeAlias = Generator[Attempt | float, Any, T]
+
+
+class Calls:
+    def __init__(self, settings: Settings, timeout: float, attempt_timeout: float) -> None:
+        if timeout <= 0 or attempt_timeout <= 0:
+            raise ValueError("timeout and attempt_timeout must be above 0 seconds")
+        self.settings, self.timeout, self._attempt_timeout = settings, timeout, attempt_timeout
+        # The gateway that responded last.
+        self.preferred = random.randrange(len(settings.addresses))
+        self._old_until: dict[int, float] = {}
+
+    def call(
+        self,
+        method: str,
+        request: Message,
+        response: type[Response],
+        timeout: float | None = None,
+        *,
+        writes: bool = False,
+    ) -> Steps[Response]:
+        timeout = self.timeout if timeout is None else min(timeout, self.timeout)
+        return (
+            yield from self.timed(
+                method, request, response, timeout, min(self._attempt_timeout, timeout / 2), writes=writes
+            )
+        )[0]
+
+    def timed(
+        self,
+        method: str,
+        request: Message,
+        response: type[Response],
+        timeout: float,
+        attempt_timeout: float,
+        *,
+        writes: bool = False,
+    ) -> Steps[tuple[Response, float]]:
+        """Returns the response, and when the attempt that got it was sent."""
+        encoded, deadline = request.SerializeToString(), now() + timeout
+        first_wait = max(attempt_timeout, min(len(encoded) / _BYTES_PER_SECOND_MIN, timeout / 2))
+        gateway, failures, silence, in_doubt = self.preferred, 0, 0.0, False
+        while True:
+            sent = now()
+            # Under load responses are late, and a retry adds to the load. So attempts get longer.
+            attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
+            result = yield attempt
+            if not isinstance(result, Status):
+                self.preferred = gateway
+                return response.FromString(result), sent
+            status = result
+            if self.falls_back(attempt, status):
+                continue
+            if status.code == grpc.StatusCode.DEADLINE_EXCEEDED:
+                silence += now() - sent
+            in_doubt = in_doubt or (writes and not status.did_nothing)
+            # A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
+            if not status.may_pass and (status.is_verdict or not in_doubt):
+                raise _too_old(method) if status.is_unknown_method and "Colocate" not in method else status.refusal()
+            failures += 1
+            address, gateway = self.settings.addresses[gateway], self.failed(gateway)
+            untried = failures < len(self.settings.addresses) and not status.is_overload
+            pause = 0 if untried else max(backoff(failures), status.retry_after or 0)
+            if now() + pause >= deadline:
+                raise _given_up(status, in_doubt, f"{method} failed for {timeout:g} s, last at {address}")
+            yield pause
+
+    def attempt(self, gateway: int, method: str, request: bytes, timeout: float | None) -> Attempt:
+        self.settings.reload()
+        if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
+            method = method.replace("v2.", "v1.")
+        offers = (("evenkeel-confirms-offers", "true"),) if method == "v1.Pools/Join" else ()
+        return Attempt(gateway, f"/evenkeel.{method}", request, timeout, self.settings.metadata + offers)
+
+    def falls_back(self, attempt: Attempt, status: Status) -> bool:
+        """Whether to repeat the attempt at once, in `evenkeel.v1`."""
+        if is_old := status.is_unknown_method and attempt.path.endswith(_ALSO_IN_V1):
+            self._old_until[attempt.gateway] = now() + _UPGRADE_INTERVAL
+        return is_old
+
+    def failed(self, gateway: int) -> int:
+        """Stops preferring a gateway. Returns the next one."""
+        following = (gateway + 1) % len(self.settings.addresses)
+        if self.preferred == gateway:
+            self.preferred = following
+        return following
+
+
+def _too_old(method: str) -> errors.Refused:
+    return errors.Refused(f"the gateway is too old for {method}, and nothing was written; upgrade it")
+
+
+def _given_up(last: Status, in_doubt: bool, what: str) -> errors.EvenkeelError:
+    if in_doubt:
+        return errors.OutcomeUnknown(f"{what}: {last.message}; it may have been applied, so read the record")
+    return last.refusal() if last.is_overload else errors.Unavailable(f"{what}: {last.message}")

@@ -1,0 +1,111 @@
+"""Connections to the gateways on `grpc.aio`."""
+
+import asyncio
+from contextlib import closing
+from typing import Any, Generic, cast
+
+import grpc
+from typing_extensions import Self
+
+from evenkeel import errors
+from evenkeel._calls import Attempt, Calls, Steps, T
+from evenkeel._process import Home
+from evenkeel._settings import Pem
+from evenkeel._status import Status
+from evenkeel._streams import ENDED, Feed
+from evenkeel.aio._handles import Handle
+
+
+class Gateways:
+    # `grpc.aio` does not survive a fork, for any client of the process.
+    _home: Home | None = None
+
+    def __init__(self, calls: Calls) -> None:
+        self.calls = calls
+        self._channels: dict[int, tuple[asyncio.AbstractEventLoop, Pem, grpc.aio.Channel]] = {}
+        self._closed = False
+
+    async def close(self) -> None:
+        self._closed = True
+        while self._channels and self._home and self._home.is_here:
+            await self._channels.popitem()[1][2].close()
+
+    async def run(self, steps: Steps[T]) -> T:
+        result: bytes | Status | None = None
+        with closing(steps):
+            while True:
+                try:
+                    step = steps.send(result)
+                except StopIteration as done:
+                    return cast("T", done.value)
+                result = await (self._send(step) if isinstance(step, Attempt) else asyncio.sleep(step))
+
+    async def _send(self, attempt: Attempt) -> bytes | Status:
+        send: Any = self.channel(attempt.gateway).unary_unary(attempt.path)
+        try:
+            return cast("bytes", await send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata))
+        except grpc.RpcError as error:
+            return Status.of(error)
+
+    def channel(self, gateway: int) -> grpc.aio.Channel:
+        """Connects on first use, so a client may be made before a fork, or before there is a loop."""
+        if self._closed:
+            raise errors.EvenkeelError("the client is closed")
+        Gateways._home = Gateways._home or Home("client")
+        if not Gateways._home.is_here:
+            raise errors.EvenkeelError("grpc.aio does not survive a fork; before one, use only the blocking client")
+        settings = self.calls.settings
+        wanted, address = (asyncio.get_running_loop(), settings.pem), settings.addresses[gateway]
+        if gateway not in self._channels or self._channels[gateway][:2] != wanted:
+            if credentials := settings.credentials():
+                self._channels[gateway] = (*wanted, grpc.aio.secure_channel(address, credentials, settings.options))
+            else:
+                self._channels[gateway] = (*wanted, grpc.aio.insecure_channel(address, settings.options))
+        return self._channels[gateway][2]
+
+
+class Stream(Handle, Generic[T]):
+    """Iterates over a feed, across gateways. A cancelled wait loses nothing."""
+
+    def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:
+        self._gateways, self._feed = gateways, feed
+        self._call: Any = None
+        self._is_closed, self._home = False, Home("watch")
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._call and self._home.is_here:
+            self._call.cancel()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        self._home.check()
+        while not self._feed.pending:
+            if self._is_closed:
+                raise StopAsyncIteration
+            result = await self._receive()
+            if not isinstance(result, Status):
+                self._feed.received(result)
+            elif not self._is_closed:
+                self._call = None
+                await asyncio.sleep(self._feed.broke(result))
+        return self._feed.take()
+
+    async def _receive(self) -> bytes | Status:
+        if self._call is None:
+            attempt = self._feed.open()
+            start: Any = self._gateways.channel(attempt.gateway).unary_stream(attempt.path)
+            self._call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+        try:
+            message = await self._call.read()
+        except grpc.RpcError as error:
+            return Status.of(error)
+        except asyncio.CancelledError:
+            if self._is_closed:
+                return ENDED
+            self._call.cancel()
+            self._call = None
+            raise
+        return message if isinstance(message, bytes) else ENDED

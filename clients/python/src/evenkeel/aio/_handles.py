@@ -1,0 +1,90 @@
+"""What every handle for asyncio has in common."""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Generator
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from typing_extensions import Self
+
+from evenkeel._calls import T
+from evenkeel._process import Lost, spawn
+
+
+class Handle(ABC):
+    @abstractmethod
+    async def close(self) -> None: ...
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+H = TypeVar("H", bound=Handle)
+
+
+class Opening(Coroutine[Any, Any, H]):
+    """A coroutine that returns a handle, and that `async with` also takes as it is."""
+
+    def __init__(self, opening: Coroutine[Any, Any, H]) -> None:
+        self._opening = opening
+
+    def __await__(self) -> Generator[Any, None, H]:
+        return self._opening.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._opening.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._opening.throw(*error)
+
+    def close(self) -> None:
+        self._opening.close()
+
+    async def __aenter__(self) -> H:
+        self._handle = await self._opening
+        return self._handle
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._handle.close()
+
+
+class LoopLost(asyncio.Event):
+    """Follows a thread's event. `is_set` is right even if the loop has been blocked."""
+
+    def __init__(self, source: Lost) -> None:
+        super().__init__()
+        self._source, loop = source, asyncio.get_running_loop()
+
+        def forward() -> None:
+            # The loop may be closed.
+            with suppress(RuntimeError):
+                loop.call_soon_threadsafe(self.set)
+
+        source.listen(forward)
+
+    def is_set(self) -> bool:
+        return self._source.is_set()
+
+
+async def in_thread(work: Callable[[], T], abandon: Callable[[], object]) -> T:
+    """Not in the loop's executor, which waiters would fill. A cancellation calls `abandon`, which must not block."""
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            done.set_result(work())
+        except Exception as error:  # noqa: BLE001  # the caller gets it
+            done.set_exception(error)
+
+    spawn("waiter", run)
+    try:
+        return await asyncio.wrap_future(done)
+    except asyncio.CancelledError:
+        abandon()
+        raise

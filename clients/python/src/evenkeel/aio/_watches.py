@@ -1,0 +1,67 @@
+"""Watches and mirrors for asyncio."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from evenkeel import errors
+from evenkeel._copy import Copy
+from evenkeel._streams import ChangeFeed
+from evenkeel.aio._gateways import Stream
+from evenkeel.aio._handles import Handle
+from evenkeel.aio._store import Store
+from evenkeel.records import Change, Cursor, Data, Record
+
+
+class Watch(Stream[Change]):
+    """As `evenkeel.Watch`, with `async for`."""
+
+    _feed: ChangeFeed
+
+    @property
+    def cursor(self) -> Cursor:
+        return self._feed.cursor
+
+
+class Mirror(Copy, Handle):
+    """As `evenkeel.Mirror`. A task keeps it up to date, and reads need no `await`."""
+
+    def __init__(self, store: Store, prefix: Data, records: dict[bytes, Record], feed: ChangeFeed) -> None:
+        super().__init__(prefix, records)
+        self._moved = asyncio.Event()
+        self._task = asyncio.create_task(self._follow(store, feed))
+        self._task.add_done_callback(self._ended)
+
+    async def wait_for(self, holds: Callable[["Mirror"], object], timeout: float | None = None) -> bool:
+        async def wait() -> None:
+            while not (self._is_closed or holds(self)):
+                self._moved.clear()
+                await self._moved.wait()
+
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(wait(), timeout)
+        return bool(holds(self))
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._home.is_here and self._task.cancel():
+            await asyncio.wait([self._task])
+
+    def _ended(self, _: object) -> None:
+        if not self._is_closed:
+            self._failed(errors.EvenkeelError("the mirror's event loop or client has ended; open another"))
+        self._moved.set()
+
+    async def _follow(self, store: Store, feed: ChangeFeed) -> None:
+        watch = Watch(store._gateways, feed)
+        while not self._is_closed:
+            try:
+                if self._must_list:
+                    records, feed = await store._gateways.run(store._operations.copy(self._prefix))
+                    watch = Watch(store._gateways, feed)
+                    self._replace(records)
+                else:
+                    self._apply([await anext(watch), *feed.take_all()])
+            except errors.EvenkeelError as error:
+                await asyncio.sleep(self._failed(error))
+            self._moved.set()

@@ -1,0 +1,71 @@
+//! Expires records. No wall clock has a part in it.
+//!
+//! A partition's clock is in its state, and only ticks in its log advance it. While this broker leads partitions
+//! with TTLs, it reads all brokers' monotonic clocks in rounds. After each, `ticks` proposes what `balances` allows.
+
+mod balances;
+mod ticks;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_protocol::internal::v1::ReadClockRequest;
+use futures::future::join_all;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use self::balances::Readings;
+use self::ticks::{Round, Ticks};
+use crate::clock::{self, Stopwatch};
+use crate::disk::free_space::FreeSpace;
+use crate::metric_definitions as metric;
+use crate::registry::Registry;
+use crate::replication::peers::Peers;
+
+/// A balance holds two, so a partition that skips a round loses no time.
+const ROUND_INTERVAL: Duration = Duration::from_millis(240);
+/// How long a round waits for a broker, beyond the round trip.
+const READ_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Never returns.
+pub async fn run(registry: Registry, peers: Peers, free_space: FreeSpace) {
+    let (stopwatch, mut timer) = (Stopwatch::start(), interval(ROUND_INTERVAL));
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let rounds = watch::Sender::new(Arc::new(Round { began: clock::now(), readings: Readings::new() }));
+    let (mut tasks, mut ticking) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        timer.tick().await;
+        while let Some(ended) = tasks.try_join_next() {
+            match ended {
+                Ok(partition) => drop(ticking.remove(&partition)),
+                Err(error) => assert!(error.is_cancelled(), "expiry: {error}"),
+            }
+        }
+        let (mut me, mut expiring) = (None, 0);
+        for replica in
+            registry.iter().filter(|replica| replica.reader().expiring() > 0 && replica.led_when_observed())
+        {
+            (me, expiring) = (Some(replica.node()), expiring + replica.reader().expiring());
+            if ticking.insert(replica.partition()) {
+                tasks.spawn(Ticks::new(replica, free_space.clone()).run(rounds.subscribe()));
+            }
+        }
+        metric::expiring_records(expiring);
+        let Some(me) = me else { continue };
+        let (began, own) = (clock::now(), stopwatch.read());
+        let mut readings = read_clocks(&peers).await;
+        readings.insert(me, own);
+        rounds.send_replace(Arc::new(Round { began, readings }));
+    }
+}
+
+async fn read_clocks(peers: &Peers) -> Readings {
+    let reads = peers.iter().filter(|peer| peer.is_connected()).map(|peer| async move {
+        let read =
+            timeout(READ_TIMEOUT + peer.round_trip(), peer.client().read_clock(ReadClockRequest {})).await;
+        Some((peer.node, read.ok()?.ok()?.into_inner()))
+    });
+    join_all(reads).await.into_iter().flatten().collect()
+}

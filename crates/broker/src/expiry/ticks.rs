@@ -1,0 +1,135 @@
+//! Proposes one partition's ticks, during one leadership.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use evenkeel_cluster::Quorum;
+use evenkeel_protocol::internal::v1::{self as pb, outcome::Outcome};
+use evenkeel_protocol::{PartitionId, TTL_MS, has_bug};
+use evenkeel_raft_storage::{Command, DEADLINE_MARGIN_MS, Deadline};
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::balances::{Balances, Readings};
+use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::replica::{Replica, WriteResponse};
+use crate::{clock, metric_definitions as metric};
+
+/// Most keys in one tick. All partitions' writes wait while it is applied.
+const KEYS_MAX: usize = 128;
+/// No later write gets a deadline within this time.
+const HORIZON_MS: u64 = *TTL_MS.start() + DEADLINE_MARGIN_MS;
+
+pub struct Round {
+    pub began: Instant,
+    pub readings: Readings,
+}
+
+pub struct Ticks {
+    replica: Arc<Replica>,
+    free_space: FreeSpace,
+    clock_ms: u64,
+    /// Nothing up to here is left. Scans begin behind it, so that they pass each tombstone once.
+    swept: Deadline,
+}
+
+impl Ticks {
+    pub fn new(replica: Arc<Replica>, free_space: FreeSpace) -> Self {
+        Self { replica, free_space, clock_ms: 0, swept: Deadline::default() }
+    }
+
+    /// Returns when the leadership ends, no record has a TTL, or a tick has failed.
+    pub async fn run(mut self, rounds: watch::Receiver<Arc<Round>>) -> PartitionId {
+        if let Some(scope) = self.replica.leader_scope() {
+            tokio::select! {
+                () = scope.ended() => {}
+                _ = Box::pin(self.follow(rounds)) => {}
+            }
+        }
+        self.replica.partition()
+    }
+
+    async fn follow(&mut self, mut rounds: watch::Receiver<Arc<Round>>) -> Option<()> {
+        self.replica.has_caught_up().await.then_some(())?;
+        self.clock_ms = self.replica.reader().clock_ms();
+        // The time of an earlier leader's ticks ends before this leader's first round.
+        let (mut balances, mut advanced_at) = (Balances::default(), None);
+        if has_bug!(RestartTtlOnElection) {
+            self.tick(0).await?;
+        }
+        let mut pause = Duration::MAX;
+        while self.replica.reader().expiring() > 0 && self.free_space.headroom() != Headroom::Exhausted {
+            let mut spent = 0;
+            if let Ok(changed) = timeout(pause, rounds.changed()).await {
+                changed.ok()?;
+                let round = Arc::clone(&rounds.borrow_and_update());
+                if Some(round.began) >= advanced_at {
+                    let quorum = if has_bug!(TrustLeaderClock) {
+                        Quorum::of([self.replica.node()])
+                    } else {
+                        self.replica.replica_set().quorum().clone()
+                    };
+                    spent = balances.spend(&round.readings, &quorum);
+                }
+            }
+            if spent > 0 || self.has_backlog() {
+                let began = clock::now();
+                self.tick(self.clock_ms + spent).await?;
+                advanced_at = if spent > 0 { Some(clock::now()) } else { advanced_at };
+                // A backlog leaves half of the time to clients.
+                pause = if self.has_backlog() { clock::now() - began } else { Duration::MAX };
+            }
+        }
+        Some(())
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.swept.0 <= self.clock_ms
+    }
+
+    /// `None` unless it was applied.
+    async fn tick(&mut self, to: u64) -> Option<()> {
+        let (deadlines, keys): (Vec<u64>, _) = self.take_due(to).await?.into_iter().unzip();
+        let command = pb::Command {
+            tick: Some(Box::new(pb::Tick { from: self.clock_ms, to, keys })),
+            ..pb::Command::default()
+        };
+        let mut response = None;
+        self.replica
+            .write(vec![Command(command.encode_to_vec().into())], |given| response = Some(given))
+            .await;
+        let WriteResponse::Outcome(pb::Outcome { outcome: Some(Outcome::Applied(applied)) }) = response?
+        else {
+            return None;
+        };
+        self.clock_ms = to;
+        let expired =
+            deadlines.iter().zip(applied.results).filter(|(_, result)| result.existed && result.version == 0);
+        metric::expired(
+            expired.map(|(deadline, _)| Duration::from_millis(to - deadline + DEADLINE_MARGIN_MS)),
+        );
+        Some(())
+    }
+
+    async fn take_due(&mut self, to: u64) -> Option<Vec<Deadline>> {
+        if self.swept.0 > to {
+            return Some(Vec::new());
+        }
+        let (after, horizon) = (self.swept.clone(), self.clock_ms + HORIZON_MS);
+        let read = self
+            .replica
+            .reader()
+            .off_runtime(move |reader| reader.deadlines(&after, horizon, KEYS_MAX))
+            .await;
+        let mut found =
+            read.flatten().inspect_err(|error| tracing::warn!(%error, "deadlines cannot be read")).ok()?;
+        let later = found.split_off(found.partition_point(|(deadline, _)| *deadline <= to));
+        self.swept = match found.get(KEYS_MAX - 1) {
+            Some(last) => last.clone(),
+            None => (later.first().map_or(horizon, |(deadline, _)| *deadline), Bytes::new()),
+        };
+        Some(found)
+    }
+}

@@ -1,0 +1,173 @@
+//! The calls of `evenkeel.v2.Records`: TTLs, checks, increments and co-location.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_protocol::v1::{Consistency, Fence, GetRequest};
+use evenkeel_protocol::v2::{
+    BatchOperation, Colocation, DescribeRequest, Keyspace, ListResponse, RaiseTokensRequest, Record,
+    WriteRequest, WriteResponse,
+};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::client::{Client, ListQuery, PAGE_BYTES_MAX};
+use crate::error::ClientError;
+use crate::gateways::Link;
+use crate::operation::Operation;
+use crate::rpc::records_v2;
+
+impl Client {
+    /// Applies [`Operation`]s to keys of one partition, all or none. Each sees those before it.
+    ///
+    /// # Errors
+    /// As [`Client::batch`]; `Refused` with `UNIMPLEMENTED` below cluster version 0.4, and with the reason
+    /// `NOT_A_NUMBER` or `OVERFLOW` for an increment.
+    pub async fn write(
+        &self,
+        operations: impl IntoIterator<Item = impl Into<BatchOperation>>,
+    ) -> Result<WriteResponse, ClientError> {
+        self.write_fenced(operations.into_iter().map(Into::into).collect(), None).await
+    }
+
+    pub(crate) async fn write_fenced(
+        &self,
+        operations: Vec<BatchOperation>,
+        fence: Option<Fence>,
+    ) -> Result<WriteResponse, ClientError> {
+        let message = |request_id| WriteRequest { operations, request_id: Some(request_id), fence };
+        let send = |link: Link, request| async move { records_v2(link.channel).write(request).await };
+        self.core.write("write", message, send).await.map_err(ClientError::explaining_old_gateway)
+    }
+
+    /// Writes a record that expires.
+    ///
+    /// # Errors
+    /// As [`Client::write`].
+    pub async fn put_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<WriteResponse, ClientError> {
+        self.write([Operation::put(key, value, Some(ttl))]).await
+    }
+
+    /// Restarts a record's TTL.
+    ///
+    /// # Errors
+    /// As [`Client::write`]; a failed precondition if there is no record.
+    pub async fn touch(&self, key: impl Into<Bytes>) -> Result<(), ClientError> {
+        self.write([Operation::touch(key)]).await.map(drop)
+    }
+
+    /// Returns the sum; see [`Operation::increment`].
+    ///
+    /// # Errors
+    /// As [`Client::write`].
+    pub async fn increment(
+        &self,
+        key: impl Into<Bytes>,
+        by: i64,
+        ttl: Option<Duration>,
+    ) -> Result<i64, ClientError> {
+        let written = self.write([Operation::increment(key, by, ttl)]).await?;
+        written
+            .results
+            .first()
+            .and_then(|result| result.value)
+            .ok_or_else(|| ClientError::refused("increment", &Status::internal("the response has no sum")))
+    }
+
+    /// A handle whose reads fail at a gateway of release 0.3.0, where they would otherwise show no TTLs.
+    #[must_use]
+    pub fn requiring_ttls(&self) -> Self {
+        Self { requires_ttls: true, ..self.clone() }
+    }
+
+    /// As [`Client::get`], with the record's TTL.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    pub async fn get_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        consistency: Consistency,
+    ) -> Result<Option<Record>, ClientError> {
+        let key = key.into();
+        let send = |link: Link, request| async move { records_v2(link.channel).get(request).await };
+        match self
+            .core
+            .call("get", GetRequest { key: key.clone(), consistency: consistency.into() }, send)
+            .await
+        {
+            Err(error) if error.is_unknown_method() && !self.requires_ttls => {
+                Ok(self.get(key, consistency).await?.map(Into::into))
+            }
+            found => Ok(found.map_err(ClientError::explaining_old_gateway)?.record),
+        }
+    }
+
+    /// As [`Client::list`], with the records' TTLs.
+    ///
+    /// # Errors
+    /// As [`Client::list`].
+    pub async fn list_with_ttls(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
+        let (route, deadline) =
+            (&mut self.core.gateways.first(), Instant::now() + self.core.options.call_timeout);
+        let send = |link: Link, request| async move { records_v2(link.channel).list(request).await };
+        match self
+            .core
+            .call_until(route, deadline, PAGE_BYTES_MAX, "list", query.clone().into_request(), send)
+            .await
+        {
+            Err(error) if error.is_unknown_method() && !self.requires_ttls => {
+                self.list(query).await.map(Into::into)
+            }
+            page => page.map_err(ClientError::explaining_old_gateway),
+        }
+    }
+
+    /// Declares for good that keys share a partition if they agree in `prefix` and in so many further parts between
+    /// slashes. Returns all rules. Needs the role `operate`.
+    ///
+    /// # Errors
+    /// `Refused` with the reason `PREFIX_NOT_EMPTY` or `PREFIX_OVERLAPS`.
+    pub async fn colocate(
+        &self,
+        prefix: impl Into<String>,
+        segments: u32,
+    ) -> Result<Vec<Colocation>, ClientError> {
+        let send = |link: Link, request| async move { records_v2(link.channel).colocate(request).await };
+        Ok(self
+            .core
+            .call("colocate", Colocation { prefix: prefix.into(), segments }, send)
+            .await?
+            .colocations)
+    }
+
+    /// The rules of co-location, and the highest token.
+    ///
+    /// # Errors
+    /// As [`Client::list`].
+    pub async fn keyspace(&self) -> Result<Keyspace, ClientError> {
+        let send = |link: Link, request| async move { records_v2(link.channel).describe(request).await };
+        self.core
+            .call("describe", DescribeRequest {}, send)
+            .await
+            .map_err(ClientError::explaining_old_gateway)
+    }
+
+    /// Makes all future tokens exceed those of the cluster whose [`Client::keyspace`] had this one.
+    ///
+    /// # Errors
+    /// As [`Client::write`].
+    pub async fn raise_tokens(&self, last_token: u64) -> Result<(), ClientError> {
+        let send = |link: Link, request| async move { records_v2(link.channel).raise_tokens(request).await };
+        self.core
+            .call("raise_tokens", RaiseTokensRequest { last_token }, send)
+            .await
+            .map(drop)
+            .map_err(ClientError::explaining_old_gateway)
+    }
+}

@@ -1,0 +1,266 @@
+//! Declares rules of co-location, and keeps every gateway and partition up to date with them.
+//!
+//! The system group decides by compare-and-set, and each version then goes into every partition's log:
+//!
+//! 1. One version seals the prefix: no partition reads or writes its keys.
+//! 2. Once all have it, a list shows whether a record has the prefix.
+//! 3. The next version activates the rule or drops it. Partitions refuse keys that belong elsewhere.
+//!
+//! Every step may be repeated, so any gateway finishes what another has begun.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_controller::pools::Refused;
+use evenkeel_controller::system_store::{SystemStore, SystemStoreError};
+use evenkeel_protocol::internal::v1::{BrokerListRequest, Command, Routing};
+use evenkeel_protocol::v2::{Colocation, Keyspace};
+use evenkeel_protocol::{ClusterVersion, PartitionId, has_bug};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::records::cluster_identity::wait_for_new_cluster;
+use crate::records::list::read_part;
+use crate::records::router::Router;
+use crate::refusals::Refusal;
+
+const KEY: &str = "colocations";
+const RULES_MAX: usize = 64;
+const PREFIX_BYTES_MAX: usize = 256;
+const SEGMENTS_MAX: u32 = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long one partition may take.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const IN_FLIGHT_MAX: usize = 16;
+
+/// Stored, so the field names are fixed.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Stored {
+    routing: Routing,
+    /// Some partition may lack this version.
+    pending: bool,
+}
+
+/// What the partitions hold.
+#[derive(Default)]
+struct Survey {
+    newest: Routing,
+    oldest_version: Option<u64>,
+    last_token: u64,
+    /// A key with the prefix that was asked for.
+    key: Option<Bytes>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Colocations {
+    pub(crate) router: Arc<Router>,
+    pub(crate) store: SystemStore,
+}
+
+impl Colocations {
+    /// Returns all rules once this one is active.
+    pub(crate) async fn declare(&self, rule: Colocation) -> Result<Vec<Colocation>, Refusal> {
+        check(&rule, &[])?;
+        let partitions_count = self.check_version().await?;
+        // Each round loses only to another declaration, or to a record that came and went.
+        for _ in 0..RULES_MAX {
+            // A prefix that is in use must not be sealed even for a moment.
+            let survey = self.survey(&rule.prefix, false).await?;
+            self.repair(&survey).await?;
+            let routing = self.settle().await?;
+            if routing.rules.contains(&rule) {
+                // Until its next poll, another gateway would refuse batches that rely on the rule.
+                sleep(POLL_INTERVAL * 3 / 2).await;
+                return Ok(routing.rules);
+            }
+            check(&rule, &routing.rules)?;
+            if let Some(key) = survey.key {
+                let problem = format!(
+                    "the record \"{}\" has the prefix, and no key changes its partition; declare a new prefix, or delete its records",
+                    key.escape_ascii()
+                );
+                return Err(Refusal::Conflict { reason: "PREFIX_NOT_EMPTY", problem });
+            }
+            self.advance(Routing { sealed: Some(rule.clone()), partitions_count, ..routing }).await?;
+        }
+        Err(Refused::Busy.into())
+    }
+
+    /// As the partitions hold it, so a backup needs no system group.
+    pub(crate) async fn describe(&self) -> Result<Keyspace, Refusal> {
+        let survey = self.survey("", false).await?;
+        Ok(Keyspace { colocations: survey.newest.rules, last_token: survey.last_token })
+    }
+
+    /// Follows the system group. After a group has lost its data, it gives the rules back to it.
+    pub(crate) async fn run(self) {
+        let (mut topology, mut repaired) = (self.router.topology.clone(), 0);
+        while topology
+            .wait_for(|view| view.cluster_version >= ClusterVersion::V0_4 && view.has_system_leader())
+            .await
+            .is_ok()
+        {
+            let losses = self.losses();
+            if losses != repaired
+                && let Ok(survey) = self.survey("", true).await
+                && self.repair(&survey).await.is_ok()
+            {
+                repaired = losses;
+            }
+            if let Err(error) = self.settle().await {
+                tracing::debug!("the rules of co-location may be stale: {error}");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Changes whenever a group begins again.
+    fn losses(&self) -> u64 {
+        let view = self.router.topology.borrow();
+        let groups = (0..=view.partitions_count).filter_map(|id| view.map.as_ref()?.group(PartitionId(id)));
+        groups.fold(0, |sum, group| sum.wrapping_add(group.first_index()))
+    }
+
+    /// Returns the number of partitions.
+    pub(crate) async fn check_version(&self) -> Result<u32, Refusal> {
+        let deadline = Instant::now() + TIMEOUT;
+        let count = self.router.partitions_count(deadline).await?;
+        wait_for_new_cluster(&self.router.topology, deadline, |view| {
+            view.cluster_version > ClusterVersion::V0_1
+        })
+        .await;
+        let version = self.router.topology.borrow().cluster_version;
+        if version < ClusterVersion::V0_4 { Err(Refusal::NeedsV0_4 { version }) } else { Ok(count) }
+    }
+
+    /// Writes a command that is safe to repeat to every partition.
+    pub(crate) async fn broadcast(&self, command: Command) -> Result<(), Refusal> {
+        let send = |id| {
+            Box::pin(self.router.send_idempotent(PartitionId(id), command.clone(), Instant::now() + TIMEOUT))
+        };
+        stream::iter(1..=self.check_version().await?)
+            .map(Ok)
+            .try_for_each_concurrent(IN_FLIGHT_MAX, send)
+            .await
+    }
+
+    /// Finishes a declaration that has begun.
+    async fn settle(&self) -> Result<Routing, Refusal> {
+        for _ in 0..3 * RULES_MAX {
+            let Stored { mut routing, pending } = self
+                .store
+                .get(KEY)
+                .await
+                .map_err(unavailable)?
+                .map(|stored| stored.value)
+                .unwrap_or_default();
+            self.router.learn(routing.clone());
+            if !pending {
+                return Ok(routing);
+            }
+            if !(has_bug!(ActivateBeforeSealed) && routing.sealed.is_some()) {
+                self.broadcast(Command { routing: Some(Box::new(routing.clone())), ..Command::default() })
+                    .await?;
+            }
+            if let Some(rule) = routing.sealed.take() {
+                if self.survey(&rule.prefix, false).await?.key.is_none() {
+                    routing.rules.push(rule);
+                }
+                self.advance(routing).await?;
+            } else {
+                self.replace(routing.version, Stored { routing, pending: false }).await?;
+            }
+        }
+        Err(Refused::Busy.into())
+    }
+
+    /// Stores the successor of a version.
+    async fn advance(&self, routing: Routing) -> Result<(), Refusal> {
+        self.replace(
+            routing.version,
+            Stored { routing: Routing { version: routing.version + 1, ..routing }, pending: true },
+        )
+        .await
+    }
+
+    /// Does nothing if there is a later version.
+    async fn replace(&self, version: u64, next: Stored) -> Result<(), Refusal> {
+        let changed = self.store.change(KEY, |stored: Option<&Stored>| {
+            stored.is_none_or(|stored| stored.routing.version <= version).then(|| next.clone())
+        });
+        changed.await.map(drop).map_err(unavailable)
+    }
+
+    /// Spreads the newest version that any group has, if another lacks it.
+    async fn repair(&self, survey: &Survey) -> Result<(), Refusal> {
+        let changed = self.store.change(KEY, |stored: Option<&Stored>| {
+            let version = stored.map_or(0, |stored| stored.routing.version);
+            let newest = stored
+                .map(|stored| &stored.routing)
+                .filter(|_| version >= survey.newest.version)
+                .unwrap_or(&survey.newest);
+            (version.min(survey.oldest_version?) < newest.version)
+                .then(|| Stored { routing: newest.clone(), pending: true })
+        });
+        changed.await.map(drop).map_err(unavailable)
+    }
+
+    async fn survey(&self, prefix: &str, stale: bool) -> Result<Survey, Refusal> {
+        let ask = BrokerListRequest {
+            prefix: prefix.to_owned().into(),
+            limit: 1,
+            stale,
+            ..BrokerListRequest::default()
+        };
+        let read = |partition_id| {
+            Box::pin(read_part(
+                &self.router,
+                BrokerListRequest { partition_id, ..ask.clone() },
+                Instant::now() + TIMEOUT,
+            ))
+        };
+        let mut pages = stream::iter(1..=self.router.partitions_count(Instant::now() + TIMEOUT).await?)
+            .map(read)
+            .buffer_unordered(IN_FLIGHT_MAX);
+        let mut survey = Survey::default();
+        while let Some(page) = pages.try_next().await? {
+            let routing = page.routing.unwrap_or_default();
+            survey.oldest_version = Some(survey.oldest_version.unwrap_or(u64::MAX).min(routing.version));
+            survey.newest = std::cmp::max_by_key(survey.newest, routing, |routing| routing.version);
+            survey.last_token = survey.last_token.max(page.last_token);
+            survey.key = survey.key.or(page.records.into_iter().next().map(|record| record.key));
+        }
+        Ok(survey)
+    }
+}
+
+fn unavailable(error: SystemStoreError) -> Refusal {
+    Refused::from(error).into()
+}
+
+/// Whether a rule may join others. Pure.
+fn check(Colocation { prefix, segments }: &Colocation, rules: &[Colocation]) -> Result<(), Refusal> {
+    if !(1..=PREFIX_BYTES_MAX).contains(&prefix.len()) || *segments > SEGMENTS_MAX {
+        let problem =
+            format!("give a prefix of 1 to {PREFIX_BYTES_MAX} bytes, and 0 to {SEGMENTS_MAX} segments");
+        return Err(Refusal::invalid("BAD_COLOCATION", "prefix", problem));
+    }
+    if let Some(other) =
+        rules.iter().find(|other| other.prefix.starts_with(prefix) || prefix.starts_with(&other.prefix))
+    {
+        let problem = format!(
+            "the prefix overlaps {:?}, which is declared with {} segments for good; choose another",
+            other.prefix, other.segments
+        );
+        return Err(Refusal::Conflict { reason: "PREFIX_OVERLAPS", problem });
+    }
+    if rules.len() >= RULES_MAX {
+        let problem = format!(
+            "there are {RULES_MAX} rules, the most that there may be; put the keys under one of them"
+        );
+        return Err(Refusal::Conflict { reason: "TOO_MANY_COLOCATIONS", problem });
+    }
+    Ok(())
+}

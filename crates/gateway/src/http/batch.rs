@@ -1,0 +1,118 @@
+//! Batches, and the co-location that lets them span several keys.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, Method, Uri, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use evenkeel_api::batch::{Batch, BatchApplied, Colocation, Colocations};
+use evenkeel_protocol::v2::{self, WriteRequest};
+use evenkeel_transport::Role;
+
+use super::errors::{
+    BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, PRECONDITION_FAILED, TOO_LARGE,
+    UNAVAILABLE,
+};
+use super::grpc_problem;
+use super::operation::{Operation, get, post, string};
+use super::pools::{fence, fence_parameter, required, respond};
+use super::query::Parameters;
+use super::records::request_id;
+use super::rules::Rules;
+use super::state::SharedState;
+use crate::batch_json;
+use crate::records::service::WriteMethod;
+use crate::refusals::Refusal;
+use crate::rights::Rights;
+
+pub(super) fn operations() -> Vec<Operation> {
+    let too_low = "It needs cluster version 0.4 (CLUSTER_VERSION_TOO_LOW); nothing was changed";
+    let operations = [
+        fence_parameter(post("/v2/batch", apply, Rules::role(Role::Write)))
+            .keyed()
+            .named("applyBatch", "Applies operations to keys of one partition, all or none")
+            .header(
+                "Idempotency-Key",
+                string(),
+                "A batch repeated with the same key and body is applied once, and gets its first response",
+            )
+            .json_body::<Batch>("The operations")
+            .json::<BatchApplied>(200, "All were applied")
+            .problem(409, "An increment failed (NOT_A_NUMBER, OVERFLOW); nothing was written")
+            .problem(501, too_low)
+            .errors(&[PRECONDITION_FAILED, OUTCOME_UNKNOWN, DISK_FULL, TOO_LARGE]),
+        get("/v2/colocations", list)
+            .named("listColocations", "The prefixes whose keys share partitions")
+            .json::<Colocations>(200, "The rules"),
+        post("/v2/colocations", declare, Rules::audited("colocate"))
+            .named("declareColocation", "Declares for good that keys under a prefix share partitions")
+            .json_body::<Colocation>("The rule")
+            .json::<Colocations>(200, "It is active")
+            .problem(409, "PREFIX_NOT_EMPTY, PREFIX_OVERLAPS or TOO_MANY_COLOCATIONS")
+            .problem(501, too_low)
+            .errors(&[TOO_LARGE, DISK_FULL]),
+    ];
+    operations.map(|operation| operation.errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE])).into()
+}
+
+async fn apply(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let applied = async {
+        Parameters::of(&uri, &[])?;
+        if headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH) {
+            return Err(Refusal::invalid(
+                "BAD_PRECONDITION",
+                "If-Match",
+                "a batch takes no conditional header; give ifRevision or ifAbsent",
+            )
+            .into());
+        }
+        let operations =
+            batch_json::parse(&body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))?;
+        let request = WriteRequest {
+            operations,
+            request_id: request_id(&headers, &Method::POST, &[], &body, None)?,
+            fence: fence(&headers)?,
+        };
+        state.records.wait_for_revisions().await;
+        state.pools.write_fenced(WriteMethod::Batch, rights.request(request)).await
+    };
+    match applied.await {
+        Ok(applied) => Json(batch_json::applied(applied)).into_response(),
+        Err(status) => grpc_problem::response(&status, &uri),
+    }
+}
+
+fn shown(rules: Vec<v2::Colocation>) -> Colocations {
+    Colocations {
+        colocations: rules
+            .into_iter()
+            .map(|rule| Colocation { prefix: rule.prefix, segments: Some(rule.segments) })
+            .collect(),
+    }
+}
+
+async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
+    let listed = async {
+        Parameters::of(&uri, &[])?;
+        let _permit = state.records.admit()?;
+        Ok(shown(state.colocations.describe().await?.colocations))
+    };
+    respond(&state, &uri, listed).await
+}
+
+async fn declare(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
+    let declared = async {
+        Parameters::of(&uri, &[])?;
+        let Colocation { prefix, segments } = required(&body, "prefix")?;
+        Ok(shown(
+            state.colocations.declare(v2::Colocation { prefix, segments: segments.unwrap_or(1) }).await?,
+        ))
+    };
+    respond(&state, &uri, declared).await
+}

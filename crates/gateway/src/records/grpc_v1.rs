@@ -1,0 +1,76 @@
+//! The gRPC service `evenkeel.v1.Records`.
+
+use std::sync::Arc;
+
+use evenkeel_protocol::v1::records_server::Records;
+use evenkeel_protocol::v1::{
+    BatchDelete, BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
+    ListRequest, ListResponse, PutRequest, PutResponse, StreamedWrites, WatchRequest, WatchResponse,
+};
+use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v2::{self, BatchPut, WriteRequest, WriteResponse};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::old_backups::OldBackups;
+use super::service::{RecordsService, WriteMethod, WriteResults};
+
+#[tonic::async_trait]
+impl Records for RecordsService {
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let request = request.map(|PutRequest { key, value, precondition, request_id }| {
+            let put = Operation::Put(BatchPut { key, value, precondition, ttl_ms: None });
+            WriteRequest { operations: vec![put.into()], request_id, fence: None }
+        });
+        let WriteResponse { partition_id, position, results, revision, .. } =
+            self.write(WriteMethod::Put, request).await?;
+        Ok(Response::new(PutResponse { partition_id, position, version: results[0].version, revision }))
+    }
+
+    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        let request = request.map(|DeleteRequest { key, precondition, request_id }| {
+            let delete = Operation::Delete(BatchDelete { key, precondition });
+            WriteRequest { operations: vec![delete.into()], request_id, fence: None }
+        });
+        let WriteResponse { partition_id, position, results, .. } =
+            self.write(WriteMethod::Delete, request).await?;
+        Ok(Response::new(DeleteResponse { partition_id, position, existed: results[0].existed }))
+    }
+
+    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+        Ok(Response::new(self.write(WriteMethod::Batch, request.map(Into::into)).await?.into()))
+    }
+
+    type WriteStreamStream = WriteResults;
+
+    async fn write_stream(
+        &self,
+        request: Request<Streaming<StreamedWrites>>,
+    ) -> Result<Response<WriteResults>, Status> {
+        self.open_write_stream(request).await
+    }
+
+    async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        Ok(Self::get(self, request).await?.map(Into::into))
+    }
+
+    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        let may_be_old_backup = OldBackups::may_be_one(&request);
+        Ok(Self::list(self, request, may_be_old_backup).await?.map(Into::into))
+    }
+
+    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let (backups, opened) =
+            (request.get_ref().prefix.is_empty().then(|| Arc::clone(&self.old_backups)), Instant::now());
+        let convert = move |changes: Result<v2::WatchResponse, Status>| {
+            let changes = changes?;
+            backups.iter().try_for_each(|backups| backups.check_changes(opened, &changes))?;
+            Ok(changes.into())
+        };
+        Ok(Self::watch(self, request).await?.map(|changes| changes.map(convert).boxed()))
+    }
+}

@@ -1,0 +1,65 @@
+//! Batches over HTTP, and co-location.
+
+use evenkeel_harness::{Cluster, Spec, send};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::identity::command;
+
+async fn batch(cluster: &Cluster, operations: Value) -> (u16, Value) {
+    let headers = [("content-type", "application/json"), ("idempotency-key", "once")];
+    let body = json!({"operations": operations}).to_string();
+    let response = send(Method::POST, &cluster.api("/v2/batch"), &headers, body).await.unwrap();
+    (response.status.as_u16(), response.json())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_spans_colocated_keys_and_applies_whole_and_once() {
+    let mut cluster = Cluster::start(Spec::new(1, 12).gateways(2)).await;
+    cluster.wait_for_version("0.4").await;
+    let order = json!([
+        {"increment": {"key": "orders/42/total", "by": 7}},
+        {"put": {"key": "orders/42/lines/1", "value": "tea", "ifAbsent": true}},
+        {"check": {"key": "orders/42/closed", "ifAbsent": true}},
+    ]);
+    let (status, refused) = batch(&cluster, order.clone()).await;
+    assert!(status == 400 && refused.to_string().contains("evenkeel colocate add"), "{refused}");
+    assert_eq!(command(&cluster, "colocate add orders/").await.0, 0);
+    let first = batch(&cluster, order.clone()).await;
+    assert_eq!(first.1["results"][0]["value"], "7", "{first:?}");
+    cluster.kill(0);
+    cluster.restart(0);
+    assert_eq!(cluster.client_of(1).increment("orders/42/total", 1, None).await.unwrap(), 8);
+    assert_eq!(batch(&cluster, order).await, first);
+
+    for (second, status, reason) in [
+        (json!({"increment": {"key": "orders/42/lines/1"}}), 409, "NOT_A_NUMBER"),
+        (json!({"increment": {"key": "orders/42/total", "by": i64::MAX}}), 409, "OVERFLOW"),
+        (json!({"touch": {"key": "orders/42/none"}}), 412, "PRECONDITION_FAILED"),
+        (json!({"put": {"key": "orders/42", "value": "", "ttlMs": 0}}), 400, "BAD_TTL"),
+        (json!({"put": {"key": "orders/42", "value": "", "ttl": 5}}), 400, "BAD_BODY"),
+        (json!({"append": {"key": "orders/42"}}), 400, "BAD_BODY"),
+    ] {
+        let refused = batch(&cluster, json!([{"increment": {"key": "orders/42/total"}}, second])).await;
+        assert_eq!((refused.0, &refused.1["reason"]), (status, &json!(reason)), "{refused:?}");
+    }
+    assert_eq!(command(&cluster, "increment orders/42/total --by -3").await, (0, "5\n".to_owned()));
+
+    cluster.client().put("used/a", "", None).await.unwrap();
+    for (prefix, reason) in
+        [("used/", "PREFIX_NOT_EMPTY"), ("orders/1/", "PREFIX_OVERLAPS"), ("", "BAD_COLOCATION")]
+    {
+        assert_eq!(cluster.client().colocate(prefix, 1).await.unwrap_err().refusal().unwrap().reason, reason);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_operations_are_refused_while_the_version_is_held_back() {
+    let cluster = Cluster::start(Spec::new(1, 2).broker("cluster.version_max", "0.3")).await;
+    cluster.wait_for_version("0.3").await;
+    for line in ["put a 1 --ttl 5s", "touch a", "increment a", "colocate add a/", "lock --key a -- true"] {
+        let (code, said) = command(&cluster, line).await;
+        assert!(code != 0 && said.contains("0.4"), "{line}: {said}");
+    }
+    assert_eq!(batch(&cluster, json!([{"put": {"key": "a", "value": "", "ifAbsent": true}}])).await.0, 200);
+}

@@ -1,0 +1,120 @@
+//! TTLs, sessions and key locks, together with failovers, moves, exporters and backups.
+
+use std::time::{Duration, Instant};
+
+use evenkeel_client::v1::{Consistency, ListRequest};
+use evenkeel_client::{Client, Operation};
+use evenkeel_harness::{Cluster, Spec, evenkeel, exported_lines, file_exporter, http, slot, wait_until};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::identity::command;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+pub async fn until_gone(client: &Client, key: &'static str) {
+    wait_until(&format!("{key} to go"), async || match client.get(key, Consistency::Linearizable).await {
+        Ok(None) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ttl_outlasts_a_move_and_a_failover_and_its_end_is_exported() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(Spec::new(3, 1).broker("exporters", file_exporter(folder.path()))).await;
+    cluster.wait_for_map("the map", |_| true).await;
+    cluster.join(1).await;
+    let (client, sent, ttl) = (cluster.client(), Instant::now(), Duration::from_secs(8));
+    for (key, ttl) in [("brief", ttl), ("kept", ttl), ("long", HOUR)] {
+        client.put_with_ttl(key, "1", ttl).await.unwrap();
+    }
+    client.put("kept", "2", None).await.unwrap();
+    cluster.lose_and_return(0).await;
+    cluster.changes_api(0).apply(&json!({"add": [3], "remove": [1]})).await;
+    cluster.give(1, 3).await;
+    until_gone(&client, "brief").await;
+    assert!(sent.elapsed() >= ttl);
+    let expired = wait_until("the export", async || {
+        exported_lines(folder.path())
+            .into_iter()
+            .find(|line| line["type"] == "delete")
+            .ok_or_else(String::new)
+    })
+    .await;
+    assert_eq!((&expired["key"], &expired["expired"]), (&json!("brief"), &json!(true)));
+    for (key, ttl) in [("long", Some("3600000")), ("kept", None)] {
+        let found = http(Method::GET, &cluster.api(&format!("/v2/records/{key}"))).await.unwrap();
+        assert_eq!((found.status.as_u16(), found.header("evenkeel-ttl-ms")), (200, ttl));
+    }
+    assert_eq!(command(&cluster, "verify").await.0, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_lock_has_one_holder_and_a_session_notices_an_intruder() {
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    let client = cluster.client();
+    let first = client.lock_key("lock", HOUR, Duration::ZERO).await.unwrap().unwrap();
+    assert_eq!(command(&cluster, "lock --key lock --try -- true").await.0, 5);
+    let (second, _) = tokio::join!(client.lock_key("lock", HOUR, HOUR), command(&cluster, "delete lock"));
+    let second = second.unwrap().unwrap();
+    assert!(second.token() > first.token());
+    assert!(first.write([Operation::put("result", "late", None)]).await.unwrap_err().is_fenced());
+    first.release().await.unwrap();
+    second.write([Operation::put("result", "", None)]).await.unwrap();
+    drop(second);
+    until_gone(&client, "lock").await;
+
+    let session = client.session(Duration::from_secs(9));
+    for key in ["own", "taken"] {
+        session.put(key, "", None).await.unwrap();
+    }
+    client.put("taken", "by another", None).await.unwrap();
+    tokio::time::timeout(evenkeel_harness::WAIT_TIMEOUT, session.lost()).await.unwrap();
+    session.close().await.unwrap();
+    assert_eq!(command(&cluster, "list --keys-only").await.1, "result\ntaken\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_ttls_and_rules_and_tokens_rise() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup.jsonl").display().to_string();
+    let tokens = async |client: &Client| {
+        let key_lock = client.lock_key("lock", HOUR, HOUR).await.unwrap().unwrap();
+        [key_lock.token(), client.lock("lock").await.unwrap().token()]
+    };
+    let cluster = Cluster::start(Spec::new(1, 3)).await;
+    let client = cluster.client();
+    client.colocate("a/", 0).await.unwrap();
+    client.put_with_ttl("a/1", "", HOUR).await.unwrap();
+    // As if its clock were decades ahead of the next cluster's.
+    client.raise_tokens(1 << 52).await.unwrap();
+    assert_eq!(command(&cluster, &format!("backup {file}")).await.0, 0);
+    let before = tokens(&client).await;
+    let as_0_3_0 = ListRequest { partition_id: 1, page_size: 1_000, ..ListRequest::default() };
+    assert!(cluster.records().list(as_0_3_0).await.unwrap_err().message().contains("0.4.0"));
+    drop(cluster);
+
+    let cluster = Cluster::start(Spec::new(1, 5)).await;
+    let (client, restored) = (cluster.client(), command(&cluster, &format!("restore {file}")).await);
+    assert_eq!(restored.0, 0, "{restored:?}");
+    assert_eq!(
+        client.get_with_ttl("a/1", Consistency::Linearizable).await.unwrap().unwrap().ttl_ms,
+        3_600_000
+    );
+    client.write((0..20).map(|number| Operation::delete(format!("a/{number}")))).await.unwrap();
+    for (before, after) in before.into_iter().zip(tokens(&client).await) {
+        assert!(1 << 52 < before && before < after && after < 1 << 53, "{before}, {after}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bench_expiry_reports_every_figure() {
+    let _slot = slot().await;
+    let line = "bench expiry --records 1500 --due-after 8 --sessions 20 --seconds 1 --clients 2 --partitions 3 -o json";
+    let output = evenkeel(line.split(' ')).await;
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert_eq!(output.status.success(), report["false_expiries"] == 0, "{output:?}");
+    assert!(report["expiry_seconds"].as_f64() > Some(0.0) && report["ttl_writes"]["failed"] == 0, "{report}");
+}
