@@ -155,7 +155,7 @@ async fn until_gone(cluster: &LocalCluster, due: Instant) -> Result<f64, Failure
         let partitions = cluster.api().partitions().await?;
         if partitions
             .iter()
-            .map(|partition| partition.records)
+            .map(|partition| partition.leader.map(|_| partition.records))
             .sum::<Option<u64>>()
             .is_some_and(|records| records <= HOT_KEYS)
         {
