@@ -171,7 +171,7 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     assert!(saved.iter().all(|(name, bytes)| now.get(name) == Some(bytes)), "{:?}", now.keys());
     let refused = writer.fails(restore).await;
     assert!(refused.contains("backups of 2 clusters"), "{refused}");
-    assert!(write_fenced(&new.client()).await < old_token, "tokens start over, and no fence refuses them");
+    assert!(write_fenced(&new.client()).await > old_token, "tokens rise across a restore");
 }
 
 on_every_shape!(pipelines_fail_with_their_backup_and_keep_the_previous_one);

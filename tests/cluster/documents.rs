@@ -496,7 +496,7 @@ async fn security_page_creates_certificates_and_tokens() {
         assert!(output.status.success(), "{command}: {output:?}");
         made += 1;
     }
-    assert_eq!(made, 4);
+    assert_eq!(made, 5);
     for file in ["ca/ca.crt", "ca/broker-0.crt", "ca/broker-0.key", "app.token", "ops.token", "tokens"] {
         assert!(folder.path().join(file).exists(), "{file}");
     }

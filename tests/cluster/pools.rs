@@ -206,7 +206,7 @@ async fn a_member_needs_only_http_and_bad_requests_change_nothing() {
     let write = async |path: &str, fence: &str| {
         send(Method::PUT, &cluster.api(path), &[("Evenkeel-Fence", fence)], String::new()).await.unwrap()
     };
-    for fence in ["p/0", "p/0/0", "p/2/1", "p/0/1000"] {
+    for fence in ["p/0", "p/0/0", "p/2/1", "p/0/9000000000000000"] {
         assert_eq!(refusal(&write("/v2/records/k", fence).await), "400 BAD_FENCE", "{fence}");
     }
     assert_eq!(http(Method::GET, &cluster.api("/v2/records/k")).await.unwrap().status, 404);

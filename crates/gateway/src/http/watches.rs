@@ -22,7 +22,6 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::records::WatchError;
 use evenkeel_cluster::topology::SharedTopology;
-use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{WatchRequest, watch_event};
 use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
 use evenkeel_protocol::{ClusterUuid, Cursor};

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::internal::v1::BrokerGetRequest;
-use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
     BatchResponse, BatchResult, Consistency, Fence, GetRequest, ListRequest, RaiseFenceResponse,
     StreamedWrites, WatchRequest,
@@ -387,10 +386,11 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::PutRequest;
     use std::pin::pin;
     use std::task::Poll;
 
+    use evenkeel_protocol::v1::PutRequest;
+    use evenkeel_protocol::v1::records_server::Records;
     use futures::poll;
     use tokio::sync::watch;
 
