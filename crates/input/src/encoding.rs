@@ -42,7 +42,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     let text = if encoding == UTF_8 {
         Cow::Borrowed(utf8(bytes, 1)?)
     } else {
-        Cow::Owned(io::read_to_string(Utf16Reader::new(encoding, bytes))?)
+        Cow::Owned(io::read_to_string(DecodingReader::new(encoding, bytes))?)
     };
     Ok(if text.contains("\r\n") { Cow::Owned(text.replace("\r\n", "\n")) } else { text })
 }
@@ -67,8 +67,8 @@ fn line_breaks(bytes: &[u8]) -> u64 {
     bytes.iter().filter(|byte| **byte == b'\n').count() as u64
 }
 
-/// Reads UTF-16 as UTF-8. Invalid input is an error, because a replacement character would change the data.
-pub(crate) struct Utf16Reader<R> {
+/// Reads another encoding as UTF-8. Invalid input is an error, because a replacement character would change the data.
+pub(crate) struct DecodingReader<R> {
     input: R,
     decoder: Decoder,
     /// Decoded bytes that the caller has not read yet.
@@ -84,7 +84,7 @@ enum State {
     Malformed,
 }
 
-impl<R: BufRead> Utf16Reader<R> {
+impl<R: BufRead> DecodingReader<R> {
     pub(crate) fn new(encoding: &'static Encoding, input: R) -> Self {
         let decoder = encoding.new_decoder_without_bom_handling();
         Self { input, decoder, decoded: io::Cursor::default(), line: 1, state: State::Decoding }
@@ -109,12 +109,18 @@ impl<R: BufRead> Utf16Reader<R> {
     }
 }
 
-impl<R: BufRead> Read for Utf16Reader<R> {
+impl<R: BufRead> Read for DecodingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.decoded.fill_buf()?.is_empty() {
             match self.state {
                 State::Decoding => self.decode_more()?,
                 State::Ended => break,
+                State::Malformed if ![UTF_16LE, UTF_16BE].contains(&self.decoder.encoding()) => {
+                    let (line, name) = (self.line, self.decoder.encoding().name());
+                    return Err(io::Error::other(format!(
+                        "line {line} is not {name}; name another encoding"
+                    )));
+                }
                 State::Malformed => return Err(Error::NotUtf16 { line: self.line }.into()),
             }
         }

@@ -27,6 +27,7 @@ mod stream;
 mod value;
 
 pub use encoding::{decode, utf8};
+pub use encoding_rs::Encoding;
 pub use error::Error;
 pub use escape::{escape, needs_escape};
 pub use lenient::Lenient;

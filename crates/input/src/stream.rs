@@ -2,11 +2,11 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use encoding_rs::UTF_8;
+use encoding_rs::{Encoding, UTF_8};
 use flate2::bufread::MultiGzDecoder;
 
 use crate::Error;
-use crate::encoding::{self, SIGNATURE_BYTES, Utf16Reader};
+use crate::encoding::{self, DecodingReader, SIGNATURE_BYTES};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -25,6 +25,17 @@ impl Stream {
     /// # Errors
     /// If the input cannot be read, or begins as a format that is not text.
     pub fn new(input: impl Read + Send + 'static) -> Result<Self, Error> {
+        Self::with_encoding(input, None)
+    }
+
+    /// Like [`Self::new`], for text in this encoding. A byte order mark overrides it.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn with_encoding(
+        input: impl Read + Send + 'static,
+        named: Option<&'static Encoding>,
+    ) -> Result<Self, Error> {
         let mut input: Source = Box::new(input);
         let mut start = read_start(&mut input)?;
         let compression = match start[..] {
@@ -38,11 +49,12 @@ impl Stream {
             start = read_start(&mut input)?;
         }
         let (encoding, mark) = encoding::detect(&start)?;
+        let encoding = named.filter(|_| mark == 0).unwrap_or(encoding);
         let text = Cursor::new(start.split_off(mark)).chain(input);
         let text: Source = if encoding == UTF_8 {
             Box::new(text)
         } else {
-            Box::new(Utf16Reader::new(encoding, buffered(text)))
+            Box::new(DecodingReader::new(encoding, buffered(text)))
         };
         Ok(Self(buffered(text)))
     }

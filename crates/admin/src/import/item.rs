@@ -77,8 +77,13 @@ impl ReadError {
 
 impl From<evenkeel_input::Error> for ReadError {
     fn from(error: evenkeel_input::Error) -> Self {
-        let is_one_record = matches!(error, evenkeel_input::Error::NotUtf8 { .. });
-        Self::new(if is_one_record { Scope::GoodData } else { Scope::Input }, error)
+        match error {
+            evenkeel_input::Error::NotUtf8 { .. } => Self::new(
+                Scope::GoodData,
+                format_args!("{error}, or name its encoding, such as --encoding windows-1252"),
+            ),
+            _ => Self::new(Scope::Input, error),
+        }
     }
 }
 

@@ -95,13 +95,33 @@ impl Job {
         self.conclude(name)
     }
 
+    /// Checks all of `input` without a cluster. Returns the number of its records, and the first `shown`.
+    pub fn preview(
+        &self,
+        name: &str,
+        input: impl Read + Send + 'static,
+        shown: usize,
+    ) -> Result<(u64, Vec<Item>), Failure> {
+        let reader = Reader::new(input, &self.selection).map_err(|error| failure(name, &error, ""))?;
+        let mut first = Vec::new();
+        let items = self
+            .reported(reader)
+            .inspect(|item| first.extend(item.iter().take(shown - first.len()).cloned()));
+        let records =
+            Survey::take(items, self.skip_bad).map_err(|rejection| rejected(name, &rejection))?.records;
+        if records == 0 {
+            self.conclude(name)?;
+        }
+        Ok((records, first))
+    }
+
     /// Prints the reader's remarks. With `--skip-bad`, also reports and drops the bad records.
     fn reported(&self, mut reader: Reader) -> impl Iterator<Item = Result<Item, ReadError>> + use<> {
         let (skip_bad, tally, bar) = (self.skip_bad, Arc::clone(&self.tally), self.bar.clone());
         std::iter::from_fn(move || {
             loop {
                 let next = reader.next();
-                if let Some(remark) = reader.take_remark() {
+                while let Some(remark) = reader.take_remark() {
                     bar.suspend(|| note(format_args!("note: {remark}")));
                 }
                 match next {

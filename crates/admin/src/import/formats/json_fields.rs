@@ -46,13 +46,26 @@ impl<'a> Object<'a> {
         let has_key = self.has("key") || self.has("keyBase64");
         if self.has("header") && self.has("kvs") {
             Some(Format::Etcd)
-        } else if has_key && self.has("flags") && self.has("value") {
+        } else if has_key
+            && self.find("flags").is_some_and(|flags| flags.parse::<u64>().is_ok())
+            && self.has("value")
+        {
             Some(Format::Consul)
         } else if (has_key && self.has("partitionId") && self.has("version")) || self.is_list_cursor() {
             Some(Format::Evenkeel)
         } else {
             None
         }
+    }
+
+    /// A member whose array begins with an object that has the field `key`.
+    pub fn array_with(&self, key: &str) -> Option<&str> {
+        let first = |array: &'a str| {
+            serde_json::Deserializer::from_str(array.strip_prefix('[')?).into_iter::<&RawValue>().next()?.ok()
+        };
+        self.fields.iter().find_map(|(name, field)| {
+            Self::parse(first(field.get())?.get()).ok()?.find(key).map(|_| name.as_str())
+        })
     }
 
     /// The key from the field `key`, and the value from the field `value` or else the whole object.
@@ -107,7 +120,7 @@ impl<'a> Object<'a> {
     }
 
     /// A field whose own name has a dot wins over a nested one.
-    fn find(&self, path: &str) -> Option<&'a str> {
+    pub fn find(&self, path: &str) -> Option<&'a str> {
         self.fields.get(path).map(|field| field.get()).or_else(|| {
             path.match_indices('.').find_map(|(dot, _)| {
                 Self::parse(self.fields.get(&path[..dot])?.get()).ok()?.find(&path[dot + 1..])

@@ -21,13 +21,15 @@ const NOT_ETCD: &str = "not the output of `etcdctl get -w json`";
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Within {
     File,
-    EtcdResponse,
+    Wrapper,
     Array,
 }
 
 pub struct JsonValues<R> {
     cursor: Cursor<R>,
-    /// Whether the records are in the member `kvs` of each top-level object.
+    /// The member of each top-level object that holds the records, in quotes.
+    member: Option<String>,
+    has_member: bool,
     is_etcd: bool,
     within: Within,
     /// The current value, where it begins, and how many characters precede it on its line.
@@ -40,9 +42,11 @@ pub struct JsonValues<R> {
 }
 
 impl<R: BufRead> JsonValues<R> {
-    pub fn new(input: R, is_etcd: bool) -> Self {
+    pub fn new(input: R, is_etcd: bool, member: Option<&str>) -> Self {
         Self {
             cursor: Cursor::new(input),
+            member: member.or(is_etcd.then_some("kvs")).map(|name| serde_json::json!(name).to_string()),
+            has_member: false,
             is_etcd,
             within: Within::File,
             text: Vec::new(),
@@ -99,18 +103,23 @@ impl<R: BufRead> JsonValues<R> {
                     self.begin_record();
                     return Err(self.broken(self.place.line, "not JSON"));
                 }
-                (Within::File, Some(b'{')) if self.is_etcd => (b'{', Within::EtcdResponse),
-                (Within::File, Some(_)) if self.is_etcd => return Err(self.ends_here(NOT_ETCD)),
+                (Within::File, Some(b'{')) if self.member.is_some() => (b'{', Within::Wrapper),
+                (Within::File, Some(_)) if self.member.is_some() => return Err(self.no_wrapper()),
                 (Within::File, Some(b'[')) => {
                     self.enter_array()?;
                     continue;
                 }
-                (Within::EtcdResponse, Some(b'}')) => (b'}', Within::File),
-                (Within::EtcdResponse, Some(_)) => {
-                    self.enter_etcd_member()?;
+                (Within::Wrapper, Some(b'}')) => {
+                    if !std::mem::take(&mut self.has_member) && !self.is_etcd {
+                        return Err(self.no_wrapper());
+                    }
+                    (b'}', Within::File)
+                }
+                (Within::Wrapper, Some(_)) => {
+                    self.enter_member()?;
                     continue;
                 }
-                (Within::Array, Some(b']')) if self.is_etcd => (b']', Within::EtcdResponse),
+                (Within::Array, Some(b']')) if self.member.is_some() => (b']', Within::Wrapper),
                 (Within::Array, Some(b']')) => (b']', Within::File),
                 (Within::File | Within::Array, Some(_)) => return Ok(true),
             };
@@ -131,18 +140,36 @@ impl<R: BufRead> JsonValues<R> {
         Err(ReadError::at(Scope::Record, Place::line(line), "not a JSON object"))
     }
 
-    /// Enters `kvs`, or skips another member.
-    fn enter_etcd_member(&mut self) -> Result<(), ReadError> {
+    /// Enters the records, or skips another member.
+    fn enter_member(&mut self) -> Result<(), ReadError> {
         self.read_value()?;
         self.cursor.consume_while(|byte| byte.is_ascii_whitespace() || byte == b':')?;
-        if self.text == b"\"kvs\"" && self.cursor.consume(b"[")? {
+        if self.member.as_ref().is_some_and(|name| name.as_bytes() == self.text)
+            && self.cursor.consume(b"[")?
+        {
+            self.has_member = true;
             self.within = Within::Array;
             Ok(())
-        } else if ETCD_MEMBERS.contains(&self.text.as_slice()) {
+        } else if !self.is_etcd || ETCD_MEMBERS.contains(&self.text.as_slice()) {
             self.read_value()
         } else {
             Err(self.ends_here(NOT_ETCD))
         }
+    }
+
+    fn no_wrapper(&self) -> ReadError {
+        match &self.member {
+            Some(name) if !self.is_etcd => {
+                self.ends_here(&format!("not an object with an array {name}; correct --records"))
+            }
+            _ => self.ends_here(NOT_ETCD),
+        }
+    }
+
+    /// Whether the current object is in no array, and nothing follows it.
+    pub fn is_alone(&mut self) -> Result<bool, ReadError> {
+        Ok(self.within == Within::File
+            && self.cursor.consume_while(|byte| byte.is_ascii_whitespace())?.is_none())
     }
 
     fn begin_record(&mut self) {

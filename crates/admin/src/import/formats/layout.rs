@@ -19,8 +19,8 @@ pub enum Layout {
     Etcd,
     Table {
         header: Header,
-        /// Whether there is text above the header, such as a title.
-        has_title: bool,
+        /// The rows above the header.
+        titles: Vec<Header>,
     },
 }
 
@@ -30,6 +30,7 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     match selection.format {
         Some(Format::Etcd) => return Ok(Some(Layout::Etcd)),
         Some(Format::Json | Format::Consul | Format::Evenkeel) => return Ok(Some(Layout::Json)),
+        _ if selection.records.is_some() => return Ok(Some(Layout::Json)),
         Some(Format::Csv | Format::Tsv) | None => {}
     }
     let start: Vec<u8> = without_space(head).take(ETCD_START.len()).collect();
@@ -45,12 +46,13 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     }
     let whole_lines = head.iter().rposition(|byte| is_line_end(*byte)).map_or(0, |last| last + 1);
     let head = if is_all { head } else { &head[..whole_lines] };
-    let rows = candidates(head, selection.format);
-    let with_key =
-        rows.iter().filter(|row| selection.key.as_ref().is_some_and(|key| row.column(key).is_some()));
-    if let Some(header) = with_key.min_by_key(|row| (row.line, Reverse(row.width()))) {
-        let has_title = rows.iter().any(|row| row.separator == header.separator && row.line < header.line);
-        return Ok(Some(Layout::Table { header: header.clone(), has_title }));
+    let rows = candidates(head, selection);
+    if let Some(header) = selection.key.as_ref().and_then(|key| find_header(&rows, key)) {
+        let same = || rows.iter().filter(|row| row.separator == header.separator);
+        // The next row may show that this one is a title.
+        let is_settled = is_all || same().any(|row| row.line > header.line);
+        let titles = same().filter(|row| row.line < header.line).cloned().collect();
+        return Ok(is_settled.then(|| Layout::Table { header: header.clone(), titles }));
     }
     // JSON Lines whose first lines are bad.
     let has_object =
@@ -61,12 +63,33 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     if is_all { Err(no_header(head, &rows, selection)) } else { Ok(None) }
 }
 
+/// The first row with the key's column. A title may have that word too, but then a wider row with it follows.
+fn find_header<'a>(rows: &'a [Header], key: &str) -> Option<&'a Header> {
+    let first_after = |line| {
+        rows.iter()
+            .filter(|row| row.line > line && row.column(key).is_some())
+            .min_by_key(|row| (row.line, Reverse(row.width())))
+    };
+    let mut header = first_after(0)?;
+    while let Some(next) = first_after(header.line) {
+        let mut between = rows.iter().filter(|row| {
+            row.separator == header.separator && (header.line + 1..next.line).contains(&row.line)
+        });
+        let is_set_apart = header.width() == 1 || next.line > header.line + 1;
+        if next.width() <= header.width() || !is_set_apart || between.next().is_some() {
+            break;
+        }
+        header = next;
+    }
+    Some(header)
+}
+
 fn without_space(text: &[u8]) -> impl Iterator<Item = u8> {
     text.iter().copied().filter(|byte| !byte.is_ascii_whitespace())
 }
 
 /// The rows of `head`, as each possible separator splits them.
-fn candidates(head: &[u8], format: Option<Format>) -> Vec<Header> {
+fn candidates(head: &[u8], selection: &Selection) -> Vec<Header> {
     // Excel's way to name the separator.
     let first_line = head.split(|byte| is_line_end(*byte)).next().unwrap_or_default();
     let (separators, first) = match first_line.strip_prefix(b"\"").unwrap_or(first_line) {
@@ -75,12 +98,12 @@ fn candidates(head: &[u8], format: Option<Format>) -> Vec<Header> {
         {
             (std::slice::from_ref(separator), 2)
         }
-        _ if format == Some(Format::Tsv) => (&b"\t"[..], 1),
+        _ if selection.format == Some(Format::Tsv) => (&b"\t"[..], 1),
         _ => (SEPARATORS, 1),
     };
     let mut found = Vec::new();
     for separator in separators {
-        let mut rows = Rows::new(head, *separator);
+        let mut rows = Rows::new(head, *separator, !selection.no_quotes);
         loop {
             match rows.next_row() {
                 Ok(Some((place, cells))) if place.line >= first => {
@@ -105,7 +128,7 @@ fn no_header(head: &[u8], rows: &[Header], selection: &Selection) -> ReadError {
     if let Err(error @ evenkeel_input::Error::NotUtf8 { line, .. }) = evenkeel_input::utf8(head, 1)
         && likeliest.is_none_or(|row| line <= row.line)
     {
-        return ReadError::new(Scope::Input, error);
+        return ReadError { scope: Scope::Input, ..error.into() };
     }
     let found = likeliest.map_or_else(
         || "no line is a header row".to_owned(),

@@ -1,9 +1,10 @@
 //! Reads records from JSON, tables and other stores' exports, in one pass and one record at a time.
 //!
 //! `layout` tells JSON from tables. `json_values` and `rows` split the input, and `json_fields` and `table`
-//! take a key and a value from each part.
+//! take a key and a value from each part. `doubts` notices what parses, but is probably wrong.
 
 mod cursor;
+mod doubts;
 mod json_fields;
 mod json_values;
 mod layout;
@@ -15,8 +16,9 @@ mod tests;
 
 use std::io::{self, BufRead, Read};
 
-use evenkeel_input::Stream;
+use evenkeel_input::{Stream, shell_word};
 
+use self::doubts::{AS_WRITTEN, is_float_key};
 use self::json_fields::Object;
 use self::json_values::JsonValues;
 use self::layout::Layout;
@@ -35,7 +37,7 @@ type Input = io::Chain<io::Cursor<Vec<u8>>, io::Take<Stream>>;
 pub struct Reader {
     /// `None` after an error that ends the input.
     source: Option<Source>,
-    remark: Option<String>,
+    remarks: Vec<String>,
 }
 
 enum Source {
@@ -55,32 +57,39 @@ impl Reader {
                 format!("--format {format} has its own keys and values; leave out --key and --value");
             return Err(ReadError::new(Scope::Flags, problem));
         }
-        let (layout, input) = detect_layout(Stream::new(input)?, selection)?;
-        let mut remark = None;
+        let (layout, input) = detect_layout(Stream::with_encoding(input, selection.encoding)?, selection)?;
+        let mut remarks = Vec::new();
         let source = match layout {
-            Layout::Table { header, has_title } => {
-                remark = has_title
-                    .then(|| format!("the header is line {}; the text above it is ignored", header.line));
-                let key = selection.key.as_deref().unwrap_or_default();
-                Source::Table(Box::new(Table::new(input, header, key, selection.value.as_deref())?))
+            Layout::Table { header, titles } => {
+                if !titles.is_empty() {
+                    remarks.push(format!("the header is line {}; the text above it is ignored", header.line));
+                }
+                for name in selection.key.iter().chain(&selection.value) {
+                    let found = header
+                        .column(name)
+                        .map(|column| &header.names[column])
+                        .filter(|found| *found != name);
+                    remarks.extend(found.map(|found| format!("the column {found:?} is taken for {name:?}")));
+                }
+                Source::Table(Box::new(Table::new(input, header, titles, selection)?))
             }
             Layout::Json | Layout::Etcd => {
                 let is_etcd = matches!(layout, Layout::Etcd);
                 let format = if is_etcd { Some(Format::Etcd) } else { selection.format };
                 let selection = Selection { format, ..selection.clone() };
                 Source::Json(Box::new(Json {
-                    values: JsonValues::new(input, is_etcd),
+                    values: JsonValues::new(input, is_etcd, selection.records.as_deref()),
                     selection,
                     is_first: true,
                 }))
             }
         };
-        Ok(Self { source: Some(source), remark })
+        Ok(Self { source: Some(source), remarks })
     }
 
     /// Something that the user should know about how the input is read. It is returned once.
     pub fn take_remark(&mut self) -> Option<String> {
-        self.remark.take()
+        (!self.remarks.is_empty()).then(|| self.remarks.remove(0))
     }
 }
 
@@ -89,8 +98,8 @@ impl Iterator for Reader {
 
     fn next(&mut self) -> Option<Self::Item> {
         let next = match self.source.as_mut()? {
-            Source::Json(json) => json.next_item(&mut self.remark),
-            Source::Table(table) => table.next_item(),
+            Source::Json(json) => json.next_item(&mut self.remarks),
+            Source::Table(table) => table.next_item(&mut self.remarks),
         };
         if next.as_ref().is_err_and(|error| !error.is_skippable()) {
             self.source = None;
@@ -123,13 +132,21 @@ struct Json {
 }
 
 impl Json {
-    fn next_item(&mut self, remark: &mut Option<String>) -> Result<Option<Item>, ReadError> {
+    fn next_item(&mut self, remarks: &mut Vec<String>) -> Result<Option<Item>, ReadError> {
         while let Some((place, text)) = self.values.next_object()? {
             let bad = |problem: String| ReadError::at(Scope::Record, place, problem);
             let object = Object::parse(text).map_err(bad)?;
-            if std::mem::take(&mut self.is_first) {
-                *remark = recognise(&object, &mut self.selection)?;
+            let is_first = std::mem::take(&mut self.is_first);
+            if is_first {
+                remarks.extend(recognise(&object, &mut self.selection)?);
             }
+            let doubted = self.selection.key.as_deref().filter(|_| !self.selection.as_written);
+            if let Some(key) = doubted.and_then(|key| object.find(key)).filter(|key| is_float_key(key)) {
+                return Err(bad(format!(
+                    "its key {key} is a whole number written as a decimal, and may be rounded; {AS_WRITTEN}"
+                )));
+            }
+            let wrapped = doubted.filter(|_| is_first).and_then(|key| object.array_with(key)).map(shell_word);
             let pair = match (self.selection.format, &self.selection.key) {
                 (Some(Format::Etcd), _) => object.of_etcd(),
                 (Some(Format::Consul), _) => object.of_consul(),
@@ -142,6 +159,14 @@ impl Json {
                     return Err(ReadError::new(Scope::Flags, problem));
                 }
             };
+            if let Some(name) = wrapped
+                && self.values.is_alone()?
+            {
+                let problem = format!(
+                    "it is a single object around an array of records; import those with --records {name}, or the object itself with --as-written"
+                );
+                return Err(ReadError::at(Scope::Flags, place, problem));
+            }
             let (key, value) = pair.map_err(bad)?;
             if key.is_empty() {
                 return Err(bad("its key is empty".to_owned()));

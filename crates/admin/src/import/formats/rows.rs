@@ -12,6 +12,8 @@ use csv::StringRecord;
 use super::cursor::{Cursor, RECORD_BYTES_MAX, TOO_LONG, is_line_end};
 use crate::import::item::{Place, ReadError, Scope};
 
+pub const NO_QUOTES: &str = "--no-quotes reads quotes as text";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     CellStart,
@@ -28,6 +30,7 @@ enum State {
 pub struct Rows<R> {
     cursor: Cursor<R>,
     separator: u8,
+    has_quotes: bool,
     /// Whether spaces after a separator are padding, as in `id, name`. Before a quote they always are.
     pub is_padded: bool,
     row: Vec<u8>,
@@ -36,12 +39,16 @@ pub struct Rows<R> {
 }
 
 impl<R: BufRead> Rows<R> {
-    pub fn new(input: R, separator: u8) -> Self {
+    pub fn new(input: R, separator: u8, has_quotes: bool) -> Self {
         let mut builder = csv::ReaderBuilder::new();
-        let splitter =
-            builder.delimiter(separator).has_headers(false).flexible(true).from_reader(VecDeque::new());
+        let splitter = builder
+            .delimiter(separator)
+            .quoting(has_quotes)
+            .has_headers(false)
+            .flexible(true)
+            .from_reader(VecDeque::new());
         let (cursor, cells) = (Cursor::new(input), StringRecord::new());
-        Self { cursor, separator, is_padded: false, row: Vec::new(), splitter, cells }
+        Self { cursor, separator, has_quotes, is_padded: false, row: Vec::new(), splitter, cells }
     }
 
     /// Skips everything before this line, whatever its quotes.
@@ -79,6 +86,7 @@ impl<R: BufRead> Rows<R> {
     fn read_row(&mut self, place: Place) -> Result<(), ReadError> {
         let (row, separator, is_padded) = (&mut self.row, self.separator, self.is_padded);
         row.clear();
+        let has_quotes = self.has_quotes;
         let (mut state, mut cell_start) = (State::CellStart, 0);
         self.cursor.consume_while(|byte| {
             if row.len() > RECORD_BYTES_MAX || (is_line_end(byte) && state != State::Quoted) {
@@ -92,7 +100,7 @@ impl<R: BufRead> Rows<R> {
                     cell_start = row.len() + 1;
                     State::CellStart
                 }
-                (State::CellStart, b'"') => {
+                (State::CellStart, b'"') if has_quotes => {
                     row.truncate(cell_start);
                     State::Quoted
                 }
@@ -110,7 +118,9 @@ impl<R: BufRead> Rows<R> {
         })?;
         let (scope, problem) = match state {
             State::Quoted => (Scope::Input, "a quote is never closed"),
-            _ if self.row.len() > RECORD_BYTES_MAX => (Scope::Input, TOO_LONG),
+            _ if self.row.len() > RECORD_BYTES_MAX => {
+                return Err(ReadError::at(Scope::Input, place, TOO_LONG));
+            }
             State::Invalid if self.cursor.line > place.line => {
                 (Scope::Input, "a quote is not closed in its cell")
             }
@@ -119,6 +129,6 @@ impl<R: BufRead> Rows<R> {
             }
             _ => return Ok(()),
         };
-        Err(ReadError::at(scope, place, problem))
+        Err(ReadError::at(scope, place, format_args!("{problem}; {NO_QUOTES}")))
     }
 }

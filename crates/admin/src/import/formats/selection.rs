@@ -1,6 +1,7 @@
 //! What the user says about an input: its format, and which fields to take.
 
 use clap::ValueEnum;
+use evenkeel_input::Encoding;
 
 /// Most names of fields or columns that a message lists.
 pub const NAMES_SHOWN_MAX: usize = 12;
@@ -42,6 +43,14 @@ pub struct Selection {
     pub key: Option<String>,
     /// The field or column with the value. `None` takes the whole object or row.
     pub value: Option<String>,
+    /// The member of a JSON object whose array holds the records.
+    pub records: Option<String>,
+    /// `None` for UTF-8 or UTF-16.
+    pub encoding: Option<&'static Encoding>,
+    /// Whether a quote in a table is an ordinary character.
+    pub no_quotes: bool,
+    /// Whether keys are left as they are, and doubtful records accepted.
+    pub as_written: bool,
 }
 
 impl Selection {

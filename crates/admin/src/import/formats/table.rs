@@ -8,8 +8,9 @@ use bytes::Bytes;
 use csv::StringRecord;
 use serde::Serializer;
 
+use super::doubts::{AS_WRITTEN, Doubts, filled};
 use super::rows::Rows;
-use super::selection::name_list;
+use super::selection::{Selection, name_list};
 use crate::import::item::{Item, Place, ReadError, Scope};
 
 /// A row that may name the columns.
@@ -29,8 +30,12 @@ impl Header {
         Self { line, separator, names: cells.iter().map(|cell| cell.trim().to_owned()).collect(), is_padded }
     }
 
+    /// In any letter case, unless a column has exactly this name.
     pub fn column(&self, name: &str) -> Option<usize> {
-        self.names.iter().position(|known| known == name)
+        self.names
+            .iter()
+            .position(|known| known == name)
+            .or_else(|| self.names.iter().position(|known| known.to_lowercase() == name.to_lowercase()))
     }
 
     fn named(&self) -> impl Iterator<Item = &String> {
@@ -51,35 +56,70 @@ impl Header {
 pub struct Table<R> {
     rows: Rows<R>,
     columns: Columns,
+    titles: Vec<Header>,
+    /// `None` with `--as-written`.
+    doubts: Option<Doubts>,
+    is_first: bool,
+    has_cleaned_a_key: bool,
 }
 
 impl<R: BufRead> Table<R> {
     /// Reads the rows below `header`. `input` is at its very start.
-    pub fn new(input: R, header: Header, key: &str, value: Option<&str>) -> Result<Self, ReadError> {
+    pub fn new(
+        input: R,
+        header: Header,
+        titles: Vec<Header>,
+        selection: &Selection,
+    ) -> Result<Self, ReadError> {
         let refuse = |problem: String| ReadError::at(Scope::Input, Place::line(header.line), problem);
-        let mut seen = HashSet::new();
-        if let Some(name) = header.named().find(|name| !seen.insert(*name)) {
-            return Err(refuse(format!("two columns are named {}; rename one", name_list([name]))));
-        }
+
         let find = |name| {
             let missing = || refuse(format!("no column {name:?}; it has {}", header.column_list()));
             header.column(name).ok_or_else(missing)
         };
-        let (key, value) = (find(key)?, value.map(find).transpose()?);
-        let mut rows = Rows::new(input, header.separator);
+        let key = find(selection.key.as_deref().unwrap_or_default())?;
+        let value = selection.value.as_deref().map(find).transpose()?;
+        let is_used = |name: &&String| {
+            value.is_none_or(|value| [&header.names[key], &header.names[value]].contains(name))
+        };
+        let mut seen = HashSet::new();
+        if let Some(name) = header.named().filter(is_used).find(|name| !seen.insert(*name)) {
+            return Err(refuse(format!("two columns are named {}; rename one", name_list([name]))));
+        }
+        let mut rows = Rows::new(input, header.separator, !selection.no_quotes);
         rows.skip_to(header.line)?;
         rows.next_row()?;
         rows.is_padded = header.is_padded;
-        Ok(Self { rows, columns: Columns { header, key, value } })
+        let doubts =
+            (!selection.as_written).then(|| Doubts::new(header.names.clone(), key, header.separator));
+        let columns = Columns { header, key, value, is_aligned: false };
+        Ok(Self { rows, columns, titles, doubts, is_first: true, has_cleaned_a_key: false })
     }
 
-    pub fn next_item(&mut self) -> Result<Option<Item>, ReadError> {
+    pub fn next_item(&mut self, remarks: &mut Vec<String>) -> Result<Option<Item>, ReadError> {
         while let Some((place, cells)) = self.rows.next_row()? {
-            if !self.columns.repeats_header(cells) {
-                let pair = self.columns.select(cells);
-                let (key, value) = pair.map_err(|problem| ReadError::at(Scope::Record, place, problem))?;
-                return Ok(Some(Item { ttl_ms: 0, place, key, value }));
+            if std::mem::take(&mut self.is_first) && self.doubts.is_some() && filled(cells).all(is_rule) {
+                self.columns.is_aligned = true;
+                remarks.push(format!("{place} only underlines the header, and is ignored"));
+                continue;
             }
+            if self.columns.repeats_header(cells, &self.titles) {
+                continue;
+            }
+            let (mut key, value) =
+                self.columns.select(cells).map_err(|problem| ReadError::at(Scope::Record, place, problem))?;
+            if let Some(doubts) = &mut self.doubts {
+                doubts.check(place.line, cells).map_err(|(scope, doubt)| {
+                    ReadError::at(scope, place, format_args!("{doubt}; {AS_WRITTEN}"))
+                })?;
+                if cleaned(key) != key && !std::mem::replace(&mut self.has_cleaned_a_key, true) {
+                    remarks.push(format!(
+                        "{place}: spaces and =\"…\" around keys are dropped; --as-written keeps them"
+                    ));
+                }
+                key = cleaned(key);
+            }
+            return Ok(Some(Item { ttl_ms: 0, place, key: Bytes::copy_from_slice(key.as_bytes()), value }));
         }
         Ok(None)
     }
@@ -89,15 +129,21 @@ struct Columns {
     header: Header,
     key: usize,
     value: Option<usize>,
+    /// Whether spaces around cells only align them, as in Markdown.
+    is_aligned: bool,
 }
 
 impl Columns {
-    /// Files that were joined with `cat` repeat their header. With one column, that could be a real key.
-    fn repeats_header(&self, cells: &StringRecord) -> bool {
-        self.header.names.len() > 1 && cells.iter().map(str::trim).eq(&self.header.names)
+    /// Files that were joined with `cat` repeat their header and what is above it. With one column, that could be a
+    /// real key.
+    fn repeats_header(&self, cells: &StringRecord, titles: &[Header]) -> bool {
+        let names_separator = cells.as_slice().len() <= 5 && cells.as_slice().starts_with("sep=");
+        self.header.names.len() > 1
+            && (names_separator
+                || titles.iter().chain([&self.header]).any(|row| cells.iter().map(str::trim).eq(&row.names)))
     }
 
-    fn select(&self, cells: &StringRecord) -> Result<(Bytes, Bytes), String> {
+    fn select<'a>(&self, cells: &'a StringRecord) -> Result<(&'a str, Bytes), String> {
         let names = &self.header.names;
         // Spreadsheets leave out empty cells at the end of a row, or add some. A single cell is rather a note.
         let is_note = cells.len() == 1 && self.header.width() > 1;
@@ -105,7 +151,8 @@ impl Columns {
             let unit = if is_note { "cell" } else { "cells" };
             return Err(format!("it has {} {unit}, but the header has {}", cells.len(), names.len()));
         }
-        let cell = |column| cells.get(column).unwrap_or_default();
+        let cell =
+            |column| cells.get(column).map_or("", |text| if self.is_aligned { text.trim() } else { text });
         if cell(self.key).trim().is_empty() {
             return Err(format!("column {:?} is empty, so the row has no key", names[self.key]));
         }
@@ -126,6 +173,20 @@ impl Columns {
                 object
             }
         };
-        Ok((Bytes::copy_from_slice(cell(self.key).as_bytes()), value.into()))
+        Ok((cell(self.key), value.into()))
     }
+}
+
+/// Such as `:---`.
+fn is_rule(cell: &str) -> bool {
+    cell.contains("--") && cell.chars().all(|c| "-:+".contains(c))
+}
+
+/// Without spaces around it, and without the formula that keeps a spreadsheet from dropping leading zeros.
+fn cleaned(key: &str) -> &str {
+    let key = key.trim();
+    key.strip_prefix("=\"")
+        .and_then(|rest| rest.strip_suffix('"'))
+        .filter(|text| !text.is_empty())
+        .unwrap_or(key)
 }

@@ -202,19 +202,22 @@ fn tables_are_read_as_spreadsheets_save_them() {
 #[test]
 fn a_bad_table_is_never_misread() {
     for (text, expected) in [
-        ("id,n\n\n1,\"a\n2,b\n", "Input line 3: a quote is never closed"),
-        ("id,n\n1,\"a\n2,\"b\"\n", "Input line 2: a quote is not closed in its cell"),
+        ("id,n\n\n1,\"a\n2,b\n", "Input line 3: a quote is never closed; --no-quotes reads quotes as text"),
+        (
+            "id,n\n1,\"a\n2,\"b\"\n",
+            "Input line 2: a quote is not closed in its cell; --no-quotes reads quotes as text",
+        ),
         (
             "id,n\n1,\"a\"b\n",
-            "Record line 2: text follows a closing quote; write a quote within quotes as \"\"",
+            "Record line 2: text follows a closing quote; write a quote within quotes as \"\"; --no-quotes reads quotes as text",
         ),
         ("id,n\r\n1,2,5\r\n", "Record line 2: it has 3 cells, but the header has 2"),
         ("id,n\n1;2\n", "Record line 2: it has 1 cell, but the header has 2"),
         ("id,n\n,2\n", "Record line 2: column \"id\" is empty, so the row has no key"),
         ("id,n,n\n1,2,3\n", "Input line 1: two columns are named n; rename one"),
         (
-            "Title\nID;n\n1;2\n",
-            "Input not JSON, and no table with a column \"id\": line 2 has the columns ID, n",
+            "Title\nNo;n\n1;2\n",
+            "Input not JSON, and no table with a column \"id\": line 2 has the columns No, n",
         ),
     ] {
         assert_eq!(read(text), [expected]);
@@ -295,8 +298,8 @@ impl Read for Trickle {
 #[test]
 fn variants_give_the_clean_files_records() {
     let records = |input: Trickle, seed| -> Vec<_> {
-        let items =
-            Reader::new(input, &Selection::by_key("id")).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let items = Reader::new(input, &Selection { as_written: true, ..Selection::by_key("id") })
+            .and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let items = items.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         items.into_iter().map(|item| (item.key, item.value)).collect()
     };
@@ -336,4 +339,54 @@ fn damaged_input_ends_without_a_panic() {
         };
         assert!(reader.take(bytes.len() + 1).count() <= bytes.len(), "seed {seed}");
     }
+}
+
+#[test]
+fn the_evident_reading_is_taken() {
+    for text in [
+        "By,id,\n,,\nid,n,x\na,1,\nb,2,\n",
+        "id\nid;n\na;1\nb;2\n",
+        "ID,N,x\na,1,id\nb,2,\n",
+        "sep=;\nid;n\na;1\nsep=;\nid;n\nb;2\n",
+        "Stock,\nid,n\na,1\nStock,\nid,n\nb,2\n",
+        "| id | n |\n|:---|--:|\n| a  | 1 |\n| b  | 2 |\n",
+        "n,id\n1, a\u{a0}\n2,=\"b\"\n",
+        "id,x,n,x\na,,1,\nb,,2,\n",
+        "id,n\na,1,\nb,2,\n",
+    ] {
+        assert_eq!(read_with(text, &field("id", "n")), ["a=1", "b=2"], "{text}");
+    }
+    assert!(remark("id,n\na ,1\n", "id").unwrap().contains("spaces"));
+}
+
+#[test]
+fn doubtful_records_need_a_flag() {
+    for (text, expected) in [
+        ("id,n\na,1\nb,2\nSum:,3\n", "line 4: its key looks like that of a total"),
+        ("id,n\na,1\nPage 1 of 2,\n", "line 3: its key looks"),
+        ("id,n\na,1\nn,id\n", "line 3: it looks like another header"),
+        ("id,n\na,\"1\nb,2\"\n", "line 2: a quote joins 2 lines"),
+        ("id,n,x\na,1,\nb,1,5,\n", "line 3: it has 4 cells"),
+        ("id,n,x\na,1,2\nb,1", "line 3: it has 2 cells"),
+        ("id;n\n4,1E+12;1\n", "line 2: its key is in scientific"),
+        (r#"{"id":7.0,"n":1}"#, "key 7.0"),
+        (r#"{"id":1,"n":[{"id":2}]}"#, "--records n"),
+    ] {
+        let last = |as_written| read_with(text, &Selection { as_written, ..field("id", "n") }).pop().unwrap();
+        assert!(last(false).contains(expected) && last(false).ends_with("--as-written"), "{}", last(false));
+        assert!(!last(true).contains("line"), "{}", last(true));
+    }
+}
+
+#[test]
+fn flags_name_what_cannot_be_detected() {
+    let rows = Selection { records: Some("rows".into()), ..field("id", "n") };
+    assert_eq!(read_with(r#"{"a":[1],"rows":[{"id":1,"n":2}],"z":null} {"rows":[]}"#, &rows), ["1=2"]);
+    assert!(read_with(r#"{"items":[]}"#, &rows)[0].ends_with("correct --records"));
+    assert_eq!(
+        read_with("id\tn\na\t\"b\" c\n", &Selection { no_quotes: true, ..field("id", "n") }),
+        ["a=\"b\" c"]
+    );
+    let encoding = evenkeel_input::Encoding::for_label(b"cp1252");
+    assert_eq!(read_with(b"id,n\n\xeb,\x80\n", &Selection { encoding, ..field("id", "n") }), ["ë=€"]);
 }

@@ -1,6 +1,6 @@
 //! `evenkeel import`: writes JSON, a table or another store's export as records.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
@@ -11,7 +11,12 @@ use evenkeel_admin::import::formats::{Format, Selection};
 use evenkeel_admin::import::writers::{IN_FLIGHT_MAX, Tally, lines_bar};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::print;
-use serde_json::json;
+use evenkeel_admin::output::records::{insert_bytes, shortened};
+use evenkeel_admin::output::tables::table;
+use evenkeel_input::{Encoding, escape};
+use serde_json::{Map, json};
+
+const PREVIEW_RECORDS: usize = 10;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
@@ -26,6 +31,21 @@ pub struct ImportArgs {
     /// Format of the file [default: detected from its content]
     #[arg(long, value_enum, ignore_case = true)]
     format: Option<Format>,
+    /// Member of a JSON object whose array holds the records, such as items
+    #[arg(long, value_name = "MEMBER", requires = "key")]
+    records: Option<String>,
+    /// Encoding of the file, such as windows-1252 [default: UTF-8 or UTF-16]
+    #[arg(long, value_name = "NAME", value_parser = encoding)]
+    encoding: Option<&'static Encoding>,
+    /// Read the quotes in a table as text
+    #[arg(long)]
+    no_quotes: bool,
+    /// Keep spaces around keys, and accept rows that look like totals, notes or mistakes
+    #[arg(long)]
+    as_written: bool,
+    /// Check the file and show how its first records are read; needs no cluster
+    #[arg(long)]
+    dry_run: bool,
     /// Skip records that are invalid or too large for this cluster, instead of stopping at the first
     #[arg(long)]
     skip_bad: bool,
@@ -38,15 +58,27 @@ pub struct ImportArgs {
 }
 
 pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failure> {
-    let client = connection.client_for(usize::from(args.in_flight)).await?;
     let bar = lines_bar();
     let job = Job {
-        selection: Selection { format: args.format, key: args.key, value: args.value },
+        selection: Selection {
+            format: args.format,
+            key: args.key,
+            value: args.value,
+            records: args.records,
+            encoding: args.encoding,
+            no_quotes: args.no_quotes,
+            as_written: args.as_written,
+        },
         skip_bad: args.skip_bad,
         writers: usize::from(args.in_flight),
         bar: bar.clone(),
         tally: Arc::default(),
     };
+    if args.dry_run {
+        bar.finish_and_clear();
+        return preview(&job, &args.file, args.output);
+    }
+    let client = connection.client_for(usize::from(args.in_flight)).await?;
     let result = if args.file.as_os_str() == "-" {
         job.stream(&client, "standard input", std::io::stdin()).await
     } else {
@@ -77,6 +109,33 @@ fn with_resume_hint(failure: Failure, tally: &Tally) -> Failure {
         tally.summary()
     );
     Failure::new(failure.code, message)
+}
+
+fn encoding(name: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(name.as_bytes())
+        .ok_or("name one such as windows-1252, iso-8859-2 or shift_jis")
+}
+
+fn preview(job: &Job, file: &Path, output: Output) -> Result<(), Failure> {
+    let (count, first) = if file.as_os_str() == "-" {
+        job.preview("standard input", std::io::stdin(), PREVIEW_RECORDS)?
+    } else {
+        let name = escape(&file.to_string_lossy()).into_owned();
+        let input = std::fs::File::open(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+        job.preview(&name, input, PREVIEW_RECORDS)?
+    };
+    let (mut rows, mut objects) = (table(["line", "key", "value"]), Vec::new());
+    for item in first {
+        rows.add_row([item.place.line.to_string(), shortened(&item.key), shortened(&item.value)]);
+        let mut object = Map::from_iter([("line".to_owned(), json!(item.place.line))]);
+        insert_bytes(&mut object, "key", &item.key);
+        insert_bytes(&mut object, "value", &item.value);
+        objects.push(object);
+    }
+    output.show(
+        || format!("{rows}\n{count} in all; nothing was written"),
+        || json!({"records": count, "first": objects}),
+    )
 }
 
 #[cfg(test)]
