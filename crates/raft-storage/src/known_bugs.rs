@@ -41,11 +41,13 @@ pub enum KnownBug {
     TrustDamagedFiles,
     /// A founder with an empty disk bootstraps a cluster, although the members of its own claim it.
     IgnoreClaims,
+    /// A follower ends its leader's lease as soon as the connection closes.
+    TrustClosedConnection,
 }
 
 impl KnownBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 15] = [
+    pub const ALL: [(Self, &str); 16] = [
         (Self::AcknowledgeBeforeSync, "acknowledge-before-sync"),
         (Self::SkipRequestIds, "skip-request-ids"),
         (Self::ServeExpiredLease, "serve-expired-lease"),
@@ -61,6 +63,7 @@ impl KnownBug {
         (Self::RefoundUnasked, "refound-unasked"),
         (Self::TrustDamagedFiles, "trust-damaged-files"),
         (Self::IgnoreClaims, "ignore-claims"),
+        (Self::TrustClosedConnection, "trust-closed-connection"),
     ];
 
     /// Gives this process the bug from now on.

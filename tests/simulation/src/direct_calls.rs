@@ -1,7 +1,9 @@
 //! Calls that go to a broker without the gateway: transfers to any target, and reads from deposed leaders.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use evenkeel_protocol::Epoch;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::broker_get_response::Result as Got;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
@@ -76,27 +78,45 @@ async fn transfer_to(shared: &Shared, rng: &mut SeededRng, partition: u32, targe
 /// Reads from leaders that have a successor, as a second gateway would that has not heard of the successor.
 /// The one real gateway hardly ever does.
 pub async fn read_from_deposed_leaders(shared: Shared, mut rng: SeededRng, partitions: u32) {
+    let mut tried = BTreeSet::new();
     while !shared.lock().quiet {
-        tokio::time::sleep(rng.millis(50, 250)).await;
+        tokio::time::sleep(rng.millis(5, 25)).await;
         for partition in 1..=partitions {
             let [deposed, _, ..] = leaders(&shared, partition)[..] else { continue };
+            // At once when the successor can take writes, since a lease would soon be over.
+            let is_due =
+                tried.insert((partition, superseded(&shared, partition, deposed))) || rng.percent(10);
             let keys: Vec<String> = keys_of(partition, partitions).collect();
-            if let Some(key) = keys.get(rng.index(keys.len())) {
+            if let Some(key) = keys.get(rng.index(keys.len())).filter(|_| is_due) {
                 tokio::spawn(read(shared.clone(), deposed, partition, key.clone()));
             }
         }
     }
 }
 
+/// The epoch in which the broker believes that it leads, if an entry of a later one is committed.
+fn superseded(shared: &Shared, partition: u32, node: usize) -> Option<Epoch> {
+    let replicas = shared.lock().replicas_of(partition);
+    let own = replicas.iter().filter_map(|(_, seen)| seen.leads).find(|epoch| epoch.node.0 == node as u64);
+    own.filter(|_| replicas.iter().any(|(_, seen)| seen.committed_of > own))
+}
+
 async fn read(shared: Shared, node: usize, partition: u32, key: String) {
     let Some(mut client) = broker(node) else { return };
     let operation = shared.lock().ledger(partition).call(READER, &key, Request::Get);
     shared.lock().count("reads from deposed leaders");
+    let before = superseded(&shared, partition, node);
     let get = BrokerGetRequest { partition_id: partition, key: key.clone().into(), stale: false };
     let Ok(Ok(reply)) = timeout(Duration::from_secs(2), client.get(get)).await else { return };
+    let was_superseded = before.is_some() && before == superseded(&shared, partition, node);
     let mut checker = shared.lock();
     // This call names no cluster, so a broker that has got a foreign disk since then cannot refuse it.
     if let Some(Got::Found(found)) = reply.into_inner().result.filter(|_| !checker.is_on_foreign_disk(node)) {
+        if was_superseded && checker.judge_reads && !checker.is_harmed(partition) {
+            checker.fail(format!(
+                "partition {partition}: broker {node} served a read while its successor could write"
+            ));
+        }
         let reply = Reply::Read(found.record.map(|record| stored(&record.into())));
         checker.reply(partition, operation, &format!("broker {node} {key}"), reply);
     }

@@ -7,12 +7,14 @@ use evenkeel_protocol::PartitionId;
 
 use super::parts::Parts;
 use super::tasks::Tasks;
+use crate::election::closed;
 use crate::election::{roles, ticker};
 use crate::error::BrokerError;
 use crate::membership::joint;
 use crate::registry::Registry;
 use crate::replica::Replica;
 use crate::replication::peer::Peer;
+use crate::replication::read_lease::short_lease;
 
 pub struct Drivers {
     parts: Arc<Parts>,
@@ -29,6 +31,8 @@ impl Drivers {
     pub fn connect(&mut self, peer: Arc<Peer>) {
         let (registry, node) = (self.parts.registry.clone(), peer.node);
         self.of_peers.spawn(reset_backoff_on_reconnect(peer.clone(), registry.clone()));
+        let (read_lease, elector) = (short_lease(&self.parts.options.raft), self.parts.elector.clone());
+        self.of_peers.spawn(closed::watch(peer.clone(), read_lease, elector, registry.clone()));
         let on_response = move |response: &_| ticker::on_response(&registry, node, response);
         let connected = peer.run(self.parts.options.raft.lease, on_response, self.of_peers.stop.clone());
         self.of_peers.spawn_to_end(connected);

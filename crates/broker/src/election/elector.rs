@@ -191,6 +191,21 @@ impl Elector {
         }
     }
 
+    /// The connection to `broker` has been closed for a read lease. Its followers need not wait for the whole lease.
+    pub async fn broker_gone(&self, broker: NodeId, registry: &Registry) {
+        for replica in registry.list().iter() {
+            let group = replica.partition().0;
+            // Then its node heartbeats still arrive.
+            let is_quiesced = self.0.state.lock().schedule.is_quiesced(group);
+            if !is_quiesced && replica.release_leader(broker).await {
+                let ranks_higher =
+                    replica.replica_set().rank(broker).is_some_and(|rank| rank < replica.rank() as usize);
+                self.0.state.lock().schedule.end_lease(group, clock::now() + LEASE_MARGIN, ranks_higher);
+                self.0.wake.notify_one();
+            }
+        }
+    }
+
     /// Whether any other broker is connected to this one and is heard.
     pub fn hears_a_broker(&self) -> bool {
         self.0.state.lock().broker_heard_at.is_some_and(|at| clock::now() - at < self.0.times.lease)

@@ -4,6 +4,7 @@
 //! partitions. `roles` reacts when a replica's role changes. `deposed` brings an old leader back when the
 //! candidate that deposed it does not win. `drained` keeps a drained broker at the end of the order.
 
+pub(crate) mod closed;
 pub(crate) mod deposed;
 pub(crate) mod drained;
 pub(crate) mod elector;

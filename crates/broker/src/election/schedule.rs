@@ -237,6 +237,19 @@ impl ElectionSchedule {
         !groups.is_empty()
     }
 
+    /// The lease of the group's leader ends `at` this time, if that is earlier. A leader that `ranks_higher` is not
+    /// waited for.
+    pub fn end_lease(&mut self, group: GroupId, at: Instant, ranks_higher: bool) {
+        let skipped =
+            if ranks_higher && self.order == Order::ByRank { self.times.stagger } else { Duration::ZERO };
+        let Some(heard) = at.checked_sub(self.times.lease + skipped) else { return };
+        self.update(group, |g| {
+            if let Waiting::ForLeader(since) = &mut g.waiting {
+                *since = heard.min(*since);
+            }
+        });
+    }
+
     /// Removes the group from that broker's quiesced groups.
     fn leave(&mut self, group: GroupId, leader: BrokerId) {
         if let Some(on) = self.quiesced.get_mut(&leader) {

@@ -24,6 +24,7 @@ use crate::registry::{Registry, ReplicaList};
 use crate::replica::Replica;
 use crate::replica::quiescence::{Action, Facts};
 use crate::replication::peers::Peers;
+use crate::replication::read_lease::short_lease;
 
 /// Parts of a heartbeat interval.
 const SLOTS: u32 = 8;
@@ -101,6 +102,9 @@ impl Ticker {
             }
             let followers: Vec<NodeId> = replica.others().collect();
             let facts = self.leader_facts(replica);
+            if facts.is_some() {
+                replica.declare_read_lease(short_lease(&self.options));
+            }
             match replica.quiescence().tick(facts, &followers, self.options.rest_after, clock::now()) {
                 Action::Heartbeat if must_be_silent(replica) => {}
                 Action::Heartbeat => send_heartbeat(replica).await,

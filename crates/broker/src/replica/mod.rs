@@ -19,6 +19,7 @@ pub mod leader_scope;
 mod members;
 pub mod participation;
 pub mod penalties;
+pub mod promise;
 pub mod proposal_permits;
 pub mod proposals;
 pub mod quiescence;
@@ -91,6 +92,7 @@ pub struct Replica {
     is_new: bool,
     /// A leader may rely on a response from before the restart until then. openraft stores votes, not leases.
     promised_until: Option<Instant>,
+    promise: Mutex<promise::Promise>,
     votes_awaiting_fsync: InFlightCounter,
 
     lease: Duration,

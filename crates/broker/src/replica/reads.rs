@@ -90,12 +90,14 @@ impl Replica {
     /// The fast path, without a message to openraft. Whatever earlier leaders acknowledged precedes the first
     /// entry of this term, and this leader has applied whatever it acknowledged itself.
     fn metrics_show_lease(&self) -> bool {
+        // Also before the age is taken, since it grows with time.
+        let declared = reliable_lease(self.read_lease());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.state == ServerState::Leader
             && self.has_applied_entry_of(&metrics, metrics.current_term)
             // Checked last, so that the time spent on the other checks counts.
-            && quorum_ack_age(&metrics).is_some_and(|age| age < self.lease_for_reads())
+            && quorum_ack_age(&metrics).is_some_and(|age| age < declared.min(self.lease_for_reads()))
     }
 
     /// Like `ReadPolicy::LeaseRead`, which would rely on the whole lease. `false` if the lease has expired.
@@ -123,7 +125,11 @@ impl Replica {
     /// The shortest lease of all voters, after which one may help to elect another leader. Zero until all
     /// leases are known.
     fn lease_for_reads(&self) -> Duration {
-        reliable_lease(self.members().shortest_lease(self.node).min(self.lease))
+        reliable_lease(self.members().shortest_lease(self.node).min(self.read_lease()))
+    }
+
+    fn read_lease(&self) -> Duration {
+        self.replication.read_lease.lock().covered(clock::now()).min(self.lease)
     }
 
     fn read_refusal(&self, error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>) -> ReadRefusal {

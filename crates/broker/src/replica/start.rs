@@ -166,6 +166,7 @@ impl Host {
             differs_from: Mutex::default(),
             is_new: promised_until.is_none(),
             promised_until,
+            promise: Mutex::default(),
             votes_awaiting_fsync: Default::default(),
             lease: self.lease,
             lease_reads: self.lease_reads,

@@ -14,6 +14,7 @@ use crate::replication::in_flight::InFlightGuard;
 impl Replica {
     /// Campaigns with pre-vote, so that a replica that cannot win disturbs nobody.
     pub async fn campaign(&self) {
+        let Some(_deciding) = self.begin_deciding() else { return };
         self.metrics.election_began();
         if let Err(fatal) = self.raft.trigger().elect(true).await {
             tracing::warn!(partition = %self.partition, %fatal, "the replica cannot campaign: it has stopped");

@@ -15,6 +15,7 @@ pub(crate) mod peer;
 mod peer_stream;
 pub(crate) mod peers;
 mod progress;
+pub(crate) mod read_lease;
 mod round_trips;
 pub(crate) mod snapshot_sender;
 pub(crate) mod state;

@@ -150,6 +150,10 @@ impl Client {
         request: AppendEntriesRequest<C>,
     ) -> Result<pb::AppendRequest, NetworkError<C>> {
         wire::append_to_wire(self.group, stream.id, self.is_heartbeat, request)
+            .map(|request| pb::AppendRequest {
+                read_lease_ms: self.state.read_lease.lock().declared_ms(),
+                ..request
+            })
             .map_err(|e| NetworkError::new(&e))
     }
 

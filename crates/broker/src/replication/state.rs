@@ -14,6 +14,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 
 use super::in_flight::InFlightCounter;
+use super::read_lease::ReadLease;
 use super::voter_logs::VoterLogs;
 
 /// The state of one partition's replication. Clones share it.
@@ -31,6 +32,7 @@ pub struct ReplicationState {
     pub purge_index: Arc<AtomicU64>,
     /// Tells who votes. Set once openraft runs.
     pub server_metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>>>,
+    pub read_lease: Arc<Mutex<ReadLease>>,
     pub(super) voter_logs: VoterLogs,
     /// The highest index that each follower has acknowledged to this leader, for entries or heartbeats.
     pub(super) acknowledged: Arc<Mutex<HashMap<NodeId, u64>>>,

@@ -243,11 +243,14 @@ impl Receiver {
         if grows && self.free_space.headroom() == Headroom::Exhausted {
             return self.refuse_for_full_disk(group, stream);
         }
+        let read_lease_ms = request.read_lease_ms;
         let request = match wire::append_from_wire(request) {
             Ok(request) => request,
             Err(error) => return Some(unavailable(group, stream, error.to_string())),
         };
-        if let Some(refusal) = refusal(replica, &request) {
+        if let Some(refusal) =
+            refusal(replica, &request).or_else(|| replica.admit_leader(&request.vote, read_lease_ms))
+        {
             self.streams.remove(&key);
             return Some(unavailable(group, stream, refusal));
         }
@@ -357,11 +360,14 @@ async fn heartbeat(
         return unavailable(group, stream, not_hosted(group));
     };
     replica.metrics().append_received();
+    let read_lease_ms = request.read_lease_ms;
     let request = match wire::append_from_wire(request) {
         Ok(request) => request,
         Err(error) => return unavailable(group, stream, error.to_string()),
     };
-    if let Some(refusal) = refusal(replica, &request) {
+    if let Some(refusal) =
+        refusal(replica, &request).or_else(|| replica.admit_leader(&request.vote, read_lease_ms))
+    {
         return unavailable(group, stream, refusal);
     }
     let prev = request.prev_log_id;

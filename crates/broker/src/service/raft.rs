@@ -137,7 +137,10 @@ impl raft_server::Raft for RaftService {
         if replica.participation().withholds_vote(&decoded.vote, decoded.last_log_id) {
             return Err(has_no_vote(request.group));
         }
-        if self.must_reject(replica, &decoded, request.pre_vote) {
+        let deciding = replica.begin_deciding();
+        if deciding.is_none() && !decoded.leadership_transfer
+            || self.must_reject(replica, &decoded, request.pre_vote)
+        {
             let metrics = replica.raft_metrics();
             let last_log_id = replica.log().state().last_log_id;
             let refusal = VoteResponse { vote: metrics.vote, vote_granted: false, last_log_id };

@@ -64,6 +64,9 @@ pub async fn receive(
         () = replica.stopped() => return Err(Status::unavailable(format!("the replica of partition {group} has stopped"))),
     };
     let snapshot = SnapshotOf::<TypeConfig, Snapshot> { meta, snapshot };
+    if let Some(refusal) = replica.admit_leader(&vote, 0) {
+        return Err(Status::unavailable(refusal));
+    }
     let response = with_timeout("install", replica.raft().install_full_snapshot(vote, snapshot)).await?;
     let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
     in_flight.installed(began.elapsed());

@@ -7,6 +7,7 @@ use turmoil::Sim;
 use super::{CHANGES_GATEWAY, GATEWAY, Nemesis, Undo, note};
 use crate::checker::Shared;
 use crate::machine::name;
+use crate::network;
 
 impl Nemesis {
     pub(super) fn link(&mut self) -> (String, String) {
@@ -41,6 +42,18 @@ impl Nemesis {
                     self.remedies.push((now + until, Undo::Repair(a.clone(), other)));
                 }
             }
+        }
+    }
+
+    /// Some or all other brokers see their connections to this one close. It notices nothing, and goes on serving.
+    pub(super) fn reset(&mut self, node: usize, now: Duration, sim: &Sim<'_>, shared: &Shared) {
+        let others: Vec<usize> =
+            (0..self.machines.len()).filter(|other| *other != node && self.rng.percent(85)).collect();
+        note(shared, "resets", &format!("brokers {others:?} lose their connections to broker {node}"));
+        for other in others.into_iter().map(name) {
+            sim.partition(name(node), other.as_str());
+            network::reset(sim.lookup(other.as_str()), sim.lookup(name(node)));
+            self.later(now, 20, 600, Undo::Repair(name(node), other));
         }
     }
 

@@ -154,7 +154,8 @@ impl Nemesis {
         let node = self.rng.index(self.machines.len());
         let kind = self.rng.between(0, 110);
         match kind {
-            0..26 if !self.down[node] => self.crash(node, now, sim, shared),
+            0..10 => self.reset(node, now, sim, shared),
+            10..26 if !self.down[node] => self.crash(node, now, sim, shared),
             26..30 => self.crash_all(now, sim, shared),
             30..36 if !self.down[node] => {
                 note(shared, "orderly stops", &format!("broker {node} is asked to stop"));
