@@ -4,7 +4,7 @@
 #   deploy/release.sh [FOLDER]
 #
 # FOLDER defaults to target/dist, and must be new or empty. It stays empty unless every file was built.
-# Needs Helm, dpkg-deb, binutils, and Python 3.10 or newer with venv and PyPI.
+# Needs Cargo, Helm, dpkg-deb, binutils, and Python 3.10 or newer with venv and PyPI.
 #
 #   EVENKEEL_STATIC_BINARY  a ready binary, such as profiled-binary.sh builds (default: static-binary.sh builds one)
 #   EVENKEEL_RELEASE_TAG    the git tag that is being released; it must be vVERSION
@@ -57,6 +57,9 @@ build_archive() {
     "$binary" completion zsh > "$prefix/share/zsh/site-functions/_evenkeel"
     "$binary" completion fish > "$prefix/share/fish/vendor_completions.d/evenkeel.fish"
     install -D -m 0644 -t "$prefix/share/doc/evenkeel" "$root/LICENSE"
+    "$root/deploy/notices.py" > "$prefix/share/doc/evenkeel/THIRD-PARTY"
+    install -D -m 0644 -t "$prefix/share/doc/evenkeel/examples" "$root"/deploy/{{broker,gateway}.toml,prometheus.yml} \
+        "$root"/deploy/evenkeel-{broker,gateway}.service
     # Without entries for folders, unpacking leaves the owners and modes of existing folders alone.
     (cd "$work" && find "$name" -type f | sort |
         tar --create --gzip --owner=root:0 --group=root:0 --files-from=- --file="$built/$name.tar.gz")

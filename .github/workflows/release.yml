@@ -12,7 +12,10 @@ jobs:
     uses: ./.github/workflows/gate.yml
 
   build:
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
@@ -28,7 +31,7 @@ jobs:
           deploy/release.sh
       - uses: actions/upload-artifact@v4
         with:
-          name: release
+          name: ${{ matrix.runner }}
           path: target/dist
           if-no-files-found: error
 
@@ -42,8 +45,12 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: release
-          path: dist
+          path: built
+      # The chart and the wheel are the same for both.
+      - run: |
+          mkdir dist
+          cp built/ubuntu-24.04/evenkeel* built/ubuntu-24.04-arm/*arm64* dist
+          cd dist && sha256sum evenkeel* > SHA256SUMS
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}

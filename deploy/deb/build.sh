@@ -45,6 +45,7 @@ install -m 0644 "$root"/deploy/{broker,gateway}.toml "$root/deploy/prometheus.ym
     "$root/dashboards/evenkeel.json" "$doc/examples/"
 install -D -m 0644 -t "$doc/examples/rules" "$root"/dashboards/rules/{alerts,recording}.yml
 install -m 0644 "$root/deploy/deb/copyright" "$doc/copyright"
+"$root/deploy/notices.py" | gzip -9n > "$doc/THIRD-PARTY.gz"
 sed "s/@VERSION@/$version/" "$root/deploy/deb/changelog" | gzip -9n > "$doc/changelog.Debian.gz"
 chmod 0644 "$doc/changelog.Debian.gz"
 # The program itself generates a manual page for each command, and the completions for shells.

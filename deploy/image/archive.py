@@ -20,6 +20,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+ROOT = Path(__file__).resolve().parents[2]
 USER = 65532
 HOME = "var/lib/evenkeel"
 SECOND_NS = 1_000_000_000
@@ -46,6 +47,10 @@ def root_filesystem(binary: bytes) -> list[Entry]:
         Entry("etc/nsswitch.conf", b"hosts: files dns\n"),
         Entry("etc/passwd", f"evenkeel:x:{USER}:{USER}::/{HOME}:/sbin/nologin\n".encode()),
         Entry("evenkeel", binary, mode=0o755),
+        Entry("licenses", mode=0o755),
+        Entry("licenses/LICENSE", (ROOT / "LICENSE").read_bytes()),
+        Entry("licenses/THIRD-PARTY", run(sys.executable, ROOT / "deploy/notices.py").encode()),
+        Entry("tmp", mode=0o1777),
         Entry("var", mode=0o755),
         Entry("var/lib", mode=0o755),
         # A new volume mounted here inherits this owner.

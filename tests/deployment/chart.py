@@ -293,7 +293,8 @@ def check_restarts(folder, chart):
         pods(chart, {**SECURED, "broker": {"replicas": 5, "replicationFactor": 5}})
         == before
     ), "scaling restarts pods"
-    with edited(folder, "Chart.yaml", "\nversion: ", "\nversion: 9") as newer:
+    with edited(folder, "Chart.yaml", "\nappVersion: ", "+abc\nappVersion: ") as newer:
+        assert "+abc" not in str(render(newer, SECURED)), "a label has a plus"
         assert pods(newer, SECURED) == before, (
             "another version of the chart alone changes pods"
         )
@@ -471,6 +472,9 @@ def check_upgrades(folder, chart):
         (existing(chart, "UUR"), "", "stopped=true"),
         # Back from brokers that never started.
         (existing(chart, "RRRUU", 5, values=five), "", ""),
+        (existing(chart, "RRRRR", 5, values=five) | {"status": "failed"}, "", "broker.replicas=5"),
+        (existing(chart, "RRRRR", 5, values=five) | {"status": "failed"}, "broker.shrinkInRevision=7", ""),
+        (existing(chart, "RRR", kind="new") | {"state": {"EVENKEEL_CLUSTER_JOIN": "a:1"}}, "broker.replicas=5", ""),
         # Stopped.
         (existing(chart, "TTT"), insecure, ""),
         (existing(chart, ""), "broker.replicas=5", ""),
@@ -538,7 +542,7 @@ def check_dependency(folder):
 def check_objects(folder, chart, version):
     # Validation is slow, and most objects are the same in several cases.
     distinct = {}
-    for values in CASES.values():
+    for values in [*CASES.values(), {"gateway": {"embedded": True}, "ipv6": True}]:
         report = helm_python.lint(
             folder, values, strict=True, kube_version=f"v{version}.0"
         )

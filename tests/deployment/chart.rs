@@ -330,3 +330,25 @@ fn rules_and_dashboard_match_the_repository() {
     let file = std::fs::read_to_string(at_root("dashboards/evenkeel.json")).unwrap();
     assert_eq!(dashboard.as_str(), Some(file.as_str()));
 }
+
+/// Flux leaves symbolic links out, so the chart has copies. `UPDATE_GOLDEN=1` renews them.
+#[test]
+fn the_charts_copies_are_current() {
+    for (copy, original) in [
+        ("defaults.yaml", "deploy/helm/evenkeel/values.yaml"),
+        ("dashboards/evenkeel.json", "dashboards/evenkeel.json"),
+        ("rules/alerts.yml", "dashboards/rules/alerts.yml"),
+        ("rules/recording.yml", "dashboards/rules/recording.yml"),
+    ] {
+        let (copy, content) =
+            (at_root("deploy/helm/evenkeel").join(copy), std::fs::read(at_root(original)).unwrap());
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            std::fs::write(&copy, &content).unwrap();
+        }
+        assert!(
+            !copy.is_symlink() && std::fs::read(&copy).unwrap() == content,
+            "run: cp {original} {}",
+            copy.display()
+        );
+    }
+}

@@ -117,6 +117,8 @@ fn install_archive(archive: &Path, prefix: &Path) -> Vec<OsString> {
         "share/zsh/site-functions/_evenkeel",
         "share/fish/vendor_completions.d/evenkeel.fish",
         "share/doc/evenkeel/LICENSE",
+        "share/doc/evenkeel/THIRD-PARTY",
+        "share/doc/evenkeel/examples/gateway.toml",
     ] {
         assert!(std::fs::read(prefix.join(file)).is_ok_and(|content| !content.is_empty()), "{file}");
     }

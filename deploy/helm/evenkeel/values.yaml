@@ -10,6 +10,8 @@ image:
 # Name of the cluster in its data and in metrics. Must not change once there is data.
 clusterId: production
 clusterDomain: cluster.local
+# Listen on IPv6 as well as IPv4. Needed where pods have only IPv6 addresses.
+ipv6: false
 
 # Replaces the prefix of all objects' names. Must not change once there is data.
 fullnameOverride: ""
@@ -105,10 +107,16 @@ broker:
   # An upgrade while a broker is not ready could stop another one, and is refused. To allow the one upgrade
   # that is meant to repair it, set this to that upgrade's revision, which the refusal names.
   upgradeWhileUnready: 0
+  # After a failed upgrade, --reuse-values brings back the size from before it, so a smaller one is refused. To
+  # shrink all the same, set this to the revision that the refusal names.
+  shrinkInRevision: 0
   # How many brokers voluntary disruptions may take away at a time.
   maxUnavailable: 1
 
 gateway:
+  # Runs a gateway inside each broker instead of a Deployment. Only `service`, and the sections routing, limits and
+  # rebalance of `settings`, apply then.
+  embedded: false
   replicas: 2
   resources:
     requests: { cpu: 500m, memory: 256Mi }

@@ -35,7 +35,10 @@ cp --dereference conda/bin/{kube-{apiserver,controller-manager,scheduler,proxy},
 micromamba env remove --quiet --yes --prefix "$scratch/conda"
 
 apt-get update -qq
-apt-get download -qq -o APT::Sandbox::User=root etcd-server containerd runc containernetworking-plugins
+# The node runs without cgroups, which containerd 2 cannot do.
+containerd="$(apt-cache madison containerd | awk '$3 ~ /^1\./ && !found++ { print $3 }')"
+apt-get download -qq -o APT::Sandbox::User=root "containerd=${containerd:?this distribution lacks containerd 1}" \
+    etcd-server runc containernetworking-plugins
 for package in ./*.deb; do
     dpkg-deb --extract "$package" debian
 done

@@ -18,6 +18,7 @@ from terminal import Terminal
 # Each takes a Release that is not installed yet, and returns a line of figures.
 SCENARIOS = {
     "install": installing.install,
+    "embedded": installing.embedded,
     "own-ca": installing.own_ca,
     "failover": recovering.failover,
     "upgrade": upgrading.upgrade,

@@ -3,7 +3,7 @@
 import json
 import re
 
-from release import KUBECTL
+from release import KUBECTL, UPGRADE
 from waiting import equal, eventually
 
 
@@ -65,5 +65,28 @@ def own_ca(release):
     terminal.follow("export EVENKEEL_CA")
     assert_usable_through_port_forward(release)
     release.write_records()
+    release.assert_intact()
+    return f"{len(release.acknowledged)} writes"
+
+
+def embedded(release):
+    """Runs gateways inside the brokers, through a forced upgrade and a growth that outlasts Helm's timeout."""
+    terminal = release.terminal
+    release.install("--set gateway.embedded=true")
+    equal(release.pods("gateway"), {})
+    release.write_records()
+
+    def generated():
+        found = terminal.json(f"{KUBECTL} get secret/evenkeel-security configmap/evenkeel-broker-state")
+        return [each["data"] for each in found["items"]]
+
+    before = generated()
+    terminal.run(f"{UPGRADE} --force-replace --server-side=false")
+    equal(generated(), before)
+    terminal.refused(f"{UPGRADE} --set broker.replicas=4 --no-hooks --timeout 1s")
+    eventually(lambda: release.assert_brokers(4))
+    terminal.run(f"{KUBECTL} wait pod/evenkeel-broker-3 --for=condition=Ready --timeout=5m")
+    release.run_as_advised(UPGRADE, "failed or timed out")
+    release.assert_brokers(4)
     release.assert_intact()
     return f"{len(release.acknowledged)} writes"

@@ -50,6 +50,7 @@ pub struct Http {
     authorization: Option<HeaderValue>,
     idempotency_key: Option<u128>,
     timeout: Duration,
+    content_type: &'static str,
     encrypts: bool,
 }
 
@@ -75,6 +76,7 @@ impl Http {
             authorization,
             idempotency_key: None,
             timeout: TIMEOUT,
+            content_type: "application/json",
             encrypts: tls.is_some(),
         }
     }
@@ -89,6 +91,11 @@ impl Http {
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// The same, with another media type for its JSON bodies.
+    pub fn with_content_type(self, content_type: &'static str) -> Self {
+        Self { content_type, ..self }
     }
 
     pub async fn get(&self, url: &str) -> Result<HttpResponse, Failure> {
@@ -138,7 +145,7 @@ impl Http {
     ) -> Result<Request<Full<Bytes>>, Failure> {
         let mut request = Request::builder().method(method).uri(url);
         if body.is_some() {
-            request = request.header(header::CONTENT_TYPE, "application/json");
+            request = request.header(header::CONTENT_TYPE, self.content_type);
         }
         if let Some(traceparent) = traceparent() {
             request = request.header(TRACEPARENT, traceparent.to_string());

@@ -1,1 +1,277 @@
-../../../../dashboards/rules/alerts.yml
+# Alerts. Each links to a runbook in docs/runbooks, which links to other pages in docs and deploy. Serve both directories
+# side by side where on-call staff can read them, and replace evenkeel.example.net with that address.
+groups:
+  - name: evenkeel.alerts
+    rules:
+      # Without gateway series, most other alerts cannot fire. A day after the last process was seen, the recorded series ends too.
+      - alert: EvenkeelClusterDown
+        expr: cluster:evenkeel_down:bool == 1 or absent(cluster:evenkeel_down:bool)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ with $labels.cluster }}Cluster {{ . }}{{ else }}Every cluster{{ end }} is down."
+          description: >-
+            For two minutes no gateway has responded, or none has reached a broker. All reads and writes fail.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelClusterDown.md
+
+      - alert: EvenkeelPartitionLeaderless
+        expr: partition:zeebe_gateway_topology_partition_roles:max < 3
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Partition {{ $labels.partition }} has no leader.
+          description: >-
+            No broker has led partition {{ $labels.partition }} for a minute; an election takes half a second. Its reads
+            and writes wait until they time out.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelPartitionLeaderless.md
+
+      - alert: EvenkeelQuorumMarginZero
+        expr: >-
+          count by (cluster, namespace) (
+          max by (cluster, namespace, partition) (evenkeel_partition_quorum_margin) <= 0
+          and on (cluster, namespace, partition)
+                      broker:zeebe_gateway_topology_partition_roles:max == 0
+            or max by (cluster, namespace, partition) (evenkeel_partition_quorum_margin) <= 0
+            and on (cluster, namespace) evenkeel_health_findings{kind="LINK_CUT"} > 0)
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: One more broker failure stops {{ $value }} partitions.
+          description: >-
+            {{ $value }} partitions have lost replicas and have a bare majority left, or less. Those with a majority
+            still serve. Do not restart or drain another broker.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelQuorumMarginZero.md
+
+      # A change of the cluster moves preferred replicas, and ends with a rebalance.
+      - alert: EvenkeelLeadersUnbalanced
+        expr: >-
+          cluster:evenkeel_partitions_unbalanced:sum > 0
+          unless on (cluster, namespace) evenkeel_cluster_change_active == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} partitions are not on their preferred leader."
+          description: >-
+            {{ $value }} partitions have not been on their preferred leader for 15 minutes, so some brokers carry more
+            load. Leaders move back only in a manual or automatic rebalance.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLeadersUnbalanced.md
+
+      - alert: EvenkeelRebalanceStuck
+        expr: >-
+          cluster:evenkeel_rebalance_active:max == 1
+          unless on (cluster, namespace)
+          sum by (cluster, namespace) (increase(evenkeel_rebalance_partition_results_total[10m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A rebalance is making no progress.
+          description: >-
+            A rebalance run has finished no partition in ten minutes. No other run can start until it ends.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRebalanceStuck.md
+
+      - alert: EvenkeelRebalanceSkippedForLag
+        expr: >-
+          sum by (cluster, namespace) (increase(evenkeel_rebalance_partition_results_total{result="LAG_TOO_HIGH"}[15m])) > 0
+          or
+          sum by (cluster, namespace) (increase(evenkeel_rebalance_automatic_rounds_total{outcome="lagging"}[15m])) > 0
+          unless
+          sum by (cluster, namespace)
+          (increase(evenkeel_rebalance_automatic_rounds_total{outcome=~"started|balanced"}[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A rebalance skipped partitions because their targets lag.
+          description: >-
+            In the last 15 minutes a rebalance skipped partitions, or every automatic round waited, because the target
+            replica lags. They stay unbalanced until it catches up and another rebalance runs.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRebalanceSkippedForLag.md
+
+      - alert: EvenkeelClusterChangeStalled
+        expr: max by (cluster, namespace) (evenkeel_cluster_change_stalled) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A change of the cluster is stalled.
+          description: >-
+            A change of brokers or replicas has made no progress for 15 minutes, and no other can start.
+            `evenkeel cluster status` names the reason.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelClusterChangeStalled.md
+
+      - alert: EvenkeelShardsUnowned
+        expr: max by (cluster, namespace) (evenkeel_pool_shards{state="unowned"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} shards have no owner."
+          description: >-
+            For five minutes a pool has had no member that can take its shards, so their work is not done.
+            `evenkeel pools list` names the pool.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelShardsUnowned.md
+
+      - alert: EvenkeelFollowerLag
+        expr: max by (cluster, namespace, follower) (partition:evenkeel_non_replicated_bytes:max) > 8388608
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Broker {{ $labels.follower }} lags by more than 8 MiB in a partition, or by an unknown amount.
+          description: >-
+            The lag has lasted ten minutes. Broker {{ $labels.follower }} is not given leadership while it lags, and
+            does not help the partition survive another failure.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelFollowerLag.md
+
+      - alert: EvenkeelSlowFsync
+        expr: instance:evenkeel_log_fsync_seconds:p99_rate5m > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} per fsync.
+          description: >-
+            The p99 WAL fsync latency of {{ $labels.instance }} ({{ $labels.pod }}) exceeds 100 ms. Every write waits
+            for an fsync on a majority of its replicas.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelSlowFsync.md
+
+      # The broker still responds, so no replica counts as lost, and an fsync that never returns is in no histogram.
+      - alert: EvenkeelDiskHangs
+        expr: evenkeel_data_disk_hangs == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The disk of {{ $labels.instance }} is not responding.
+          description: >-
+            For two minutes {{ $labels.instance }} ({{ $labels.pod }}) has been unable to vote or persist writes. If a
+            majority of a partition's disks hang, its writes are blocked. If one of three does, one more failure stops
+            it.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskHangs.md
+
+      # The WAL grows for hours between truncations, so a shorter history is no trend, and a restarted pod is a new series.
+      - alert: EvenkeelDiskFilling
+        expr: >-
+          instance:evenkeel_data_disk_free:ratio < 0.1
+          or
+          (predict_linear(evenkeel_data_disk_free_bytes[6h], 4 * 3600) < 0
+          and instance:evenkeel_data_disk_free:ratio < 0.4
+          and evenkeel_data_disk_free_bytes offset 4h)
+          or
+          evenkeel_data_disk_full == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The data disk of {{ $labels.instance }} is filling up.
+          description: >-
+            The data disk of {{ $labels.instance }} ({{ $labels.pod }}) is 90 % full, will be full within four hours at
+            this rate, or is already so full that the broker refuses writes.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelDiskFilling.md
+
+      # The broker exits 30 s later. Without the look-back, the alert would resolve before anybody is notified.
+      - alert: EvenkeelStateDamaged
+        expr: max_over_time(evenkeel_state_damaged[15m]) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: The disk of {{ $labels.instance }} has corrupted its state database.
+          description: >-
+            Do not restart {{ $labels.instance }} ({{ $labels.pod }}): it would not start again. If all partitions have
+            three replicas, it exits once the cluster can spare it. If it has the only replica of a partition, take a
+            backup now.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelStateDamaged.md
+
+      - alert: EvenkeelReplicaDiverged
+        expr: evenkeel_replica_diverged > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: The replica of partition {{ $labels.partition }} on {{ $labels.instance }} has diverged.
+          description: >-
+            `evenkeel health` names the side that has to be rebuilt. If it is this one, stop {{ $labels.instance }} ({{
+            $labels.pod }}) and run `evenkeel broker rebuild --config FILE --partition {{ $labels.partition }}`.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelReplicaDiverged.md
+
+      - alert: EvenkeelCertificateExpiring
+        expr: evenkeel_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          description: >-
+            A certificate that {{ $labels.instance }} ({{ $labels.pod }}) uses expires within two weeks. New connections
+            to it will then fail.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCertificateExpiring.md
+
+      # An unscraped broker has no series to alert on, so compare with the number that gateways reach.
+      - alert: EvenkeelBrokerNotScraped
+        expr: >-
+          sum by (cluster, namespace) (max by (cluster, namespace, broker) (evenkeel_broker_reachable))
+          - (count by (cluster, namespace) (evenkeel_build_info{component="broker"})
+          or 0 * count by (cluster, namespace) (evenkeel_broker_reachable))
+          > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Prometheus does not scrape {{ $value }} of the running brokers.
+          description: >-
+            For ten minutes gateways have reached more brokers than Prometheus scrapes. Disk and certificate alerts
+            cannot fire for the missing ones.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBrokerNotScraped.md
+
+      # A bad file is retried every second. A reload also fails briefly while several files are being replaced.
+      - alert: EvenkeelSecurityFileUnusable
+        expr: >-
+          sum by (cluster, namespace, pod, instance, what)
+          (increase(evenkeel_security_reloads_total{outcome="failed"}[5m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot reload a changed file: {{ $labels.what }}."
+          description: >-
+            What {{ $labels.instance }} ({{ $labels.pod }}) loaded before stays in use. Do not restart it: it cannot
+            start with this file.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelSecurityFileUnusable.md
+
+      - alert: EvenkeelMaintenanceForgotten
+        expr: >-
+          max by (cluster, namespace, broker) (evenkeel_broker_drained) == 1
+          or
+          max by (cluster, namespace) (evenkeel_ownership_paused) == 1
+        for: 4h
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ if $labels.broker }}Broker {{ $labels.broker }} has been drained{{ else }}Rebalancing has been paused{{
+            end }} for four hours.
+          description: >-
+            {{ if $labels.broker }}Broker {{ $labels.broker }} leads nothing, so the others carry its share.{{ else }}No
+            manual or automatic rebalance can start.{{ end }} End the maintenance if it is over.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelMaintenanceForgotten.md
+
+      # 26 hours suit a daily backup. The time is 0 if there has been none, which counts once the cluster is as old. The
+      # look-back keeps the alert firing while gateways restart.
+      - alert: EvenkeelBackupTooOld
+        expr: >-
+          time() - (max by (cluster, namespace) (max_over_time(evenkeel_backup_last_success_timestamp_seconds[15m])) != 0
+          or max by (cluster, namespace) (max_over_time(evenkeel_backup_last_success_timestamp_seconds[15m]))
+          and max by (cluster, namespace) (max_over_time(evenkeel_backup_last_success_timestamp_seconds[1h] offset 26h)))
+          > 26 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has recorded no backup for 26 hours.
+          description: >-
+            If its disks are lost now, so is every write since the last backup. Take one, and find out why the scheduled
+            ones fail.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupTooOld.md

@@ -26,11 +26,15 @@
 {{- define "evenkeel.existing" -}}
 {{- $name := include "evenkeel.name" . }}
 {{- $space := .Release.Namespace }}
+{{- $config := lookup "v1" "ConfigMap" $space (printf "%s-broker" $name) }}
+{{- $applied := dig "data" "revision" (sub .Release.Revision 1) $config | int }}
 {{- dict
     "sets" (lookup "apps/v1" "StatefulSet" $space "").items
     "pods" (lookup "v1" "Pod" $space "").items
     "claims" (lookup "v1" "PersistentVolumeClaim" $space "").items
-    "config" (lookup "v1" "ConfigMap" $space (printf "%s-broker" $name)).data
+    "config" $config.data
+    "state" (lookup "v1" "ConfigMap" $space (printf "%s-broker-state" $name)).data
+    "status" (lookup "v1" "Secret" $space (printf "sh.helm.release.v1.%s.v%d" .Release.Name $applied) | dig "metadata" "labels" "status" "")
     "settings" (lookup "v1" "Secret" $space (printf "%s-settings" $name)).data
   | toJson }}
 {{- end }}
@@ -43,7 +47,7 @@
 {{- $broker := .Values.broker }}
 {{- $wanted := int $broker.replicas }}
 {{- $config := $existing.config | default dict }}
-{{- $formed := hasKey $config "join" }}
+{{- $formed := or (hasKey $config "join") (hasKey ($existing.state | default dict) "EVENKEEL_CLUSTER_JOIN") }}
 {{- $settings := get ($existing.settings | default dict) "broker.toml" | b64dec }}
 {{- /* Permission is given to a single revision, since Helm may keep the value for all later ones. */}}
 {{- $permitted := eq (int $broker.upgradeWhileUnready) (int .Release.Revision) }}
@@ -99,6 +103,8 @@
 {{- fail (printf "broker.replicas = %d: the cluster can be scaled only after all its %d brokers have run this release without cluster.version_max, and the scale Job has seen that; add --set broker.replicas=%d, and scale afterwards. If they never will, uninstall the release, which keeps its volumes, and install it again" $wanted $size $size) }}
 {{- else if and (lt $wanted $size) (or .Values.stopped (not $running)) }}
 {{- fail (printf "broker.replicas = %d: brokers can be decommissioned only while the cluster runs; add --set broker.replicas=%d, and scale afterwards" $wanted $size) }}
+{{- else if and (lt $wanted $size) (regexMatch "^(failed|pending)" (toString $existing.status)) (ne (int $broker.shrinkInRevision) (int .Release.Revision)) }}
+{{- fail (printf "broker.replicas = %d: the upgrade to %d brokers failed or timed out, so --reuse-values takes the number from before it; add --set broker.replicas=%d to keep them. To decommission them, set broker.shrinkInRevision=%d" $wanted $size $size .Release.Revision) }}
 {{- else if and (not $size) $volumes (ne $volumes $wanted) (not $permitted) }}
 {{- fail (printf "broker.replicas = %d: there are volumes of %d brokers; add --set broker.replicas=%d, and scale afterwards. Or delete those claims data-%s-N that hold no data, as after a decommission. If a claim was lost, set broker.upgradeWhileUnready=%d" $wanted $volumes $volumes $name .Release.Revision) }}
 {{- end }}

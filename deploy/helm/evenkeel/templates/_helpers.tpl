@@ -25,11 +25,21 @@ app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{/* Flux appends +REVISION to a version. */}}
+{{- define "evenkeel.labelValue" -}}
+{{ regexReplaceAll "[^A-Za-z0-9_.-]" . "_" | trunc 63 | trimAll "-_." | quote }}
+{{- end }}
+
+{{/* The component whose pods serve clients. */}}
+{{- define "evenkeel.gatewayPods" -}}
+{{ ternary "broker" "gateway" .Values.gateway.embedded }}
+{{- end }}
+
 {{- define "evenkeel.labels" -}}
 {{ include "evenkeel.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/version: {{ include "evenkeel.labelValue" .Chart.AppVersion }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+helm.sh/chart: {{ include "evenkeel.labelValue" (printf "%s-%s" .Chart.Name .Chart.Version) }}
 {{- end }}
 
 {{- define "evenkeel.image" -}}

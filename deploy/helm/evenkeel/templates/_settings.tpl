@@ -2,14 +2,17 @@
      (list context kind). */}}
 {{- define "evenkeel.settings" -}}
 {{- $values := (index . 0).Values }}
-{{- $own := dict "network" (dict "host" "0.0.0.0" "insecure" $values.security.insecure) }}
+{{- $own := dict "network" (dict "host" (ternary "::" "0.0.0.0" $values.ipv6) "insecure" $values.security.insecure) }}
 {{- if not $values.security.insecure }}
 {{- $_ := set $own "tls" (dict "certificate_file" "/etc/evenkeel/security/tls.crt" "key_file" "/etc/evenkeel/security/tls.key" "ca_file" "/etc/evenkeel/security/ca.crt") }}
 {{- $_ := set $own "auth" (dict "tokens_file" "/etc/evenkeel/security/tokens") }}
 {{- end }}
 {{- $called := list (include "evenkeel.gatewayHost" (index . 0)) (include "evenkeel.gatewayMonitoringHost" (index . 0)) | uniq }}
 {{- if eq (index . 1) "broker" }}
-{{- $called = regexFindAll "[a-z][^:]*" (include "evenkeel.brokerList" (index . 0)) -1 }}
+{{- $called = concat (regexFindAll "[a-z][^:]*" (include "evenkeel.brokerList" (index . 0)) -1) (ternary $called list $values.gateway.embedded) }}
+{{- if $values.gateway.embedded }}
+{{- $_ := set $own "gateway" (set (pick $values.gateway.settings "routing" "limits" "rebalance" | deepCopy) "enable" true) }}
+{{- end }}
 {{- $_ := set $own "cluster" (dict "id" $values.clusterId "partitions" $values.broker.partitions "replication_factor" $values.broker.replicationFactor) }}
 {{- $_ := set $own "data" (dict "directory" "/var/lib/evenkeel/broker") }}
 {{- else }}

@@ -44,7 +44,7 @@ spec:
       automountServiceAccountToken: true
       # The longest that the preStop hook waits. The broker then transfers its leaders (10 s) and closes its WAL
       # (5 s), and exits within 20 s.
-      terminationGracePeriodSeconds: {{ add $broker.decommissionSeconds $broker.drainSeconds 40 }}
+      terminationGracePeriodSeconds: {{ add $broker.decommissionSeconds $broker.drainSeconds (ternary 60 40 .Values.gateway.embedded) }}
       {{- include "evenkeel.podSpec" (list . $pod) | nindent 6 }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -88,6 +88,8 @@ spec:
         - name: broker
           {{- include "evenkeel.container" (list . $pod $broker.resources) | nindent 10 }}
           args: [broker, --config, /etc/evenkeel/{{ if $zoned }}zoned/{{ end }}broker.toml]
+          # EVENKEEL_CLUSTER_JOIN, once the cluster has formed.
+          envFrom: [{ configMapRef: { name: {{ $name }}-state, optional: true } }]
           env:
             # The node id is the pod's ordinal.
             - name: EVENKEEL_CLUSTER_NODE_ID
@@ -99,6 +101,7 @@ spec:
             # By reference, so that scaling restarts no broker.
             - name: EVENKEEL_CLUSTER_BROKERS
               valueFrom: { configMapKeyRef: { name: {{ $name }}, key: brokers } }
+            # Where release 0.3.0 keeps it, until the scale Job has moved it.
             - name: EVENKEEL_CLUSTER_JOIN
               valueFrom: { configMapKeyRef: { name: {{ $name }}, key: join, optional: true } }
             # For commands in this pod, including the preStop hook: the broker itself if no gateway responds.
@@ -109,6 +112,10 @@ spec:
           ports:
             - { name: grpc, containerPort: 26501 }
             - { name: monitoring, containerPort: 9600 }
+            {{- if .Values.gateway.embedded }}
+            - { name: gateway, containerPort: 26500 }
+            - { name: http, containerPort: 8080 }
+            {{- end }}
           lifecycle:
             preStop:
               exec:

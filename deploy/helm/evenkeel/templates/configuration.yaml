@@ -11,7 +11,7 @@ stringData:
   gateway.toml: |
     {{- include "evenkeel.settings" (list . "gateway") | nindent 4 }}
 ---
-# The size of the cluster. The scale Job adds `join` once the cluster has formed, and `zones`.
+# The size of the cluster. What the scale Job learns is in NAME-broker-state, which Helm never replaces.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -21,4 +21,5 @@ data:
   brokers: {{ include "evenkeel.brokerList" . | quote }}
   replicas: {{ int .Values.broker.replicas | quote }}
   replicationFactor: {{ int .Values.broker.replicationFactor | quote }}
+  revision: {{ quote .Release.Revision }}
   security: {{ include "evenkeel.security" . }}

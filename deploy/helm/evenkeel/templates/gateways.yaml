@@ -1,6 +1,8 @@
 {{- include "evenkeel.defaults" . }}
 {{- $pod := include "evenkeel.podValues" (list . "gateway") | fromYaml }}
 {{- $name := printf "%s-gateway" (include "evenkeel.name" .) }}
+{{- $embedded := .Values.gateway.embedded }}
+{{- if not $embedded }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -81,9 +83,11 @@ spec:
         {{- include "evenkeel.secretVolume" (list . (list "ca.crt" "gateway.crt" "gateway.key" "tokens")) | nindent 8 }}
         {{- end }}
         {{- with $pod.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+{{- end }}
 ---
 {{- $inside := eq .Values.gateway.service.type "ClusterIP" }}
-# The address for clients and operators.
+# The address for clients and operators. One leaderless partition makes its brokers unready, and their embedded
+# gateways must still serve the others.
 apiVersion: v1
 kind: Service
 metadata:
@@ -96,9 +100,10 @@ metadata:
 spec:
   type: {{ .Values.gateway.service.type }}
   selector: {{- include "evenkeel.selector" . | nindent 4 }}
-    app.kubernetes.io/component: gateway
+    app.kubernetes.io/component: {{ include "evenkeel.gatewayPods" . }}
+  publishNotReadyAddresses: {{ $embedded }}
   ports:
-    - { name: grpc, port: 26500, targetPort: grpc }
+    - { name: grpc, port: 26500, targetPort: {{ ternary "gateway" "grpc" $embedded }} }
     - { name: http, port: 8080, targetPort: http }
     {{- if $inside }}
     - { name: monitoring, port: 9600, targetPort: monitoring }
@@ -114,10 +119,12 @@ metadata:
     app.kubernetes.io/component: gateway
 spec:
   selector: {{- include "evenkeel.selector" . | nindent 4 }}
-    app.kubernetes.io/component: gateway
+    app.kubernetes.io/component: {{ include "evenkeel.gatewayPods" . }}
+  publishNotReadyAddresses: {{ $embedded }}
   ports:
     - { name: monitoring, port: 9600, targetPort: monitoring }
     {{- end }}
+{{- if not $embedded }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -130,3 +137,4 @@ spec:
   selector:
     matchLabels: {{- include "evenkeel.selector" . | nindent 6 }}
       app.kubernetes.io/component: gateway
+{{- end }}

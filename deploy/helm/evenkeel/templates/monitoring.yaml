@@ -1,7 +1,7 @@
 {{- include "evenkeel.defaults" . }}
 {{- $name := include "evenkeel.name" . }}
 {{- if .Values.serviceMonitor.enabled }}
-{{- range $component := list "broker" "gateway" }}
+{{- range $component := list "broker" (include "evenkeel.gatewayPods" .) | uniq }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor

@@ -32,10 +32,10 @@ metadata:
 spec:
   podSelector:
     matchLabels: {{- include "evenkeel.selector" . | nindent 6 }}
-      app.kubernetes.io/component: gateway
+      app.kubernetes.io/component: {{ include "evenkeel.gatewayPods" . }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{ port: grpc, protocol: TCP }, { port: http, protocol: TCP }]
+    - ports: [{ port: 26500, protocol: TCP }, { port: http, protocol: TCP }]
       {{- with .Values.networkPolicy.clients }}
       from:
         {{- toYaml . | nindent 8 }}

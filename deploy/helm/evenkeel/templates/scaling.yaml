@@ -5,7 +5,7 @@
 {{- $hook := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $account := include "evenkeel.jobAccount" (list . "shrink") }}
 {{- if .Values.rbac.create }}
-{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get")) }}
+{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get")) (dict "resource" "configmaps" "name" (print $name "-state") "verbs" (list "get")) }}
 {{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules "annotations" $hook) }}
 {{- end }}
 ---
@@ -31,7 +31,7 @@ spec:
 {{- $account = include "evenkeel.jobAccount" (list . "scale") }}
 {{- if .Values.rbac.create }}
 ---
-{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get" "update")) }}
+{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get" "update")) (dict "resource" "configmaps" "name" (print $name "-state") "verbs" (list "get" "create" "patch" "update")) }}
 {{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules) }}
 {{- end }}
 ---

@@ -8,7 +8,7 @@ use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_client::{ClientTls, Token};
 use evenkeel_input::read_text;
 use http::{Method, StatusCode};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const ACCOUNT_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -77,6 +77,22 @@ impl Kubernetes {
         self.find(object).await?.ok_or_else(|| Failure::unreachable(format!("{object:?} does not exist")))
     }
 
+    /// A Secret or ConfigMap, which is created empty if it is missing. It is deleted with its `owners`.
+    pub async fn get_or_create(&self, object: Object<'_>, owners: Value) -> Result<Value, Failure> {
+        let (kind, name) = match object {
+            Object::ConfigMap(name) => ("ConfigMap", name),
+            Object::Secret(name) => ("Secret", name),
+            Object::Node(_) | Object::StatefulSet(_) => return self.get(object).await,
+        };
+        if let Some(found) = self.find(object).await? {
+            return Ok(found);
+        }
+        // By server-side apply, because a role cannot limit a POST to one name.
+        let empty =
+            json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "ownerReferences": owners}});
+        accepted(object, &self.send(&Method::PATCH, object, Some(&empty)).await?)
+    }
+
     /// Stores an object that was read. Fails transiently if it has changed since.
     pub async fn replace(&self, object: Object<'_>, content: &Value) -> Result<(), Failure> {
         accepted(object, &self.send(&Method::PUT, object, Some(content)).await?).map(drop)
@@ -99,7 +115,14 @@ impl Kubernetes {
         };
         // Read for each request, because the kubelet rotates it.
         let token = tls.as_ref().map(|_| account_token()).transpose()?;
-        let sent = Http::with(tls.as_ref(), token).with_timeout(TIMEOUT).send(method, &url, body).await;
+        let http = Http::with(tls.as_ref(), token).with_timeout(TIMEOUT);
+        let (http, url) = match *method {
+            Method::PATCH => {
+                (http.with_content_type("application/apply-patch+yaml"), url + "?fieldManager=evenkeel")
+            }
+            _ => (http, url),
+        };
+        let sent = http.send(method, &url, body).await;
         sent.map_err(|failure| Failure::new(failure.code, format!("the Kubernetes API: {}", failure.message)))
     }
 }

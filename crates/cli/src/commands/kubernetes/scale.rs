@@ -1,8 +1,9 @@
 //! `evenkeel kubernetes shrink` and `scale`: make the cluster's members follow the chart's values.
 //!
-//! Helm writes the wanted size to a ConfigMap with the StatefulSet's name. `scale` adds two keys to it:
+//! Helm writes the wanted size to a ConfigMap with the StatefulSet's name. Helm may replace that, so `scale`
+//! keeps two keys in another, `NAME-state`, which is deleted with the first:
 //!
-//! - `join`, once the cluster has a map. Pods take it as `cluster.join`, so from then on a broker with an empty
+//! - `EVENKEEL_CLUSTER_JOIN`, once the cluster has a map. From then on a broker with an empty
 //!   volume joins, and never founds another cluster.
 //! - `zones`, the zones over which the replicas were last spread.
 
@@ -19,12 +20,13 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::note;
 use evenkeel_api::changes::{ChangeRequest, ChangeStatus, Map};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::plan::{self, Next, Size};
 use crate::commands::polling::{poll_until, with_timeout};
 
+const JOIN: &str = "EVENKEEL_CLUSTER_JOIN";
 /// The longest wait for a change, or for pods.
 const WAIT_MAX: Duration = Duration::from_secs(86_400);
 /// More changes in a row mean that something else keeps undoing them.
@@ -88,7 +90,11 @@ async fn present_brokers(kubernetes: &Kubernetes, name: &str, size: Size) -> Res
     let config = kubernetes.find(Object::ConfigMap(name)).await?.unwrap_or_default();
     let set = kubernetes.find(Object::StatefulSet(name)).await?.unwrap_or_default();
     let present = number(&config, "replicas").unwrap_or(0).max(set["spec"]["replicas"].as_u64().unwrap_or(0));
-    if present == 0 || present == size.brokers || config["data"]["join"].is_string() {
+    if present == 0
+        || present == size.brokers
+        || config["data"]["join"].is_string()
+        || state(kubernetes, name).await?[JOIN].is_string()
+    {
         return Ok(present);
     }
     Err(Failure::unreachable(format!(
@@ -116,7 +122,7 @@ async fn resize(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result
     // for ever to join its cluster. Listing changes needs a live system group.
     api.changes().await?;
     let map = stored_map(api).await?;
-    let config = record(kubernetes, name, "join", &plan::seeds(&map)).await?;
+    let config = record(kubernetes, name, JOIN, &plan::seeds(&map)).await?;
     let (brokers, replication_factor) = (number(&config, "replicas")?, number(&config, "replicationFactor")?);
     next_change(api, &map, Size { brokers, replication_factor }, name).await
 }
@@ -183,8 +189,8 @@ async fn spread_over_zones(
         return Err(Failure::unreachable("not every broker is updated and ready"));
     }
     let map = stored_map(api).await?;
-    let (zones, config) = (plan::zones(&map), kubernetes.get(Object::ConfigMap(name)).await?);
-    if zones.is_empty() || config["data"]["zones"] == zones {
+    let zones = plan::zones(&map);
+    if zones.is_empty() || state(kubernetes, name).await?["zones"] == zones {
         return Ok(None);
     }
     let awaited = begin(api, &ChangeRequest { even_out: true, ..ChangeRequest::default() }).await?;
@@ -203,12 +209,29 @@ async fn stored_map(api: &ClusterApi) -> Result<Map, Failure> {
     if map.version == 0 { Err(Failure::unreachable("the cluster has no map yet")) } else { Ok(map) }
 }
 
-/// Sets a key of the ConfigMap, and returns the ConfigMap.
+/// The keys of `NAME-state`.
+async fn state(kubernetes: &Kubernetes, name: &str) -> Result<Value, Failure> {
+    Ok(kubernetes.find(Object::ConfigMap(&format!("{name}-state"))).await?.unwrap_or_default()["data"].take())
+}
+
+/// Sets one of them, and returns Helm's ConfigMap.
 async fn record(kubernetes: &Kubernetes, name: &str, key: &str, value: &str) -> Result<Value, Failure> {
-    let mut config = kubernetes.get(Object::ConfigMap(name)).await?;
-    if config["data"][key] != value {
-        config["data"][key] = value.into();
-        kubernetes.replace(Object::ConfigMap(name), &config).await?;
+    let (config, state_name) = (kubernetes.get(Object::ConfigMap(name)).await?, format!("{name}-state"));
+    let owner =
+        json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": config["metadata"]["uid"]}]);
+    let state = kubernetes.get_or_create(Object::ConfigMap(&state_name), owner).await?;
+    let (mut next_state, mut next_config) = (state.clone(), config.clone());
+    // Release 0.3.0 keeps both in Helm's.
+    for (old, new) in [("join", JOIN), ("zones", "zones")] {
+        if let Some(kept) = next_config["data"].as_object_mut().and_then(|data| data.remove(old)) {
+            next_state["data"][new] = kept;
+        }
+    }
+    next_state["data"][key] = value.into();
+    for (name, before, next) in [(state_name.as_str(), &state, next_state), (name, &config, next_config)] {
+        if next != *before {
+            kubernetes.replace(Object::ConfigMap(name), &next).await?;
+        }
     }
     Ok(config)
 }
@@ -230,7 +253,6 @@ mod tests {
     use axum::{Json, Router};
     use evenkeel_admin::client::http::Http;
     use evenkeel_admin::testing::serve_http;
-    use serde_json::json;
 
     use super::*;
 
@@ -279,7 +301,11 @@ mod tests {
                     "/cluster/v2/changes",
                     get(move || async move { (status, Json(json!({"changes": []}))) }),
                 )
-                .route("/api/v1/namespaces/store/configmaps/b", get(config).put(replace));
+                .route("/api/v1/namespaces/store/configmaps/b", get(config))
+                .route(
+                    "/api/v1/namespaces/store/configmaps/b-state",
+                    get(StatusCode::NOT_FOUND).patch(config).put(replace),
+                );
             let url = serve_http(routes).await;
             let (kubernetes, api) =
                 (Kubernetes::at(url.clone()), ClusterApi::new(Http::default(), vec![url]));

@@ -25,7 +25,7 @@ const TOKENS: [(&str, &str); 3] = [("operator", "operate"), ("app", "write"), ("
 
 #[derive(Args, Debug)]
 pub struct SecretArgs {
-    /// Name of the Secret, which must exist
+    /// Name of the Secret, which is created if it is missing
     name: String,
     /// Names and addresses of the brokers, comma-separated
     #[arg(long, required = true, value_name = "HOST", value_delimiter = ',')]
@@ -41,7 +41,7 @@ type Files = BTreeMap<String, Vec<u8>>;
 pub async fn run(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<(), Failure> {
     let object = Object::Secret(&args.name);
     let update = async || {
-        let mut secret = kubernetes.get(object).await?;
+        let mut secret = kubernetes.get_or_create(object, Value::Array(Vec::new())).await?;
         let added = missing(&decoded(&secret["data"])?, args)?;
         for (key, content) in &added {
             secret["data"][key] = BASE64_STANDARD.encode(content).into();
