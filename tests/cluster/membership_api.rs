@@ -130,3 +130,23 @@ async fn escs_rebalance_gives_a_new_broker_its_share() {
         .wait_for_map("the new broker to have its replicas", |map| replicas_per_broker(map) == [4; 3])
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zeebes_growth_waits_for_its_broker() {
+    let mut cluster = Cluster::start(relaxed(3, 4)).await;
+    expect(&cluster, Method::PATCH, "", json!({"brokers": {"count": 4_000_000}}), 400).await;
+    let typo = expect(&cluster, Method::POST, "/brokers", json!([0, 1, 2, 33]), 202).await;
+    expect(&cluster, Method::DELETE, &format!("/changes/{}", typo["changeId"]), Value::Null, 200).await;
+    assert_eq!(layout(&ended(&cluster, &typo, "CANCELLED").await["brokers"]).len(), 3);
+
+    let plan = expect(&cluster, Method::PATCH, "", json!({"brokers": {"count": 4}}), 202).await;
+    assert_eq!(count(&plan, "PARTITION_JOIN"), 3);
+    let (api, id) = (cluster.changes_api(0), plan["changeId"].as_u64().unwrap());
+    api.wait_for(id, "the reason", |change| {
+        change.stalled.as_ref().is_some_and(|why| why.contains("waits for broker 3"))
+    })
+    .await;
+    cluster.start_joiner(0, |_| {});
+    ended(&cluster, &plan, "COMPLETED").await;
+    assert_eq!(replicas_per_broker(&api.map().await), [3; 4]);
+}

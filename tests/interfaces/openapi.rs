@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::python::python;
+use super::python::{python, python_with, run};
 
 const METHODS: [&str; 5] = ["get", "put", "post", "patch", "delete"];
 
@@ -212,5 +212,27 @@ async fn the_document_passes_an_openapi_validator() {
             .output();
         let output = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();
         assert_eq!(output.status.success(), valid, "{output:?}");
+    }
+}
+
+const USE_GENERATED: &str = r#"
+import io, sys
+from generated import Client
+from generated.api.records import read_record_v2, write_record_v2
+from generated.types import File
+client = Client(sys.argv[1], httpx_args={"trust_env": False})
+assert write_record_v2.sync_detailed("k", client=client, body=File(io.BytesIO(b"\xff"))).status_code < 300
+assert read_record_v2.sync_detailed("k", client=client).content == b"\xff"
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python 3.10 with venv, and PyPI"]
+async fn a_generated_client_writes_and_reads() {
+    let (python, folder) = (python_with("requirements-generator.txt"), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    std::fs::write(folder.path().join("api.json"), document(&cluster).await.to_string()).unwrap();
+    let generate = "-m openapi_python_client generate --path api.json --meta none --output-path generated";
+    for words in [generate.split(' ').collect(), vec!["-c", USE_GENERATED, &cluster.api("")]] {
+        run(std::process::Command::new(&python).args(words).current_dir(&folder)).unwrap();
     }
 }

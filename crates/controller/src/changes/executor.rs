@@ -12,16 +12,16 @@ use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::PartitionId;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::Changes;
-use super::model::{ChangeHead, End, GroupSteps, Stalls};
+use super::model::{ChangeHead, End, GroupSteps, Stalls, from_plan};
 use super::schedule::{self, MOVES_MAX, Schedule, has_moves};
+use super::{Changes, deferred};
 use crate::clock::timestamp;
 use crate::jobs::Journal;
 use crate::maps::{NoMap, Seeds, StoredMap};
 use crate::moves::{Direction, Mover, OBSTACLE_STALLS_AFTER};
 use crate::planner::Policy;
 use crate::runs::{NotStarted, RunSettings, check_policy};
-use crate::system_store::SystemStoreError;
+use crate::system_store::{Expect, SystemStoreError};
 
 /// The longest time between two rounds. Usually the topology starts the next.
 const ROUND_INTERVAL_MAX: Duration = Duration::from_millis(250);
@@ -95,6 +95,15 @@ impl<'a> Executor<'a> {
     async fn round(&mut self, topology: &Topology) -> Result<Option<End>, NoMap> {
         let is_cancelled = self.journal.cancelled.is_cancelled();
         let stored = self.changes.maps.current(Seeds::OfReachable).await?;
+        // After the map, because a plan is stored with a map. That write's outcome may have been unknown.
+        if self.head.is_deferred
+            && let Some(head) = self.changes.changes.head(self.head.id).await?
+        {
+            (self.plan, self.head) = (self.changes.changes.plan(&head).await?, head);
+            if !is_cancelled || !self.head.is_deferred {
+                return Ok(self.plan_deferred(&stored, topology).await.map(|()| None)?);
+            }
+        }
         if !has_moves(&stored.map) && (is_cancelled || self.are_all_done(&stored.map)) {
             return Ok(Some(self.conclude(&stored, is_cancelled).await?));
         }
@@ -121,8 +130,28 @@ impl<'a> Executor<'a> {
         Ok(None)
     }
 
+    async fn plan_deferred(
+        &mut self,
+        stored: &StoredMap,
+        topology: &Topology,
+    ) -> Result<(), SystemStoreError> {
+        if !self.head.is_deferred {
+            return Ok(());
+        }
+        let (planned, plan) = match deferred::plan(&stored.map, &(&self.head.request).into(), topology) {
+            Ok(plan) => from_plan(plan, &stored.map),
+            Err(why) => return self.store_stalls(Stalls { change: Some(why), ..Stalls::default() }).await,
+        };
+        let (head, store) = (self.head.clone().with_plan(planned), &self.changes.changes);
+        let (mut batch, mut next) = (store.while_active(head.id), stored.successor());
+        batch.require_absent(&store.ledger.cancel_key(head.id));
+        store.put(&mut batch, &head, &plan, Expect::Anything)?;
+        schedule::begin(&head, &mut next);
+        self.changes.maps.write(Some(stored), next, batch).await.map(drop)
+    }
+
     fn are_all_done(&self, map: &ClusterMap) -> bool {
-        self.plan.iter().all(|group| group.swaps_done(map) == group.swaps.len())
+        !self.head.is_deferred && self.plan.iter().all(|group| group.swaps_done(map) == group.swaps.len())
     }
 
     /// A write that takes the change further fails once it has a cancel marker.

@@ -4,12 +4,14 @@
 //! In the order of a change's life:
 //!
 //! 1. `start` applies the `refusals`, plans, and creates the change in the `store`, in the form of `model`.
+//!    One that is `deferred` is planned once its new brokers have joined.
 //! 2. Its owner's `executor` writes targets to the map as the `schedule` allows, and has them reached.
 //! 3. If the owner dies, `takeover` continues the change on another gateway.
 //!
 //! [`Changes`] is the entry point. `progress` and `summary` present changes to the HTTP API. `losses` lets
 //! groups that have lost all replicas begin again.
 
+mod deferred;
 mod executor;
 mod losses;
 mod model;
@@ -36,6 +38,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::deferred::AWAITED_MAX;
 use self::model::ChangeHead;
 pub(crate) use self::schedule::stop_leaving;
 use self::store::ChangeStore;

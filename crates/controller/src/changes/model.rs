@@ -32,6 +32,9 @@ pub(super) struct ChangeHead {
     pub(super) bytes: u64,
     pub(super) warnings: Vec<String>,
     pub(super) end: Option<End>,
+    /// It has no plan yet, because brokers that it adds have not joined.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_deferred: bool,
 }
 
 /// How a change ended.
@@ -45,6 +48,14 @@ pub(super) struct End {
     pub(super) copies_done: usize,
     pub(super) bytes_done: u64,
     pub(super) rebalance_id: Option<u64>,
+}
+
+impl ChangeHead {
+    /// The same request, with what [`from_plan`] has returned.
+    pub(super) fn with_plan(self, planned: Self) -> Self {
+        let Self { id, request, requested_by, started_at, .. } = self;
+        Self { id, request, requested_by, started_at, ..planned }
+    }
 }
 
 impl Summary for ChangeHead {

@@ -6,19 +6,27 @@ use std::time::{Duration, SystemTime};
 use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_cluster::{placement, words};
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{ClusterVersion, NodeId};
 use tokio::time::timeout;
 
 use super::model::{ChangeHead, from_plan};
 use super::refusals::{facts, refused_by_partitions, refused_by_topology};
-use super::{ChangeError, Changes, progress, schedule};
+use super::{ChangeError, Changes, deferred, progress, schedule};
 use crate::clock::timestamp;
 use crate::jobs::{Journal, KeyUse};
 use crate::maps::Seeds;
-use crate::system_store::{CHANGE_ATTEMPTS_MAX, Versioned};
+use crate::system_store::{CHANGE_ATTEMPTS_MAX, Expect, Versioned};
 
 /// How long a broker that has just joined may take to appear in the topology.
 const JOINER_WAIT_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy)]
+struct How<'a> {
+    dry_run: bool,
+    caller: &'a str,
+    key: Option<&'a str>,
+    may_defer: bool,
+}
 
 impl Changes {
     /// Starts a change, or with `dry_run` only plans it. The same `key` gives the same change for a day.
@@ -33,13 +41,33 @@ impl Changes {
         caller: &str,
         key: Option<&str>,
     ) -> Result<Change, ChangeError> {
+        self.start_with(request, How { dry_run, caller, key: key.filter(|_| !dry_run), may_defer: false })
+            .await
+    }
+
+    /// Like [`Self::start`], but the change waits for new brokers that do not run yet, as in Zeebe. The returned moves
+    /// are then a forecast.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_or_defer(
+        &self,
+        request: &ChangeRequest,
+        dry_run: bool,
+        caller: &str,
+    ) -> Result<Change, ChangeError> {
+        let may_defer = self.topology().cluster_version >= ClusterVersion::V0_4;
+        self.start_with(request, How { dry_run, caller, key: None, may_defer }).await
+    }
+
+    async fn start_with(&self, request: &ChangeRequest, how: How<'_>) -> Result<Change, ChangeError> {
         if let Some(because) = refused_by_topology(&self.topology()) {
             return Err(ChangeError::Refused(because));
         }
         self.wait_for_joiners(request).await?;
         let mut attempt = 1;
         loop {
-            match self.try_start(request, dry_run, caller, key.filter(|_| !dry_run)).await {
+            match self.try_start(request, how).await {
                 Err(ChangeError::Store(error)) if error.is_conflict() && attempt < CHANGE_ATTEMPTS_MAX => {
                     attempt += 1
                 }
@@ -69,9 +97,7 @@ impl Changes {
     async fn try_start(
         &self,
         request: &ChangeRequest,
-        dry_run: bool,
-        caller: &str,
-        key: Option<&str>,
+        How { dry_run, caller, key, may_defer }: How<'_>,
     ) -> Result<Change, ChangeError> {
         let (ledger, now) = (&self.changes.ledger, SystemTime::now());
         // The key is read last. If another gateway gets the same request, and the map or the active change
@@ -86,7 +112,9 @@ impl Changes {
             },
         };
         let topology = self.topology();
-        let planned = || placement::plan(&stored.map, request, &facts(&topology));
+        let mut facts = facts(&topology);
+        let forecast = may_defer.then(|| deferred::as_if_joined(&stored.map, request, &mut facts)).flatten();
+        let planned = || placement::plan(forecast.as_ref().unwrap_or(&stored.map), request, &facts);
         let plan = match active {
             None => planned()?,
             // Zeebe's clients read the cluster with an empty dry run, also during a change.
@@ -117,16 +145,22 @@ impl Changes {
             return Ok(progress::at_rest(&head, &plan, ChangeStatus::Planned));
         }
         head.started_at = Some(timestamp(now));
+        let started = progress::at_rest(&head, &plan, ChangeStatus::Running);
+        let (head, plan) = match forecast {
+            Some(_) => {
+                (ChangeHead { is_deferred: true, ..head.with_plan(ChangeHead::default()) }, Vec::new())
+            }
+            None => (head, plan),
+        };
         let (active, mut batch) = ledger.begin(id, &self.name)?;
         batch.append(take_id);
-        self.changes.put(&mut batch, &head, &plan)?;
+        self.changes.put(&mut batch, &head, &plan, Expect::Absent)?;
         if let Some(key) = key {
             ledger.claim_key(&mut batch, key, id)?;
         }
         let mut next = stored.successor();
         schedule::begin(&head, &mut next);
         let version = self.maps.write(Some(&stored), next, batch).await?;
-        let started = progress::at_rest(&head, &plan, ChangeStatus::Running);
         tracing::info!(
             change = id,
             copies = head.copies,

@@ -34,14 +34,15 @@ impl ChangeStore {
         Self { ledger: Ledger { store, kind: "change" }, cached: Arc::default() }
     }
 
-    /// Adds the records of a new change.
+    /// Adds the records of a change. `expected` is about its head.
     pub(super) fn put(
         &self,
         batch: &mut Batch,
         head: &ChangeHead,
         plan: &[GroupSteps],
+        expected: Expect,
     ) -> Result<(), SystemStoreError> {
-        batch.put(&self.ledger.head_key(head.id), head, Expect::Absent)?;
+        batch.put(&self.ledger.head_key(head.id), head, expected)?;
         for (number, chunk) in plan.chunks(PLAN_CHUNK_GROUPS).enumerate() {
             batch.put(
                 &format!("{}/{number:06}", self.ledger.key("plan", head.id)),
@@ -57,6 +58,9 @@ impl ChangeStore {
     }
 
     pub(super) async fn plan(&self, head: &ChangeHead) -> Result<Arc<[GroupSteps]>, SystemStoreError> {
+        if head.is_deferred {
+            return Ok(Arc::from([]));
+        }
         let name = (head.id, head.started_at.clone());
         let cached = self.cached.lock().clone();
         if let Some((_, plan)) = cached.filter(|(of, _)| *of == name) {

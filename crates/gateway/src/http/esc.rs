@@ -6,6 +6,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::ownership::{EscError, Ownership, OwnershipRebalance, Paused};
 use evenkeel_controller::triggers::esc::{Rebalanced, Refused};
+use evenkeel_protocol::NodeId;
 
 use super::errors::esc_error;
 use super::grpc_problem::http_status;
@@ -18,6 +19,8 @@ use crate::refusals::Refusal;
 
 /// ESC's message when no broker owns too much. Callers repeat the call until they get it.
 const NOTHING_TO_MOVE: &str = "No configs found for rebalance.";
+
+const ADDED_BROKERS: &str = "Evenkeel-Added-Brokers";
 
 pub(super) fn operations() -> Vec<Operation> {
     let changes = |operation: Operation| {
@@ -44,6 +47,7 @@ pub(super) fn operations() -> Vec<Operation> {
             Rules::audited("ownership-rebalance").unless(pool_action),
         ))
         .named("escRebalance", "Evens out the records that brokers own")
+        .description("It first adds every healthy broker that is waiting, and copies replicas to it.")
         .query(
             "pool",
             string(),
@@ -51,6 +55,11 @@ pub(super) fn operations() -> Vec<Operation> {
         )
         .json::<OwnershipRebalance>(200, "The record counts by broker UUID, or that nothing had to move")
         .response_header("Location", string(), "The rebalance, if there was one")
+        .response_header(
+            ADDED_BROKERS,
+            string(),
+            "The waiting brokers that became members, comma-separated; also with 409",
+        )
         .json::<EscError>(404, "There is no such pool")
         .json::<EscError>(409, "Ownership is paused, or a failover or another rebalance is running")
         .json::<EscError>(501, "The cluster has one broker")
@@ -108,13 +117,21 @@ async fn rebalance(State(state): State<SharedState>, uri: Uri) -> Response {
             Err(status) => esc_error(http_status(&status), status.message().to_owned()),
         };
     }
-    match state.ownership.rebalance().await {
+    let before = state.topology.borrow().map.clone();
+    let response = match state.ownership.rebalance().await {
         Ok(Rebalanced::Nothing) => Json(counts(Rebalanced::Nothing)).into_response(),
         Ok(Rebalanced::Done { accounts, run }) => {
             with_location(Json(OwnershipRebalance::Moved(accounts)), run)
         }
         Err(error) => refused(&error),
-    }
+    };
+    let after = state.topology.borrow().map.clone();
+    let was_waiting = |node: &NodeId| {
+        before.as_ref().and_then(|map| map.brokers.get(node)).is_some_and(|entry| !entry.state.is_member())
+    };
+    let members = after.iter().flat_map(|map| map.members()).map(|(node, _)| node);
+    let added: Vec<String> = members.filter(was_waiting).map(|node| node.to_string()).collect();
+    ((!added.is_empty()).then(|| [(ADDED_BROKERS, added.join(","))]), response).into_response()
 }
 
 async fn set_paused(State(state): State<SharedState>, paused: bool) -> Response {

@@ -238,7 +238,7 @@ impl Call {
         let query = Query::of(&self.uri, parameters)?;
         let map = self.state.stored_map().await?;
         let request = translate(&map, query, &self.body)?;
-        let change = self.state.changes.start(&request, query.dry_run, &self.caller, None).await?;
+        let change = self.state.changes.start_or_defer(&request, query.dry_run, &self.caller).await?;
         Ok((StatusCode::ACCEPTED, subject(&change), Json(responses::plan(&map, &change))).into_response())
     }
 }

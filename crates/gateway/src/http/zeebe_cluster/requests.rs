@@ -6,6 +6,7 @@ use axum::http::Uri;
 use evenkeel_api::changes::{ChangeRequest, ReplicaMove};
 use evenkeel_api::zeebe_cluster::{ZeebeBrokerId, ZeebeBrokerIds, ZeebeJoin, ZeebePatch};
 use evenkeel_cluster::map::{ClusterMap, MemberState};
+use evenkeel_controller::changes::AWAITED_MAX;
 use evenkeel_input::parse_bool;
 use evenkeel_protocol::NodeId;
 
@@ -62,8 +63,8 @@ pub(super) fn patch(map: &ClusterMap, query: Query, body: &[u8]) -> Result<Chang
                 "brokers.count cannot be combined with brokers.add or brokers.remove; give one".into()
             );
         }
-        // One more than have joined is enough to name one that has not, however large the count is.
-        Some(count) => (0..u64::from(count)).take(map.brokers.len() + 1).collect(),
+        // Enough to be refused, however large the count is.
+        Some(count) => (0..u64::from(count)).take(map.brokers.len() + AWAITED_MAX + 1).collect(),
         None => &(&members(map) | &add) - &remove,
     };
     let request = scaled(map, &wanted, partitions.replication_factor)?;
