@@ -11,10 +11,10 @@ async def show(services: aio.Mirror) -> None:
     shown: list[bytes] = []
 
     def has_changed(services: aio.Mirror) -> bool:
-        return list(services) != shown
+        return sorted(services.snapshot()) != shown
 
     while await services.wait_for(has_changed):
-        shown = list(services)
+        shown = sorted(services.snapshot())
         print([key.decode().removeprefix("services/") for key in shown], flush=True)
 
 

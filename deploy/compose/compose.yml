@@ -10,6 +10,7 @@ x-process: &process
   image: ${EVENKEEL_IMAGE:-evenkeel:0.4.0}
   restart: unless-stopped
   read_only: true
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   networks: [cluster]

@@ -105,7 +105,7 @@ async fn commands_write_read_and_rebalance() {
     until_nothing_to_move(&cluster, &[], "nothing to move").await;
 
     cluster.stop_and_return(0).await;
-    assert!(printed(&run(&cluster, &["status"]).await).contains("1 of 3 leaders are not on their primary"));
+    assert!(printed(&run(&cluster, &["status"]).await).contains("1 of 3 leaders are not the preferred ones"));
     let status: Value =
         serde_json::from_str(&printed(&run(&cluster, &["status", "--output", "json"]).await)).unwrap();
     assert!(status.is_object());

@@ -422,7 +422,7 @@ const HOST_COMMANDS: [&str; 10] = [
 ];
 
 /// The commands in a page's `sh` blocks, without comments.
-fn shell_commands(page: &str) -> Vec<String> {
+pub fn shell_commands(page: &str) -> Vec<String> {
     let text = page_text(page).replace("\\\n", "");
     let blocks =
         parts(&text).filter(|(is_code, _)| *is_code).filter_map(|(_, part)| part.strip_prefix("sh\n"));

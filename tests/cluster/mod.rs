@@ -36,6 +36,7 @@ mod high_latency;
 mod http_errors;
 mod identity;
 mod import;
+mod installing;
 mod joining;
 mod leadership;
 mod leases;

@@ -95,7 +95,7 @@ async fn failures_have_exit_codes_and_remedies() {
     })
     .await;
     let (text, _) = operator.ends(&["partitions", "describe", &partition], 0).await;
-    assert!(text.contains("not primary") && text.contains("evenkeel rebalance --partition"), "{text}");
+    assert!(text.contains("not preferred") && text.contains("evenkeel rebalance --partition"), "{text}");
     assert_lines_up(&text);
     let misplaced = operator.json(&["partitions", "list", "--misplaced"]).await;
     assert_eq!(misplaced.as_array().map(Vec::len), Some(1), "{misplaced}");

@@ -1,5 +1,5 @@
 //! A rolling upgrade under load from an earlier release, with a rollback on the way. It follows the steps in
-//! docs/operations/upgrading.md.
+//! docs/operations/restarts.md#upgrade.
 //!
 //! The test needs a binary of that release, so `cargo test --workspace` leaves it out.
 //! `.ci/campaign upgrade` builds those of 0.1.0 and 0.3.0, and runs for each:

@@ -96,6 +96,7 @@ fn name(peer: Peer) -> &'static str {
     match peer {
         Peer::Evenkeel => "evenkeel",
         Peer::EvenkeelStreamed => "evenkeel, streamed",
+        Peer::EvenkeelEmbedded => "evenkeel, embedded",
         Peer::Etcd => "etcd",
         Peer::Nats => "NATS R3, not synced",
         Peer::NatsSynced => "NATS R3, synced",

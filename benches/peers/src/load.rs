@@ -29,6 +29,8 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(1);
 pub enum Peer {
     Evenkeel,
     EvenkeelStreamed,
+    /// With a gateway inside each broker.
+    EvenkeelEmbedded,
     Etcd,
     Nats,
     /// With `sync_interval: always`.
@@ -208,8 +210,8 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
     let (mut clusters, mut channels) = (Vec::new(), Vec::new());
     for endpoint in endpoints {
         match args.peer {
-            Peer::Evenkeel | Peer::EvenkeelStreamed => {
-                clusters.push(evenkeel::connect(&args.endpoints).await?)
+            Peer::Evenkeel | Peer::EvenkeelEmbedded | Peer::EvenkeelStreamed => {
+                clusters.push(evenkeel::connect(std::slice::from_ref(endpoint)).await?)
             }
             Peer::Etcd | Peer::Nothing => channels.push(etcd::connect(endpoint)?),
             Peer::Nats | Peer::NatsSynced => {}
@@ -220,7 +222,9 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
         let (keys, value) = (ClientKeys::new(args.keys, client), value.clone());
         let turn = client % connected;
         match args.peer {
-            Peer::Evenkeel => writers.spawn(evenkeel::write(clusters[turn].clone(), keys, value, recorder)),
+            Peer::Evenkeel | Peer::EvenkeelEmbedded => {
+                writers.spawn(evenkeel::write(clusters[turn].clone(), keys, value, recorder))
+            }
             Peer::EvenkeelStreamed => {
                 let pipeline = clusters[turn].pipeline(args.in_flight);
                 writers.spawn(evenkeel::stream(pipeline, keys, args.in_flight, value, recorder))

@@ -25,7 +25,7 @@ pub const EXIT_TRANSFERS_FAILED: u8 = 6;
 pub const EXIT_ALREADY_ACTIVE: u8 = 7;
 /// The checked object is not healthy.
 pub const EXIT_UNHEALTHY: u8 = 10;
-/// The cluster works, but not every partition is led by its primary.
+/// The cluster works, but not every partition is led by its preferred leader.
 pub const EXIT_UNBALANCED: u8 = 11;
 
 /// Every exit code, for the help.

@@ -33,7 +33,7 @@ fn cell(topology: &TopologyResponse, broker: &Broker, partition: &Partition) -> 
         return format!("quarantined ({priority})");
     }
     if partition.leader == Some(broker.node_id) {
-        let misplaced = if lead(topology, partition) == Lead::NotPrimary { " not primary" } else { "" };
+        let misplaced = if lead(topology, partition) == Lead::NotPrimary { " not preferred" } else { "" };
         return format!("LEADER ({priority}){misplaced}");
     }
     let lag = replica.lag_entries.map_or_else(|| "lag ?".to_owned(), |lag| format!("lag {lag}"));
@@ -107,7 +107,7 @@ fn by_partition<'a>(
 
 /// A row for each broker, and then the first partitions whose leader is missing or misplaced.
 fn summary(topology: &TopologyResponse) -> String {
-    let mut brokers = table(["broker", "state", "leaders", "primaries", "replicas", "max lag entries"]);
+    let mut brokers = table(["broker", "state", "leaders", "preferred for", "replicas", "max lag entries"]);
     for (broker, (node, leaders)) in topology.brokers.iter().zip(leaders_per_broker(topology)) {
         let primaries =
             topology.partitions.iter().filter(|partition| partition.primary == Some(node)).count();
@@ -133,7 +133,7 @@ fn summary(topology: &TopologyResponse) -> String {
     }
     if problems.len() > PROBLEMS_SHOWN_MAX {
         parts.push(format!(
-            "and {} more whose leader is missing or not the primary",
+            "and {} more whose leader is missing or not the preferred one",
             problems.len() - PROBLEMS_SHOWN_MAX
         ));
     }
@@ -160,7 +160,7 @@ pub fn broker_state(broker: &Broker) -> String {
 
 /// One row per replica.
 pub fn wide_table(topology: &TopologyResponse) -> Table {
-    let header = ["partition", "broker", "address", "role", "priority", "primary", "health", "term"];
+    let header = ["partition", "broker", "address", "role", "priority", "preferred", "health", "term"];
     let mut rows = table(header.into_iter().chain(["lag entries", "lag bytes", "notes"]));
     for partition in &topology.partitions {
         for broker in &topology.brokers {
@@ -176,7 +176,7 @@ pub fn wide_table(topology: &TopologyResponse) -> Table {
                 (broker.disputed_partitions.contains(&partition.partition_id), "disputed"),
                 (broker.draining, "stopping"),
                 (broker.drained, "drained"),
-                (leads && lead(topology, partition) == Lead::NotPrimary, "not primary"),
+                (leads && lead(topology, partition) == Lead::NotPrimary, "not preferred"),
             ];
             let notes: Vec<&str> = notes.into_iter().filter(|(so, _)| *so).map(|(_, note)| note).collect();
             rows.add_row([
@@ -214,13 +214,13 @@ mod tests {
     #[test]
     fn table_shows_role_priority_and_lag() {
         let expected = "\
-╭───────────┬────────────────────────┬─────────────────────┬─────────────────────╮
-│ partition ┆ broker 0               ┆ broker 1            ┆ broker 2            │
-│           ┆ h:1                    ┆ h:1                 ┆ h:1                 │
-╞═══════════╪════════════════════════╪═════════════════════╪═════════════════════╡
-│         1 ┆ LEADER (3)             ┆ follower (1) lag 10 ┆ follower (1) lag 20 │
-│         2 ┆ LEADER (1) not primary ┆ follower (3) lag 10 ┆ follower (1) lag 20 │
-╰───────────┴────────────────────────┴─────────────────────┴─────────────────────╯";
+╭───────────┬──────────────────────────┬─────────────────────┬─────────────────────╮
+│ partition ┆ broker 0                 ┆ broker 1            ┆ broker 2            │
+│           ┆ h:1                      ┆ h:1                 ┆ h:1                 │
+╞═══════════╪══════════════════════════╪═════════════════════╪═════════════════════╡
+│         1 ┆ LEADER (3)               ┆ follower (1) lag 10 ┆ follower (1) lag 20 │
+│         2 ┆ LEADER (1) not preferred ┆ follower (3) lag 10 ┆ follower (1) lag 20 │
+╰───────────┴──────────────────────────┴─────────────────────┴─────────────────────╯";
         assert_eq!(status_table(&topology(&[Some(0), Some(0)])), expected);
     }
 
@@ -236,11 +236,11 @@ mod tests {
         for broker in &mut view.brokers {
             broker.host = "evenkeel-broker-0.evenkeel-broker.production.svc.cluster.local".into();
         }
-        assert!(fitting(&view).contains("│         2 ┆ LEADER (1) not primary ┆ follower (3) lag 10 ┆"));
+        assert!(fitting(&view).contains("│         2 ┆ LEADER (1) not preferred ┆ follower (3) lag 10 ┆"));
         let last = view.brokers[2].clone();
         view.brokers.extend((3..9).map(|node_id| Broker { node_id, ..last.clone() }));
         let text = fitting(&view);
-        assert!(text.contains("2 ┆ 0: LEADER (1) not primary ┆ 1: follower (3) lag 10, 2: "), "{text}");
+        assert!(text.contains("2 ┆ 0: LEADER (1) not preferred ┆ 1: follower (3) lag 10, 2: "), "{text}");
     }
 
     #[test]

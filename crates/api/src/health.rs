@@ -113,6 +113,8 @@ impl Finding {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Assessment {
+    /// The brokers' `cluster.id`; null while it is unknown.
+    pub cluster_name: Option<String>,
     pub state: State,
     pub healthy: bool,
     /// Whether every partition has an acceptable leader.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::Dialer;
 use evenkeel_raft_storage::{DataDirectory, Offload, StateStore, Wal};
+use evenkeel_server::guest::Guest;
 use evenkeel_server::http::{Connections, bind, listen};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
@@ -31,7 +32,7 @@ use crate::membership::join::Seeds;
 use crate::metric_definitions;
 use crate::observer::Observer;
 use crate::service::grpc;
-use crate::service::monitoring::MonitoringPort;
+use crate::service::monitoring::{MonitoringPort, Port};
 
 /// Connections of other brokers, gateways and operators: a few each.
 const CONNECTIONS_MAX: usize = 4_096;
@@ -50,9 +51,10 @@ pub struct Surroundings<I> {
 }
 
 /// Runs a broker until `shutdown` resolves, then transfers its leaderships and stops. Meanwhile `progress`
-/// shows its state.
+/// shows its state. A `guest` shares the monitoring port.
 pub async fn run(
     options: Options,
+    guest: Option<Guest>,
     progress: Progress,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), BrokerError> {
@@ -101,10 +103,9 @@ pub async fn run(
         () = &mut shutdown => return Ok(()),
     };
     // Probes are served while the WAL is replayed.
+    let port = Port { listener, names: validated.names.clone(), security: security.clone(), guest };
     let monitoring = MonitoringPort::serve(
-        listener,
-        validated.names.clone(),
-        security.clone(),
+        port,
         data.clone(),
         prometheus,
         progress.clone(),

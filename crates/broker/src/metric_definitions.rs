@@ -9,6 +9,7 @@ use evenkeel_protocol::internal::v1::DiskUse;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::{ClusterVersion, NodeId, SYSTEM_GROUP};
 use evenkeel_raft_storage::{Backlog, DiskSpace};
+use evenkeel_server::recorders::{self, Server};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
@@ -131,10 +132,7 @@ pub fn install() -> Result<PrometheusHandle, BuildError> {
     }
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
-    // Only tests have a second recorder in one process; the first one stays.
-    if metrics::set_global_recorder(recorder).is_err() {
-        tracing::debug!("a metrics recorder is installed already");
-    }
+    recorders::install(Server::Broker, recorder);
     describe();
     Ok(handle)
 }

@@ -9,7 +9,7 @@ const VALUES: &str = r#"-?[0-9]{1,20}|[0-9]{1,3}\.[0-9]{1,3}|-?inf|nan|true|[0-9
 
 /// Sets a few keys the way environment variables do, and lets `judge` check the result.
 fn sets<T: Settings>(judge: impl Fn(&T)) {
-    let keys: Vec<&str> = T::DOCS.iter().map(|(key, _)| *key).collect();
+    let keys: Vec<&str> = T::docs().iter().map(|(key, _)| *key).collect();
     let chosen = proptest::collection::vec((select(keys), VALUES), 1..4);
     let no_flags = Command::new("process").args(flags::<T>()).get_matches_from(["process"]);
     let mut runner = TestRunner::new(Config { cases: 2_000, failure_persistence: None, ..Config::default() });
@@ -26,7 +26,7 @@ fn sets<T: Settings>(judge: impl Fn(&T)) {
 
 #[test]
 fn broker_settings_never_panic() {
-    sets::<evenkeel_broker::Options>(|options| drop(options.validate()));
+    sets::<crate::broker_settings::BrokerSettings>(|settings| drop(settings.clone().validate()));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! Data goes to standard output, everything else to standard error. [`evenkeel_admin::failure`] defines the
 //! exit codes.
 
+mod broker_settings;
 mod commands;
 mod flag_variables;
 mod help;
@@ -29,6 +30,7 @@ use evenkeel_devtools::{bench, demo, dev};
 use crate::commands::backup::{self, restore};
 use crate::commands::pools::{self, guard, lock};
 use crate::commands::records::{colocate, delete, get, import, list, operations, put, watch};
+use crate::commands::setup::{init, install};
 use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, kubernetes,
     ownership, partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
@@ -58,11 +60,15 @@ enum Command {
     Dev(dev::DevArgs),
     /// Kill a broker under load, rebalance, grow the cluster, and check that nothing was lost
     Demo(demo::DemoArgs),
+    /// Create a secured cluster's CA, tokens and context, and a bundle for each machine
+    Init(init::InitArgs),
+    /// Install a bundle on this machine, and start its broker with systemd
+    Install(install::InstallArgs),
     /// Run a broker; `broker rebuild` makes a stopped one recover damaged replicas from its peers
     Broker(Box<serve::BrokerArgs>),
     /// Run a gateway
     Gateway(Box<serve::ServeArgs<evenkeel_gateway::Options>>),
-    /// Show each partition's leader, primary and follower lag
+    /// Show each partition's leader, preferred leader and follower lag
     Status(status::StatusArgs),
     /// List the brokers with their address, version, state, leaders and disk
     Brokers(PrintArgs),
@@ -72,7 +78,7 @@ enum Command {
     Top(top::TopArgs),
     /// List and describe partitions, and transfer a partition's leadership
     Partitions(partitions::PartitionsArgs),
-    /// Move leaders back to their primaries; exits 6 if some transfers failed, 7 if a rebalance is already
+    /// Move leadership back to the preferred leaders; exits 6 if some transfers failed, 7 if a rebalance is already
     /// running
     Rebalance(rebalance::RebalanceArgs),
     /// Move all leaderships off a broker and keep it from leading; exits like rebalance
@@ -280,6 +286,8 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
     match command {
         Command::Dev(args) => dev::run(args, connection).await,
         Command::Demo(args) => demo::run(args).await,
+        Command::Init(args) => init::run(&args),
+        Command::Install(args) => install::run(&args),
         Command::Broker(args) => serve::broker(*args).await,
         Command::Gateway(args) => serve::gateway(*args).await,
         Command::Put(args) => put::run(args, connection).await,

@@ -7,6 +7,8 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_settings::{Loaded, Settings, SettingsArgs, Warning, environment};
 
+use crate::broker_settings::BrokerSettings;
+
 /// Variables that the command line reads, apart from those of the connection and `EVENKEEL_CLI_…`. A server's
 /// container often has them for its hooks and probes.
 const COMMAND_VARIABLES: [&str; 4] =
@@ -41,7 +43,7 @@ pub fn load_and_warn<T: Settings>(flags: &SettingsArgs<T>, file: Option<&Path>) 
 fn servers_with(variable: &str) -> Option<&'static str> {
     let has =
         |keys: &[(&str, &str)]| keys.iter().any(|(key, _)| evenkeel_settings::variable_of(key) == variable);
-    [("brokers", evenkeel_broker::Options::DOCS), ("gateways", evenkeel_gateway::Options::DOCS)]
+    [("brokers", BrokerSettings::docs()), ("gateways", evenkeel_gateway::Options::DOCS)]
         .into_iter()
         .find_map(|(servers, keys)| has(keys).then_some(servers))
 }

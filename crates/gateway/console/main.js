@@ -137,6 +137,7 @@ document.addEventListener("visibilitychange", () => document.visibilityState ===
 subscribe((what, partitions) => {
   page?.update?.(what, partitions);
   if (cluster.view === null) return;
+  document.getElementById("cluster-name").textContent = cluster.view.health.clusterName ?? "";
   const said = overview.spokenVerdict();
   if (spoken !== null && spoken !== said) announce(said);
   spoken = said;

@@ -129,6 +129,7 @@ export function dialog(title, fillIn) {
   const body = h("div", { class: "dialog-body" });
   const element = h("dialog", { "aria-labelledby": "dialog-title" },
     h("div", { class: "dialog-head" }, h("h2", { id: "dialog-title" }, title),
+      h("span", { class: "caller" }, document.getElementById("cluster-name").textContent),
       h("button", { type: "button", class: "quiet", onclick: close, "aria-label": "Close" }, "✕")), body);
   element.addEventListener("close", () => element.remove());
   document.body.append(element);

@@ -97,7 +97,11 @@ function membersTable(pool, highlighted, highlight) {
 }
 
 function failingShards({ failing }) {
-  const columns = [{ title: "Shard", n: true }, { title: "Failures", n: true }, { title: "Last error", class: "text" }];
+  const columns = [
+    { title: "Shard", n: true },
+    { title: "Failures", n: true },
+    { title: "Last error", class: "text" },
+  ];
   const rows = failing.map(({ shard, failures, error }) => [`${shard}`, count(failures), h("bdi", null, error)]);
   return [h("h2", null, "Failing shards"), table("Shards that members could not load", columns, rows, "")];
 }
@@ -127,7 +131,7 @@ export function showPool(content, name) {
         h("label", { for: "shard" }, "Look up shard"),
         h("input", { ...input, oninput: (event) => seek(event.target.value) }),
         h("span", { id: "owner", class: "text", role: "status" }, ownerOf(pool, sought)),
- sought !== "" && moveButton(pool, Number(sought)),
+        sought !== "" && moveButton(pool, Number(sought)),
       ),
       pool.unowned > 0 && h("p", { id: "unowned" }, `Without an owner: ${ranges(unownedShards(pool))}.`),
     ];
@@ -142,8 +146,8 @@ export function showPool(content, name) {
     ),
     h("div", null, pool.shards > 0 && ownership(pool)),
     h("div", { id: "failing" }, pool.failing.length > 0 && failingShards(pool)),
-h("h2", null, "Members"),
-h("div", { class: "tools" }, pool.shards > 1 && rebalanceButton(pool)),
+    h("h2", null, "Members"),
+    h("div", { class: "tools" }, pool.shards > 1 && rebalanceButton(pool)),
     h("div", { id: "members" }, membersTable(pool, highlighted, highlight)),
   ];
   const draw = () => {

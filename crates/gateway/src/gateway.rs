@@ -5,11 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use evenkeel_protocol::Dialer;
+use evenkeel_server::guest::{Guest, Offer};
 use evenkeel_server::http::Connections;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::{Security, may_be_replaced};
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic_health::server::HealthReporter;
@@ -17,7 +20,7 @@ use tonic_health::server::HealthReporter;
 use crate::control_plane::ControlPlane;
 use crate::grpc_server;
 use crate::health::report_health;
-use crate::http::{api_routes, monitoring_routes};
+use crate::http::{HttpState, api_routes, monitoring_routes};
 use crate::memory::Memory;
 use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};
@@ -25,6 +28,9 @@ use crate::wiring::Wired;
 
 /// How long requests in flight may take once the gateway has been asked to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An embedded gateway leaves the other parts of the memory to its broker.
+const EMBEDDED_MEMORY_PARTS: u64 = 4;
 
 /// Why a gateway did not start, or why it ended.
 #[derive(Debug, thiserror::Error)]
@@ -87,13 +93,18 @@ pub struct Addresses {
     pub monitoring: SocketAddr,
 }
 
+enum Monitoring {
+    Own(TcpListener),
+    OfBroker(Guest),
+}
+
 /// A gateway whose listeners are bound.
 pub struct Gateway {
     options: Options,
     security: Security,
     grpc: TcpListener,
     api: TcpListener,
-    monitoring: TcpListener,
+    monitoring: Monitoring,
     addresses: Addresses,
     progress: Progress,
 }
@@ -128,12 +139,36 @@ pub async fn run(
     served
 }
 
+/// Like [`run`], inside a broker, which serves the monitoring port and sends the traces.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_embedded(
+    mut options: Options,
+    guest: Guest,
+    progress: Progress,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), GatewayError> {
+    options.validate()?;
+    if let (None, Some(limit)) =
+        (options.memory_bytes_max(), evenkeel_server::process_metrics::memory_limit())
+    {
+        let share = (limit / EMBEDDED_MEMORY_PARTS).max(Memory::needed(options.message_bytes_max()));
+        options.limits.memory_bytes_max = i64::try_from(share).unwrap_or(i64::MAX);
+    }
+    Gateway { progress, ..Gateway::bind_as(options, Some(guest)).await? }.serve(shutdown).await
+}
+
 impl Gateway {
     /// Checks the options and binds all listeners.
     ///
     /// # Errors
     /// If the options cannot work or a listener cannot be bound.
     pub async fn bind(options: Options) -> Result<Self, GatewayError> {
+        Self::bind_as(options, None).await
+    }
+
+    async fn bind_as(options: Options, guest: Option<Guest>) -> Result<Self, GatewayError> {
         options.validate()?;
         let security = options.read_files()?;
         if let Some(unused) = options.without_effect() {
@@ -142,8 +177,16 @@ impl Gateway {
         let network = &options.network;
         let (grpc, grpc_at) = listen("network.port", &network.host, network.port).await?;
         let (api, api_at) = listen("network.api_port", &network.host, network.api_port).await?;
-        let (monitoring, monitoring_at) =
-            listen("network.monitoring_port", &network.host, network.monitoring_port).await?;
+        let (monitoring, monitoring_at) = match guest {
+            Some(guest) => {
+                (Monitoring::OfBroker(guest), SocketAddr::new(api_at.ip(), network.monitoring_port))
+            }
+            None => {
+                let (listener, address) =
+                    listen("network.monitoring_port", &network.host, network.monitoring_port).await?;
+                (Monitoring::Own(listener), address)
+            }
+        };
         tracing::info!("gRPC listens on {grpc_at}");
         tracing::info!("HTTP API listens on {api_at}");
         tracing::info!("monitoring listens on {monitoring_at}");
@@ -207,8 +250,15 @@ impl Gateway {
         serving.spawn(grpc);
         serving.spawn_on(http(api, api_routes(wired.http.clone()), &stopping).map(Ok), &control);
         let stop_monitoring = CancellationToken::new();
-        let monitoring =
-            control.spawn(http(monitoring, monitoring_routes(wired.http.clone()), &stop_monitoring));
+        let monitoring = match monitoring {
+            Monitoring::Own(listener) => {
+                Some(control.spawn(http(listener, monitoring_routes(wired.http.clone()), &stop_monitoring)))
+            }
+            Monitoring::OfBroker(guest) => {
+                guest.offer(offer(wired.http.clone(), control.clone()));
+                None
+            }
+        };
 
         progress.start();
         let failed = tokio::select! {
@@ -230,12 +280,22 @@ impl Gateway {
     }
 }
 
+fn offer(state: HttpState, runtime: Handle) -> Offer {
+    let prometheus = state.prometheus.clone();
+    Offer {
+        routes: monitoring_routes(state.clone()),
+        runtime,
+        metrics: Box::new(move || metric_definitions::render(&prometheus)),
+        is_ready: Box::new(move || state.readiness().is_up()),
+    }
+}
+
 /// The running servers, each with the token that stops it.
 struct Servers {
     /// gRPC and the HTTP API.
     serving: JoinSet<Result<(), tonic::transport::Error>>,
     stopping: CancellationToken,
-    monitoring: JoinHandle<()>,
+    monitoring: Option<JoinHandle<()>>,
     stop_monitoring: CancellationToken,
 }
 
@@ -254,7 +314,7 @@ impl Servers {
             wired.http.audit.flush().await;
             self.stop_monitoring.cancel();
             // It could fail only by a panic, which has been reported.
-            let _ = self.monitoring.await;
+            let _ = OptionFuture::from(self.monitoring).await;
             outcome
         };
         let outcome = tokio::time::timeout(SHUTDOWN_TIMEOUT, finished).await.unwrap_or_else(|_| {

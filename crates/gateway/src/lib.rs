@@ -45,10 +45,10 @@ mod verify;
 mod wiring;
 
 pub use evenkeel_controller::planner;
-pub use gateway::{Addresses, Gateway, GatewayError, run};
+pub use gateway::{Addresses, Gateway, GatewayError, run, run_embedded};
 pub use metric_definitions::{RecorderError, install_recorder};
 pub use options::{
-    ClusterOptions, Contact, LimitOptions, Limits, NetworkOptions, Options, OptionsError, RoutingOptions,
-    WRITE_BYTES_MAX,
+    ClusterOptions, Contact, LimitOptions, Limits, NetworkOptions, Options, OptionsError, RebalanceOptions,
+    RoutingOptions, WRITE_BYTES_MAX,
 };
 pub use wiring::InProcess;

@@ -7,6 +7,7 @@ use evenkeel_api::Open;
 use evenkeel_api::health::{Assessment, FindingKind};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_server::recorders::{self, Server};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tonic::Code;
@@ -27,7 +28,7 @@ evenkeel_protocol::metric_table! {
         "Writes that were refused because their shard had passed to another owner";
     gauge PARTITION_BALANCED = "evenkeel_partition_balanced",
         "1 when the partition is led by its preferred leader, or by anybody where priorities do not decide or \
-         rebalance.policy is not primary; else 0";
+         rebalance.policy is not preferred; else 0";
     gauge PARTITION_LEADER = "evenkeel_partition_leader", "Node id of the partition's leader; -1 while it has none";
     gauge PARTITION_WORK = "evenkeel_partition_work",
         "The partition's load per second, averaged over 30 s: a read counts 1, a write 2, and every 4 KiB another 1; \
@@ -57,13 +58,13 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The metrics recorder could not be set up.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("metrics recorder: {0}; let one component of the process install it")]
+#[error("metrics recorder: {0}; this build is broken, report it")]
 pub struct RecorderError(String);
 
 /// Installs the process's metrics recorder, once. Later calls return the same handle.
 ///
 /// # Errors
-/// If something else has installed a recorder before.
+/// If a histogram has no buckets.
 pub fn install_recorder() -> Result<PrometheusHandle, RecorderError> {
     static INSTALLED: OnceLock<Result<PrometheusHandle, RecorderError>> = OnceLock::new();
     INSTALLED.get_or_init(|| install().map_err(|error| RecorderError(error.to_string()))).clone()
@@ -74,7 +75,9 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
     for &(name, buckets) in BUCKETS.iter().chain(evenkeel_controller::HISTOGRAM_BUCKETS) {
         builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), buckets)?;
     }
-    let handle = builder.install_recorder()?;
+    let recorder = builder.build_recorder();
+    let handle = recorder.handle();
+    recorders::install(Server::Gateway, recorder);
     evenkeel_controller::register_metrics();
     describe_all();
     // Created at the start, so that a rate over it begins at 0.

@@ -34,8 +34,17 @@ pub(crate) fn read(path: &Path, is_section: impl Fn(&str) -> bool) -> Result<Vec
         if is_yaml(&text) {
             return SettingsError::Yaml(shell_word(path.as_os_str().as_encoded_bytes()));
         }
-        let origin = origin(error.span().map_or(0, |span| span.start));
-        SettingsError::Syntax { origin, problem: one_line(error.message()) }
+        let at = error.span().map_or(0, |span| span.start);
+        let line = text.split('\n').nth(breaks.partition_point(|end| *end < at)).unwrap_or_default();
+        // Text that is copied from a web page has them, and they cannot be seen.
+        let problem = match line.chars().find(|c| c.is_whitespace() && !c.is_ascii() || *c == '\u{200b}') {
+            Some(space) => format!(
+                "it has a no-break or other special space (U+{:04X}), where TOML takes only a plain one",
+                u32::from(space)
+            ),
+            None => one_line(error.message()),
+        };
+        SettingsError::Syntax { origin: origin(at), problem }
     };
     let values: Value = toml::from_str(&text).map_err(|error| syntax(&error))?;
     let spans = DeTable::parse(&text).map_err(|error| syntax(&error))?;
@@ -76,5 +85,18 @@ fn walk(
                 entries.push(Entry { path, value: value.clone(), origin });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_no_break_space_is_named() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "[a]\nb\u{a0}= 1\n").unwrap();
+        let error = read(file.path(), |_| true).unwrap_err().to_string();
+        assert!(error.contains("no-break") && error.contains("U+00A0"), "{error}");
     }
 }

@@ -118,9 +118,9 @@ pub fn check_docs<T: Settings>() -> Result<(), DocsError> {
 pub(crate) fn keys<T: Settings>() -> Result<Vec<Key>, DocsError> {
     let default = Table::try_from(T::default()).map_err(|error| DocsError::Default(error.to_string()))?;
     let mut values = flatten(&default);
-    let mut keys = Vec::with_capacity(T::DOCS.len());
+    let mut keys = Vec::with_capacity(T::docs().len());
     let mut variables = BTreeMap::new();
-    for &(path, doc) in T::DOCS {
+    for &(path, doc) in T::docs() {
         let default = values.remove(path).ok_or(DocsError::NoSuchKey(path))?;
         let kind = kind_of(&default, T::TABLE_LISTS.contains(&path));
         let key = Key { path, doc, kind, default };

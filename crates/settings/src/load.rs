@@ -60,7 +60,7 @@ pub fn load_with_warnings<T: Settings>(
     if let Some(path) = file {
         layers.extend(from_file(path, &known)?);
     }
-    layers.extend(from_environment(&env, &known, &mut warnings)?);
+    layers.extend(from_environment::<T>(&env, &known, &mut warnings)?);
     layers.extend(from_flags(matches, &known)?);
 
     let defaults =
@@ -112,13 +112,14 @@ fn from_file<'a>(path: &Path, known: &'a [Key]) -> Result<Vec<Given<'a>>, Settin
         .collect()
 }
 
-fn from_environment<'a>(
+fn from_environment<'a, T: Settings>(
     env: &[(String, String)],
     known: &'a [Key],
     warnings: &mut Vec<Warning>,
 ) -> Result<Vec<Given<'a>>, SettingsError> {
     let prefixes: BTreeSet<String> = sections(known)
         .iter()
+        .filter(|section| !T::LATER_SECTIONS.contains(section))
         .map(|section| format!("{ENV_PREFIX}{}_", section.replace('.', "_").to_uppercase()))
         .collect();
     let mut layer = Vec::new();

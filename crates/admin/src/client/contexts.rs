@@ -174,15 +174,17 @@ impl Connection {
         }
         let is_typed = matches.value_source("context") == Some(ValueSource::CommandLine);
         let least = if is_typed { ValueSource::CommandLine } else { ValueSource::EnvVariable };
-        self.fill_from(&context, is_typed, |id| matches.value_source(id) >= Some(least));
+        let applies = self.fill_from(&context, is_typed, |id| matches.value_source(id) >= Some(least));
+        self.context = applies.then_some(name);
         Ok(self)
     }
 
-    fn fill_from(&mut self, context: &Context, is_typed: bool, is_given: impl Fn(&str) -> bool) {
+    /// Returns whether the context applies.
+    fn fill_from(&mut self, context: &Context, is_typed: bool, is_given: impl Fn(&str) -> bool) -> bool {
         let gateway_is_given = is_given("gateway");
         let is_its_own = self.gateway.iter().all(|gateway| context.gateway.contains(gateway));
         if gateway_is_given && !is_its_own && !is_typed {
-            return;
+            return false;
         }
         if !gateway_is_given {
             self.gateway.clone_from(&context.gateway);
@@ -211,6 +213,7 @@ impl Connection {
                 own.clone_from(named);
             }
         }
+        true
     }
 }
 

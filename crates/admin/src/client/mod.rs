@@ -1,6 +1,6 @@
 //! How to reach a cluster: connection options, contexts, and clients of its HTTP ports.
 
-mod address;
+pub mod address;
 mod changes_api;
 pub mod cluster_api;
 pub mod connection;

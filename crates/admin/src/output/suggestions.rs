@@ -8,7 +8,9 @@ use std::sync::OnceLock;
 use evenkeel_input::shell_word;
 
 /// Commands that do not connect to a cluster, by their first words.
-const LOCAL_COMMANDS: [&str; 15] = [
+const LOCAL_COMMANDS: [&str; 17] = [
+    "init",
+    "install",
     "dev",
     "demo",
     "broker",

@@ -90,7 +90,7 @@ pub fn plan_table(plan: &Run, output: Output) -> Table {
     if output == Output::Wide {
         return wide_plan_table(plan);
     }
-    let mut rows = table(["partition", "leader now", "should lead", "decision", "why"]);
+    let mut rows = table(["partition", "leader now", "target", "decision", "why"]);
     for partition in &plan.partitions {
         // The detail of a move repeats the other columns.
         let of_move = partition.reason.as_deref().filter(|_| partition.result.is_none());
@@ -106,7 +106,7 @@ pub fn plan_table(plan: &Run, output: Output) -> Table {
 }
 
 fn wide_plan_table(plan: &Run) -> Table {
-    let header = ["partition", "leader now", "should lead", "lag entries", "lag bytes", "decision"];
+    let header = ["partition", "leader now", "target", "lag entries", "lag bytes", "decision"];
     let mut rows = table(header.into_iter().chain(["reason", "detail"]));
     let lag = |lag: Option<u64>| lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string());
     for partition in &plan.partitions {
@@ -251,7 +251,7 @@ pub fn outcome_sentence(run: &Run) -> String {
     let failed = run.failed().count();
     let ended =
         run.result.as_ref().map_or_else(|| "ended".to_owned(), |result| result.to_string().to_lowercase());
-    format!("rebalance {id} {ended}: {failed} of its {all} partitions did not reach their desired leader")
+    format!("rebalance {id} {ended}: {failed} of its {all} partitions did not reach their target")
 }
 
 /// The leaderless partitions that a running rebalance is waiting for.
@@ -383,7 +383,7 @@ mod tests {
         assert_eq!(run_table(&run()).to_string(), expected);
         assert_eq!(
             outcome_sentence(&run()),
-            "rebalance 7 failed: 3 of its 4 partitions did not reach their desired leader"
+            "rebalance 7 failed: 3 of its 4 partitions did not reach their target"
         );
         let idle = Run { result: Some(RunResult::Completed.into()), partitions: Vec::new(), ..run() };
         let sentence = "balanced: nothing to move (rebalance 7)";
@@ -474,22 +474,22 @@ mod tests {
     #[test]
     fn plan_shows_decisions_and_command() {
         let expected = "\
-╭───────────┬────────────┬─────────────┬───────────┬──────────────────────────────╮
-│ partition ┆ leader now ┆ should lead ┆ decision  ┆ why                          │
-╞═══════════╪════════════╪═════════════╪═══════════╪══════════════════════════════╡
-│ 1         ┆ 0          ┆ 1           ┆ move to 2 ┆ PRIMARY_LAGGING              │
-│ 2         ┆ 0          ┆ 0           ┆ stay      ┆ broker 0 leads it, as wanted │
-│ 3         ┆ -          ┆ 2           ┆ skip      ┆ NO_LEADER                    │
-╰───────────┴────────────┴─────────────┴───────────┴──────────────────────────────╯";
+╭───────────┬────────────┬────────┬───────────┬──────────────────────────────╮
+│ partition ┆ leader now ┆ target ┆ decision  ┆ why                          │
+╞═══════════╪════════════╪════════╪═══════════╪══════════════════════════════╡
+│ 1         ┆ 0          ┆ 1      ┆ move to 2 ┆ PRIMARY_LAGGING              │
+│ 2         ┆ 0          ┆ 0      ┆ stay      ┆ broker 0 leads it, as wanted │
+│ 3         ┆ -          ┆ 2      ┆ skip      ┆ NO_LEADER                    │
+╰───────────┴────────────┴────────┴───────────┴──────────────────────────────╯";
         assert_eq!(plan_table(&plan(), Output::Table).to_string(), expected);
         let expected = "\
-╭───────────┬────────────┬─────────────┬─────────────┬───────────┬───────────┬─────────────────┬──────────────────────────────╮
-│ partition ┆ leader now ┆ should lead ┆ lag entries ┆ lag bytes ┆ decision  ┆ reason          ┆ detail                       │
-╞═══════════╪════════════╪═════════════╪═════════════╪═══════════╪═══════════╪═════════════════╪══════════════════════════════╡
-│ 1         ┆ 0          ┆ 1           ┆ 12          ┆ 3400      ┆ move to 2 ┆ PRIMARY_LAGGING ┆ broker 1 lacks too much      │
-│ 2         ┆ 0          ┆ 0           ┆ ?           ┆ ?         ┆ stay      ┆ ALREADY_LEADER  ┆ broker 0 leads it, as wanted │
-│ 3         ┆ -          ┆ 2           ┆ ?           ┆ ?         ┆ skip      ┆ NO_LEADER       ┆                              │
-╰───────────┴────────────┴─────────────┴─────────────┴───────────┴───────────┴─────────────────┴──────────────────────────────╯";
+╭───────────┬────────────┬────────┬─────────────┬───────────┬───────────┬─────────────────┬──────────────────────────────╮
+│ partition ┆ leader now ┆ target ┆ lag entries ┆ lag bytes ┆ decision  ┆ reason          ┆ detail                       │
+╞═══════════╪════════════╪════════╪═════════════╪═══════════╪═══════════╪═════════════════╪══════════════════════════════╡
+│ 1         ┆ 0          ┆ 1      ┆ 12          ┆ 3400      ┆ move to 2 ┆ PRIMARY_LAGGING ┆ broker 1 lacks too much      │
+│ 2         ┆ 0          ┆ 0      ┆ ?           ┆ ?         ┆ stay      ┆ ALREADY_LEADER  ┆ broker 0 leads it, as wanted │
+│ 3         ┆ -          ┆ 2      ┆ ?           ┆ ?         ┆ skip      ┆ NO_LEADER       ┆                              │
+╰───────────┴────────────┴────────┴─────────────┴───────────┴───────────┴─────────────────┴──────────────────────────────╯";
         assert_eq!(plan_table(&plan(), Output::Wide).to_string(), expected);
         let request = RebalanceRequest {
             policy: Some(Policy::Records),

@@ -86,6 +86,15 @@ pub struct ClusterOptions {
     pub given: BTreeSet<&'static str>,
 }
 
+impl ClusterOptions {
+    /// See [`Settings::note_given`].
+    pub fn note_given(&mut self, key: &'static str) {
+        if !self.join.is_empty() {
+            self.given.insert(key);
+        }
+    }
+}
+
 impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
@@ -468,9 +477,7 @@ impl Settings for Options {
     const TABLE_LISTS: &'static [&'static str] = &["partitioning.fixed", "exporters"];
 
     fn note_given(&mut self, key: &'static str) {
-        if !self.cluster.join.is_empty() {
-            self.cluster.given.insert(key);
-        }
+        self.cluster.note_given(key);
     }
 }
 

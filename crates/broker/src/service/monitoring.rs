@@ -12,6 +12,7 @@ use axum::routing::get;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
 use evenkeel_raft_storage::DataDirectory;
+use evenkeel_server::guest::{self, Guest};
 use evenkeel_server::http::{
     Health, HostNames, IntentPolicy, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors,
     with_intent_check,
@@ -44,6 +45,15 @@ struct Monitoring {
     lag_bytes_max: u64,
     /// Whether every replica has caught up at least once since this start.
     recovered: Arc<AtomicBool>,
+    guest: Option<Guest>,
+}
+
+/// Where the monitoring port listens, and for whom.
+pub struct Port {
+    pub listener: TcpListener,
+    pub names: HostNames,
+    pub security: Security,
+    pub guest: Option<Guest>,
 }
 
 /// The monitoring port. It serves until it is dropped or stopped.
@@ -57,9 +67,7 @@ pub struct MonitoringPort {
 impl MonitoringPort {
     /// Starts serving. Until the replicas run, it reports only that the broker is starting.
     pub fn serve(
-        listener: TcpListener,
-        names: HostNames,
-        security: Security,
+        Port { listener, names, security, guest }: Port,
         data: Arc<DataDirectory>,
         prometheus: PrometheusHandle,
         progress: Progress,
@@ -73,9 +81,11 @@ impl MonitoringPort {
             progress,
             lag_bytes_max,
             recovered: Arc::default(),
+            guest: guest.clone(),
         };
+        let endpoints: Vec<&str> = guest.iter().flat_map(|_| guest::ENDPOINTS).chain(ACTUATOR).collect();
         let routes = Router::new()
-            .route("/actuator", get(async || actuator_links(&ACTUATOR)))
+            .route("/actuator", get(async move || actuator_links(&endpoints)))
             .route("/actuator/prometheus", get(metrics))
             .route("/metrics", get(metrics))
             .route("/actuator/restart-risk", get(restart_risk))
@@ -91,6 +101,10 @@ impl MonitoringPort {
             error,
         )
         .with_state(state);
+        let routes = match guest {
+            Some(guest) => guest.before(routes),
+            None => routes,
+        };
         let mut server = JoinSet::new();
         let stopped = stop.clone().cancelled_owned();
         server.spawn(async move {
@@ -170,6 +184,7 @@ impl Monitoring {
         if let Some(running) = self.running.get() {
             text = running.status.without_removed(text);
         }
+        text.extend(self.guest.iter().map(Guest::metrics));
         text + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
     }
 }
@@ -238,7 +253,11 @@ impl Monitoring {
     fn with_lifecycle(&self, health: Health) -> Health {
         let stopping =
             self.running.get().is_some_and(|running| running.status.subscribe().borrow().head.draining);
-        health.with("lifecycle", !stopping, json!({ "stopping": stopping }))
+        let health = health.with("lifecycle", !stopping, json!({ "stopping": stopping }));
+        match &self.guest {
+            Some(guest) => health.with("gateway", guest.is_ready(), json!({})),
+            None => health,
+        }
     }
 
     /// How many replicas there are, how many have stopped, and how many know no leader.

@@ -22,7 +22,7 @@ const HEADER: [&str; 13] = [
     "records",
     "changes",
     "WAL",
-    "primaries",
+    "preferred for",
     "replicas",
     "records led",
 ];

@@ -174,7 +174,7 @@ impl<'a> Ca<'a> {
 }
 
 /// Writes a file that has these permissions from its first byte on. An existing one is replaced.
-pub fn write_new(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
+pub fn write_new(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> std::io::Result<()> {
     let removed = std::fs::remove_file(path);
     if let Err(error) = removed
         && error.kind() != std::io::ErrorKind::NotFound
@@ -182,7 +182,7 @@ pub fn write_new(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
         return Err(error);
     }
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    file.write_all(text.as_bytes())?;
+    file.write_all(content.as_ref())?;
     file.sync_all()
 }
 

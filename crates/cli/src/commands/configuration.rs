@@ -13,6 +13,7 @@ use evenkeel_settings::zeebe::{self, Conversion};
 use evenkeel_settings::{FILE_BYTES_MAX, Settings, SettingsArgs, environment, render};
 use serde_json::json;
 
+use crate::broker_settings::BrokerSettings;
 use crate::server_settings::load_and_warn;
 
 #[derive(Args, Debug)]
@@ -54,7 +55,7 @@ struct ServerArgs {
 #[derive(Debug, Subcommand)]
 enum Server {
     /// A broker's settings
-    Broker(Sources<evenkeel_broker::Options>),
+    Broker(Sources<BrokerSettings>),
     /// A gateway's settings
     Gateway(Sources<evenkeel_gateway::Options>),
 }
@@ -86,9 +87,7 @@ pub fn run(args: &ConfigArgs) -> Result<(), Failure> {
             rendered(&sources.load()?, sources.output)
         }
         Action::Validate(ServerArgs { server: Server::Broker(sources) }) => {
-            let options = sources.load()?;
-            let result = options.validate().and_then(|validated| options.read_files(&validated));
-            report_validation("broker", result.map(drop), sources.output)
+            report_validation("broker", sources.load()?.check(), sources.output)
         }
         Action::Validate(ServerArgs { server: Server::Gateway(sources) }) => {
             let options = sources.load()?;
@@ -144,7 +143,9 @@ fn convert(args: &ConvertArgs) -> Result<(), Failure> {
 
 fn check_converted(conversion: &Conversion, server: zeebe::Server) -> Result<(), Box<dyn std::error::Error>> {
     match server {
-        zeebe::Server::Broker => drop(conversion.load::<evenkeel_broker::Options>()?.validate()?),
+        zeebe::Server::Broker => {
+            drop(conversion.load::<BrokerSettings>()?.validate().map_err(|failure| failure.message)?)
+        }
         zeebe::Server::Gateway => conversion.load::<evenkeel_gateway::Options>()?.validate()?,
     }
     Ok(())

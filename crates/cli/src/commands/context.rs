@@ -111,7 +111,7 @@ fn add(args: &AddArgs, connection: &Connection, mut contexts: Contexts, path: &P
 }
 
 /// Warns of variables that override the selected context.
-fn warn_of_overrides() {
+pub(super) fn warn_of_overrides() {
     let set = Connection::variables_set();
     if !set.is_empty() {
         note(format_args!("variables override contexts: `unset {}`", set.join(" ")));

@@ -11,7 +11,7 @@ use evenkeel_cluster::health::{Assessment, State};
 use serde_json::json;
 
 use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
-use crate::commands::view::fetch_settled_view;
+use crate::commands::view::{cluster_label, fetch_settled_view};
 
 #[derive(Args, Debug)]
 pub struct HealthArgs {
@@ -36,7 +36,16 @@ pub async fn run(args: HealthArgs, connection: &Connection) -> Result<(), Failur
     };
     match poll_until(args.wait_healthy.then_some(args.timeout), ask, awaited).await {
         Ok(found) => {
-            args.output.show(|| to_text(&found), || json!(found))?;
+            args.output.show(
+                || {
+                    format!(
+                        "{}\n{}",
+                        to_text(&found),
+                        cluster_label(found.cluster_name.as_deref(), connection)
+                    )
+                },
+                || json!(found),
+            )?;
             objection(&args, &found).map_or(Ok(()), |objection| Err(ended(&args, objection)))
         }
         Err(failure) if failure.is_transient() => Err(ended(&args, failure)),

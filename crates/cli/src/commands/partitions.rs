@@ -25,7 +25,7 @@ pub struct PartitionsArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the partitions with their leader, primary and active replicas
+    /// List the partitions with their leader, preferred leader and active replicas
     #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Show one partition, its replicas, and any remedy
@@ -36,7 +36,7 @@ enum Action {
 
 #[derive(Args, Debug)]
 struct ListArgs {
-    /// Only partitions without a leader, or not led by their primary
+    /// Only partitions without a leader, or not led by the preferred one
     #[arg(long)]
     misplaced: bool,
     /// Output format
@@ -93,15 +93,16 @@ fn list(args: &ListArgs, view: &ClusterView) -> Result<(), Failure> {
 /// Where its leader is, in two words.
 fn leader_position(topology: &TopologyResponse, partition: &Partition) -> &'static str {
     match lead(topology, partition) {
-        Lead::Primary => "on primary",
+        Lead::Primary => "preferred",
         Lead::Any => "any replica",
-        Lead::NotPrimary => "not primary",
+        Lead::NotPrimary => "not preferred",
         Lead::Nobody => "NO LEADER",
     }
 }
 
 fn list_table(topology: &TopologyResponse, partitions: &[&Partition]) -> Table {
-    let mut rows = table(["partition", "leader", "primary", "leader is", "term", "active", "max lag bytes"]);
+    let mut rows =
+        table(["partition", "leader", "preferred", "leader is", "term", "active", "max lag bytes"]);
     let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for partition in partitions {
         let (active, all) = active_replicas(topology, partition);
@@ -176,7 +177,7 @@ fn description(ClusterView { topology, intent, .. }: &ClusterView, partition: &P
         String::new()
     };
     format!(
-        "partition  {id}\nleader     {} ({})\nprimary    {}\nterm       {}\nquorum     {active} of {all} replicas active, \
+        "partition  {id}\nleader     {} ({})\npreferred  {}\nterm       {}\nquorum     {active} of {all} replicas active, \
          {spare}\n{rows}{next}",
         broker(partition.leader),
         leader_position(topology, partition),
@@ -216,13 +217,13 @@ mod tests {
         let view = topology(&[Some(0), Some(0), None]);
         let all: Vec<&Partition> = view.partitions.iter().collect();
         let expected = "\
-╭───────────┬────────┬─────────┬─────────────┬──────┬────────┬───────────────╮
-│ partition ┆ leader ┆ primary ┆ leader is   ┆ term ┆ active ┆ max lag bytes │
-╞═══════════╪════════╪═════════╪═════════════╪══════╪════════╪═══════════════╡
-│         1 ┆      0 ┆       0 ┆ on primary  ┆    1 ┆    3/3 ┆          2000 │
-│         2 ┆      0 ┆       1 ┆ not primary ┆    1 ┆    3/3 ┆          2000 │
-│         3 ┆      - ┆       2 ┆ NO LEADER   ┆    1 ┆    3/3 ┆          2000 │
-╰───────────┴────────┴─────────┴─────────────┴──────┴────────┴───────────────╯";
+╭───────────┬────────┬───────────┬───────────────┬──────┬────────┬───────────────╮
+│ partition ┆ leader ┆ preferred ┆ leader is     ┆ term ┆ active ┆ max lag bytes │
+╞═══════════╪════════╪═══════════╪═══════════════╪══════╪════════╪═══════════════╡
+│         1 ┆      0 ┆         0 ┆ preferred     ┆    1 ┆    3/3 ┆          2000 │
+│         2 ┆      0 ┆         1 ┆ not preferred ┆    1 ┆    3/3 ┆          2000 │
+│         3 ┆      - ┆         2 ┆ NO LEADER     ┆    1 ┆    3/3 ┆          2000 │
+╰───────────┴────────┴───────────┴───────────────┴──────┴────────┴───────────────╯";
         assert_eq!(list_table(&view, &all).unwrapped(), expected);
     }
 
@@ -231,7 +232,7 @@ mod tests {
         let view_of = |topology| ClusterView::new(topology, Intent::default());
         let view = topology(&[Some(0), Some(0), Some(2)]);
         let text = description(&view_of(view.clone()), &view.partitions[1]);
-        assert!(text.contains("leader     broker 0 (not primary)\nprimary    broker 1"), "{text}");
+        assert!(text.contains("leader     broker 0 (not preferred)\npreferred  broker 1"), "{text}");
         assert!(text.contains("3 of 3 replicas active, 1 can be lost"), "{text}");
         assert!(text.ends_with("to move it back: run `evenkeel rebalance --partition 2`"), "{text}");
         let mut drained = view.clone();

@@ -1,4 +1,4 @@
-//! `evenkeel status`: each partition's leader, primary and follower lag.
+//! `evenkeel status`: each partition's leader, preferred leader and follower lag.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::commands::live::{Frame, repeat};
 use crate::commands::polling::parse_interval;
-use crate::commands::view::{ClusterView, fetch_view};
+use crate::commands::view::{ClusterView, cluster_label, fetch_view};
 
 #[derive(Args, Debug)]
 pub struct StatusArgs {
@@ -35,19 +35,26 @@ pub struct StatusArgs {
 
 pub async fn run(args: StatusArgs, connection: &Connection) -> Result<(), Failure> {
     if args.watch {
-        let frame = || async { Ok(frame(args.output, &fetch_view(connection).await?)) };
+        let frame = || async { Ok(frame(args.output, connection, &fetch_view(connection).await?)) };
         return repeat(args.output, args.interval, frame).await;
     }
-    let Frame { text, data } = frame(args.output, &fetch_view(connection).await?);
+    let Frame { text, data } = frame(args.output, connection, &fetch_view(connection).await?);
     args.output.show(|| text, || data)
 }
 
-fn frame(output: Output, ClusterView { topology, intent, health }: &ClusterView) -> Frame {
+fn frame(
+    output: Output,
+    connection: &Connection,
+    ClusterView { topology, intent, health }: &ClusterView,
+) -> Frame {
     let table = match output {
         Output::Wide => wide_table(topology).to_string(),
         _ => status_table(topology),
     };
-    let identity = findings::identity(topology).map(|line| line + "\n").unwrap_or_default();
+    let label = cluster_label(health.cluster_name.as_deref(), connection);
+    let identity = findings::identity(topology)
+        .map(|line| format!("{line}{}\n", label.replacen("cluster", ", name", 1)))
+        .unwrap_or_default();
     // The table shows each replica's lag.
     let others =
         health.findings().filter(|found| !is_summarized(found) && found.kind != FindingKind::ReplicaLag);
@@ -243,7 +250,8 @@ mod tests {
         gateway.brokers.lock().push(Broker { drained: true, ..Broker::default() });
         let nobody = format!("http://127.0.0.1:{}", free_ports(1).unwrap()[0]);
         let connection = Connection { gateway: vec![gateway.serve().await], ..Connection::to_api(nobody) };
-        let Frame { text, data } = frame(Output::Table, &fetch_view(&connection).await.unwrap());
+        let Frame { text, data } =
+            frame(Output::Table, &Connection::to_api(""), &fetch_view(&connection).await.unwrap());
         assert!(text.contains("drained: broker 0;") && data["brokers"][0]["drained"] == true, "{text}");
         assert!(text.replace('\n', " ").contains("whether ownership is paused is unknown: "), "{text}");
     }

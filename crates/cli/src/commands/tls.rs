@@ -105,7 +105,7 @@ enum CertificateRole {
 /// Longest validity that can be requested.
 const VALID_FOR_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let given = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
     match given {
         given if given < Duration::from_secs(1) || given > VALID_FOR_MAX => {

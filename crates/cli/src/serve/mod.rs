@@ -1,20 +1,19 @@
 //! `evenkeel broker` and `evenkeel gateway`: run a server, from loading its settings to its shutdown.
 
+mod embedded;
 mod logging;
 mod rebuild;
 
-use std::fmt::Display;
 use std::future::Future;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use evenkeel_admin::failure::{EXIT_USAGE, Failure};
+use evenkeel_admin::failure::Failure;
 use evenkeel_admin::process::file_limit;
 use evenkeel_admin::process::pid_file::PidFile;
 use evenkeel_admin::process::signals::{stop_requested, terminal_closed};
-use evenkeel_broker::BrokerError;
 use evenkeel_gateway::GatewayError;
 use evenkeel_server::log_queue::LogQueue;
 use evenkeel_server::supervision::{Progress, Systemd};
@@ -22,6 +21,7 @@ use evenkeel_settings::{Loaded, Settings, SettingsArgs};
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
+use crate::broker_settings::BrokerSettings;
 use crate::serve::logging::{end_log, start_logging};
 use crate::serve::rebuild::RebuildArgs;
 use crate::server_settings;
@@ -57,7 +57,7 @@ pub struct BrokerArgs {
     #[command(subcommand)]
     action: Option<BrokerAction>,
     #[command(flatten)]
-    serve: ServeArgs<evenkeel_broker::Options>,
+    serve: ServeArgs<BrokerSettings>,
 }
 
 /// Subcommands of `broker`.
@@ -92,14 +92,19 @@ impl<T: Settings> ServeArgs<T> {
 pub async fn broker(args: BrokerArgs) -> Result<(), Failure> {
     match args.action {
         Some(BrokerAction::Rebuild(rebuild)) => rebuild::run(*rebuild),
-        None => {
-            serve(args.serve, evenkeel_broker::run, BrokerError::is_configuration, |_| SHUTDOWN_MAX).await
-        }
+        None => serve(args.serve, embedded::run, broker_stop_max).await,
     }
 }
 
 pub async fn gateway(args: ServeArgs<evenkeel_gateway::Options>) -> Result<(), Failure> {
-    serve(args, evenkeel_gateway::run, GatewayError::is_configuration, gateway_stop_max).await
+    let failed = |error: GatewayError| embedded::failure(error.is_configuration(), error.to_string());
+    let run =
+        |options, progress, shutdown| evenkeel_gateway::run(options, progress, shutdown).map_err(failed);
+    serve(args, run, gateway_stop_max).await
+}
+
+fn broker_stop_max(BrokerSettings { gateway, .. }: &BrokerSettings) -> Duration {
+    if gateway.enable { gateway.leave_delay.saturating_add(SHUTDOWN_MAX * 2) } else { SHUTDOWN_MAX }
 }
 
 /// How long a gateway may take to stop.
@@ -108,10 +113,9 @@ fn gateway_stop_max(options: &evenkeel_gateway::Options) -> Duration {
     options.network.leave_delay.saturating_add(SHUTDOWN_MAX)
 }
 
-async fn serve<T: Settings, S: Future<Output = Result<(), E>>, E: Display>(
+async fn serve<T: Settings, S: Future<Output = Result<(), Failure>>>(
     mut args: ServeArgs<T>,
     run: impl FnOnce(T, Progress, Shutdown) -> S,
-    is_configuration: impl Fn(&E) -> bool,
     stop_max: impl Fn(&T) -> Duration,
 ) -> Result<(), Failure> {
     let Loaded { settings: options, warnings } = args.load()?;
@@ -133,10 +137,8 @@ async fn serve<T: Settings, S: Future<Output = Result<(), E>>, E: Display>(
         // Runs until the process exits, so that a server that hangs while stopping is noticed too.
         tokio::spawn(systemd.clone().report(progress.clone()));
     }
-    let failure =
-        |error: E| Failure::new(if is_configuration(&error) { EXIT_USAGE } else { 1 }, error.to_string());
     // Boxed because the future is large.
-    let mut server = Box::pin(run(options, progress, stop.map(|_| ()).boxed())).map_err(failure);
+    let mut server = Box::pin(run(options, progress, stop.map(|_| ()).boxed()));
     let result = tokio::select! {
         result = &mut server => result,
         cause = stop_trigger => {

@@ -8,12 +8,13 @@ use std::path::PathBuf;
 use clap::Args;
 use evenkeel_admin::failure::{EXIT_USAGE, Failure};
 use evenkeel_admin::output::note;
-use evenkeel_broker::{Affected, Options, Others};
+use evenkeel_broker::{Affected, Others};
 use evenkeel_protocol::NodeId;
 use evenkeel_settings::SettingsArgs;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
+use crate::broker_settings::BrokerSettings;
 use crate::partition_range::partitions;
 use crate::{runtime, server_settings};
 
@@ -40,11 +41,11 @@ pub struct RebuildArgs {
     #[arg(long, value_name = "BROKER", conflicts_with = "others_are_whole")]
     rely_on: Vec<u64>,
     #[command(flatten)]
-    settings: SettingsArgs<Options>,
+    settings: SettingsArgs<BrokerSettings>,
 }
 
 pub fn run(args: RebuildArgs) -> Result<(), Failure> {
-    let options = server_settings::load_and_warn(&args.settings, args.config.as_deref())?;
+    let (options, _) = server_settings::load_and_warn(&args.settings, args.config.as_deref())?.split();
     let named = if args.all {
         Affected::All
     } else {

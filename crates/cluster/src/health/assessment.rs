@@ -39,6 +39,7 @@ pub(super) fn assess_with(topology: &TopologyResponse, intent: &Intent, others: 
     let warnings = problems.split_off(problems.partition_point(|finding| finding.state > State::Healthy));
     let followers = || partitions.iter().flat_map(|partition| followers(topology, partition));
     Assessment {
+        cluster_name: None,
         state: problems.iter().map(|problem| problem.state).max().unwrap_or(State::Healthy),
         healthy: problems.is_empty(),
         balanced: is_balanced(topology),
@@ -76,7 +77,7 @@ fn leader_warnings(topology: &TopologyResponse, intent: &Intent) -> Vec<Finding>
     let unbalanced = (!ids.is_empty()).then(|| {
         Finding::warning(
             FindingKind::Unbalanced,
-            format!("{} of {} leaders are not on their primary", ids.len(), topology.partitions_count),
+            format!("{} of {} leaders are not the preferred ones", ids.len(), topology.partitions_count),
             advice(topology, &misplaced, intent),
         )
     });

@@ -29,6 +29,7 @@ pub fn judge(topology: &Topology, operations: &Operations, gateway: &Vitals, now
     let mut others = processes::findings(topology, gateway, now);
     others.extend(operations.findings(topology, now));
     let mut found = assessment::assess_with(&to_v1(topology), &intent, others);
+    found.cluster_name.clone_from(&topology.cluster_name);
     let groups = topology.partitions.iter().filter_map(|partition| topology.group(partition.id));
     found.quorum_margin_min = groups.map(|group| group.quorum_margin()).min().unwrap_or(0);
     for finding in found.problems.iter_mut().filter(|finding| finding.kind == FindingKind::Unreachable) {

@@ -63,7 +63,7 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
     if !misplaced.is_empty() {
         let count = misplaced.len();
         let advice = advice(topology, &misplaced, intent);
-        parts.push(format!("{count} of {led} leaders are not on their primary: {advice}"));
+        parts.push(format!("{count} of {led} leaders are not the preferred ones: {advice}"));
     } else if total > 0 && led == total {
         let spread = leaders_per_broker(topology).iter().map(|(_, led)| led.to_string()).collect::<Vec<_>>();
         parts.push(format!("balanced: {} leaders per broker", spread.join("/")));
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn advises_rebalance_only_if_it_would_move_something() {
-        const NOT_PRIMARY: &str = "1 of 3 leaders are not on their primary: ";
+        const NOT_PRIMARY: &str = "1 of 3 leaders are not the preferred ones: ";
         let skewed = topology(&[Some(0), Some(0), Some(2)]);
         assert_eq!(summary(&skewed), format!("{NOT_PRIMARY}run `evenkeel rebalance`"));
 
@@ -223,7 +223,7 @@ mod tests {
 
         let mut mixed = topology(&[Some(2), Some(0), Some(2)]);
         mixed.brokers[1].reachable = false;
-        let expected = "2 of 3 leaders are not on their primary: run `evenkeel rebalance`, which moves 1; for the others \
+        let expected = "2 of 3 leaders are not the preferred ones: run `evenkeel rebalance`, which moves 1; for the others \
                         start broker 1; unreachable: broker 1";
         assert_eq!(summary(&mixed), expected);
 
@@ -255,7 +255,8 @@ mod tests {
         view.brokers[0].reachable = false;
         view.brokers[1].replicas[0].priority = 2;
         assert!(
-            summary(&view).starts_with("1 of 3 leaders are not on their primary: run `evenkeel rebalance`;")
+            summary(&view)
+                .starts_with("1 of 3 leaders are not the preferred ones: run `evenkeel rebalance`;")
         );
     }
 
@@ -306,7 +307,7 @@ mod tests {
             format!("{damage}balanced: 1/0/2 leaders per broker; unreachable: broker 1")
         );
         (damaged.partitions[1].leader, damaged.brokers[1].reachable) = (Some(1), true);
-        let expected = "1 of 3 leaders are not on their primary: run `evenkeel rebalance`";
+        let expected = "1 of 3 leaders are not the preferred ones: run `evenkeel rebalance`";
         assert_eq!(summary(&damaged), format!("{damage}{expected}"), "what it still leads can leave");
     }
 
@@ -364,7 +365,8 @@ mod tests {
         let left = drained(2);
         assert_eq!(summary(&left), format!("balanced: 1/0/2 leaders per broker; {remedy}"));
         let still_there = drained(1);
-        let expected = format!("1 of 3 leaders are not on their primary: run `evenkeel rebalance`; {remedy}");
+        let expected =
+            format!("1 of 3 leaders are not the preferred ones: run `evenkeel rebalance`; {remedy}");
         assert_eq!(summary(&still_there), expected);
 
         // Only the drained broker is up and has a higher priority than the leader.
@@ -372,7 +374,8 @@ mod tests {
         failed.partitions[0].leader = Some(2);
         failed.brokers[0].reachable = false;
         failed.brokers[1].replicas[0].priority = 2;
-        let advice = "1 of 3 leaders are not on their primary: start broker 0, then run `evenkeel rebalance`";
+        let advice =
+            "1 of 3 leaders are not the preferred ones: start broker 0, then run `evenkeel rebalance`";
         assert_eq!(summary(&failed), format!("{advice}; unreachable: broker 0; {remedy}"));
     }
 }

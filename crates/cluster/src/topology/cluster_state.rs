@@ -442,6 +442,7 @@ impl ClusterState {
             .filter(|broker| !broker.is_member() && is_mapped(broker.listed.contact.node));
         Cluster {
             uuid: self.identity.uuid(),
+            name: self.cluster_id.clone(),
             version: self.identity.version(),
             disagreements: disagreements::among(heads.clone()),
             size,

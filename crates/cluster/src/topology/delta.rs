@@ -22,6 +22,7 @@ pub struct TopologyDelta {
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) uuid: Option<ClusterUuid>,
+    pub(super) name: Option<String>,
     pub(super) version: ClusterVersion,
     pub(super) disagreements: Vec<Disagreement>,
     pub(super) size: u32,
@@ -133,6 +134,7 @@ impl Cluster {
         let shown =
             (view.cluster_size, view.partitions_count, view.replication_factor, view.priority_election);
         rules == shown
+            && self.name == view.cluster_name
             && (self.uuid, self.version) == (view.cluster_uuid, view.cluster_version)
             && self.disagreements == view.disagreements
             && (&self.map, &self.standby, &self.joiners) == (&view.map, &view.standby, &view.joiners)
@@ -146,6 +148,7 @@ impl Topology {
     pub fn apply(&mut self, delta: TopologyDelta) {
         let Cluster {
             uuid,
+            name,
             version,
             disagreements,
             size,
@@ -158,6 +161,7 @@ impl Topology {
             joiners,
         } = delta.cluster;
         (self.map, self.standby, self.joiners) = (map, standby, joiners);
+        self.cluster_name = name;
         (self.cluster_uuid, self.cluster_version, self.disagreements) = (uuid, version, disagreements);
         let mut before = std::mem::take(&mut self.brokers);
         self.brokers = brokers;

@@ -281,6 +281,8 @@ impl PartitionView {
 pub struct Topology {
     /// `None` until the cluster has one and a broker has reported it.
     pub cluster_uuid: Option<ClusterUuid>,
+    /// The brokers' `cluster.id`.
+    pub cluster_name: Option<String>,
     /// Decides which formats and features may be used.
     pub cluster_version: ClusterVersion,
     /// Settings in which reachable brokers differ although they must not.

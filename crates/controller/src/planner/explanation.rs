@@ -167,7 +167,9 @@ impl Explanation<'_, '_> {
         match reason {
             Reason::Drained => {
                 let preferred = evaluator.drained_preferred(self.constraints).unwrap_or(node);
-                format!("its primary, broker {preferred}, is drained, and broker {node} is the next best")
+                format!(
+                    "its preferred leader, broker {preferred}, is drained, and broker {node} is the next best"
+                )
             }
             Reason::Capped => format!(
                 "broker {node} keeps it, since no better broker may lead more than {} partition(s); raise the cap to \
@@ -211,7 +213,7 @@ impl Explanation<'_, '_> {
                     "it has no replicas that anybody reports; `evenkeel health` names the remedy".to_owned()
                 }
                 ref top => format!(
-                    "brokers {} share the highest priority, so it has no primary; raise one's with \
+                    "brokers {} share the highest priority, so it has no preferred leader; raise one's with \
                      `evenkeel cluster set-priority`",
                     list(top.iter().copied())
                 ),

@@ -22,7 +22,7 @@ pub enum RefusedBecause {
     #[error("priority election is switched off; set raft.priority_election = true on the brokers")]
     PriorityElectionDisabled,
     /// The policy needs preferred leaders, and no partition has one.
-    #[error("no partition has a single primary; give each a replica with the single highest priority")]
+    #[error("no partition has a preferred leader; give each a replica with the single highest priority")]
     NoPrimary,
     /// The policy needs loads, and a leader reports none.
     #[error("broker {node} does not report its load; upgrade every broker to 0.3.0, or use another policy")]

@@ -182,7 +182,7 @@ fn unchanged_partition(run: &Run, partition: PartitionId, group: &Unchanged) -> 
 fn why_unchanged(partition: PartitionId, Unchanged { leader, reason, .. }: &Unchanged) -> String {
     let why = match reason {
         Reason::NoPrimary | Reason::PriorityElectionDisabled => "may lead it, as others may",
-        Reason::Drained => "is the next best, since its primary is drained",
+        Reason::Drained => "is the next best, since its preferred leader is drained",
         Reason::Capped => "keeps it, since no better broker may lead more",
         Reason::EvenAlready | Reason::NoCandidate => "keeps it: no move would make this more even",
         _ => "leads it, as wanted",

@@ -40,7 +40,7 @@ pub fn partition(id: u32, leader: u64, records: u64, replicas: Vec<ReplicaState>
     }
 }
 
-/// Partitions on a ring of brokers, each led by its primary; followers' order alternates.
+/// Partitions on a ring of brokers, each led by its preferred leader; followers' order alternates.
 pub fn round_robin(brokers: u64, partitions: u32, replication_factor: u64, records: u64) -> ClusterView {
     let partition = |id: u32| {
         let first = u64::from(id - 1);

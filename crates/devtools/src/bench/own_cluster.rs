@@ -71,7 +71,7 @@ pub async fn on_own_cluster<T>(
     Ok(measured)
 }
 
-/// Rebalances until every partition is led by its primary. A new cluster needs this too: if a primary is slow
+/// Rebalances until every partition is led by its preferred leader. A new cluster needs this too: if a primary is slow
 /// to start, another replica is elected. Returns the pause of each transfer, in milliseconds.
 pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<Vec<f64>, Failure> {
     let mut pauses_ms = Vec::new();

@@ -300,7 +300,7 @@ impl Bench {
         self.rebalance_until_done("give every partition another leader", others).await
     }
 
-    /// Rebalances until every partition is led by its primary.
+    /// Rebalances until every partition is led by its preferred leader.
     async fn balance_leaders(&self) -> Result<(), Failure> {
         let start = async || {
             let run = self.api.start(&RebalanceRequest::default()).await?;
@@ -310,7 +310,7 @@ impl Bench {
             Ok(run)
         };
         self.rebalance_until_done("balance the leaders", start).await?;
-        self.wait_for("every partition to be led by its primary", is_balanced).await
+        self.wait_for("every partition to be led by its preferred leader", is_balanced).await
     }
 
     /// Starts rebalances until there is nothing to do. If a machine stalls for longer than the lease, new

@@ -83,7 +83,7 @@ impl Report {
                 broken.push(format!("round {number}: nothing was misplaced, so nothing was measured"));
             }
             if !round.succeeded {
-                broken.push(format!("round {number}: some partitions did not reach their desired leader"));
+                broken.push(format!("round {number}: some partitions did not reach their target"));
             }
             let left = round.misplaced.difference(&round.moved).count();
             let needless = round.moved.difference(&round.misplaced).count();
@@ -285,7 +285,7 @@ client p99   4.0 ms before, 5.0 ms during   (1.25 ×)";
         let unmoved = Round::new([3].into(), None, &gaps(&[]), &gaps(&[]));
         assert!(broken(report(vec![unmoved])).contains("1 were not moved"));
         let unfinished = Round { succeeded: false, ..round(&[2, 5]) };
-        assert!(broken(report(vec![unfinished])).contains("did not reach their desired leader"));
+        assert!(broken(report(vec![unfinished])).contains("did not reach their target"));
     }
 
     #[test]

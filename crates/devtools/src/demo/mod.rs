@@ -345,7 +345,7 @@ impl Demo {
             }
             None => self.check(false, "the rebalance found nothing to move"),
         }
-        cluster.wait_for(client, "leaders on their primaries", |_| true, is_balanced).await?;
+        cluster.wait_for(client, "the preferred leaders", |_| true, is_balanced).await?;
         let took = began.elapsed();
         tokio::time::sleep(QUIET).await;
         // The lag of a new leader's followers is known once each has responded it.

@@ -59,6 +59,9 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("liveness", "Whether the process makes progress"),
         probe(get("/actuator/health/readiness", readiness).under(Rules::PUBLIC))
             .named("readiness", "Whether it can serve or forward"),
+        probe(get("/actuator/health/gateway", readiness).under(Rules::PUBLIC))
+            .on(&[Port::GatewayMonitoring])
+            .named("gatewayReadiness", "The readiness of the gateway alone, also inside a broker"),
         probe(get("/actuator/health/startup", startup).under(Rules::PUBLIC))
             .named("startup", "Whether it has started"),
         get_on_brokers("/actuator/restart-risk")
@@ -102,7 +105,7 @@ async fn readiness(State(state): State<SharedState>) -> Health {
     // Always up: one leaderless partition must not take every gateway out of service.
     let topology = state.topology.borrow().clone();
     let verdict = json!({ "state": state.verdicts.of(&topology).state });
-    state.with_brokers(state.with_lifecycle(Health::group())).with("cluster", true, verdict)
+    state.readiness().with("cluster", true, verdict)
 }
 
 /// A gateway has nothing to replay: it has started as soon as it serves.
@@ -112,6 +115,10 @@ async fn startup(State(state): State<SharedState>) -> Health {
 }
 
 impl HttpState {
+    pub(crate) fn readiness(&self) -> Health {
+        self.with_brokers(self.with_lifecycle(Health::group()))
+    }
+
     fn with_progress(&self, health: Health) -> Health {
         let silence = self.progress.silence();
         health.with("progress", self.progress.is_alive(), json!({ "secondsSinceBeat": silence.as_secs() }))

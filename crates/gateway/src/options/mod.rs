@@ -18,7 +18,8 @@ pub use evenkeel_transport::OptionsError;
 use evenkeel_transport::{AuthOptions, Checked, ClusterRole, Security, TlsOptions};
 use serde::{Deserialize, Serialize};
 
-use self::rebalance::{Automatic, RebalanceOptions};
+use self::rebalance::Automatic;
+pub use self::rebalance::RebalanceOptions;
 pub use self::validate::WRITE_BYTES_MAX;
 
 /// Headroom in a message besides the payload. It also admits requests that slightly exceed a limit, so that

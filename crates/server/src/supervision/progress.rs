@@ -1,7 +1,7 @@
 //! Whether the process has started, and whether its main loop is still running.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -21,6 +21,7 @@ struct Inner {
     /// When the last beat was, in milliseconds since `origin`.
     beat_ms: AtomicU64,
     started: watch::Sender<bool>,
+    guest: OnceLock<Progress>,
 }
 
 impl Default for Progress {
@@ -34,7 +35,18 @@ impl Progress {
     #[must_use]
     pub fn new() -> Self {
         let (started, _) = watch::channel(false);
-        Self(Arc::new(Inner { origin: Instant::now(), beat_ms: AtomicU64::new(0), started }))
+        Self(Arc::new(Inner {
+            origin: Instant::now(),
+            beat_ms: AtomicU64::new(0),
+            started,
+            guest: OnceLock::new(),
+        }))
+    }
+
+    /// The progress of a second server in this process, which then is alive only while both are.
+    #[must_use]
+    pub fn of_guest(&self) -> Self {
+        self.0.guest.get_or_init(Self::new).clone()
     }
 
     /// Records that the main loop has completed a round.
@@ -73,7 +85,8 @@ impl Progress {
     /// restart would only make it begin again.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        !self.has_started() || self.silence() < STALLED_AFTER
+        (!self.has_started() || self.silence() < STALLED_AFTER)
+            && self.0.guest.get().is_none_or(Self::is_alive)
     }
 }
 

@@ -59,7 +59,7 @@ pub fn is_on() -> bool {
 /// # Errors
 /// If the endpoint is not valid.
 pub fn start(options: &TracesOptions, sample_ratio: f64, service: Service) -> Result<(), StartError> {
-    if options.endpoint.is_empty() {
+    if options.endpoint.is_empty() || is_on() {
         return Ok(());
     }
     let exporter = SpanExporter::builder()

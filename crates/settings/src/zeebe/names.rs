@@ -80,6 +80,7 @@ const BROKER: &[(&str, Option<&str>, Counterpart)] = {
             Some("partitioning.scheme"),
             Key("partitioning.scheme", Form::Scheme),
         ),
+        ("gateway.enable", None, Key("gateway.enable", Form::Switch)),
         ("network.host", None, Manual("set network.host, together with TLS or network.insecure")),
         (
             "data.directory",

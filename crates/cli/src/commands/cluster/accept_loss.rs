@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use clap::Args;
 use evenkeel_admin::client::cluster_api::ClusterApi;
+use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_api::changes::AcceptLossRequest;
@@ -27,12 +28,14 @@ pub struct AcceptLossArgs {
     output: Output,
 }
 
-pub async fn run(args: AcceptLossArgs, api: &ClusterApi) -> Result<(), Failure> {
+pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection) -> Result<(), Failure> {
     let request = AcceptLossRequest { partitions: args.partition.into_iter().flatten().collect() };
     let lost = listed(&request.partitions);
     if !args.yes {
         api.accept_loss(&request, true).await?;
-        match confirmation::ask(&format!("give up all data of partition {lost} for good?"))? {
+        match confirmation::ask(connection, &format!("give up all data of partition {lost} for good?"))
+            .await?
+        {
             Some(true) => {}
             Some(false) => return Err(Failure::new(1, "nothing was changed")),
             None => {

@@ -3,6 +3,8 @@
 //! Exit codes: 0 done, 2 invalid request, 3 unreachable or refused, 5 still running, 6 cancelled, 7 another
 //! change is running.
 
+use std::io::IsTerminal;
+
 mod accept_loss;
 mod requests;
 
@@ -21,6 +23,7 @@ use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use serde_json::{Value, json};
 
 use crate::commands::cluster::requests::{ChangeArgs, Request, WaitArgs};
+use crate::commands::confirmation;
 
 #[derive(Args, Debug)]
 pub struct ClusterArgs {
@@ -72,11 +75,19 @@ pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failu
         }
         Part::Status { wait, .. } => status(&api, wait.output).await,
         Part::Change(request) => {
+            if let Request::SetReplicationFactor {
+                factor,
+                yes: false,
+                how: ChangeArgs { dry_run: false, .. },
+            } = request
+            {
+                confirm_factor(&api, connection, factor).await?;
+            }
             let (request, how) = request.body()?;
             change(&api, &request, how).await
         }
         Part::Cancel { id, no_wait, wait } => cancel(&api, id, no_wait, wait).await,
-        Part::AcceptLoss(args) => accept_loss::run(args, &api).await,
+        Part::AcceptLoss(args) => accept_loss::run(args, &api, connection).await,
         Part::History(PrintArgs { output }) => {
             let changes = api.changes().await?;
             let text = || match changes.is_empty() {
@@ -86,6 +97,19 @@ pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failu
             output.show(text, || json!(changes))
         }
     }
+}
+
+/// Only a terminal is asked, so scripts need no `--yes`.
+async fn confirm_factor(api: &ClusterApi, connection: &Connection, factor: u32) -> Result<(), Failure> {
+    if !std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+    let present = api.map().await?.replication_factor;
+    let question = format!("drop replicas, so that each partition keeps {factor} of its {present}?");
+    if factor < present && confirmation::ask(connection, &question).await? == Some(false) {
+        return Err(Failure::new(1, "nothing was changed"));
+    }
+    Ok(())
 }
 
 async fn id_or_running(api: &ClusterApi, id: Option<u64>) -> Result<Option<u64>, Failure> {

@@ -46,6 +46,9 @@ pub enum Request {
         /// Replicas of each partition
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         factor: u32,
+        /// Do not ask before replicas are dropped
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         how: ChangeArgs,
     },
@@ -146,7 +149,7 @@ impl Request {
             Self::Replace { broker, with, how } => {
                 (ChangeRequest { add: vec![with], remove: vec![broker], ..none }, how)
             }
-            Self::SetReplicationFactor { factor, how } => {
+            Self::SetReplicationFactor { factor, how, .. } => {
                 (ChangeRequest { replication_factor: Some(factor), ..none }, how)
             }
             Self::SetPriority { partition: Some(partition), priorities, how, .. } => {

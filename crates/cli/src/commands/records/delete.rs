@@ -68,7 +68,7 @@ async fn all(args: &DeleteArgs, word: &OsStr, connection: &Connection) -> Result
         return Err(Failure::usage("--prefix is empty, which would delete every record; give a prefix"));
     }
     let client = connection.client_for(IN_FLIGHT).await?;
-    let deleted = Box::pin(delete_prefix(&client, &args.fence, &prefix, args.yes)).await?;
+    let deleted = Box::pin(delete_prefix(connection, &client, &args.fence, &prefix, args.yes)).await?;
     args.shown.output.show(
         || match deleted {
             0 => format!(

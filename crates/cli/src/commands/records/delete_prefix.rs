@@ -1,6 +1,7 @@
 //! `evenkeel delete --prefix`: deletes every record under a prefix, one by one.
 
 use bytes::Bytes;
+use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
@@ -19,6 +20,7 @@ const NOT_ATOMIC: &str =
 
 /// Deletes the records, and returns how many there were. Asks first, unless `is_confirmed`.
 pub async fn delete_prefix(
+    connection: &Connection,
     client: &Client,
     fence: &FenceArgs,
     prefix: &Bytes,
@@ -30,7 +32,10 @@ pub async fn delete_prefix(
     } else {
         match pages().count().await? {
             0 => return Ok(0),
-            count => confirm(&format!("{} with the prefix {}", counted(count), readable(prefix)))?,
+            count => {
+                confirm(connection, &format!("{} with the prefix {}", counted(count), readable(prefix)))
+                    .await?
+            }
         }
     }
     let (stopped, mut deleted) = (stopped_early()?, 0);
@@ -51,8 +56,8 @@ pub fn counted(records: u64) -> String {
     format!("{records} record{}", if records == 1 { "" } else { "s" })
 }
 
-fn confirm(records: &str) -> Result<(), Failure> {
-    match confirmation::ask(&format!("{NOT_ATOMIC}\ndelete {records}?"))? {
+async fn confirm(connection: &Connection, records: &str) -> Result<(), Failure> {
+    match confirmation::ask(connection, &format!("{NOT_ATOMIC}\ndelete {records}?")).await? {
         Some(true) => Ok(()),
         Some(false) => Err(Failure::new(1, "nothing was deleted")),
         None => Err(Failure::usage(format!(

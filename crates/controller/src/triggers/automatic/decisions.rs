@@ -162,7 +162,7 @@ pub(crate) enum Skipped {
     LoadUnknown,
     #[error("the cluster is idle, but was loaded too recently for leaders to return to their priorities")]
     RecentlyLoaded,
-    #[error("partition {partition}: its desired leader is not caught up")]
+    #[error("partition {partition}: its target is not caught up")]
     Lagging { partition: PartitionId },
     #[error("partition {partition} has no leader")]
     Leaderless { partition: PartitionId },

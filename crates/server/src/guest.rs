@@ -1,0 +1,70 @@
+//! An embedded gateway as a guest on its broker's monitoring port. Neither crate imports the other.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use tokio::runtime::Handle;
+use tower::ServiceExt;
+
+use crate::http::problem;
+
+/// The paths below `/actuator` that the gateway serves, with all below them.
+pub const ENDPOINTS: [&str; 5] =
+    ["rebalance", "cluster", "exporting/pause", "exporting/resume", "health/gateway"];
+
+/// What a running gateway offers.
+pub struct Offer {
+    /// The routes of its monitoring port.
+    pub routes: Router,
+    /// Where they run, so that they delay no heartbeat.
+    pub runtime: Handle,
+    /// Renders its metrics, without those of the process.
+    pub metrics: Box<dyn Fn() -> String + Send + Sync>,
+    /// Whether it can forward requests.
+    pub is_ready: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+/// Shared by the broker and its gateway.
+#[derive(Clone, Default)]
+pub struct Guest(Arc<OnceLock<Offer>>);
+
+impl Guest {
+    /// The gateway has started.
+    pub fn offer(&self, offer: Offer) {
+        self.0.get_or_init(|| offer);
+    }
+
+    /// Its part of a scrape.
+    pub fn metrics(&self) -> String {
+        self.0.get().map(|offer| (offer.metrics)()).unwrap_or_default()
+    }
+
+    /// Whether it has started, and can forward requests.
+    pub fn is_ready(&self) -> bool {
+        self.0.get().is_some_and(|offer| (offer.is_ready)())
+    }
+
+    /// Puts [`ENDPOINTS`] in front of the broker's routes.
+    pub fn before(self, routes: Router) -> Router {
+        Router::new().fallback_service(routes).layer(from_fn_with_state(self, dispatch))
+    }
+}
+
+async fn dispatch(State(guest): State<Guest>, request: Request, next: Next) -> Response {
+    let uri = request.uri().clone();
+    let below = uri.path().strip_prefix("/actuator/").unwrap_or_default();
+    if !ENDPOINTS.iter().any(|endpoint| below.starts_with(endpoint)) {
+        return next.run(request).await;
+    }
+    if let Some(offer) = guest.0.get()
+        && let Ok(Ok(response)) = offer.runtime.spawn(offer.routes.clone().oneshot(request)).await
+    {
+        return response;
+    }
+    let detail = "this broker's gateway is starting or has stopped; retry at another broker";
+    problem(StatusCode::SERVICE_UNAVAILABLE, &uri, detail.to_owned())
+}
