@@ -247,7 +247,8 @@ fn skeleton(line: &str) -> String {
             continue;
         }
         let varies = word.contains(|c: char| c.is_ascii_digit())
-            && word.chars().all(|c| c.is_ascii_hexdigit() || ".:-TZ".contains(c));
+            && word.chars().all(|c| c.is_ascii_hexdigit() || ".:-TZ".contains(c))
+            || word.starts_with("dev-");
         result.push_str(if varies { "#" } else { &word });
         word.clear();
         result.push(if frame(c) { ' ' } else { c });

@@ -99,16 +99,16 @@ fn the_pre_stop_drop_in_leaves_time_to_stop() {
 
 /// A broker that is missing a file ends, and systemd does not try again.
 #[test]
-fn recipes_install_files_before_starting_the_broker() {
+fn recipes_install_files_before_starting_the_server() {
     let text = |name: &str| std::fs::read_to_string(at_root("deploy").join(name)).unwrap();
-    let (page, settings) = (text("README.md"), text("broker.toml"));
+    let (page, settings) = (text("README.md"), text("gateway.toml"));
     let files: Vec<&str> =
         settings.split("\"/etc/evenkeel/").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
-    assert!(files.contains(&"broker.key"), "{files:?}");
+    assert!(files.contains(&"gateway.key"), "{files:?}");
     let blocks = page.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     let recipes: Vec<&str> =
         blocks.filter_map(|block| Some(block.split_once("systemctl enable --now")?.0)).collect();
-    assert_eq!(recipes.len(), 2, "with the package and without");
+    assert_eq!(recipes.len(), 1);
     for (recipe, file) in recipes.iter().flat_map(|recipe| files.iter().map(move |file| (recipe, file))) {
         assert!(recipe.contains(&format!(" {file} ")), "{file} is missing in {recipe}");
     }

@@ -111,7 +111,7 @@ async fn one_write_is_one_trace_to_every_follower() {
     until_right(&collector, "b2", over_grpc, 4, is_put).await;
 
     let read = async |trace: char| assert_eq!(command_line(trace, &["get", "b"]).await, b"2");
-    let is_get = |spans: &[Span]| match below(spans, CALLER, "evenkeel.v1.Records/Get")[..] {
+    let is_get = |spans: &[Span]| match below(spans, CALLER, "evenkeel.v2.Records/Get")[..] {
         [asked] => below(spans, &asked.span_id, "evenkeel.internal.v1.Broker/Get").len() == 1,
         _ => false,
     };

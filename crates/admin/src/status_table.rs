@@ -259,7 +259,7 @@ mod tests {
         let mut leaders: Vec<Option<u64>> = (0..1000).map(|index| Some(index % 3)).collect();
         let balanced = fitting(&topology(&leaders));
         assert_eq!(balanced.lines().count(), 8, "{balanced}");
-        assert!(balanced.contains("│      0 ┆ up    ┆     334 ┆       334 ┆     1000 ┆"), "{balanced}");
+        assert!(balanced.contains("│      0 ┆ up    ┆     334 ┆           334 ┆     1000 ┆"), "{balanced}");
         leaders.fill(Some(0));
         leaders[999] = None;
         let skewed = fitting(&topology(&leaders));

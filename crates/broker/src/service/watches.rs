@@ -118,11 +118,12 @@ fn message_limits(watches: usize, allowed: u64) -> (usize, usize) {
 }
 
 /// The position after which a watch starts, or the refusal.
-async fn begins_after(replica: &Replica, requested: Option<u64>) -> Result<u64, R> {
+async fn begins_after(replica: &Replica, request: &pb::BrokerWatchRequest) -> Result<u64, R> {
+    let requested = request.after_position;
     let applied = replica.reader().applied();
     let is_beyond_end = |after: u64| after > *applied.borrow();
     // A new leader would mistake unapplied entries for new changes, or for positions that never existed.
-    if requested.is_none_or(is_beyond_end) && !replica.has_caught_up().await {
+    if (request.awaited_leader || requested.is_none_or(is_beyond_end)) && !replica.has_caught_up().await {
         return Err(R::NotLeader(replica.other_leader()));
     }
     // Any position that a watcher has received is applied by now. A watch beyond the end would stay silent
@@ -131,7 +132,21 @@ async fn begins_after(replica: &Replica, requested: Option<u64>) -> Result<u64, 
         let first_available = replica.reader().first_available_position();
         return Err(changes_error(ChangesError::OutOfRange { first_available }));
     }
-    Ok(requested.unwrap_or_else(|| *applied.borrow()))
+    let applied = *applied.borrow();
+    Ok(match requested {
+        Some(estimate) if request.awaited_leader => start_of_term(replica, estimate, applied),
+        _ => requested.unwrap_or(applied),
+    })
+}
+
+/// The entry with which the leader of `high` began, or `low` if that is later.
+fn start_of_term(replica: &Replica, mut low: u64, mut high: u64) -> u64 {
+    let leader = |index| replica.log().log_id(index).map(|id| id.leader_id);
+    while low < high {
+        let middle = low.midpoint(high);
+        if leader(middle) == leader(high) { high = middle } else { low = middle + 1 }
+    }
+    low
 }
 
 /// The response for changes that cannot be read.
@@ -152,7 +167,7 @@ async fn send_changes(
     out: &mpsc::Sender<pb::BrokerWatchResponse>,
     progress: &mut Option<Progress>,
 ) -> Option<R> {
-    let after = match begins_after(replica, request.after_position).await {
+    let after = match begins_after(replica, &request).await {
         Ok(after) => after,
         Err(refusal) => return Some(refusal),
     };

@@ -35,8 +35,8 @@ use crate::refusals::Refusal;
 const UNWATCHABLE_MAX: Duration = Duration::from_secs(60);
 /// It ends after this long if the client should try another gateway.
 const CUT_OFF_MAX: Duration = Duration::from_secs(2);
-/// A watch that has found no leader for this long begins at the last position that a replica has reported.
-/// Writes that wait for the same leader may reach it first.
+/// A watch that has found no leader for this long begins at the last position that a replica has reported,
+/// or with the next term. Writes that wait for the same leader may reach it first.
 const LEADERLESS_START: Duration = Duration::from_secs(1);
 /// A broker that has not accepted a watch within this time is asked again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,6 +67,8 @@ pub(super) struct PartitionWatch {
     after: Option<u64>,
     /// Whether the client has been sent any position.
     has_reported: bool,
+    /// Whether the client named no position.
+    is_new: bool,
     open: Option<OpenWatch>,
     allowance: WatchAllowance,
     /// The size of the next change if it is a large one that was announced, otherwise 0.
@@ -94,6 +96,7 @@ impl PartitionWatch {
             cluster,
             after,
             has_reported: false,
+            is_new: after.is_none(),
             open: None,
             allowance: WatchAllowance::new(&router.watch_messages, Instant::now()),
             next_bytes: 0,
@@ -182,6 +185,7 @@ impl PartitionWatch {
             after_position: self.after,
             room_bytes: self.next_bytes,
             message_bytes_max: self.allowance.bytes(),
+            awaited_leader: self.is_new && !self.has_reported,
         };
         let connection = link.watch_connection();
         let mut client = (*connection).clone();

@@ -73,7 +73,7 @@ async fn a_watch_ends_rather_than_seem_quiet_if_only_this_gateway_does_not_reach
 }
 
 #[tokio::test]
-async fn a_watch_over_http_has_no_ids_before_it_has_begun_wherever_there_is_a_leader() {
+async fn an_http_watch_marks_partitions_that_have_not_begun() {
     let harness = Harness::start(2).await;
     harness.cluster.set_manner(harness.cluster.leader(2).unwrap(), Manner::Silent);
     let (begun, has_begun) = tokio::sync::oneshot::channel();
@@ -84,7 +84,7 @@ async fn a_watch_over_http_has_no_ids_before_it_has_begun_wherever_there_is_a_le
     };
     let (received, ()) = tokio::join!(received, stopped);
     let received = String::from_utf8_lossy(&received.body);
-    assert!(received.contains("watching") && !received.contains("id:"), "{received}");
+    assert!(received.contains("watching") && received.contains("id: 1:0,2:?\n"), "{received}");
 }
 
 #[tokio::test]

@@ -51,7 +51,6 @@ fn scaling_names_only_the_difference() {
             r#"{"brokers": {"count": 2, "add": [], "remove": null}, "partitions": null}"#,
             r#"{"remove": [2]}"#,
         ),
-        ("", r#"{"brokers": {"count": 4000000000}}"#, r#"{"add": [3, 4]}"#),
         ("", r#"{"brokers": {"add": ["2", 3], "remove": [9]}}"#, r#"{"add": [3]}"#),
         ("", r#"{"partitions": {"count": 3, "replicationFactor": null}}"#, r#"{"partitions": 3}"#),
         ("force=true", "[0, 2]", r#"{"remove": [1], "force": true}"#),
@@ -152,4 +151,11 @@ fn a_move_is_a_join_and_a_leave() {
     assert_eq!(plan["expectedTopology"][2]["partitions"], json!([held(1, 3), held(3, 3)]));
     let pending = responses::cluster(&even(), &[change]).pending_change.unwrap();
     assert_eq!((pending.completed.len(), pending.pending.len()), (2, 5));
+}
+
+#[test]
+fn a_huge_count_is_cut_to_one_that_is_still_refused() {
+    let added = translate(&even(), "", r#"{"brokers": {"count": 4000000000}}"#).unwrap().add.len();
+    // Broker 3 is waiting, so it is not awaited.
+    assert_eq!(added - 1, evenkeel_controller::changes::AWAITED_MAX + 1);
 }

@@ -124,7 +124,7 @@ fn any_flipped_bit_is_rejected() {
 fn other_formats_are_named() {
     assert!(problem(b"").starts_with("it is empty"));
     assert!(problem(b"{\"id\":1}\n").contains("`evenkeel import`"));
-    assert!(problem(b"{\"evenkeelBackup\":2,\"new\":true}\n").contains("a backup of format 2"));
+    assert!(problem(b"{\"evenkeelBackup\":3,\"new\":true}\n").contains("a backup of format 3"));
 }
 
 #[test]

@@ -512,8 +512,8 @@ fn deletes_reclaim_space_after_pinned_tombstones() {
     let changes = || database.tree.current_version().id();
     let before = changes();
     delete(0..10);
-    // One table, and two compactions.
-    wait_until("full compactions that free nothing", || changes() >= before + 3);
+    // One table, and one compaction.
+    wait_until("a full compaction that frees nothing", || changes() >= before + 2);
     assert!(deletes() >= 10);
     drop(view);
     let mut number = 100;
