@@ -1,4 +1,4 @@
-//! A user's command and all that it starts, under a [guard](super::guard).
+//! A user's command and all that it starts, under a [guard].
 //!
 //! This process is a subreaper too. If the guard is killed or suspended, it ends the job itself.
 
