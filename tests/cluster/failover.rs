@@ -99,7 +99,8 @@ async fn a_restart_within_the_lease_grants_no_vote() {
         vote: Some(RaftVote { term: 1_000, node_id: 2, committed: false }),
         last_log_id: Some(LogId { term: 999, node_id: 2, index: 1_000_000 }),
         leadership_transfer,
-        pre_vote: true,
+        transfer_from: None,
+        pre_vote: false,
     };
     let response = async |leadership_transfer| {
         let mut broker =

@@ -221,7 +221,6 @@ fn documented_paths_exist() {
         "docs",
         "fuzz",
         "benches",
-        "patches",
         ".ci",
         "examples",
         "clients",

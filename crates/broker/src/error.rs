@@ -7,7 +7,7 @@ use evenkeel_raft_storage::{
     DataDirectoryError, OpenPartitionError, OpenStoreError, OpenWalError, RebuildError, TypeConfig,
 };
 use evenkeel_transport::may_be_replaced;
-use openraft::errors::Fatal;
+use openraft::errors::RaftError;
 
 use crate::config::OptionsError;
 
@@ -102,7 +102,7 @@ pub enum BrokerError {
     #[error("cluster.brokers = {address}: {source}")]
     Address { address: String, source: tonic::transport::Error },
     #[error("partition {partition}: cannot start its replica: {source}")]
-    Raft { partition: u32, source: Fatal<TypeConfig> },
+    Raft { partition: u32, source: RaftError<TypeConfig, openraft::ConfigError> },
     #[error("partition {partition}: cannot write its first log entry: {source}")]
     Bootstrap { partition: u32, source: std::io::Error },
     #[error("data.directory = {directory}: whether the broker is drained cannot be read ({source})")]

@@ -18,13 +18,13 @@ pub fn messages(bytes: &[u8]) {
     }
     if let Ok(frame) = pb::AppendResultFrame::decode(bytes) {
         for result in frame.results {
-            if let Ok(converted) = wire::append_result_from_wire(result.result) {
-                let _ = wire::append_result_to_wire(&converted);
+            if let Ok(converted) = wire::append_result_from_wire(result) {
+                let _ = wire::append_result_to_wire(0, 0, &converted);
             }
         }
     }
     if let Ok(request) = pb::VoteRequest::decode(bytes)
-        && let Ok(converted) = wire::vote_request_from_wire(&request)
+        && let Ok(converted) = wire::vote_request_from_wire(&request, None)
     {
         let _ = wire::vote_request_to_wire(request.group, request.pre_vote, &converted);
     }

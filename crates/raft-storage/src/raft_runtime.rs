@@ -1,4 +1,4 @@
-//! openraft's tokio runtime, with two corrections to its timers that openraft's `Config` cannot express.
+//! openraft's tokio runtime, with a correction to its timers that openraft's `Config` cannot express.
 //!
 //! Everything else, channels included, is [`TokioRuntime`]'s.
 
@@ -7,13 +7,6 @@ use std::time::Duration;
 use openraft::OptionalSend;
 use openraft::rt::{AsyncRuntime, Instant};
 use openraft_rt_tokio::TokioRuntime;
-
-/// The shortest timeout that openraft may put around an RPC. The network enforces each RPC's real deadline.
-///
-/// openraft waits `election_timeout_min` for a vote. That must be less than `election_timeout_max`, which is
-/// also the leader lease. A vote is sent only after an fsync, so on disks that take longer than a lease for
-/// one, no candidate would ever win.
-const RPC_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// A sleep shorter than this ends at once.
 ///
@@ -49,7 +42,7 @@ impl AsyncRuntime for RaftRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(RPC_TIMEOUT_MIN), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
@@ -100,11 +93,5 @@ mod tests {
         };
         assert!(futures::poll!(sleep(Duration::from_micros(1))).is_ready());
         assert!(futures::poll!(sleep(Duration::from_secs(5))).is_pending());
-    }
-
-    #[tokio::test]
-    async fn a_short_timeout_does_not_end_an_rpc() {
-        let rpc = tokio::time::sleep(Duration::from_millis(20));
-        assert!(RaftRuntime::timeout(Duration::ZERO, rpc).await.is_ok());
     }
 }

@@ -31,7 +31,7 @@ impl Members {
         Some(Self {
             id: (log_id.index > 0).then_some((epoch, log_id.index)),
             halves: halves.map(|half| half.iter().map(|node| *node as usize).collect()).collect(),
-            learners: stored.membership().learner_ids().map(|node| node as usize).collect(),
+            learners: stored.membership().non_write_voter_ids().map(|node| node as usize).collect(),
         })
     }
 

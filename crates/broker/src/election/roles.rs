@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_protocol::v1::Role;
-use openraft::async_runtime::WatchReceiver;
 
 use super::deposed;
 use super::elector::Elector;
@@ -20,7 +19,7 @@ const TRANSITION_MAX: Duration = Duration::from_secs(30);
 /// Runs until the replica stops.
 pub async fn follow(replica: Arc<Replica>, elector: Elector, status: StatusHub, peers: Peers) {
     let partition = replica.partition();
-    let mut changes = replica.raft().server_metrics();
+    let mut changes = replica.role_changes();
     let mut placements = replica.placement_changes();
     let mut led = None;
     let mut role = Role::Unspecified;
@@ -60,7 +59,7 @@ pub async fn follow(replica: Arc<Replica>, elector: Elector, status: StatusHub, 
             // The replica holds the sender.
             _ = placements.changed() => false,
         };
-        if has_stopped || !replica.await_full_metrics(&changes).await {
+        if has_stopped {
             break;
         }
     }

@@ -22,7 +22,6 @@ use evenkeel_api::actuator::ExporterPhase;
 use evenkeel_protocol::{NodeId, PartitionId, Position};
 use evenkeel_raft_storage::{DataDirectory, ExportingPhase, Offload};
 use futures::future::join_all;
-use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
@@ -177,7 +176,7 @@ impl Exporting {
         if !is_exported(&replica) {
             return;
         }
-        let mut changes = replica.raft().server_metrics();
+        let mut changes = replica.role_changes();
         loop {
             if let Some(scope) = replica.leader_scope() {
                 let exports = async {
@@ -197,7 +196,7 @@ impl Exporting {
             }
             tokio::select! {
                 changed = changes.changed() => {
-                    if changed.is_err() || !replica.await_full_metrics(&changes).await {
+                    if changed.is_err() {
                         return;
                     }
                 }

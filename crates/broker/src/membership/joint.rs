@@ -9,7 +9,6 @@ use std::time::Duration;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::{Backoff, NodeId};
-use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
 
 use super::steps;
@@ -43,7 +42,7 @@ fn duty(members: pb::GroupMembers, me: NodeId) -> Option<Duty> {
 
 /// Runs until the replica stops.
 pub async fn finish(replica: Arc<Replica>, transfers: Transfers) {
-    let mut changes = replica.raft().server_metrics();
+    let mut changes = replica.role_changes();
     let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     loop {
         let due = replica
@@ -60,7 +59,7 @@ pub async fn finish(replica: Arc<Replica>, transfers: Transfers) {
             backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
             changes.changed().await
         };
-        if changed.is_err() || !replica.await_full_metrics(&changes).await {
+        if changed.is_err() {
             return;
         }
     }

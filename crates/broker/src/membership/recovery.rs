@@ -123,20 +123,20 @@ impl Recovery<'_> {
             return true;
         }
         let replica = self.replica;
-        let (mut roles, mut progress) = (replica.raft().server_metrics(), replica.raft().metrics());
+        let (mut roles, mut progress) = (replica.role_changes(), replica.raft().metrics());
         let mut refresh_at = clock::now();
         loop {
             if self.accepted_goal().is_none() || clock::now() >= refresh_at {
                 refresh_at = clock::now() + REFRESH_INTERVAL;
                 self.collect_hard_states().await;
             }
-            let changed = match self.accepted_goal() {
+            let has_stopped = match self.accepted_goal() {
                 Some((vote, last)) if holds(replica, &vote, &last).await => return true,
-                Some(_) => timeout(POLL_INTERVAL, progress.changed()).await,
+                Some(_) => timeout(POLL_INTERVAL, progress.changed()).await.is_ok_and(|seen| seen.is_err()),
                 // A leader names a goal once it has added this replica, and then it also sends its vote.
-                None => timeout(POLL_INTERVAL, roles.changed()).await,
+                None => timeout(POLL_INTERVAL, roles.changed()).await.is_ok_and(|seen| seen.is_err()),
             };
-            if matches!(changed, Ok(Err(_))) {
+            if has_stopped {
                 return false;
             }
             sleep(PAUSE).await;

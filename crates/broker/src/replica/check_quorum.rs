@@ -58,8 +58,7 @@ impl Replica {
     }
 
     /// Whether hung disks leave no quorum that could store an entry. The leader then refuses writes to keep
-    /// serving reads: followers acknowledge no heartbeat until their entries are durable, and openraft sends
-    /// none while this WAL's queue is full.
+    /// serving reads: openraft neither sends nor acknowledges heartbeats while its WAL's queue is full.
     pub(super) fn waits_for_disks(&self) -> bool {
         let hangs = self.disk_hangs();
         (hangs || self.members().voters.iter().any(|peer| peer.disk_hangs()))

@@ -18,9 +18,10 @@ use openraft::{EntryPayload, Membership, Precondition};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Raft, Replica, RoleChanges};
+use super::{Raft, Replica};
 use crate::replication::peer::Peer;
 use crate::replication::peers::{PeerList, Peers};
+use crate::replication::state::ServerMetrics;
 use crate::replication::wire;
 
 /// A group's members at one moment.
@@ -43,7 +44,7 @@ impl Members {
 
 /// The sources of [`Members`], and the last result.
 pub(super) struct MemberCache {
-    server_metrics: RoleChanges,
+    server_metrics: ServerMetrics,
     peers: Peers,
     state: Mutex<State>,
     placement_changed: watch::Sender<()>,

@@ -24,6 +24,7 @@ pub mod proposal_permits;
 pub mod proposals;
 pub mod quiescence;
 mod reads;
+mod role_changes;
 mod served;
 pub mod spans;
 pub mod start;
@@ -44,8 +45,8 @@ use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, Ty
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, ForwardToLeader};
-use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use self::batcher::Batcher;
 pub use self::check_quorum::CUT_OFF_LEASES;
@@ -68,11 +69,10 @@ use crate::replication::state::ReplicationState;
 
 pub type Raft = openraft::Raft<TypeConfig, PartitionStateMachine>;
 pub type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
-/// Notifies of changes of role, leader or vote.
-pub type RoleChanges = WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
 
 /// One member of a partition's Raft group.
 pub struct Replica {
+    role_changes: watch::Receiver<()>,
     partition: PartitionId,
     node: NodeId,
     members: MemberCache,
@@ -191,31 +191,14 @@ impl Replica {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// openraft publishes a change of role a moment before its full metrics. A caller that read the latter at
-    /// once would see the old role and not be woken again. Waits until both agree; `false` if the replica has
-    /// stopped.
-    pub async fn await_full_metrics(&self, changes: &RoleChanges) -> bool {
-        let mut full = self.raft.metrics();
-        loop {
-            let agree = {
-                let (full, role) = (full.borrow_watched(), changes.borrow_watched());
-                full.state == role.state
-                    && full.current_leader == role.current_leader
-                    && full.vote == role.vote
-                    && full.membership_config.log_id() == role.membership_config.log_id()
-            };
-            if agree {
-                return true;
-            }
-            if full.changed().await.is_err() {
-                return false;
-            }
-        }
+    /// Notifies of changes of role, leader, vote or members. Closes when the replica stops.
+    pub fn role_changes(&self) -> watch::Receiver<()> {
+        self.role_changes.clone()
     }
 
     /// Completes when the replica has stopped.
     pub async fn stopped(&self) {
-        let mut changes = self.raft.server_metrics();
+        let mut changes = self.role_changes();
         while changes.changed().await.is_ok() {}
     }
 
@@ -263,7 +246,7 @@ impl Replica {
     /// The lag of a follower that has responded to this leader, as (entries, bytes). The bytes are `None` if
     /// the follower needs a snapshot.
     pub fn lag_of(&self, metrics: &RaftMetrics, node: NodeId) -> Option<(u64, Option<u64>)> {
-        let matched = self.replication.matched(metrics, node, &self.log)?;
+        let matched = metrics.replication.as_ref()?.get(&node.0)?.as_ref()?.index;
         let last = metrics.last_log_index.unwrap_or(0);
         let held = metrics.purged.is_none_or(|purged| purged.index() <= matched);
         Some((last.saturating_sub(matched), held.then(|| self.log.bytes_after(Some(matched)))))

@@ -146,6 +146,7 @@ impl Host {
             log: log.clone(),
             snapshot_permits: self.snapshot_permits.clone(),
         };
+        let state_machine = state_machine.reading(log.clone());
         let raft = Raft::new(self.node.0, self.config.clone(), network, log.clone(), state_machine).await;
         let raft = raft.map_err(|source| BrokerError::Raft { partition: partition.0, source })?;
         replication.server_metrics.get_or_init(|| raft.server_metrics());
@@ -155,6 +156,7 @@ impl Host {
             partition,
             node: self.node,
             members: MemberCache::new(&raft, self.peers.clone(), placement, since, is_catching_up),
+            role_changes: super::role_changes::watch(&raft),
             raft,
             log,
             reader,
@@ -188,7 +190,7 @@ impl Replica {
         let read = self.raft.with_raft_state(|state| {
             state.membership_state.effective().voter_ids().map(NodeId).collect::<Vec<_>>()
         });
-        read.await.map_err(|source| BrokerError::Raft { partition: self.partition.0, source })
+        read.await.map_err(|source| BrokerError::Raft { partition: self.partition.0, source: source.into() })
     }
 }
 
@@ -218,10 +220,7 @@ fn raft_config(options: &Options) -> Arc<openraft::Config> {
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.raft.snapshot_after_entries),
         max_in_snapshot_log_to_keep: options.raft.log_entries_kept,
-        replication_lag_threshold: options.raft.snapshot_after_entries.saturating_mul(2),
         purge_batch_size: 256,
-        // Preallocation for statistics that openraft keeps only with a feature that is off here; 144 KiB by default.
-        log_stage_capacity: Some(1),
         ..Default::default()
     })
 }

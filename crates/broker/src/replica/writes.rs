@@ -29,7 +29,7 @@ impl Replica {
         }
         let _open = self.gate.pass().await;
         let (proposed_at, mut is_applied) = (clock::now(), false);
-        let mut results = match self.raft.client_write_many(commands).await {
+        let mut results = match self.raft.client_write_many(commands, Default::default()).await {
             // A replica that stops ends the stream early, and openraft's stream must not be polled after its end.
             Ok(results) => results.fuse(),
             Err(fatal) => {

@@ -19,5 +19,4 @@ pub(crate) mod read_lease;
 mod round_trips;
 pub(crate) mod snapshot_sender;
 pub(crate) mod state;
-mod voter_logs;
 pub(crate) mod wire;

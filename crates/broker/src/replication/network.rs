@@ -1,8 +1,8 @@
 //! openraft's network for one partition.
 //!
 //! The traits are implemented one by one, because the all-in-one `RaftNetworkV2` sends one append at a time
-//! and grants every pre-vote by default. Every RPC enforces its own deadline: raft-storage's runtime raises
-//! openraft's timeouts to a backstop.
+//! and grants every pre-vote by default. Every RPC enforces its own deadline, because openraft
+//! cancels none.
 
 mod heartbeat;
 mod pipeline;
@@ -14,19 +14,16 @@ use std::time::Duration;
 
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::type_config::raft::LogId;
 use evenkeel_raft_storage::{GroupId, GroupLog, TypeConfig};
 use futures::{Stream, StreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::{NetBackoff, NetStreamAppend, NetTransferLeader, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, TransferLeaderResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
 
 use self::pipeline::Pipeline;
 pub use self::vote::VOTE_TIMEOUT;
@@ -43,7 +40,7 @@ use crate::metric_definitions::{FollowerMetrics, log_went_backwards};
 
 type C = TypeConfig;
 /// A follower's response, or why there is none.
-type AppendResult = Result<StreamAppendResult<C>, RPCError<C>>;
+type Response = Result<AppendResult<C>, RPCError<C>>;
 
 /// Bytes of entries in one request, unless it has a single entry. A restarted broker has to buffer one
 /// request for each partition.
@@ -77,8 +74,6 @@ impl Network {
             log: self.log.clone(),
             snapshot_permits: self.snapshot_permits.for_peer(target),
             snapshot_permit: None,
-            matched: None,
-            search_ended: false,
             backoff: None,
             metrics: FollowerMetrics::new(self.group, target),
         })
@@ -114,10 +109,6 @@ pub struct Client {
     snapshot_permits: Arc<Semaphore>,
     /// A permit that was waited for, kept for openraft's next attempt.
     snapshot_permit: Option<OwnedSemaphorePermit>,
-    /// The last entry that is known to match.
-    matched: Option<LogId>,
-    /// Whether [`Self::answered_by_vote`] has ended openraft's search.
-    search_ended: bool,
     backoff: Option<Backoff>,
     metrics: FollowerMetrics,
 }
@@ -163,23 +154,20 @@ impl Client {
     }
 
     /// Records what a response says about the follower's log, and reports a log that has become shorter.
-    fn record(&mut self, response: &StreamAppendResult<C>) {
+    fn record(&mut self, response: &AppendResult<C>) {
         match response {
             Ok(matched) => {
-                self.matched = self.matched.max(*matched);
                 let mut acknowledged = self.state.acknowledged.lock();
                 let highest = acknowledged.entry(self.target).or_default();
                 *highest = matched.map_or(*highest, |id| id.index.max(*highest));
             }
-            Err(StreamAppendError::Conflict(conflict)) => {
+            Err(AppendError::Conflict { log_id: conflict, .. }) => {
                 let acknowledged = self.state.acknowledged.lock().remove(&self.target);
                 if let Some(index) = acknowledged.filter(|index| conflict.index <= *index) {
                     log_went_backwards(self.group, self.target, index);
                 }
-                self.matched = None;
-                self.state.voter_logs.forget(self.target);
             }
-            Err(StreamAppendError::HigherVote(_)) => {}
+            Err(AppendError::HigherVote(_)) => {}
         }
     }
 }
@@ -208,7 +196,7 @@ impl NetStreamAppend<C> for Box<Client> {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<C>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Response>, RPCError<C>>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
@@ -220,23 +208,9 @@ impl NetStreamAppend<C> for Box<Client> {
             });
         }
         Box::pin(async move {
-            // openraft backs off inside `requests`, after it has read the entries, so wait here before each
-            // error instead. The error lets it purge what the follower needs.
-            let peer = match self.peer() {
-                Ok(peer) => peer,
-                Err(error) => {
-                    tokio::time::sleep(RETRY_MAX).await;
-                    return Err(error.into());
-                }
-            };
-            let stream = match peer.open_stream(IN_FLIGHT_REQUESTS_MAX + 1) {
-                Ok(stream) => stream,
-                Err(error) => {
-                    let mut connected = peer.connected();
-                    let _ = timeout(RETRY_MAX, connected.wait_for(|connected| *connected)).await;
-                    return Err(Unreachable::new(&error).into());
-                }
-            };
+            let peer = self.peer()?;
+            let stream =
+                peer.open_stream(IN_FLIGHT_REQUESTS_MAX + 1).map_err(|error| Unreachable::new(&error))?;
             let pipeline = Pipeline::new(self, &peer, requests, stream);
             let responses = futures::stream::unfold(pipeline, |mut pipeline| async move {
                 Some((pipeline.next().await?, pipeline))

@@ -4,14 +4,8 @@
 //! openraft builds a request when it is polled for one, from whatever is new: entries, or only a higher
 //! commit index. [`Progress`] decides when to poll, when to send, and which responses openraft gets.
 //!
-//! *Lease.* openraft records when it built each request. It takes a response as an acknowledgement of every
-//! request up to the matched entry, including empty requests that follow that entry, and starts the lease and
-//! ReadIndex from the newest. But a request built while the response was in flight proves nothing: it may be
-//! lost, and the follower may have a new leader. So openraft is polled during that time only if the log has
-//! new entries. If it returns an empty request anyway, the response just before that request is withheld, and
-//! the request's own response stands for both.
-//!
-//! *Commit index.* An empty request costs both brokers about as much as an entry, and nobody waits for it. It
+//! *Commit index.* An empty request costs both brokers about as much as an entry, and nobody waits for it. So
+//! while a response is due, openraft is polled only if the log has new entries. Otherwise an empty request
 //! is deferred until entries carry its commit index, or until the next [`COMMIT_FLUSH_INTERVAL`]. Its
 //! response tells openraft nothing, and is withheld.
 //!
@@ -48,8 +42,7 @@ pub const PURGE_BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 /// committed.
 pub const COMMIT_FLUSH_INTERVAL: Duration = Duration::from_millis(20);
 /// Each reported response wakes openraft's core. For this long after one, responses are withheld if the entry
-/// is already committed or an empty request follows. Only the next response ends the wait, so a commit that
-/// needs a withheld response waits for that: usually one fsync, longer if the disk stalls.
+/// is already committed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A follower that lags by more entries than this is catching up, and subject to the rate limit.
@@ -85,8 +78,6 @@ pub enum State {
 pub enum Event {
     /// openraft built a request. `last` is its last entry, or the entry before it if it is empty.
     Request { last: Option<LogId>, entries: usize, bytes: usize },
-    /// The first request was resolved from the follower's vote, and not sent.
-    ProbeResolved { conflict: bool },
     /// openraft has no more requests.
     RequestsEnded,
     /// The request just sent waits for space in the connection's queue.
@@ -192,8 +183,6 @@ pub struct Progress {
     blocked: Option<InFlight>,
     /// Of `in_flight` and `blocked`.
     bytes: usize,
-    /// How many of the oldest requests in flight precede an empty request that openraft built after them.
-    before_empty: usize,
     /// Index of the last entry that openraft has put in a request.
     requested_index: u64,
     responded_at: Instant,
@@ -213,7 +202,6 @@ impl Progress {
             in_flight: VecDeque::new(),
             blocked: None,
             bytes: 0,
-            before_empty: 0,
             requested_index: 0,
             responded_at: now,
             reported_at: now,
@@ -282,11 +270,6 @@ impl Progress {
         }
         let effect = match event {
             Event::Request { last, entries, bytes } => Some(self.on_request(last, entries, bytes, view, now)),
-            Event::ProbeResolved { conflict } => {
-                debug_assert_eq!(self.state, State::Probe, "only the first request can be a probe");
-                self.state = if conflict { State::Closed } else { State::Replicate };
-                Some(Effect::Report)
-            }
             Event::RequestsEnded => {
                 let is_deferred = matches!(self.state, State::CommitDeferred { .. });
                 self.state = State::Draining;
@@ -347,14 +330,11 @@ impl Progress {
         self.requested_index = last.map_or(0, |last| last.index);
         // A probe is never deferred or throttled: openraft's search waits for its response.
         let is_probe = self.state == State::Probe;
-        if entries == 0 && !is_probe {
-            if self.in_flight.is_empty() {
-                if self.state == State::Replicate {
-                    self.state = State::CommitDeferred { until: self.next_flush(now) };
-                }
-                return Effect::Defer;
+        if entries == 0 && !is_probe && self.in_flight.is_empty() {
+            if self.state == State::Replicate {
+                self.state = State::CommitDeferred { until: self.next_flush(now) };
             }
-            self.before_empty = self.in_flight.len();
+            return Effect::Defer;
         }
         self.state = State::Replicate;
         self.push(entries, bytes, false, view, now);
@@ -380,14 +360,7 @@ impl Progress {
         } else if now - *self.blocks_purge_since.get_or_insert(now) >= PURGE_BLOCKED_TIMEOUT {
             return Some(Effect::Fail(Failure::BlocksPurge));
         }
-        let withhold = if self.before_empty > 0 {
-            self.before_empty -= 1;
-            // Safety needs only the last of these withheld. But under load empty requests keep coming, so the
-            // others are reported now and then.
-            self.next_is_empty() || self.reported_recently(now)
-        } else {
-            matched.is_some() && self.is_redundant(matched, next_matches, view, now)
-        };
+        let withhold = matched.is_some() && self.is_redundant(matched, next_matches, view, now);
         if withhold || request.is_some_and(|request| request.was_deferred) {
             return None;
         }
@@ -440,11 +413,6 @@ impl Progress {
                 && (view.committed)() >= matched)
     }
 
-    /// Whether openraft would take the current response as an acknowledgement of the next request too.
-    fn next_is_empty(&self) -> bool {
-        self.in_flight.front().or(self.blocked.as_ref()).is_none_or(|next| next.entries == 0)
-    }
-
     fn reported_recently(&self, now: Instant) -> bool {
         now < self.reported_at + REPORT_INTERVAL
     }
@@ -465,7 +433,6 @@ impl Progress {
 
     fn check_invariants(&self) {
         debug_assert!(self.in_flight.len() <= IN_FLIGHT_REQUESTS_MAX);
-        debug_assert!(self.state == State::Closed || self.before_empty <= self.in_flight.len());
         debug_assert_eq!(
             self.bytes,
             self.in_flight.iter().chain(&self.blocked).map(|r| r.bytes).sum::<usize>()

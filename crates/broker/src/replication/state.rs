@@ -6,8 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use evenkeel_protocol::NodeId;
-use evenkeel_raft_storage::{GroupLog, TypeConfig};
-use openraft::RaftMetrics;
+use evenkeel_raft_storage::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
@@ -15,7 +14,9 @@ use parking_lot::Mutex;
 
 use super::in_flight::InFlightCounter;
 use super::read_lease::ReadLease;
-use super::voter_logs::VoterLogs;
+
+/// openraft's view of a replica's role and members.
+pub type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 
 /// The state of one partition's replication. Clones share it.
 #[derive(Clone, Default)]
@@ -31,9 +32,8 @@ pub struct ReplicationState {
     /// The log has to be purged up to this index. A follower that blocks that for long gets a snapshot.
     pub purge_index: Arc<AtomicU64>,
     /// Tells who votes. Set once openraft runs.
-    pub server_metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>>>,
+    pub server_metrics: Arc<OnceLock<ServerMetrics>>,
     pub read_lease: Arc<Mutex<ReadLease>>,
-    pub(super) voter_logs: VoterLogs,
     /// The highest index that each follower has acknowledged to this leader, for entries or heartbeats.
     pub(super) acknowledged: Arc<Mutex<HashMap<NodeId, u64>>>,
     /// When each follower last installed a snapshot from this replica.
@@ -43,7 +43,6 @@ pub struct ReplicationState {
 impl ReplicationState {
     /// Forgets what an earlier replica on that broker reported, before an empty one is added in its place.
     pub fn forget(&self, follower: NodeId) {
-        self.voter_logs.forget(follower);
         self.acknowledged.lock().remove(&follower);
         self.snapshot_sent_at.lock().remove(&follower);
     }
@@ -55,18 +54,5 @@ impl ReplicationState {
             let members = metrics.borrow_watched().membership_config.clone();
             members.voter_ids().map(NodeId).all(|voter| voter != follower && is_up(voter))
         })
-    }
-
-    /// The follower's match index; `None` if it has not responded to this leader.
-    pub fn matched(
-        &self,
-        metrics: &RaftMetrics<TypeConfig>,
-        follower: NodeId,
-        log: &GroupLog,
-    ) -> Option<u64> {
-        let matched = metrics.replication.as_ref()?.get(&follower.0)?.as_ref()?.index;
-        // openraft reports each step of its search for the last matching entry. Meanwhile the vote says more.
-        let voted_with = self.voter_logs.last_shared(follower, &metrics.vote, |index| log.log_id(index));
-        Some(voted_with.map_or(matched, |last| matched.max(last.index)))
     }
 }

@@ -11,7 +11,7 @@ use evenkeel_raft_storage::{Command, TypeConfig};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest, VoteRequest,
     VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
@@ -56,7 +56,7 @@ pub fn members_to_wire(newest: &StoredMembership, committed: &StoredMembership) 
         }),
         voters: set(0),
         next_voters: set(1),
-        learners: newest.membership().learner_ids().collect(),
+        learners: newest.membership().non_write_voter_ids().collect(),
         // Every replica begins with the same first entry, so nothing can replace it.
         committed: id.index == 0 || newest.log_id() == committed.log_id(),
     })
@@ -144,7 +144,7 @@ fn check_positions(request: &pb::AppendRequest) -> Result<(), WireError> {
     };
     if let Some(commit) = &request.leader_commit {
         in_range(commit)?;
-        // openraft reads the commit index after checking that it still leads, so the index may be a newer
+        // Before 0.4.0, a leader reads the commit index after checking that it still leads, so it may be a newer
         // leader's. A follower of the old leader would commit whatever it has at that index.
         if let Some(vote) = &request.vote
             && (commit.term, commit.node_id) > (vote.term, vote.node_id)
@@ -168,24 +168,35 @@ fn check_positions(request: &pb::AppendRequest) -> Result<(), WireError> {
     Ok(())
 }
 
-pub fn append_result_to_wire(result: &StreamAppendResult<TypeConfig>) -> pb::append_result::Result {
+/// A rejection closes its stream.
+pub fn append_result_to_wire(
+    group: u32,
+    stream: u64,
+    response: &AppendResult<TypeConfig>,
+) -> pb::AppendResult {
     use pb::append_result::Result as R;
-    match result {
-        Ok(matched) => R::Matched(pb::Matched { log_id: matched.as_ref().map(log_id_to_wire) }),
-        Err(StreamAppendError::Conflict(id)) => R::Conflict(log_id_to_wire(id)),
-        Err(StreamAppendError::HigherVote(vote)) => R::HigherVote(vote_to_wire(vote)),
-    }
+    let (result, hint) = match response {
+        Ok(matched) => (R::Matched(pb::Matched { log_id: matched.as_ref().map(log_id_to_wire) }), None),
+        Err(AppendError::Conflict { log_id, hint }) => (R::Conflict(log_id_to_wire(log_id)), hint.as_ref()),
+        Err(AppendError::HigherVote(vote)) => (R::HigherVote(vote_to_wire(vote)), None),
+    };
+    let hint =
+        hint.map(|hint| pb::ConflictHint { log_ids: hint.log_ids.iter().map(log_id_to_wire).collect() });
+    pb::AppendResult { group, stream, closed: response.is_err(), result: Some(result), hint }
 }
 
 /// `Err` carries the peer's reason for refusing the request.
-pub fn append_result_from_wire(
-    result: Option<pb::append_result::Result>,
-) -> Result<StreamAppendResult<TypeConfig>, String> {
+pub fn append_result_from_wire(response: pb::AppendResult) -> Result<AppendResult<TypeConfig>, String> {
     use pb::append_result::Result as R;
-    match result {
+    match response.result {
         Some(R::Matched(m)) => Ok(Ok(m.log_id.as_ref().map(log_id_from_wire))),
-        Some(R::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(log_id_from_wire(&id)))),
-        Some(R::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote_from_wire(&vote)))),
+        Some(R::Conflict(id)) => {
+            let hint = response.hint.filter(|hint| hint.log_ids.iter().all(|id| id.index <= INDEX_MAX));
+            let hint =
+                hint.map(|hint| ConflictHint::new(hint.log_ids.iter().map(log_id_from_wire).collect()));
+            Ok(Err(AppendError::Conflict { log_id: log_id_from_wire(&id), hint }))
+        }
+        Some(R::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(vote_from_wire(&vote)))),
         Some(R::Unavailable(reason)) => Err(reason),
         None => Err("the peer closed the stream".to_owned()),
     }
@@ -201,14 +212,21 @@ pub fn vote_request_to_wire(
         pre_vote,
         vote: Some(vote_to_wire(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_wire),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
+        transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_wire),
     }
 }
 
-pub fn vote_request_from_wire(request: &pb::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
+/// Before 0.4.0, the target of a transfer does not name its leader. That is taken to be the voter's `own` vote, if
+/// the terms fit.
+pub fn vote_request_from_wire(
+    request: &pb::VoteRequest,
+    own: Option<Vote>,
+) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = request.vote.as_ref().ok_or_else(|| missing(request.group, "vote"))?;
     let mut out = VoteRequest::new(vote_from_wire(vote), request.last_log_id.as_ref().map(log_id_from_wire));
-    out.leadership_transfer = request.leadership_transfer;
+    let implied = own.filter(|own| request.leadership_transfer && own.leader_id.term < vote.term);
+    out.leadership_transfer_from = request.transfer_from.as_ref().map(vote_from_wire).or(implied);
     Ok(out)
 }
 
@@ -261,12 +279,25 @@ mod tests {
     }
 
     #[test]
-    fn the_leadership_transfer_flag_survives_the_wire() {
-        // A codec that drops it makes every transfer wait for the lease.
+    fn a_transfer_survives_the_wire_of_every_release() {
         let mut request = VoteRequest::<TypeConfig>::new(Vote::new(7, 2), Some(log_id(6, 1, 40)));
-        request.leadership_transfer = true;
-        let back = vote_request_from_wire(&vote_request_to_wire(3, false, &request)).unwrap();
-        assert_eq!(back, request);
+        let (leader, later) = (Some(Vote::new_committed(6, 1)), Some(Vote::new_committed(7, 0)));
+        let from = |sent, own| vote_request_from_wire(&sent, own).unwrap().leadership_transfer_from;
+        assert_eq!(from(vote_request_to_wire(3, false, &request), leader), None);
+        request.leadership_transfer_from = leader;
+        let sent = vote_request_to_wire(3, false, &request);
+        assert_eq!(from(sent, later), leader);
+        let unnamed = pb::VoteRequest { transfer_from: None, ..sent };
+        assert_eq!((from(unnamed, leader), from(unnamed, later)), (leader, None));
+    }
+
+    #[test]
+    fn a_conflict_keeps_its_hint() {
+        for ids in [None, Some(vec![]), Some(vec![log_id(5, 1, 30), log_id(6, 1, 38)])] {
+            let conflict =
+                Err(AppendError::Conflict { log_id: log_id(6, 1, 40), hint: ids.map(ConflictHint::new) });
+            assert_eq!(append_result_from_wire(append_result_to_wire(1, 1, &conflict)), Ok(conflict));
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use evenkeel_raft_storage::TypeConfig;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt};
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
@@ -83,7 +83,7 @@ struct OpenStream {
 type Heartbeat = (pb::AppendRequest, Instant);
 
 /// The groups with a heartbeat in flight to openraft, each with the newest one that has arrived since.
-/// openraft responds only once earlier entries are durable, and leaders do not wait for that. So heartbeats
+/// openraft does not respond while a vote or a full WAL blocks it, and leaders do not wait for that. So heartbeats
 /// would otherwise pile up while the disk hangs.
 #[derive(Default)]
 struct PendingHeartbeats(HashMap<u32, Option<Heartbeat>>);
@@ -332,13 +332,7 @@ async fn serve_stream(
             Ok(response) => {
                 heard_if_accepted(&elector, &replica, &response, clock::now());
                 spans.durable(response.as_ref().ok().map(|durable| durable.map_or(0, |id| id.index)));
-                let closed = response.is_err();
-                pb::AppendResult {
-                    group,
-                    stream,
-                    closed,
-                    result: Some(wire::append_result_to_wire(&response)),
-                }
+                wire::append_result_to_wire(group, stream, &response)
             }
             Err(fatal) => unavailable(group, stream, fatal.to_string()),
         };
@@ -370,16 +364,10 @@ async fn heartbeat(
     {
         return unavailable(group, stream, refusal);
     }
-    let prev = request.prev_log_id;
     match replica.raft().append_entries(request).await {
-        Ok(openraft::raft::AppendEntriesResponse::Conflict) if prev.is_none() => {
-            unavailable(group, stream, "conflict with an empty log".to_owned())
-        }
-        Ok(reply) => {
-            let response = reply.into_stream_result(prev, prev);
+        Ok(response) => {
             heard_if_accepted(&elector, replica, &response, arrived);
-            let result = Some(wire::append_result_to_wire(&response));
-            pb::AppendResult { group, stream, closed: true, result }
+            pb::AppendResult { closed: true, ..wire::append_result_to_wire(group, stream, &response) }
         }
         Err(error) => unavailable(group, stream, error.to_string()),
     }
@@ -401,11 +389,11 @@ fn refusal(replica: &Replica, request: &AppendRequest) -> Option<String> {
 fn heard_if_accepted(
     elector: &Elector,
     replica: &Replica,
-    response: &StreamAppendResult<TypeConfig>,
+    response: &AppendResult<TypeConfig>,
     arrived: Instant,
 ) {
     // A live leader may get a conflict too. Only a stale one gets a higher vote.
-    if !matches!(response, Err(openraft::raft::StreamAppendError::HigherVote(_)))
+    if !matches!(response, Err(openraft::raft::AppendError::HigherVote(_)))
         && let Some(gap) = elector.heard_with(replica.partition(), arrived)
     {
         replica.metrics().leader_heard(gap);
@@ -418,6 +406,7 @@ fn unavailable(group: u32, stream: u64, reason: String) -> pb::AppendResult {
         stream,
         closed: true,
         result: Some(pb::append_result::Result::Unavailable(reason)),
+        hint: None,
     }
 }
 

@@ -82,8 +82,7 @@ impl RaftService {
         if !replica.replica_set().contains(candidate) && request.last_log_id < last_log_id {
             return true;
         }
-        // A leader that transfers its leadership no longer relies on its lease.
-        if !request.leadership_transfer && replica.may_have_promised() {
+        if !ends_lease(replica, request) && replica.may_have_promised() {
             return true;
         }
         // A longer log shows that the partition has unquiesced. Its leader may have been removed since.
@@ -92,6 +91,11 @@ impl RaftService {
         // another would let that one depose the winner at once.
         is_pre_vote && (replica.is_voting() || is_quiesced())
     }
+}
+
+/// A leader that transfers its leadership no longer relies on its lease, but a later leader may.
+fn ends_lease(replica: &Replica, request: &VoteRequest<evenkeel_raft_storage::TypeConfig>) -> bool {
+    request.leadership_transfer_from.is_some_and(|from| Some(from) >= replica.log().vote())
 }
 
 /// openraft lets any replica campaign after TimeoutNow, even a learner.
@@ -132,13 +136,13 @@ impl raft_server::Raft for RaftService {
         let request = request.into_inner();
         let replica = &self.replica(request.group)?;
         replica.metrics().message_received(if request.pre_vote { "PollRequest" } else { "VoteRequest" });
-        let decoded =
-            wire::vote_request_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let decoded = wire::vote_request_from_wire(&request, replica.log().vote())
+            .map_err(|e| Status::invalid_argument(e.to_string()))?;
         if replica.participation().withholds_vote(&decoded.vote, decoded.last_log_id) {
             return Err(has_no_vote(request.group));
         }
         let deciding = replica.begin_deciding();
-        if deciding.is_none() && !decoded.leadership_transfer
+        if deciding.is_none() && !ends_lease(replica, &decoded)
             || self.must_reject(replica, &decoded, request.pre_vote)
         {
             let metrics = replica.raft_metrics();
@@ -149,7 +153,7 @@ impl raft_server::Raft for RaftService {
         let elector = &self.elector;
         let asked_at = clock::now();
         // A transfer's target does not wait longer for a slow vote. The old leader then campaigns again.
-        let _voting = (!request.pre_vote && !decoded.leadership_transfer).then(|| replica.begin_voting());
+        let _voting = (!request.pre_vote && !request.leadership_transfer).then(|| replica.begin_voting());
         let votes_until = (!request.pre_vote).then(|| elector.votes(replica.partition()));
         let response = if request.pre_vote {
             replica.raft().pre_vote(decoded).await

@@ -19,8 +19,9 @@ use super::partition_state::{PartitionState, RaftSnapshot};
 use super::records_hasher::RecordsHasher;
 use super::snapshot::Snapshot;
 use super::store_inner::StoreInner;
-use crate::Trim;
 use crate::type_config::{GroupId, TypeConfig, raft};
+use crate::wal::unread::read_on_demand;
+use crate::{GroupLog, Trim};
 
 /// Entries in one batch.
 const BATCH_ENTRIES_MAX: usize = 256;
@@ -33,6 +34,7 @@ pub struct PartitionStateMachine {
     state: Option<Box<PartitionState>>,
     store: Arc<StoreInner>,
     markers: Arc<Markers>,
+    log: Option<GroupLog>,
 }
 
 impl PartitionStateMachine {
@@ -43,7 +45,13 @@ impl PartitionStateMachine {
     ) -> io::Result<(Self, PartitionReader)> {
         let markers = Arc::default();
         let (state, reader) = PartitionState::load(Arc::clone(&store), partition, in_use, &markers)?;
-        Ok((Self { state: Some(Box::new(state)), store, markers }, reader))
+        Ok((Self { state: Some(Box::new(state)), store, markers, log: None }, reader))
+    }
+
+    /// Sets the log from which it reads committed entries. Without one, it fails to apply those of openraft.
+    #[must_use]
+    pub fn reading(self, log: GroupLog) -> Self {
+        Self { log: Some(log), ..self }
     }
 
     /// Durably applies the first entry of a group that begins again after a loss. Earlier positions belong to the
@@ -166,6 +174,8 @@ impl RaftStateMachine<TypeConfig> for PartitionStateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut log = self.log.clone();
+        let entries = std::pin::pin!(read_on_demand(log.as_mut(), entries));
         self.apply_all(entries, |responder: ApplyResponder<TypeConfig>, outcome| responder.send(outcome))
             .await
     }

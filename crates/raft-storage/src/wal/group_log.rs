@@ -294,7 +294,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         self.read(start..end, self.wal().options.read_bytes_max).await
     }
 
-    /// Reads piece by piece, so that a long range is never in memory as a whole.
+    /// Yields only the ids: see `wal/unread.rs`.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -302,14 +302,15 @@ impl RaftLogReader<TypeConfig> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let pieces =
-            futures::stream::try_unfold((self.clone(), half_open(&range)), |(wal, rest)| async move {
-                let entries = wal.read(rest.clone(), wal.wal().options.read_bytes_max).await?;
-                let Some(last) = entries.last() else { return Ok::<_, io::Error>(None) };
-                let rest = last.log_id.index + 1..rest.end;
-                Ok(Some((futures::stream::iter(entries.into_iter().map(Ok)), (wal, rest))))
-            });
-        futures::TryStreamExt::try_flatten(pieces)
+        let (range, core) = (half_open(&range), self.wal().core.lock());
+        let mut ids = Vec::new();
+        if let Some(group) = self.index(&core)
+            && let Some((first, last)) = group.range()
+        {
+            let held = range.start.max(first)..range.end.min(last + 1);
+            ids.extend(held.map_while(|index| Some(LogId::new(group.slot(index)?.leader, index))));
+        }
+        futures::stream::iter(ids.into_iter().map(super::unread::unread).map(Ok))
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

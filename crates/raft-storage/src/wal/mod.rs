@@ -80,6 +80,7 @@ pub(crate) mod segment;
 mod shared;
 mod state_ahead;
 mod syncs;
+pub(crate) mod unread;
 mod vote_state;
 mod votes;
 mod wal_core;

@@ -21,8 +21,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, ClientWriteResponse, SnapshotResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, ClientWriteResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{
@@ -69,7 +68,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let answer = self.node()?.0.append_entries(rpc).await;
         answer.map_err(|e| NetworkError::new(&e).into())
     }
@@ -141,7 +140,9 @@ impl Broker {
         let store = self.open_store(options).await;
         let (machine, reader) = store.partition(GROUP).unwrap();
         let config = Arc::new(config.validate().unwrap());
-        let raft = Node::new(self.id, config, nodes.clone(), log.clone(), machine).await.unwrap();
+        let raft = Node::new(self.id, config, nodes.clone(), log.clone(), machine.reading(log.clone()))
+            .await
+            .unwrap();
         nodes.0.lock().insert(self.id, (raft.clone(), store));
         self.running = Some(Running { raft, log, reader });
     }

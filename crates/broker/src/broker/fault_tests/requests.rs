@@ -96,8 +96,7 @@ async fn only_lease_reads_succeed_while_no_follower_responds() {
         let cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads).await;
         cluster.write(0).await;
         assert!(matches!(cluster.read(0).await, Some(Get::Found(_))));
-        // They do not respond until they have synced the next write.
-        cluster.slow_disks([1, 2], Duration::from_secs(5));
+        cluster.cut(|from, to| from < 3 && to < 3);
         let read = async {
             sleep(Duration::from_millis(10)).await;
             timeout(Duration::from_millis(100), cluster.read(0)).await
@@ -113,8 +112,7 @@ async fn only_lease_reads_succeed_while_no_follower_responds() {
 async fn unconfirmed_watches_take_no_read_permits() {
     let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
     cluster.write(0).await;
-    // They do not respond until they have synced the next write.
-    cluster.slow_disks([1, 2], Duration::from_secs(5));
+    cluster.cut(|from, to| from < 3 && to < 3);
     let read = async {
         sleep(Duration::from_millis(10)).await;
         let mut broker = BrokerClient::new(cluster.channel(0));
@@ -137,8 +135,7 @@ async fn unconfirmed_watches_take_no_read_permits() {
 async fn cached_records_are_read_without_a_permit() {
     let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
     cluster.write(0).await;
-    // They do not respond until they have synced the next write.
-    cluster.slow_disks([1, 2], Duration::from_secs(5));
+    cluster.cut(|from, to| from < 3 && to < 3);
     let read = async {
         sleep(Duration::from_millis(10)).await;
         let get = |stale| pb::TaggedGet {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use openraft::RPCTypes;
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::time::{Instant, timeout_at};
 
 use super::{C, Client};
@@ -19,7 +19,7 @@ impl Client {
         mut requests: impl Stream<Item = AppendEntriesRequest<C>> + Unpin,
         mut stream: AppendStream,
         timeout: Duration,
-    ) -> Result<Option<StreamAppendResult<C>>, RPCError<C>> {
+    ) -> Result<Option<AppendResult<C>>, RPCError<C>> {
         let Some(request) = requests.next().await else { return Ok(None) };
         debug_assert!(request.entries.is_empty(), "a heartbeat carries no entries");
         let (sent_at, _in_flight) = (Instant::now(), self.state.in_flight.one());
@@ -35,7 +35,7 @@ impl Client {
         let response = timeout_at(sent_at + timeout, round_trip).await;
         let response = response.map_err(|_| self.timed_out(RPCTypes::AppendEntries, timeout))?;
         let response = response.ok_or_else(|| self.disconnected())?;
-        let response = wire::append_result_from_wire(response.result).map_err(Unreachable::from_string)?;
+        let response = wire::append_result_from_wire(*response).map_err(Unreachable::from_string)?;
         if response.is_ok() {
             self.metrics.appended(0, 0, sent_at.elapsed());
         }

@@ -14,7 +14,7 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 use tokio::time::Sleep;
 
-use super::{AppendResult, C, Client};
+use super::{C, Client, Response};
 use crate::clock;
 use crate::replication::catch_up::Throttle;
 use crate::replication::in_flight::{InFlightCounter, InFlightGuard};
@@ -72,7 +72,7 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'s, S> {
     }
 
     /// The next result for openraft; `None` once the stream has ended. Cancel safe.
-    pub async fn next(&mut self) -> Option<AppendResult> {
+    pub async fn next(&mut self) -> Option<Response> {
         while self.progress.state() != State::Closed {
             if let Some(result) = self.step().await {
                 return Some(result);
@@ -82,7 +82,7 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'s, S> {
     }
 
     /// Waits for one event and handles it.
-    async fn step(&mut self) -> Option<AppendResult> {
+    async fn step(&mut self) -> Option<Response> {
         if let Some(response) = self.next_response.take() {
             return self.on_response(*response);
         }
@@ -121,14 +121,8 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'s, S> {
         }
     }
 
-    fn on_request(&mut self, mut request: AppendEntriesRequest<C>) -> Option<AppendResult> {
+    fn on_request(&mut self, request: AppendEntriesRequest<C>) -> Option<Response> {
         let now = clock::now();
-        if self.progress.state() == State::Probe
-            && let Some(result) = self.client.answered_by_vote(&mut request)
-        {
-            self.advance(Event::ProbeResolved { conflict: result.is_err() }, now);
-            return Some(Ok(result));
-        }
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let request = match self.client.encode(&self.stream, request) {
             Ok(request) => request,
@@ -154,9 +148,9 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'s, S> {
         self.send(request)
     }
 
-    fn on_response(&mut self, response: pb::AppendResult) -> Option<AppendResult> {
+    fn on_response(&mut self, response: pb::AppendResult) -> Option<Response> {
         let now = clock::now();
-        let response = match wire::append_result_from_wire(response.result) {
+        let response = match wire::append_result_from_wire(response) {
             Ok(response) => response,
             Err(reason) => {
                 self.advance(Event::Refused, now);
@@ -193,13 +187,13 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'s, S> {
     }
 
     /// Handles an event that comes with no request or response.
-    fn handle(&mut self, event: Event) -> Option<AppendResult> {
+    fn handle(&mut self, event: Event) -> Option<Response> {
         let now = clock::now();
         let effect = self.advance(event, now)?;
         self.perform(effect, now)
     }
 
-    fn perform(&mut self, effect: Effect, now: Instant) -> Option<AppendResult> {
+    fn perform(&mut self, effect: Effect, now: Instant) -> Option<Response> {
         match effect {
             Effect::SendDeferred => {
                 let request = self.deferred.take().expect("Effect::Defer came first");
@@ -216,7 +210,7 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'s, S> {
         }
     }
 
-    fn send(&mut self, request: pb::AppendRequest) -> Option<AppendResult> {
+    fn send(&mut self, request: pb::AppendRequest) -> Option<Response> {
         self.has_sent = true;
         match self.client.enqueue(&self.stream, request) {
             Enqueued::Queued => None,

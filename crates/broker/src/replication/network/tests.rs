@@ -1,7 +1,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, Payload, Vote};
+use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId, Payload, Vote};
 use evenkeel_raft_storage::{
     PartitionStateMachine, StateStore, StoreOptions, Wal, WalOptions, testing::SimulatedState,
 };
@@ -10,7 +10,6 @@ use futures::future::pending;
 use openraft::errors::StreamingError;
 use openraft::network::NetSnapshot;
 use openraft::storage::RaftStateMachine;
-use openraft::type_config::TypeConfigExt;
 use tokio::time::Instant;
 
 use super::*;
@@ -57,18 +56,14 @@ async fn no_entries_are_read_for_a_peer_that_is_down() {
             std::task::Poll::Pending
         })
     };
-    let started = Instant::now();
-    let mut attempts = 0;
-    while started.elapsed() < Duration::from_secs(60) {
-        assert!(client.stream_append(requests(), option()).await.is_err());
-        attempts += 1;
-    }
-    assert_eq!((attempts, polled.load(Ordering::Relaxed)), (300, 0));
+    let opened = client.stream_append(requests(), option()).await.map(drop);
+    assert!(
+        matches!(opened, Err(RPCError::Unreachable(_))),
+        "openraft backs off at once only for this error"
+    );
+    assert_eq!(polled.load(Ordering::Relaxed), 0);
 
-    let mut waits = client.stream_append(requests(), option());
-    assert!(waits.as_mut().now_or_never().is_none());
     let _connection = peer.fake_connection();
-    assert!(waits.now_or_never().is_some_and(|waited| waited.is_err()), "openraft is not held up");
     let mut stream = client.stream_append(requests(), option()).await.unwrap();
     assert!(stream.next().now_or_never().is_none());
     assert!(polled.load(Ordering::Relaxed) > 0);
@@ -76,14 +71,12 @@ async fn no_entries_are_read_for_a_peer_that_is_down() {
 
 /// A leader that was deposed unawares may have a map from which its follower's broker was removed.
 #[tokio::test(start_paused = true)]
-async fn a_follower_outside_the_map_is_retried_after_a_pause() {
+async fn a_follower_outside_the_map_is_unreachable() {
     let folder = tempfile::tempdir().unwrap();
     let mut client = network(folder.path()).client(2, false);
-    let started = Instant::now();
     let opened =
         client.stream_append(futures::stream::pending(), RPCOption::new(Duration::from_secs(1))).await;
     assert!(matches!(opened, Err(RPCError::Unreachable(_))));
-    assert_eq!(started.elapsed(), RETRY_MAX);
 }
 
 #[tokio::test]
@@ -142,12 +135,6 @@ async fn waiting_for_a_snapshot_permit_blocks_no_purge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn openraft_waits_for_a_vote_as_long_as_the_network_does() {
-    let slow_vote = tokio::time::sleep(VOTE_TIMEOUT);
-    assert!(C::timeout(Duration::from_millis(1), slow_vote).await.is_ok());
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_heartbeat_times_out_when_openraft_asks() {
     let folder = tempfile::tempdir().unwrap();
     let peer = Peer::down(NodeId(2));
@@ -170,8 +157,7 @@ async fn the_end_of_a_heartbeats_stream_is_no_lost_connection() {
     let follower = async {
         assert!(sent.recv().await.unwrap().heartbeat);
         assert!(network.state.in_flight.any());
-        let result = Some(wire::append_result_to_wire(&Ok(None)));
-        responses.try_send(Box::new(pb::AppendResult { result, ..Default::default() })).unwrap();
+        responses.try_send(Box::new(wire::append_result_to_wire(1, 0, &Ok(None)))).unwrap();
         drop(responses);
     };
     let (result, ()) = tokio::join!(client.heartbeat(heartbeat(), stream, Duration::from_secs(1)), follower);

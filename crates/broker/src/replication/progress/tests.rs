@@ -6,8 +6,7 @@
 //! 1ms request 1..3 bytes=100       entries 1 to 3; `request 3` is an empty request after entry 3
 //! 2ms matched 3                    with `+`, another match has already arrived
 //! 3ms throttle 50ms                or: throttle off
-//! 4ms timer                        also: resolved, resolved conflict, end, blocked, unblocked, rejected,
-//!                                  refused, disconnected
+//! 4ms timer                        also: end, blocked, unblocked, rejected, refused, disconnected
 //! ```
 //!
 //! Each event prints its effect, then the state, the intake, the pending requests and the next deadline.
@@ -60,7 +59,6 @@ impl Script {
             ["matched", index, ref next @ ..] => {
                 Event::Matched { matched: log_id(number(index)), next_matches: next == ["+"] }
             }
-            ["resolved", ref how @ ..] => Event::ProbeResolved { conflict: how == ["conflict"] },
             ["throttle", "off"] => Event::Throttle(None),
             ["throttle", until] => Event::Throttle(Some(self.time(until))),
             ["end"] => Event::RequestsEnded,

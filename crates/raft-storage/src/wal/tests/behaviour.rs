@@ -134,10 +134,26 @@ async fn evicted_entries_are_read_back_from_their_segments() {
     let read = log.group(0).try_get_log_entries(..).await.unwrap();
     let expected: Vec<Entry> = (0..200).map(|index| entry(1, index, format!("value {index}"))).collect();
     assert_eq!(read, expected);
-    let mut reader = log.group(0);
-    let streamed = reader.entries_stream(50..150).await;
-    let streamed: Vec<Entry> = futures::TryStreamExt::try_collect(streamed).await.unwrap();
-    assert_eq!(streamed, expected[50..150]);
+}
+
+#[tokio::test]
+async fn entries_to_apply_are_read_on_demand() {
+    use futures::{StreamExt, TryStreamExt};
+
+    use crate::wal::unread::{read_on_demand, unread};
+
+    let log = open(&FaultyDisk::new(), WalOptions { read_bytes_max: 100, ..options() });
+    let mut group = log.group(0);
+    let written: Vec<Entry> = (0..200).map(|index| entry(1, index, format!("value {index}"))).collect();
+    append(&mut group, written.clone()).await;
+    let mut held: Vec<Entry> = group.entries_stream(50..150).await.try_collect().await.unwrap();
+    assert!(held.iter().all(|entry| *entry == unread(entry.log_id)));
+
+    held.push(unread(entry(2, 150, "of another leader").log_id));
+    let held = futures::stream::iter(held).map(|entry| Ok((entry, ())));
+    let mut read: Vec<_> = read_on_demand(Some(&mut group), held).collect().await;
+    assert!(read.pop().unwrap().is_err());
+    assert_eq!(read.into_iter().map(|read| read.unwrap().0).collect::<Vec<_>>(), written[50..150]);
 }
 
 #[tokio::test]

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::storage::RaftStateMachine;
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{Config, EmptyNode, Membership, OptionalSend, Raft, RaftNetworkFactory, RaftNetworkV2};
@@ -36,7 +34,7 @@ impl RaftNetworkV2<TypeConfig> for NoNetwork {
         &mut self,
         _request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         Err(Unreachable::from_string("no network").into())
     }
 
@@ -97,7 +95,7 @@ async fn crashed_replica() -> Replica {
 async fn start(mut log: GroupLog, state: PartitionStateMachine) -> Raft<TypeConfig, PartitionStateMachine> {
     log.continue_after(log_id(2, 2, 8)).await.unwrap();
     let config = Config { enable_tick: false, enable_leader_restore: Some(false), ..Config::default() };
-    Raft::new(ME, Arc::new(config), NoNetwork, log, state).await.unwrap()
+    Raft::new(ME, Arc::new(config), NoNetwork, log.clone(), state.reading(log)).await.unwrap()
 }
 
 fn request(term: u64, after: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
@@ -114,8 +112,8 @@ async fn a_leader_older_than_the_state_is_refused() {
     let Replica { log, state, .. } = crashed_replica().await;
     let raft = start(log.clone(), state).await;
     let response = raft.append_entries(request(1, 5, 10)).await.unwrap();
-    assert_eq!(response, AppendEntriesResponse::HigherVote(Vote::new_committed(2, 2)));
-    assert!(raft.append_entries(request(2, 8, 9)).await.unwrap().is_success());
+    assert_eq!(response, Err(openraft::raft::AppendError::HigherVote(Vote::new_committed(2, 2))));
+    assert!(raft.append_entries(request(2, 8, 9)).await.unwrap().is_ok());
     assert_eq!(log.state().last_log_id, Some(log_id(2, 2, 9)));
 }
 
@@ -137,7 +135,7 @@ async fn an_older_leaders_entries_after_the_state_are_dropped() {
     drop(log);
 
     let raft = start(open(&disk, options()).group(1), state).await;
-    assert!(raft.append_entries(request(2, 8, 9)).await.unwrap().is_success());
+    assert!(raft.append_entries(request(2, 8, 9)).await.unwrap().is_ok());
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@ use evenkeel_protocol::NodeId;
 use evenkeel_raft_storage::Command;
 use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId, Payload, Vote};
 use futures::channel::mpsc as input;
-use openraft::raft::StreamAppendError;
 use openraft::storage::RaftLogStorage;
 use openraft::vote::RaftLeaderId;
 use tokio::sync::mpsc;
@@ -70,7 +69,7 @@ struct Ends {
 
 impl Ends {
     fn respond(&self, index: u64) {
-        self.deliver(wire::append_result_to_wire(&Ok(Some(log_id(index)))));
+        self.deliver(wire::append_result_to_wire(1, 0, &Ok(Some(log_id(index)))).result.unwrap());
     }
 
     fn refuse(&self) {
@@ -175,49 +174,11 @@ async fn no_empty_request_is_built_while_a_response_is_due() {
     ends.requested.unbounded_send(request(1, false)).unwrap();
     assert_eq!(next(&mut pipeline).await, None);
     assert!(ends.sent.try_recv().is_err());
-    assert_eq!(ends.requested.len(), 1, "openraft's time of it would precede the response");
+    assert_eq!(ends.requested.len(), 1);
     ends.respond(1);
     assert_eq!(next(&mut pipeline).await, Some(1));
     assert_eq!(next(&mut pipeline).await, None);
     assert!(ends.sent.try_recv().unwrap().entries.is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_earlier_response_does_not_acknowledge_an_empty_request() {
-    let mut fixture = Fixture::new();
-    let mut log = fixture.client.log.clone();
-    let (mut pipeline, mut ends) = fixture.pipeline();
-    send_first(&mut pipeline, &mut ends).await;
-    // The log has more, so openraft is polled; but it has not noticed that yet.
-    append(&mut log, 2).await;
-    ends.requested.unbounded_send(request(1, false)).unwrap();
-    assert_eq!(next(&mut pipeline).await, None);
-    assert_eq!(ends.sent.len(), 1);
-    ends.respond(1);
-    assert_eq!(next(&mut pipeline).await, None, "a lease would begin at the time of the second request");
-    ends.respond(1);
-    assert_eq!(next(&mut pipeline).await, Some(1));
-}
-
-#[tokio::test(start_paused = true)]
-async fn matches_are_reported_between_empty_requests() {
-    let mut fixture = Fixture::new();
-    let (mut pipeline, mut ends) = fixture.pipeline();
-    send_first(&mut pipeline, &mut ends).await;
-    for index in 2..=4 {
-        append(&mut pipeline.client.log, index).await;
-        for request in [request(index - 1, false), request(index, true)] {
-            ends.requested.unbounded_send(request).unwrap();
-            assert_eq!(next(&mut pipeline).await, None);
-        }
-    }
-    assert_eq!(ends.sent.len(), 6);
-    for index in 1..=3 {
-        ends.respond(index);
-        assert_eq!(next(&mut pipeline).await, None, "it would acknowledge the empty request after it");
-        ends.respond(index);
-        assert_eq!(next(&mut pipeline).await, Some(index));
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -392,72 +353,4 @@ async fn blocking_a_purge_for_long_fails_the_stream() {
         );
     }
     assert!(pipeline.next().await.is_none());
-}
-
-/// Mimics openraft's search for a follower's last matching entry: eight entries from the middle of the
-/// remaining range, and everything from its start once nothing is left to search.
-async fn search(fixture: &mut Fixture, last: u64) -> (pb::AppendRequest, usize) {
-    let (mut matching, mut end, mut steps) = (0, last, 0);
-    loop {
-        let (mut pipeline, mut ends) = fixture.pipeline();
-        let after = matching + (end - 1 - matching) / 16 * 8;
-        let until = if matching + 1 == end { last } else { last.min(after + 8) };
-        let entry = |index| Entry { log_id: log_id(index), payload: Payload::Blank };
-        let requested = AppendEntriesRequest {
-            vote: Vote::new_committed(2, 1),
-            prev_log_id: (after > 0).then(|| log_id(after)),
-            entries: (after + 1..=until).map(entry).collect(),
-            leader_commit: None,
-        };
-        ends.requested.unbounded_send(requested).unwrap();
-        let response = tokio::time::timeout(Duration::from_millis(100), pipeline.next()).await;
-        let Ok(response) = response else { return (ends.sent.try_recv().unwrap(), steps) };
-        match response.unwrap().unwrap() {
-            Ok(upto) => {
-                assert_eq!(upto, Some(log_id(after)), "openraft would take a lease from more");
-                matching = after;
-            }
-            Err(StreamAppendError::Conflict(id)) => {
-                assert!(id > log_id(until), "openraft would take a lease from an entry that it asked for");
-                end = id.index;
-            }
-            Err(other) => panic!("{other:?}"),
-        }
-        steps += 1;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_voter_is_sent_only_missing_entries() {
-    for (shared, last) in [(1, 2), (5, 6), (14, 15), (40, 41), (400, 403)] {
-        let mut fixture = Fixture::new();
-        for index in 1..=last {
-            append(&mut fixture.client.log, index).await;
-        }
-        fixture.client.state.voter_logs.record(NodeId(2), Vote::new(2, 1), log_id(shared));
-        let (sent, steps) = search(&mut fixture, last).await;
-        let indexes: Vec<u64> = sent.entries.iter().map(|entry| entry.log_id.unwrap().index).collect();
-        assert_eq!(indexes, (shared + 1..=last).collect::<Vec<_>>(), "{last} entries, {steps} steps");
-        assert_eq!(sent.prev_log_id.unwrap().index, shared);
-    }
-}
-
-#[tokio::test]
-async fn the_match_index_includes_what_a_voter_reported() {
-    let mut fixture = Fixture::new();
-    for index in 1..=41 {
-        append(&mut fixture.client.log, index).await;
-    }
-    let (state, log) = (&fixture.client.state, &fixture.client.log);
-    let mut metrics = openraft::RaftMetrics::<C>::new_initial(1);
-    metrics.vote = Vote::new_committed(2, 1);
-    let mut matched = |reported: Option<u64>| {
-        metrics.replication = Some([(2, reported.map(log_id))].into());
-        state.matched(&metrics, NodeId(2), log)
-    };
-    assert_eq!(matched(Some(20)), Some(20));
-    state.voter_logs.record(NodeId(2), Vote::new(2, 1), log_id(40));
-    assert_eq!(matched(Some(20)), Some(40));
-    assert_eq!(matched(Some(41)), Some(41));
-    assert_eq!(matched(None), None, "it has not responded to this leader");
 }
