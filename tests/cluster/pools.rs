@@ -354,8 +354,15 @@ async fn many_members_keep_their_shards_through_a_rolling_restart() {
         })
         .await;
     }
-    assert_eq!(http(Method::GET, &pool).await.unwrap().json(), before, "as a new gateway reads it");
+    let after = http(Method::GET, &pool).await.unwrap().json();
     assert_eq!(members.iter().map(Member::rejoins).sum::<u64>(), 0);
+    // Not the revision or the states: a member that responds late is marked silent for a while.
+    for (member, field) in (0..MEMBERS).flat_map(|member| [(member, "memberId"), (member, "owns")]) {
+        assert_eq!(
+            after["members"][member][field], before["members"][member][field],
+            "as a new gateway reads it"
+        );
+    }
     fleet.until_loaded(&[16; MEMBERS]).await;
 }
 

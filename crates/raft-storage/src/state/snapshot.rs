@@ -70,8 +70,7 @@ enum Content {
 
 /// A partition's state at one position: openraft's snapshot data.
 ///
-/// No larger than a pointer: each replica's openraft has a ring of 4,096 commands, each as large as the one
-/// that installs a snapshot, and a replica that is written to eventually touches all of that memory.
+/// No larger than a pointer, because each replica's channels reserve space for many.
 pub struct Snapshot {
     content: Box<Content>,
 }
