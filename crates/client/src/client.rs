@@ -18,14 +18,12 @@ use crate::gateways::Link;
 use crate::options::Options;
 use crate::pipeline::Pipeline;
 use crate::rpc::{cluster, records};
+use crate::shared_writes::Callers;
 use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
 
 /// Roughly the size at which gateways cut a page.
 pub(crate) const PAGE_BYTES_MAX: usize = 2 << 20;
-
-/// Up to this many writes in flight are sent as unary calls, so that occasional writers keep no streams open.
-const CALLS_MAX: usize = 8;
 
 /// Asks for one page of records.
 #[derive(Clone, Debug, Default)]
@@ -137,9 +135,11 @@ impl Client {
         precondition: Option<Precondition>,
     ) -> Result<PutResponse, ClientError> {
         let message = |request_id| PutRequest { key, value, precondition, request_id: Some(request_id) };
-        let shares_stream = self.shares_stream();
+        let callers = self.stream_callers();
         let send = |link: Link, request| async move {
-            if shares_stream && let Some(response) = link.writes.put(&link.channel, &request).await {
+            if let Some(callers) = callers
+                && let Some(response) = link.writes.put(&link.channel, &request, callers).await
+            {
                 return response;
             }
             records(link.channel).put(request).await
@@ -177,9 +177,11 @@ impl Client {
         precondition: Option<Precondition>,
     ) -> Result<DeleteResponse, ClientError> {
         let message = |request_id| DeleteRequest { key, precondition, request_id: Some(request_id) };
-        let shares_stream = self.shares_stream();
+        let callers = self.stream_callers();
         let send = |link: Link, request| async move {
-            if shares_stream && let Some(response) = link.writes.delete(&link.channel, &request).await {
+            if let Some(callers) = callers
+                && let Some(response) = link.writes.delete(&link.channel, &request, callers).await
+            {
                 return response;
             }
             records(link.channel).delete(request).await
@@ -298,10 +300,10 @@ impl Client {
         self.core.call("record backup", backup, send).await.map(drop)
     }
 
-    /// Whether the next write should share a stream with those in flight.
-    fn shares_stream(&self) -> bool {
+    /// `None` if the next write is to be a call of its own.
+    fn stream_callers(&self) -> Option<Callers> {
         let Options { share_streams, traceparent, .. } = &self.core.options;
         // A call belongs to the caller's trace; a shared stream belongs to none.
-        *share_streams && traceparent.is_none() && self.core.lanes.taken() >= CALLS_MAX
+        (*share_streams && traceparent.is_none()).then(|| Callers::of(self.core.lanes.taken()))
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use evenkeel_protocol::OPTIONAL_STREAM;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, BatchResponse, BatchResult, DeleteRequest, DeleteResponse,
@@ -23,13 +24,18 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::{is_exhausted, status_of_write};
 use crate::rpc::{AttemptTimeout, bytes_of, pack, records};
 
+/// Occasional writers keep no streams open. It takes this many writes in flight…
+const CALLS_MAX: usize = 8;
+/// …or this many in a row, each within [`GAP_MAX`] of the one before.
+const CALLS_IN_A_ROW_MAX: u32 = 64;
+const GAP_MAX: Duration = Duration::from_millis(250);
 /// A larger write is sent as a call: others on the stream would have to wait for it.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 /// Most writes, and bytes of them, in flight on a stream; the rest are sent as calls. A gateway reads only
@@ -47,6 +53,19 @@ const UNARY_FALLBACK: Duration = Duration::from_secs(30);
 /// The outcome of a write; `None` if nothing was done and the write should be sent as a call.
 type Outcome = Option<Result<BatchResponse, Status>>;
 
+/// How many callers of a client are writing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Callers {
+    Few,
+    Many,
+}
+
+impl Callers {
+    pub(crate) fn of(in_flight: usize) -> Self {
+        if in_flight < CALLS_MAX { Self::Few } else { Self::Many }
+    }
+}
+
 /// The writes that share one connection to a gateway.
 #[derive(Debug, Default)]
 pub(crate) struct SharedWrites(Mutex<Current>);
@@ -55,6 +74,21 @@ pub(crate) struct SharedWrites(Mutex<Current>);
 struct Current {
     stream: Option<Arc<Shared>>,
     unary_until: Option<Instant>,
+    /// The last write of few callers, and how many came in a row.
+    row: Option<(Instant, u32)>,
+}
+
+impl Current {
+    fn wants_stream(&mut self, callers: Callers, now: Instant) -> bool {
+        if callers == Callers::Few {
+            let earlier = self.row.filter(|(last, _)| now - *last <= GAP_MAX).map_or(0, |(_, count)| count);
+            self.row = Some((now, earlier.saturating_add(1)));
+            if earlier < CALLS_IN_A_ROW_MAX {
+                return false;
+            }
+        }
+        self.unary_until.is_none_or(|until| now >= until)
+    }
 }
 
 impl SharedWrites {
@@ -64,10 +98,11 @@ impl SharedWrites {
         self: &Arc<Self>,
         channel: &Channel,
         request: &Request<PutRequest>,
+        callers: Callers,
     ) -> Option<Result<Response<PutResponse>, Status>> {
         let PutRequest { key, value, precondition, request_id } = request.get_ref().clone();
         let put = Operation::Put(BatchPut { key, value, precondition });
-        let outcome = self.write((channel, request), request_id, put).await?;
+        let outcome = self.write((channel, request), callers, request_id, put).await?;
         Some(outcome.map(
             |(BatchResponse { partition_id, position, revision, .. }, BatchResult { version, .. })| {
                 Response::new(PutResponse { partition_id, position, version, revision })
@@ -80,10 +115,11 @@ impl SharedWrites {
         self: &Arc<Self>,
         channel: &Channel,
         request: &Request<DeleteRequest>,
+        callers: Callers,
     ) -> Option<Result<Response<DeleteResponse>, Status>> {
         let DeleteRequest { key, precondition, request_id } = request.get_ref().clone();
         let delete = Operation::Delete(BatchDelete { key, precondition });
-        let outcome = self.write((channel, request), request_id, delete).await?;
+        let outcome = self.write((channel, request), callers, request_id, delete).await?;
         Some(outcome.map(|(BatchResponse { partition_id, position, .. }, BatchResult { existed, .. })| {
             Response::new(DeleteResponse { partition_id, position, existed })
         }))
@@ -92,6 +128,7 @@ impl SharedWrites {
     async fn write<M>(
         self: &Arc<Self>,
         (channel, request): (&Channel, &Request<M>),
+        callers: Callers,
         request_id: Option<RequestId>,
         operation: Operation,
     ) -> Option<Result<(BatchResponse, BatchResult), Status>> {
@@ -100,7 +137,7 @@ impl SharedWrites {
             return None;
         }
         let timeout = request.extensions().get::<AttemptTimeout>().map_or(0, |timeout| timeout.0.as_millis());
-        let stream = self.stream(channel, request.metadata())?;
+        let stream = self.stream(channel, request.metadata(), callers)?;
         let write = StreamedWrite {
             tag: 0,
             operations: vec![operation],
@@ -118,9 +155,14 @@ impl SharedWrites {
     }
 
     /// The open stream, or a new one. `None` while this gateway is not to be asked for streams.
-    fn stream(self: &Arc<Self>, channel: &Channel, metadata: &MetadataMap) -> Option<Arc<Shared>> {
+    fn stream(
+        self: &Arc<Self>,
+        channel: &Channel,
+        metadata: &MetadataMap,
+        callers: Callers,
+    ) -> Option<Arc<Shared>> {
         let mut current = self.0.lock();
-        if current.unary_until.is_some_and(|until| Instant::now() < until) {
+        if !current.wants_stream(callers, Instant::now()) {
             return None;
         }
         if let Some(open) = current.stream.as_ref().filter(|stream| !stream.state.lock().is_over) {
@@ -131,6 +173,9 @@ impl SharedWrites {
         // The deadline is not copied: it belongs to one call.
         if let Some(token) = metadata.get("authorization") {
             request.metadata_mut().insert("authorization", token.clone());
+        }
+        if callers == Callers::Few {
+            request.metadata_mut().insert(OPTIONAL_STREAM, MetadataValue::from_static("true"));
         }
         let driver = Driver { writes: Arc::clone(self), stream: Arc::clone(&stream) };
         tokio::spawn(driver.run(channel.clone(), request));
@@ -367,4 +412,18 @@ impl Driver {
 
 fn lost() -> Status {
     Status::unavailable("the gateway ended its stream of writes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lone_caller_gets_a_stream_only_while_it_is_busy() {
+        let (mut current, start) = (Current::default(), Instant::now());
+        let mut wants = |callers, gaps: u32| current.wants_stream(callers, start + GAP_MAX * gaps);
+        assert_eq!((0..100).find(|gaps| wants(Callers::Few, *gaps)), Some(CALLS_IN_A_ROW_MAX));
+        assert!(!wants(Callers::Few, CALLS_IN_A_ROW_MAX + 2));
+        assert!(wants(Callers::Many, 1_000));
+    }
 }

@@ -100,3 +100,6 @@ macro_rules! has_bug {
         false
     };
 }
+
+/// The header of a write stream whose client can do without it.
+pub const OPTIONAL_STREAM: &str = "evenkeel-optional-stream";

@@ -236,8 +236,13 @@ impl RecordsService {
     ) -> Result<Response<WriteResults>, Status> {
         // A stream has no end, so each of its writes has a deadline of its own.
         let deadline = Instant::now() + self.router.park_timeout;
+        let is_optional = request.metadata().contains_key(evenkeel_protocol::OPTIONAL_STREAM);
         let opened = async {
             let streams_max = self.write_streams.capacity();
+            // The other half is for imports and the like, which cannot fall back to calls.
+            if is_optional && self.write_streams.available() <= streams_max / 2 {
+                return Err(Refusal::TooManyWriteStreams { streams_max: streams_max / 2 });
+            }
             let open =
                 self.write_streams.try_acquire(1).ok_or(Refusal::TooManyWriteStreams { streams_max })?;
             self.router.partitions_count(deadline).await?;
@@ -245,7 +250,9 @@ impl RecordsService {
         };
         // Its writes are counted, not the stream.
         let open = opened.await.map_err(|refusal| {
-            self.write_stream.record(refusal.code(), Duration::ZERO);
+            if !is_optional {
+                self.write_stream.record(refusal.code(), Duration::ZERO);
+            }
             Status::from(refusal)
         })?;
         let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());

@@ -411,9 +411,15 @@ async fn write_streams_are_bounded_and_finish_on_shutdown() {
     let key = harness.key(1, 1);
     let mut open = Vec::new();
     // Fewer are accepted if there is little memory.
+    let mut optional = None;
     let refused = loop {
         let (messages, receiver) = mpsc::channel(1);
-        match harness.records().write_stream(ReceiverStream::new(receiver)).await {
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        if optional.is_none() {
+            request.metadata_mut().insert(evenkeel_protocol::OPTIONAL_STREAM, "true".parse().unwrap());
+        }
+        match harness.records().write_stream(request).await {
+            Err(_) if optional.is_none() => optional = Some(open.len()),
             Ok(results) => open.push(Writes { messages, results: results.into_inner() }),
             Err(refused) => break refused,
         }
@@ -422,6 +428,7 @@ async fn write_streams_are_bounded_and_finish_on_shutdown() {
     let info = error_info(&refused);
     assert_eq!((refused.code(), info.reason.as_str()), (Code::ResourceExhausted, "TOO_MANY_WRITE_STREAMS"));
     assert_eq!(info.metadata["limit"], open.len().to_string());
+    assert_eq!(optional, Some(open.len().div_ceil(2)));
     let mut last = open.pop().unwrap();
     drop(open);
     last.send(vec![write(1, vec![put(&key, "a")])]).await;
