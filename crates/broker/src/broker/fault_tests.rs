@@ -116,6 +116,9 @@ async fn carry(
         if read == 0 {
             return to.shutdown().await;
         }
+        if bytes_per_ms.get() == Some(&0) {
+            std::future::pending::<()>().await;
+        }
         let carried_in = bytes_per_ms.get().map_or(0, |bytes| read.div_ceil(*bytes));
         sleep(takes + Duration::from_millis(carried_in as u64)).await;
         to.write_all(&bytes[..read]).await?;
@@ -275,6 +278,11 @@ impl Cluster {
     fn channel(&self, node: usize) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://b{node}:1")).unwrap();
         self.network.dialer(usize::MAX).channel(endpoint)
+    }
+
+    /// From now on nothing arrives between brokers, and their connections stay open.
+    fn stall_links(&self) {
+        self.network.0.lock().bytes_per_ms.set(0).unwrap();
     }
 
     /// Isolates the broker in both directions.

@@ -114,7 +114,7 @@ impl Replica {
     async fn confirm_by_quorum(&self) -> Result<(), ReadRefusal> {
         self.quiescence.unquiesce();
         let _awaited = self.replication.heartbeat_waiters.one();
-        // A follower responds only once all that it has received is durable, which may take longer than a lease.
+        // A follower does not respond while its WAL blocks it, which may take longer than a lease.
         let by_quorum =
             LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.lease * READ_LEASES);
         self.raft.ensure_linearizable(by_quorum).await.map_err(|error| self.read_refusal(error))?;

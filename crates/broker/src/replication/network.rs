@@ -154,7 +154,7 @@ impl Client {
     }
 
     /// Records what a response says about the follower's log, and reports a log that has become shorter.
-    fn record(&mut self, response: &AppendResult<C>) {
+    fn record(&self, response: &AppendResult<C>) {
         match response {
             Ok(matched) => {
                 let mut acknowledged = self.state.acknowledged.lock();

@@ -5,9 +5,9 @@
 //! commit index. [`Progress`] decides when to poll, when to send, and which responses openraft gets.
 //!
 //! *Commit index.* An empty request costs both brokers about as much as an entry, and nobody waits for it. So
-//! while a response is due, openraft is polled only if the log has new entries. Otherwise an empty request
-//! is deferred until entries carry its commit index, or until the next [`COMMIT_FLUSH_INTERVAL`]. Its
-//! response tells openraft nothing, and is withheld.
+//! while a response is due, openraft is polled only if the log has new entries. Otherwise an empty request is
+//! deferred until entries carry its commit index, or until the next [`COMMIT_FLUSH_INTERVAL`]. Its response tells
+//! openraft nothing, and is withheld.
 //!
 //! *Log size.* openraft purges nothing that a responsive follower still needs, so a slow follower would make
 //! the log grow without bound. One that blocks a purge for [`PURGE_BLOCKED_TIMEOUT`] has its stream failed.

@@ -96,7 +96,7 @@ async fn only_lease_reads_succeed_while_no_follower_responds() {
         let cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads).await;
         cluster.write(0).await;
         assert!(matches!(cluster.read(0).await, Some(Get::Found(_))));
-        cluster.cut(|from, to| from < 3 && to < 3);
+        cluster.stall_links();
         let read = async {
             sleep(Duration::from_millis(10)).await;
             timeout(Duration::from_millis(100), cluster.read(0)).await
@@ -112,7 +112,7 @@ async fn only_lease_reads_succeed_while_no_follower_responds() {
 async fn unconfirmed_watches_take_no_read_permits() {
     let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
     cluster.write(0).await;
-    cluster.cut(|from, to| from < 3 && to < 3);
+    cluster.stall_links();
     let read = async {
         sleep(Duration::from_millis(10)).await;
         let mut broker = BrokerClient::new(cluster.channel(0));
@@ -135,7 +135,7 @@ async fn unconfirmed_watches_take_no_read_permits() {
 async fn cached_records_are_read_without_a_permit() {
     let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
     cluster.write(0).await;
-    cluster.cut(|from, to| from < 3 && to < 3);
+    cluster.stall_links();
     let read = async {
         sleep(Duration::from_millis(10)).await;
         let get = |stale| pb::TaggedGet {

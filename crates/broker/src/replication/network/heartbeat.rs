@@ -15,7 +15,7 @@ use crate::replication::wire;
 impl Client {
     /// Sends the first of `requests`, if there is one, and waits up to `timeout` for its response.
     pub(super) async fn heartbeat(
-        &mut self,
+        &self,
         mut requests: impl Stream<Item = AppendEntriesRequest<C>> + Unpin,
         mut stream: AppendStream,
         timeout: Duration,

@@ -152,7 +152,7 @@ async fn a_heartbeat_times_out_when_openraft_asks() {
 async fn the_end_of_a_heartbeats_stream_is_no_lost_connection() {
     let folder = tempfile::tempdir().unwrap();
     let network = network(folder.path());
-    let mut client = network.client(2, true);
+    let client = network.client(2, true);
     let (stream, mut sent, responses) = AppendStream::detached();
     let follower = async {
         assert!(sent.recv().await.unwrap().heartbeat);
