@@ -75,14 +75,15 @@ struct Current {
     stream: Option<Arc<Shared>>,
     unary_until: Option<Instant>,
     /// The last write of few callers, and how many came in a row.
-    row: Option<(Instant, u32)>,
+    streak: Option<(Instant, u32)>,
 }
 
 impl Current {
     fn wants_stream(&mut self, callers: Callers, now: Instant) -> bool {
         if callers == Callers::Few {
-            let earlier = self.row.filter(|(last, _)| now - *last <= GAP_MAX).map_or(0, |(_, count)| count);
-            self.row = Some((now, earlier.saturating_add(1)));
+            let earlier =
+                self.streak.filter(|(last, _)| now - *last <= GAP_MAX).map_or(0, |(_, count)| count);
+            self.streak = Some((now, earlier.saturating_add(1)));
             if earlier < CALLS_IN_A_ROW_MAX {
                 return false;
             }
