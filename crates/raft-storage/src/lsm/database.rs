@@ -8,6 +8,8 @@
 //! a crash leaves a prefix of the commits that includes all persisted ones.
 
 use std::io;
+use std::ops::Range;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub(crate) use lsm_tree::{UserKey, UserValue};
@@ -119,8 +121,19 @@ pub(crate) trait StateDatabase: Send + Sync + 'static {
         Backlog::default()
     }
 
-    /// Says how many bytes the rows take that are still needed, so that the rest can be reclaimed.
+    /// Says how many bytes the rows take that are still needed, so that the rest can be reclaimed. `None` while
+    /// a replica is received or dropped, which counts as load.
     fn set_live_bytes(&self, _bytes: Option<u64>) {}
+
+    /// Whether [`drop_tables`](Self::drop_tables) would drop any.
+    fn can_drop_tables(&self, _keys: &Range<UserKey>) -> bool {
+        false
+    }
+    /// Drops the tables that have only these keys, if it can. Other rows in the range stay, and older ones may
+    /// reappear. This is no commit: a crash may keep it and lose earlier commits.
+    ///
+    /// Waits for the running compaction, or until `stop` is set.
+    fn drop_tables(&self, _keys: Range<UserKey>, _stop: &AtomicBool) {}
 
     /// How long a simulation takes to drop a generation, which on a real disk may be minutes.
     fn cleanup_delay(&self) -> Duration {

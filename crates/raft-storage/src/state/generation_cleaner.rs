@@ -1,4 +1,5 @@
-//! Drops generations that are not live, in the background and a few keys at a time.
+//! Drops generations that are not live, in the background: first the tables that hold only their records,
+//! then the remaining keys, a few at a time.
 //!
 //! A generation gets a `g` row before its first key is written, loses it when it goes live, and gets it again
 //! when the next one goes live. So any generation with a `g` row when the store opens was abandoned, and is
@@ -26,6 +27,8 @@ const BATCH_KEYS_MAX: usize = 512;
 /// Batches of keys from one view. Each view forces memory to be written to the database first, and holds
 /// files that nobody else needs any more.
 const VIEW_BATCHES_MAX: usize = 32;
+/// Leaves the thread a tenth of a core. Its priority stays normal, because it takes the lock that applies do.
+const PAUSES_PER_BATCH: usize = 3;
 
 pub(crate) struct GenerationCleaner {
     queue: Option<SyncSender<Scope>>,
@@ -93,7 +96,7 @@ fn run(database: &dyn StateDatabase, scopes: &Receiver<Scope>, stop: &AtomicBool
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        try_drop(database, scope, stop, pause_after);
+        try_drop(database, scope, stop, |worked| (0..PAUSES_PER_BATCH).for_each(|_| pause_after(worked)));
     }
 }
 
@@ -110,6 +113,12 @@ fn drop_generation(
     stop: &AtomicBool,
     pause: fn(Duration),
 ) -> io::Result<()> {
+    let records = scope.prefix(Kind::Record).into()..scope.end(Kind::Record).into();
+    if database.can_drop_tables(&records) {
+        // Otherwise a crash could leave the generation live without its records.
+        database.persist()?;
+        database.drop_tables(records, stop);
+    }
     for kind in [Kind::Record, Kind::Responses, Kind::Change, Kind::Fence, Kind::Deadline, Kind::Routing] {
         let mut from = scope.prefix(kind).to_vec();
         let mut keys: KeyIter = Box::new(std::iter::empty());
@@ -140,16 +149,57 @@ fn drop_generation(
 
 #[cfg(test)]
 mod tests {
+    use lsm_tree::AbstractTree;
+
     use super::*;
     use crate::StoreOptions;
     use crate::lsm::failure::tests::damage_blobs;
     use crate::lsm::tree_database::TreeDatabase;
 
+    const OLD: Scope = Scope { partition: 1, generation: 1 };
+    const LIVE: Scope = Scope { partition: 1, generation: 2 };
+
+    /// Drops a generation that has a table of 1,000 records, in which a tombstone hides a row of a shared table.
+    /// Returns how many keys had to be deleted one by one.
+    fn tombstones_to_drop(value_bytes: usize) -> usize {
+        let dir = tempfile::tempdir().unwrap();
+        let database = TreeDatabase::open(dir.path(), &StoreOptions::default()).unwrap();
+        let [mut shared, mut own, mut switch] = [(); 3].map(|()| Rows::default());
+        shared.insert(OLD.number_key(Kind::Record, 0), []);
+        shared.insert(LIVE.number_key(Kind::Record, 0), []);
+        database.commit(shared, true).unwrap();
+        own.remove(OLD.number_key(Kind::Record, 0));
+        (1..=1_000).for_each(|number| own.insert(OLD.number_key(Kind::Record, number), vec![0; value_bytes]));
+        database.commit(own, true).unwrap();
+        switch.insert(OLD.prefix(Kind::Garbage), []);
+        database.commit(switch, false).unwrap();
+        let (earlier, files) = (database.view().unwrap(), database.tree().files());
+
+        drop_generation(&database, OLD, &AtomicBool::new(false), |_| ()).unwrap();
+        let tree = database.tree();
+        let is_switch_durable = tree.active_memtable().iter().all(|row| row.is_tombstone());
+        assert!(is_switch_durable || tree.files() == files);
+        assert_eq!(earlier.range(b"r", b"s").flatten().count(), 1_001, "a snapshot that is being sent");
+        let tombstones =
+            tree.active_memtable().iter().filter(|row| row.key.user_key.starts_with(b"r")).count();
+        drop((earlier, database));
+
+        let database = TreeDatabase::open(dir.path(), &StoreOptions::default()).unwrap();
+        let keys = database.view().unwrap().keys(&[], &[0xff]).map(Result::unwrap);
+        assert!(keys.eq([&LIVE.number_key(Kind::Record, 0)[..]]));
+        tombstones
+    }
+
+    #[test]
+    fn tables_are_dropped_whole_unless_they_have_blobs() {
+        assert_eq!([100, 5_000].map(tombstones_to_drop), [1, 1_000]);
+    }
+
     #[test]
     fn dropping_a_generation_reads_no_blobs() {
         let dir = tempfile::tempdir().unwrap();
         let database = TreeDatabase::open(dir.path(), &StoreOptions::default()).unwrap();
-        let (scope, other) = (Scope { partition: 1, generation: 1 }, Scope { partition: 1, generation: 2 });
+        let (scope, other) = (OLD, LIVE);
         let mut rows = Rows::default();
         for number in 0..2 * (VIEW_BATCHES_MAX * BATCH_KEYS_MAX) as u64 {
             rows.insert(scope.number_key(Kind::Record, number), []);

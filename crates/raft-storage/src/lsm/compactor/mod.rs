@@ -1,5 +1,5 @@
 //! Compacts the state database. [`worker`] decides when, [`picker`] what, and [`runner`] runs a compaction.
-//! [`reclaim`] frees the space of deleted and replaced rows.
+//! [`reclaim`] frees the space of deleted and replaced rows, and [`table_drops`] that of whole ranges.
 //!
 //! # Space and time
 //! A compaction takes disk space before it frees any. So its [`cost`] is estimated first, and its space is
@@ -22,6 +22,7 @@ mod cost;
 mod picker;
 mod reclaim;
 mod runner;
+mod table_drops;
 mod worker;
 
 use std::io;
@@ -35,6 +36,8 @@ use std::time::{Duration, Instant};
 use lsm_tree::AbstractTree;
 use parking_lot::Mutex;
 
+use self::table_drops::TableDrop;
+pub(crate) use self::table_drops::can_drop_tables;
 use super::failure::FailureReporter;
 use super::memtables::Memtables;
 use super::throttle::Throttle;
@@ -87,9 +90,17 @@ impl Sizes {
     }
 }
 
+/// What the rows take that are still needed.
+#[derive(Default)]
+struct LiveBytes {
+    known: Option<u64>,
+    /// When they were last unknown, because a replica was being received or dropped.
+    moved_at: Option<Instant>,
+}
+
 pub(crate) struct Compactor {
-    /// See [`StateDatabase::set_live_bytes`](super::database::StateDatabase::set_live_bytes).
-    pub(crate) live_bytes: Arc<Mutex<Option<u64>>>,
+    live_bytes: Arc<Mutex<LiveBytes>>,
+    table_drops: SyncSender<TableDrop>,
     wake: Option<SyncSender<()>>,
     throttle: Throttle,
     written: Arc<Mutex<Instant>>,
@@ -109,6 +120,7 @@ impl Compactor {
         damage: Arc<FailureReporter>,
     ) -> io::Result<Self> {
         let (wake, woken) = sync_channel(1);
+        let (table_drops, drops) = sync_channel(1);
         // An earlier process may have left something to compact.
         let _ = wake.try_send(());
         let written = Arc::new(Mutex::new(Instant::now()));
@@ -135,10 +147,12 @@ impl Compactor {
             paused_until: Instant::now(),
             deletes_left: 0,
         };
-        let thread =
-            std::thread::Builder::new().name("state-compactor".into()).spawn(move || work.run(&woken))?;
+        let thread = std::thread::Builder::new()
+            .name("state-compactor".into())
+            .spawn(move || work.run(&woken, &drops))?;
         Ok(Self {
             live_bytes,
+            table_drops,
             wake: Some(wake),
             throttle,
             written,
@@ -154,6 +168,15 @@ impl Compactor {
         // Set here, not by the thread: under load it is always busy compacting.
         *self.written.lock() = Instant::now();
         self.wake();
+    }
+
+    /// See [`StateDatabase::set_live_bytes`](super::database::StateDatabase::set_live_bytes).
+    pub(crate) fn set_live_bytes(&self, bytes: Option<u64>) {
+        let mut live = self.live_bytes.lock();
+        live.known = bytes;
+        if bytes.is_none() {
+            live.moved_at = Some(Instant::now());
+        }
     }
 
     /// Wakes the compactor, because there will be another table soon.
@@ -222,7 +245,7 @@ struct Worker {
     deletes_left: u64,
     /// See [`picker::Deletes::has_dead`].
     has_dead: bool,
-    live_bytes: Arc<Mutex<Option<u64>>>,
+    live_bytes: Arc<Mutex<LiveBytes>>,
     /// Bytes beyond the live ones that the last full compaction could not free.
     overhead: u64,
     /// Set during a full compaction, which keeps only live rows.
@@ -253,6 +276,7 @@ mod tests {
         let (failure, lacks_space, deferred_tables) = Default::default();
         let compactor = Compactor {
             wake: None,
+            table_drops: sync_channel(1).0,
             live_bytes: Arc::default(),
             throttle,
             written: written.clone(),

@@ -10,6 +10,7 @@
 //! full, since only deletes free space then.
 
 use std::io;
+use std::time::Duration;
 
 use super::cost::CompactionCost;
 use super::{L0_THRESHOLD, L0_THRESHOLD_MAX, Sizes};
@@ -20,6 +21,10 @@ const DELETES_MIN: u64 = 100_000;
 pub(super) const LAST_LEVEL: usize = 6;
 /// Bytes of tables that may be rewritten for each tombstone that is dropped.
 const BYTES_PER_DELETE: u64 = 512;
+/// The load counts as light after this long without a full memtable…
+const QUIET: Duration = Duration::from_secs(10);
+/// …and this long without a move. Replicas move one after the other, and each would cause a full compaction.
+const QUIET_AFTER_MOVE: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Compaction {
@@ -31,6 +36,10 @@ pub(super) enum Compaction {
     Split,
     /// As `Levels`, until no level but the last has more than this many tables.
     Drain { tables_kept: u8 },
+}
+
+pub(super) fn is_load_light(since_full_memtable: Duration, since_move: Option<Duration>) -> bool {
+    since_full_memtable >= QUIET && since_move.is_none_or(|since| since >= QUIET_AFTER_MOVE)
 }
 
 /// How many L0 tables a compaction waits for under load. Each table spans all keys, so a compaction rewrites
@@ -328,6 +337,16 @@ mod tests {
         ];
         for (deletes, worth_it) in table {
             assert_eq!(deletes.are_worth_compacting(), worth_it, "{deletes:?}");
+        }
+    }
+
+    #[test]
+    fn a_recent_move_counts_as_load() {
+        for (written, moved, is_light) in
+            [(5, None, false), (15, None, true), (15, Some(15), false), (15, Some(45), true)]
+        {
+            let seconds = Duration::from_secs;
+            assert_eq!(is_load_light(seconds(written), moved.map(seconds)), is_light, "{written} {moved:?}");
         }
     }
 }

@@ -217,7 +217,7 @@ impl Worker {
     }
 
     /// Has those of these files that have left the tree freed gradually, once lsm-tree deletes them.
-    fn release_replaced(&self, files: Vec<PathBuf>) {
+    pub(super) fn release_replaced(&self, files: Vec<PathBuf>) {
         let kept: HashSet<_> = self.tree.files().into_iter().collect();
         let replaced = files.into_iter().filter(|file| !kept.contains(file));
         replaced.flat_map(|file| File::options().write(true).open(file)).map(Arc::new).for_each(release);

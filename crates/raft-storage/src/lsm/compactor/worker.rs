@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use lsm_tree::{AbstractTree, Table};
 
-use super::picker::{Compaction, l0_tables_under_load, next_compactions, wants_one_level};
+use super::picker::{Compaction, is_load_light, l0_tables_under_load, next_compactions, wants_one_level};
+use super::table_drops::TableDrop;
 use super::{Attempt, INTERVAL, L0_THRESHOLD, L0_THRESHOLD_MAX, Worker};
 use crate::background_priority::lower_this_thread;
 use crate::lsm::failure::is_transient;
@@ -18,18 +19,16 @@ const DEFERRAL_BYTES: u64 = 2 << 30;
 const DEFERRED_DELETES_MAX: u64 = 1_000_000;
 /// How often to check whether deletes are worth a compaction.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The write load counts as light after this long without a full memtable.
-const QUIET: Duration = Duration::from_secs(10);
 /// On a full disk the compactor pauses for this many times as long as it took to reclaim deletes, or to find
 /// out that nothing can be compacted.
 pub(super) const PAUSE_FACTOR: u32 = 3;
 
 impl Worker {
-    pub(super) fn run(mut self, woken: &Receiver<()>) {
+    pub(super) fn run(mut self, woken: &Receiver<()>, drops: &Receiver<TableDrop>) {
         lower_this_thread();
         while !matches!(woken.recv_timeout(POLL_INTERVAL), Err(RecvTimeoutError::Disconnected)) {
             self.clean_up();
-            if let Err(error) = self.compact_while_due().and_then(|()| self.reclaim())
+            if let Err(error) = self.compact_while_due(drops).and_then(|()| self.reclaim())
                 && !is_transient(&error)
             {
                 self.fail(error);
@@ -58,12 +57,14 @@ impl Worker {
     }
 
     pub(super) fn load_is_light(&self) -> bool {
-        self.written.lock().elapsed() >= QUIET
+        let since_move = self.live_bytes.lock().moved_at.map(|at| at.elapsed());
+        is_load_light(self.written.lock().elapsed(), since_move)
     }
 
     /// Compacts until nothing is due.
-    fn compact_while_due(&mut self) -> io::Result<()> {
+    fn compact_while_due(&mut self, drops: &Receiver<TableDrop>) -> io::Result<()> {
         while !self.throttle.is_stopping() {
+            self.drop_tables(drops)?;
             // Read first, so that a table that is written meanwhile is not missed.
             let writes_tables = self.memtables.unwritten() > 0;
             let deletes = self.tree.tombstone_count();

@@ -7,6 +7,7 @@
 //! ```
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,8 +17,8 @@ use std::time::{Duration, Instant};
 use lsm_tree::{AbstractTree, Guard, IterGuardImpl, SeqNo};
 
 use super::background_check::BackgroundCheck;
-use super::compactor::{Compactor, Sizes};
-use super::database::{KeyIter, RowIter, Rows, StateDatabase, StateView, UserValue};
+use super::compactor::{Compactor, Sizes, can_drop_tables};
+use super::database::{KeyIter, RowIter, Rows, StateDatabase, StateView, UserKey, UserValue};
 use super::failure::FailureReporter;
 use super::file_check;
 use super::key_filter::KeyHash;
@@ -317,7 +318,15 @@ impl StateDatabase for TreeDatabase {
     }
 
     fn set_live_bytes(&self, bytes: Option<u64>) {
-        *self.compactor.live_bytes.lock() = bytes;
+        self.compactor.set_live_bytes(bytes);
+    }
+
+    fn can_drop_tables(&self, keys: &Range<UserKey>) -> bool {
+        can_drop_tables(&self.tree, keys)
+    }
+
+    fn drop_tables(&self, keys: Range<UserKey>, stop: &AtomicBool) {
+        self.compactor.drop_tables(keys, stop);
     }
 
     fn stop_waiting(&self) {

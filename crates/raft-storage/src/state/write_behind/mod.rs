@@ -39,6 +39,8 @@ mod pending;
 mod tests;
 
 use std::io;
+use std::ops::Range;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -48,7 +50,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::overlay::OverlaidView;
 use self::pending::{FLUSH_BYTES, Map, Pending, joined};
-use crate::lsm::database::{Rows, StateDatabase, StateView, UserValue};
+use crate::lsm::database::{Rows, StateDatabase, StateView, UserKey, UserValue};
 use crate::lsm::failure::FailureReporter;
 use crate::metric_definitions::{STATE_FLUSH_SECONDS, STATE_UNSAVED_BYTES};
 use crate::offload::Offload;
@@ -340,6 +342,14 @@ impl StateDatabase for WriteBehind {
 
     fn cleanup_delay(&self) -> Duration {
         self.shared.inner.cleanup_delay()
+    }
+
+    fn can_drop_tables(&self, keys: &Range<UserKey>) -> bool {
+        self.shared.inner.can_drop_tables(keys)
+    }
+
+    fn drop_tables(&self, keys: Range<UserKey>, stop: &AtomicBool) {
+        self.shared.inner.drop_tables(keys, stop);
     }
 
     fn stop_waiting(&self) {
