@@ -20,6 +20,9 @@ const BULK_DELAY_MAX: Duration = Duration::from_millis(750);
 const DELAY_MAX: Duration = Duration::from_millis(250);
 /// Writes may run ahead of the rate by this much.
 const BURST: Duration = Duration::from_millis(20);
+/// Delayed bulk writes go on together, at this interval. Evenly spaced, they would form no batches, and so take the
+/// CPU time that the delay should leave to compaction.
+const BULK_INTERVAL: Duration = Duration::from_millis(75);
 /// The recent rate is an average over about this time, in which several compactions run.
 const RATE_WINDOW: Duration = Duration::from_secs(30);
 /// The recent rate counts as at least this, in bytes of memtables per second: the backlog may have another cause.
@@ -42,6 +45,7 @@ struct Pacer {
     /// When the writes so far are paid for: those that are not bulk, and all.
     paid_at: [Instant; 2],
     throttled_until: Instant,
+    started_at: Instant,
 }
 
 impl Pacer {
@@ -54,6 +58,7 @@ impl Pacer {
             sampled_at: now,
             paid_at: [now; 2],
             throttled_until: now,
+            started_at: now,
         }
     }
 
@@ -66,7 +71,11 @@ impl Pacer {
             if pressure < 0.5 { 0.25 / (pressure * pressure) } else { (2.0 * (1.0 - pressure)).max(0.02) };
         let takes = Duration::from_secs_f64(cost / (self.recent_rate.max(RATE_MIN) * f64::from(factor)));
         let lane = usize::from(is_bulk);
-        let delay = self.paid_at[lane].saturating_duration_since(now + BURST);
+        let mut delay = self.paid_at[lane].saturating_duration_since(now + BURST);
+        if is_bulk {
+            let into_interval = (now + delay - self.started_at).as_nanos() % BULK_INTERVAL.as_nanos();
+            delay = delay.saturating_sub(Duration::from_nanos(into_interval as u64));
+        }
         for (paid_at, delay_max) in self.paid_at.iter_mut().zip([DELAY_MAX, BULK_DELAY_MAX]).skip(lane) {
             *paid_at = (now.max(*paid_at) + takes).min(now + BURST + delay_max);
         }
@@ -154,6 +163,17 @@ mod tests {
         let rates = rates(|second| if second <= 400 { 8.0 } else { 200.0 });
         assert!(rates[200..400].iter().all(|rate| (4.0..16.0).contains(rate)), "{rates:.1?}");
         assert!(rates[580..].iter().all(|rate| *rate > 16.0), "{rates:.1?}");
+    }
+
+    #[test]
+    fn delayed_bulk_writes_form_batches() {
+        let start = Instant::now();
+        let mut pacer = Pacer::new(start);
+        let arrivals = (0..1_000).map(|number| start + Duration::from_micros(number));
+        let mut proposed: Vec<_> =
+            arrivals.map(|now| now + pacer.delay(1_000.0, 0.5, true, now) - start).skip(300).collect();
+        proposed.dedup();
+        assert_eq!(proposed, [1, 2, 3, 4, 5, 6].map(|intervals| intervals * BULK_INTERVAL));
     }
 
     #[test]
