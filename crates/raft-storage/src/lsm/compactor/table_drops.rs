@@ -54,7 +54,7 @@ impl Worker {
         let files_before = self.tree.files();
         let dropped = {
             let _writing = self.files.writing();
-            self.tree.drop_range(request.keys.clone()).map_err(io_error).inspect_err(|_| self.files.leave())
+            self.tree.drop_range(request.keys).map_err(io_error).inspect_err(|_| self.files.leave())
         };
         self.release_replaced(files_before);
         // Before the caller continues: its next view must see the rows that dropped tombstones have hidden.
