@@ -11,6 +11,7 @@ async fn verify(cluster: &Cluster, flags: &[&str]) -> (Option<i32>, Vec<Value>) 
     let output = cli(cluster, &[&["verify", "--output", "json"], flags].concat()).await;
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     assert_eq!(report["consistent"], output.status.success(), "{report}");
+    assert!(!output.status.success() || output.stderr.is_empty(), "{output:?}");
     (output.status.code(), report["partitions"].as_array().unwrap().clone())
 }
 

@@ -34,7 +34,7 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
             let text = format!("{step}: {records_hashed} of {records_total} records hashed");
             if std::io::stderr().is_terminal() {
                 bar.set_message(text);
-            } else if records_total > 0 {
+            } else if records_total > 0 && args.output.is_human_readable() {
                 note(text);
             }
         };
