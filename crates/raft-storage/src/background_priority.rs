@@ -23,13 +23,18 @@ const PAUSE_FACTOR: u32 = 3;
 pub(crate) const NICENESS: i32 = 10;
 
 thread_local! {
-    /// When the next break is due, on threads that were lowered.
+    /// When the next break is due, on threads that take breaks.
     static NEXT_BREAK: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Makes the calling thread yield in [`yield_if_due`]. It keeps its share of the CPU.
+pub(crate) fn take_breaks() {
+    NEXT_BREAK.set(Some(Instant::now()));
 }
 
 /// Lowers the priority of the calling thread, and of all threads that it starts afterwards. Best effort.
 pub(crate) fn lower_this_thread() {
-    NEXT_BREAK.set(Some(Instant::now()));
+    take_breaks();
     // Linux keeps nice values per thread, and `None` is the caller.
     let lowered = rustix::process::getpriority_process(None)
         .and_then(|nice| rustix::process::setpriority_process(None, nice + NICENESS));
@@ -39,7 +44,7 @@ pub(crate) fn lower_this_thread() {
 }
 
 /// Takes a break if one is due, and returns how long it lasted: milliseconds on a busy machine. Does nothing
-/// on a thread that was not lowered.
+/// on a thread that does not [`take_breaks`].
 pub(crate) fn yield_if_due() -> Duration {
     let Some(due) = NEXT_BREAK.get() else { return Duration::ZERO };
     let began = Instant::now();

@@ -1,4 +1,4 @@
-//! Turns sealed memtables into L0 tables, on a low-priority thread.
+//! Turns sealed memtables into L0 tables. The thread keeps its priority, because commits stall if it falls behind.
 //!
 //! On a full disk, the partial table is removed and written again once there is space: the WAL has all of it.
 //! Running compactions are aborted and their output is removed, too. Tables come first because they let the
@@ -23,7 +23,7 @@ use super::memtables::Memtables;
 use super::throttle::Throttle;
 use super::tree::{StateTree, io_error};
 use super::unfinished_files::UnfinishedFiles;
-use crate::background_priority::{lower_this_thread, yield_if_due};
+use crate::background_priority::{take_breaks, yield_if_due};
 use crate::disk::files::sync_dir;
 use crate::lsm::thread_writes::CountedWrites;
 use crate::metric_definitions::FLUSHED_BYTES;
@@ -108,7 +108,7 @@ impl Drop for TableWriter {
 
 impl Worker {
     fn run(&self) {
-        lower_this_thread();
+        take_breaks();
         let fresh = Backoff::new(SPACE_POLL_INTERVAL, PAUSE_MAX);
         let mut backoff = fresh;
         while let Some(memtable) = self.memtables.next_to_write() {

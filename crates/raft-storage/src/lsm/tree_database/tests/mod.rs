@@ -72,6 +72,23 @@ fn full_memtable_is_written_in_the_background() {
 }
 
 #[test]
+fn memtables_are_flushed_at_normal_priority() {
+    let niceness = || rustix::process::getpriority_process(None).unwrap();
+    let (dir, of_flush) = (tempfile::tempdir().unwrap(), Arc::new(std::sync::OnceLock::new()));
+    let reported = of_flush.clone();
+    let database = on_disk(dir.path(), &small_memtables(), move || {
+        if std::thread::current().name() == Some("state-tables") {
+            reported.get_or_init(niceness);
+        }
+        1 << 40
+    });
+    // Large enough for the flush to check the free space.
+    commit(&database, 0, 2 << 20);
+    database.persist().unwrap();
+    assert_eq!(of_flush.get(), Some(&niceness()));
+}
+
+#[test]
 fn no_table_is_started_without_space() {
     let dir = tempfile::tempdir().unwrap();
     let free = Arc::new(AtomicU64::new(60 << 20));
