@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::Dialer;
 use evenkeel_raft_storage::{DataDirectory, Offload, StateStore, Wal};
-use evenkeel_server::guest::Guest;
+use evenkeel_server::embedded_gateway::EmbeddedGateway;
 use evenkeel_server::http::{Connections, bind, listen};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
@@ -51,10 +51,10 @@ pub struct Surroundings<I> {
 }
 
 /// Runs a broker until `shutdown` resolves, then transfers its leaderships and stops. Meanwhile `progress`
-/// shows its state. A `guest` shares the monitoring port.
+/// shows its state. An `embedded` gateway shares the monitoring port.
 pub async fn run(
     options: Options,
-    guest: Option<Guest>,
+    embedded: Option<EmbeddedGateway>,
     progress: Progress,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), BrokerError> {
@@ -99,11 +99,11 @@ pub async fn run(
     let arriving = Box::pin(local.arrive(&options, &seeds));
     let Arrival { data, map, claim } = tokio::select! {
         biased;
-        arrived = grpc::in_lobby(&mut incoming, security.peer_guard(), &seeds.lobby, arriving) => arrived?,
+        arrived = grpc::while_bootstrapping(&mut incoming, security.peer_guard(), &seeds.listener, arriving) => arrived?,
         () = &mut shutdown => return Ok(()),
     };
     // Probes are served while the WAL is replayed.
-    let port = Port { listener, names: validated.names.clone(), security: security.clone(), guest };
+    let port = Port { listener, names: validated.names.clone(), security: security.clone(), embedded };
     let monitoring = MonitoringPort::serve(
         port,
         data.clone(),
@@ -148,7 +148,7 @@ where
     let arriving = Box::pin(Local::read(&options, &validated, data)?.arrive(&options, &seeds));
     let Arrival { data, map, claim } = tokio::select! {
         biased;
-        arrived = grpc::in_lobby(&mut incoming, None, &seeds.lobby, arriving) => arrived?,
+        arrived = grpc::while_bootstrapping(&mut incoming, None, &seeds.listener, arriving) => arrived?,
         () = &mut shutdown => return Ok(()),
     };
     let surroundings = Surroundings { log, store, data, offload, dialer, incoming };

@@ -36,8 +36,8 @@ mod retention;
 mod service;
 mod status;
 mod stop;
+mod storage_monitor;
 pub mod transfer;
-mod vitals;
 
 pub use broker::{Surroundings, run, run_on};
 pub use config::{Options, OptionsError, PARTITIONS_MAX, Validated};

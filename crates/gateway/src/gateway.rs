@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use evenkeel_protocol::Dialer;
-use evenkeel_server::guest::{Guest, Offer};
+use evenkeel_server::embedded_gateway::{EmbeddedGateway, Offer};
 use evenkeel_server::http::Connections;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::{Security, may_be_replaced};
@@ -95,7 +95,7 @@ pub struct Addresses {
 
 enum Monitoring {
     Own(TcpListener),
-    OfBroker(Guest),
+    OfBroker(EmbeddedGateway),
 }
 
 /// A gateway whose listeners are bound.
@@ -145,7 +145,7 @@ pub async fn run(
 /// As [`run`].
 pub async fn run_embedded(
     mut options: Options,
-    guest: Guest,
+    embedded: EmbeddedGateway,
     progress: Progress,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), GatewayError> {
@@ -156,7 +156,7 @@ pub async fn run_embedded(
         let share = (limit / EMBEDDED_MEMORY_PARTS).max(Memory::needed(options.message_bytes_max()));
         options.limits.memory_bytes_max = i64::try_from(share).unwrap_or(i64::MAX);
     }
-    Gateway { progress, ..Gateway::bind_as(options, Some(guest)).await? }.serve(shutdown).await
+    Gateway { progress, ..Gateway::bind_as(options, Some(embedded)).await? }.serve(shutdown).await
 }
 
 impl Gateway {
@@ -168,7 +168,7 @@ impl Gateway {
         Self::bind_as(options, None).await
     }
 
-    async fn bind_as(options: Options, guest: Option<Guest>) -> Result<Self, GatewayError> {
+    async fn bind_as(options: Options, embedded: Option<EmbeddedGateway>) -> Result<Self, GatewayError> {
         options.validate()?;
         let security = options.read_files()?;
         if let Some(unused) = options.without_effect() {
@@ -177,9 +177,9 @@ impl Gateway {
         let network = &options.network;
         let (grpc, grpc_at) = listen("network.port", &network.host, network.port).await?;
         let (api, api_at) = listen("network.api_port", &network.host, network.api_port).await?;
-        let (monitoring, monitoring_at) = match guest {
-            Some(guest) => {
-                (Monitoring::OfBroker(guest), SocketAddr::new(api_at.ip(), network.monitoring_port))
+        let (monitoring, monitoring_at) = match embedded {
+            Some(embedded) => {
+                (Monitoring::OfBroker(embedded), SocketAddr::new(api_at.ip(), network.monitoring_port))
             }
             None => {
                 let (listener, address) =
@@ -254,8 +254,8 @@ impl Gateway {
             Monitoring::Own(listener) => {
                 Some(control.spawn(http(listener, monitoring_routes(wired.http.clone()), &stop_monitoring)))
             }
-            Monitoring::OfBroker(guest) => {
-                guest.offer(offer(wired.http.clone(), control.clone()));
+            Monitoring::OfBroker(embedded) => {
+                embedded.offer(offer(wired.http.clone(), control.clone()));
                 None
             }
         };

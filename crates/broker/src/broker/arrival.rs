@@ -66,7 +66,7 @@ impl Local {
         Ok(Self { map: known_map(options, validated, &data)?, data: Some(data) })
     }
 
-    /// Fetches a missing map, or gives an existing cluster the time to claim an empty founder. The lobby must be
+    /// Fetches a missing map, or gives an existing cluster the time to claim an empty founder. The bootstrap listener must be
     /// served meanwhile.
     pub async fn arrive(self, options: &Options, seeds: &Seeds) -> Result<Arrival, BrokerError> {
         let data = match self.data {
@@ -87,6 +87,6 @@ impl Local {
         tracing::info!(
             "the data directory is new: waiting up to {delay:?} for an existing cluster to claim this broker"
         );
-        Ok(Arrival { claim: seeds.lobby.claim_within(delay, &map).await, data, map })
+        Ok(Arrival { claim: seeds.listener.claim_within(delay, &map).await, data, map })
     }
 }

@@ -35,8 +35,8 @@ use crate::service::raft_service::RaftService;
 use crate::service::relay::Relay;
 use crate::service::running::Running;
 use crate::stop::Stop;
+use crate::storage_monitor::StorageMonitor;
 use crate::transfer::{evacuate, shutdown};
-use crate::vitals::Monitor;
 use crate::{log_trimming, restart_risk};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,7 +109,7 @@ impl Broker {
             registry.clone(),
             peers.clone(),
         ));
-        let monitor = Monitor {
+        let monitor = StorageMonitor {
             scheme: parts.options.partitioning.scheme,
             store,
             wal: parts.storage.log.clone(),

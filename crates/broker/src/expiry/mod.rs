@@ -1,9 +1,9 @@
 //! Expires records. No wall clock has a part in it.
 //!
 //! A partition's clock is in its state, and only ticks in its log advance it. While this broker leads partitions
-//! with TTLs, it reads all brokers' monotonic clocks in rounds. After each, `ticks` proposes what `balances` allows.
+//! with TTLs, it reads all brokers' monotonic clocks in rounds. After each, `ticks` proposes what `clock_credit` allows.
 
-mod balances;
+mod clock_credit;
 mod ticks;
 
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use self::balances::Readings;
+use self::clock_credit::Readings;
 use self::ticks::{Round, Ticks};
 use crate::clock::{self, Stopwatch};
 use crate::disk::free_space::FreeSpace;
@@ -24,7 +24,7 @@ use crate::metric_definitions as metric;
 use crate::registry::Registry;
 use crate::replication::peers::Peers;
 
-/// A balance holds two, so a partition that skips a round loses no time.
+/// A credit holds two, so a partition that skips a round loses no time.
 const ROUND_INTERVAL: Duration = Duration::from_millis(240);
 /// How long a round waits for a broker, beyond the round trip.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);

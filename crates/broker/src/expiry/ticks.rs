@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::balances::{Balances, Readings};
+use super::clock_credit::{ClockCredit, Readings};
 use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::replica::{Replica, WriteResponse};
 use crate::{clock, metric_definitions as metric};
@@ -55,7 +55,7 @@ impl Ticks {
         self.replica.has_caught_up().await.then_some(())?;
         self.clock_ms = self.replica.reader().clock_ms();
         // The time of an earlier leader's ticks ends before this leader's first round.
-        let (mut balances, mut advanced_at) = (Balances::default(), None);
+        let (mut credits, mut advanced_at) = (ClockCredit::default(), None);
         if has_bug!(RestartTtlOnElection) {
             self.tick(0).await?;
         }
@@ -71,7 +71,7 @@ impl Ticks {
                     } else {
                         self.replica.replica_set().quorum().clone()
                     };
-                    spent = balances.spend(&round.readings, &quorum);
+                    spent = credits.spend(&round.readings, &quorum);
                 }
             }
             if spent > 0 || self.has_backlog() {

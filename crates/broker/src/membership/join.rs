@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
+use super::bootstrap_listener::BootstrapListener;
 use super::gossip::Gossip;
-use super::lobby::Lobby;
 use crate::config::{BrokerAddress, ClusterOptions, Options, Validated};
 use crate::disk::layout::bootstrapped_groups;
 use crate::disk::map_cache;
@@ -44,7 +44,7 @@ pub struct Seeds {
     seeds: Vec<Seed>,
     /// The other brokers in `cluster.brokers`, which a founder asks for the map.
     founders: Vec<BrokerAddress>,
-    pub lobby: Lobby,
+    pub listener: BootstrapListener,
     dialer: Dialer,
     /// `cluster.uuid`.
     pinned: Option<ClusterUuid>,
@@ -85,7 +85,7 @@ impl Seeds {
         Ok(Self {
             seeds,
             founders: others.map(|(_, address)| address.clone()).collect(),
-            lobby: Lobby::new(validated.node, options.cluster.bootstrap_delay),
+            listener: BootstrapListener::new(validated.node, options.cluster.bootstrap_delay),
             dialer: dialer.clone(),
             pinned: validated.pinned,
             cluster: options.cluster.clone(),
@@ -147,7 +147,7 @@ impl Seeds {
             Err(Failure::Unavailable(reason)) => reason,
             answered => return answered,
         };
-        let claim = self.lobby.claim().filter(|map| self.check_settings(map).is_ok());
+        let claim = self.listener.claim().filter(|map| self.check_settings(map).is_ok());
         let members =
             claim.iter().flat_map(|map| map.members()).filter(|(node, _)| node.0 != request.node_id);
         let mut addresses: Vec<_> =

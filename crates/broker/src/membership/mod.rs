@@ -2,7 +2,7 @@
 //!
 //! [`handshake`] agrees on the cluster's UUID and version. A new broker can [`join`] through a [`sponsor`], and
 //! [`gossip`] spreads the cluster map. [`peering`] and [`reconcile`] say which peers and replicas follow from it.
-//! A broker without a map first waits in the [`lobby`], where the [`claims`] of members reach it.
+//! A broker without a map first runs the [`bootstrap_listener`], where the [`claims`] of members reach it.
 //!
 //! [`hosted`] starts replicas. [`bootstrap`] asks for the [`origin`] of an empty one, which is new or has lost its
 //! data, and [`recovery`] makes the latter a voter again.
@@ -12,6 +12,7 @@
 //! left may be deleted. Recovery, steps and removal all ask other replicas for their [`hard_state`].
 
 pub mod bootstrap;
+pub mod bootstrap_listener;
 pub mod claims;
 pub mod gossip;
 pub mod handshake;
@@ -19,7 +20,6 @@ pub mod hard_state;
 pub mod hosted;
 pub mod join;
 pub mod joint;
-pub mod lobby;
 pub mod origin;
 pub mod peer_survey;
 pub mod peering;

@@ -24,8 +24,8 @@ use super::broker::BrokerService;
 use super::integrity::IntegrityService;
 use super::membership::MembershipService;
 use crate::disk::layout::LayoutFingerprint;
+use crate::membership::bootstrap_listener::BootstrapListener;
 use crate::membership::handshake::Handshake;
-use crate::membership::lobby::Lobby;
 use crate::membership::sponsor::Sponsor;
 use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
 use crate::service::raft_service::RaftService;
@@ -78,11 +78,11 @@ fn server() -> Server {
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
 }
 
-/// Serves the lobby until `work` is done, and then closes its connections.
-pub async fn in_lobby<I, C, E, T>(
+/// Serves the bootstrap listener until `work` is done, and then closes its connections.
+pub async fn while_bootstrapping<I, C, E, T>(
     incoming: I,
     guard: Option<Arc<Guard>>,
-    lobby: &Lobby,
+    listener: &BootstrapListener,
     work: impl Future<Output = T>,
 ) -> T
 where
@@ -91,7 +91,7 @@ where
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let serving = async {
-        let router = server().layer(GrpcGuard::new(guard, need)).add_routes(lobby.routes());
+        let router = server().layer(GrpcGuard::new(guard, need)).add_routes(listener.routes());
         // Connections end with the server only if it has a shutdown signal.
         if let Err(error) = router.serve_with_incoming_shutdown(incoming, std::future::pending()).await {
             tracing::error!(%error, "other brokers cannot call this one");

@@ -12,7 +12,7 @@ use axum::routing::get;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
 use evenkeel_raft_storage::DataDirectory;
-use evenkeel_server::guest::{self, Guest};
+use evenkeel_server::embedded_gateway::{self, EmbeddedGateway};
 use evenkeel_server::http::{
     Health, HostNames, IntentPolicy, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors,
     with_intent_check,
@@ -45,7 +45,7 @@ struct Monitoring {
     lag_bytes_max: u64,
     /// Whether every replica has caught up at least once since this start.
     recovered: Arc<AtomicBool>,
-    guest: Option<Guest>,
+    embedded: Option<EmbeddedGateway>,
 }
 
 /// Where the monitoring port listens, and for whom.
@@ -53,7 +53,7 @@ pub struct Port {
     pub listener: TcpListener,
     pub names: HostNames,
     pub security: Security,
-    pub guest: Option<Guest>,
+    pub embedded: Option<EmbeddedGateway>,
 }
 
 /// The monitoring port. It serves until it is dropped or stopped.
@@ -67,7 +67,7 @@ pub struct MonitoringPort {
 impl MonitoringPort {
     /// Starts serving. Until the replicas run, it reports only that the broker is starting.
     pub fn serve(
-        Port { listener, names, security, guest }: Port,
+        Port { listener, names, security, embedded }: Port,
         data: Arc<DataDirectory>,
         prometheus: PrometheusHandle,
         progress: Progress,
@@ -81,9 +81,10 @@ impl MonitoringPort {
             progress,
             lag_bytes_max,
             recovered: Arc::default(),
-            guest: guest.clone(),
+            embedded: embedded.clone(),
         };
-        let endpoints: Vec<&str> = guest.iter().flat_map(|_| guest::ENDPOINTS).chain(ACTUATOR).collect();
+        let endpoints: Vec<&str> =
+            embedded.iter().flat_map(|_| embedded_gateway::ENDPOINTS).chain(ACTUATOR).collect();
         let routes = Router::new()
             .route("/actuator", get(async move || actuator_links(&endpoints)))
             .route("/actuator/prometheus", get(metrics))
@@ -101,8 +102,8 @@ impl MonitoringPort {
             error,
         )
         .with_state(state);
-        let routes = match guest {
-            Some(guest) => guest.before(routes),
+        let routes = match embedded {
+            Some(embedded) => embedded.before(routes),
             None => routes,
         };
         let mut server = JoinSet::new();
@@ -184,7 +185,7 @@ impl Monitoring {
         if let Some(running) = self.running.get() {
             text = running.status.without_removed(text);
         }
-        text.extend(self.guest.iter().map(Guest::metrics));
+        text.extend(self.embedded.iter().map(EmbeddedGateway::metrics));
         text + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
     }
 }
@@ -254,8 +255,8 @@ impl Monitoring {
         let stopping =
             self.running.get().is_some_and(|running| running.status.subscribe().borrow().head.draining);
         let health = health.with("lifecycle", !stopping, json!({ "stopping": stopping }));
-        match &self.guest {
-            Some(guest) => health.with("gateway", guest.is_ready(), json!({})),
+        match &self.embedded {
+            Some(embedded) => health.with("gateway", embedded.is_ready(), json!({})),
             None => health,
         }
     }

@@ -5,7 +5,7 @@
 
 use evenkeel_admin::failure::{EXIT_USAGE, Failure};
 use evenkeel_broker::BrokerError;
-use evenkeel_server::guest::Guest;
+use evenkeel_server::embedded_gateway::EmbeddedGateway;
 use evenkeel_server::supervision::Progress;
 use evenkeel_server::traces;
 use futures::{FutureExt, TryFutureExt};
@@ -34,11 +34,11 @@ pub async fn run(
         .map_err(BrokerError::from)
         .map_err(failed)?;
 
-    let guest = Guest::default();
+    let embedded = EmbeddedGateway::default();
     let (stop_broker, stop) = oneshot::channel::<()>();
-    let gateway = run_gateway(gateway, guest.clone(), progress.of_guest(), shutdown);
-    let mut broker =
-        Box::pin(evenkeel_broker::run(broker, Some(guest), progress, stop.map(drop).boxed())).map_err(failed);
+    let gateway = run_gateway(gateway, embedded.clone(), progress.of_embedded_gateway(), shutdown);
+    let mut broker = Box::pin(evenkeel_broker::run(broker, Some(embedded), progress, stop.map(drop).boxed()))
+        .map_err(failed);
     let served = tokio::select! {
         // The broker's first poll installs its metrics recorder, which must precede the gateway's.
         biased;
@@ -51,7 +51,7 @@ pub async fn run(
 
 async fn run_gateway(
     options: evenkeel_gateway::Options,
-    guest: Guest,
+    embedded: EmbeddedGateway,
     progress: Progress,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Failure> {
@@ -59,7 +59,7 @@ async fn run_gateway(
     let serve = move || {
         let runtime = runtime::start(usize::try_from(options.limits.threads).unwrap_or(1))?;
         let served =
-            runtime.block_on(Box::pin(evenkeel_gateway::run_embedded(options, guest, progress, shutdown)));
+            runtime.block_on(Box::pin(evenkeel_gateway::run_embedded(options, embedded, progress, shutdown)));
         runtime.shutdown_background();
         served.map_err(|error| failure(error.is_configuration(), with_embedded_keys(&error)))
     };

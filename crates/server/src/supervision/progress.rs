@@ -21,7 +21,7 @@ struct Inner {
     /// When the last beat was, in milliseconds since `origin`.
     beat_ms: AtomicU64,
     started: watch::Sender<bool>,
-    guest: OnceLock<Progress>,
+    embedded: OnceLock<Progress>,
 }
 
 impl Default for Progress {
@@ -39,14 +39,14 @@ impl Progress {
             origin: Instant::now(),
             beat_ms: AtomicU64::new(0),
             started,
-            guest: OnceLock::new(),
+            embedded: OnceLock::new(),
         }))
     }
 
     /// The progress of a second server in this process, which then is alive only while both are.
     #[must_use]
-    pub fn of_guest(&self) -> Self {
-        self.0.guest.get_or_init(Self::new).clone()
+    pub fn of_embedded_gateway(&self) -> Self {
+        self.0.embedded.get_or_init(Self::new).clone()
     }
 
     /// Records that the main loop has completed a round.
@@ -86,7 +86,7 @@ impl Progress {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         (!self.has_started() || self.silence() < STALLED_AFTER)
-            && self.0.guest.get().is_none_or(Self::is_alive)
+            && self.0.embedded.get().is_none_or(Self::is_alive)
     }
 }
 

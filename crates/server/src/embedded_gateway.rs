@@ -1,4 +1,4 @@
-//! An embedded gateway as a guest on its broker's monitoring port. Neither crate imports the other.
+//! An embedded gateway's share of its broker's monitoring port. Neither crate imports the other.
 
 use std::sync::{Arc, OnceLock};
 
@@ -30,9 +30,9 @@ pub struct Offer {
 
 /// Shared by the broker and its gateway.
 #[derive(Clone, Default)]
-pub struct Guest(Arc<OnceLock<Offer>>);
+pub struct EmbeddedGateway(Arc<OnceLock<Offer>>);
 
-impl Guest {
+impl EmbeddedGateway {
     /// The gateway has started.
     pub fn offer(&self, offer: Offer) {
         self.0.get_or_init(|| offer);
@@ -54,13 +54,13 @@ impl Guest {
     }
 }
 
-async fn dispatch(State(guest): State<Guest>, request: Request, next: Next) -> Response {
+async fn dispatch(State(embedded): State<EmbeddedGateway>, request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let below = uri.path().strip_prefix("/actuator/").unwrap_or_default();
     if !ENDPOINTS.iter().any(|endpoint| below.starts_with(endpoint)) {
         return next.run(request).await;
     }
-    if let Some(offer) = guest.0.get()
+    if let Some(offer) = embedded.0.get()
         && let Ok(Ok(response)) = offer.runtime.spawn(offer.routes.clone().oneshot(request)).await
     {
         return response;

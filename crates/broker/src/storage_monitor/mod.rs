@@ -48,7 +48,7 @@ struct History {
     throttled_total: Duration,
 }
 
-pub struct Monitor {
+pub struct StorageMonitor {
     pub store: StateStore,
     pub wal: Wal,
     pub flow: FlowControl,
@@ -57,7 +57,7 @@ pub struct Monitor {
     pub scheme: Scheme,
 }
 
-impl Monitor {
+impl StorageMonitor {
     /// Never returns.
     pub async fn run(self) {
         let (mut history, mut backlog) = (History::default(), Backlog::default());

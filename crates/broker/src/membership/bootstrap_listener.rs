@@ -20,14 +20,14 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 
 /// Cheap handle.
 #[derive(Clone)]
-pub struct Lobby {
+pub struct BootstrapListener {
     node: NodeId,
     overdue_at: Instant,
     /// The last map that a member has sent.
     claim: watch::Sender<Option<Arc<ClusterMap>>>,
 }
 
-impl Lobby {
+impl BootstrapListener {
     pub fn new(node: NodeId, bootstrap_delay: Duration) -> Self {
         Self {
             node,
@@ -73,7 +73,7 @@ impl Lobby {
 }
 
 #[tonic::async_trait]
-impl membership_server::Membership for Lobby {
+impl membership_server::Membership for BootstrapListener {
     async fn put_map(
         &self,
         request: Request<pb::EncodedMap>,
