@@ -19,6 +19,7 @@ use evenkeel_server::http::{Connections, bind, listen};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
 use futures::Stream;
+use futures::future::{BoxFuture, LocalBoxFuture};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 
@@ -52,11 +53,22 @@ pub struct Surroundings<I> {
 
 /// Runs a broker until `shutdown` resolves, then transfers its leaderships and stops. Meanwhile `progress`
 /// shows its state. An `embedded` gateway shares the monitoring port.
-pub async fn run(
+///
+/// The future is boxed because an `async fn` is compiled in its caller's crate, with that crate's optimisation level.
+pub fn run(
     options: Options,
     embedded: Option<EmbeddedGateway>,
     progress: Progress,
-    shutdown: impl Future<Output = ()>,
+    shutdown: BoxFuture<'static, ()>,
+) -> LocalBoxFuture<'static, Result<(), BrokerError>> {
+    Box::pin(bind_and_serve(options, embedded, progress, shutdown))
+}
+
+async fn bind_and_serve(
+    options: Options,
+    embedded: Option<EmbeddedGateway>,
+    progress: Progress,
+    mut shutdown: BoxFuture<'static, ()>,
 ) -> Result<(), BrokerError> {
     let validated = options.validate()?;
     let security = options.read_files(&validated)?;
@@ -85,7 +97,6 @@ pub async fn run(
     let secured = security.dialer();
     let dialer = Dialer::new(move |endpoint| secured.channel(&endpoint));
     let seeds = Seeds::new(&options, &validated, &dialer, Some(JOIN_TIMEOUT))?;
-    let mut shutdown = std::pin::pin!(shutdown);
     // Before anything is opened, so that a data directory that does not match stays untouched.
     let local = tokio::select! {
         biased;

@@ -2,7 +2,7 @@
 //! through a failover, a rebalance and a new broker, and [`mod@bench`] measures one.
 //!
 //! A local cluster consists of child processes of the current executable, so these work only from that
-//! binary.
+//! binary. Each `run` boxes its future, so that it is compiled in this crate.
 
 pub mod bench;
 pub mod demo;

@@ -10,7 +10,7 @@ use evenkeel_server::http::Connections;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::{Security, may_be_replaced};
 use futures::FutureExt;
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
@@ -119,44 +119,48 @@ impl std::fmt::Debug for Gateway {
 ///
 /// # Errors
 /// If the options cannot work or a listener cannot be bound; later only if the gRPC server fails.
-pub async fn run(
+pub fn run(
     options: Options,
     progress: Progress,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), GatewayError> {
-    let mut gateway = Gateway::bind(options).await?;
-    gateway.progress = progress;
-    let traces = &gateway.options.traces;
-    let service = evenkeel_server::traces::Service {
-        name: "evenkeel-gateway",
-        version: env!("CARGO_PKG_VERSION"),
-        instance: gateway.addresses.grpc.to_string(),
-    };
-    evenkeel_server::traces::start(&traces.destination(), traces.sample_ratio, service)?;
-    let served = gateway.serve(shutdown).await;
-    // This waits for another thread of this process, and could fail only if that thread panicked.
-    let _ = tokio::task::spawn_blocking(evenkeel_server::traces::finish).await;
-    served
+    shutdown: BoxFuture<'static, ()>,
+) -> LocalBoxFuture<'static, Result<(), GatewayError>> {
+    Box::pin(async move {
+        let mut gateway = Gateway::bind(options).await?;
+        gateway.progress = progress;
+        let traces = &gateway.options.traces;
+        let service = evenkeel_server::traces::Service {
+            name: "evenkeel-gateway",
+            version: env!("CARGO_PKG_VERSION"),
+            instance: gateway.addresses.grpc.to_string(),
+        };
+        evenkeel_server::traces::start(&traces.destination(), traces.sample_ratio, service)?;
+        let served = gateway.serve(shutdown).await;
+        // This waits for another thread of this process, and could fail only if that thread panicked.
+        let _ = tokio::task::spawn_blocking(evenkeel_server::traces::finish).await;
+        served
+    })
 }
 
 /// Like [`run`], inside a broker, which serves the monitoring port and sends the traces.
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_embedded(
+pub fn run_embedded(
     mut options: Options,
     embedded: EmbeddedGateway,
     progress: Progress,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), GatewayError> {
-    options.validate()?;
-    if let (None, Some(limit)) =
-        (options.memory_bytes_max(), evenkeel_server::process_metrics::memory_limit())
-    {
-        let share = (limit / EMBEDDED_MEMORY_PARTS).max(Memory::needed(options.message_bytes_max()));
-        options.limits.memory_bytes_max = i64::try_from(share).unwrap_or(i64::MAX);
-    }
-    Gateway { progress, ..Gateway::bind_as(options, Some(embedded)).await? }.serve(shutdown).await
+    shutdown: BoxFuture<'static, ()>,
+) -> LocalBoxFuture<'static, Result<(), GatewayError>> {
+    Box::pin(async move {
+        options.validate()?;
+        if let (None, Some(limit)) =
+            (options.memory_bytes_max(), evenkeel_server::process_metrics::memory_limit())
+        {
+            let share = (limit / EMBEDDED_MEMORY_PARTS).max(Memory::needed(options.message_bytes_max()));
+            options.limits.memory_bytes_max = i64::try_from(share).unwrap_or(i64::MAX);
+        }
+        Gateway { progress, ..Gateway::bind_as(options, Some(embedded)).await? }.serve(shutdown).await
+    })
 }
 
 impl Gateway {

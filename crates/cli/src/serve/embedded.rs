@@ -8,6 +8,7 @@ use evenkeel_broker::BrokerError;
 use evenkeel_server::embedded_gateway::EmbeddedGateway;
 use evenkeel_server::supervision::Progress;
 use evenkeel_server::traces;
+use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
@@ -19,14 +20,12 @@ use crate::runtime;
 pub async fn run(
     settings: BrokerSettings,
     progress: Progress,
-    shutdown: impl Future<Output = ()> + Send + 'static,
+    shutdown: BoxFuture<'static, ()>,
 ) -> Result<(), Failure> {
     let failed = |error: BrokerError| failure(error.is_configuration(), error.to_string());
     let (broker, _, gateway) = settings.validate()?;
     let Some(gateway) = gateway else {
-        return Box::pin(evenkeel_broker::run(broker, None, progress, shutdown.boxed()))
-            .await
-            .map_err(failed);
+        return evenkeel_broker::run(broker, None, progress, shutdown).await.map_err(failed);
     };
     let instance = broker.cluster.node_id.to_string();
     let service = traces::Service { name: "evenkeel-broker", version: env!("CARGO_PKG_VERSION"), instance };
@@ -37,8 +36,8 @@ pub async fn run(
     let embedded = EmbeddedGateway::default();
     let (stop_broker, stop) = oneshot::channel::<()>();
     let gateway = run_gateway(gateway, embedded.clone(), progress.of_embedded_gateway(), shutdown);
-    let mut broker = Box::pin(evenkeel_broker::run(broker, Some(embedded), progress, stop.map(drop).boxed()))
-        .map_err(failed);
+    let mut broker =
+        evenkeel_broker::run(broker, Some(embedded), progress, stop.map(drop).boxed()).map_err(failed);
     let served = tokio::select! {
         // The broker's first poll installs its metrics recorder, which must precede the gateway's.
         biased;
@@ -53,13 +52,12 @@ async fn run_gateway(
     options: evenkeel_gateway::Options,
     embedded: EmbeddedGateway,
     progress: Progress,
-    shutdown: impl Future<Output = ()> + Send + 'static,
+    shutdown: BoxFuture<'static, ()>,
 ) -> Result<(), Failure> {
     let (report, ended) = oneshot::channel();
     let serve = move || {
         let runtime = runtime::start(usize::try_from(options.limits.threads).unwrap_or(1))?;
-        let served =
-            runtime.block_on(Box::pin(evenkeel_gateway::run_embedded(options, embedded, progress, shutdown)));
+        let served = runtime.block_on(evenkeel_gateway::run_embedded(options, embedded, progress, shutdown));
         runtime.shutdown_background();
         served.map_err(|error| failure(error.is_configuration(), with_embedded_keys(&error)))
     };

@@ -23,6 +23,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_server::process_metrics::MachineTimes;
+use futures::future::LocalBoxFuture;
 
 use crate::bench::catch_up::CatchUpBenchArgs;
 use crate::bench::failover::FailoverBenchArgs;
@@ -78,7 +79,11 @@ pub fn prepare_process() -> usize {
 }
 
 /// Runs the benchmark that `args` select.
-pub async fn run(args: BenchArgs, connection: &Connection) -> Result<(), Failure> {
+pub fn run(args: BenchArgs, connection: &Connection) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    Box::pin(run_bench(args, connection))
+}
+
+async fn run_bench(args: BenchArgs, connection: &Connection) -> Result<(), Failure> {
     let began = MachineTimes::now();
     let measured = match args.action {
         None => bench_writes(args.writes, connection).await,

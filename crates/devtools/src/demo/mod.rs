@@ -30,6 +30,7 @@ use evenkeel_client::Client;
 use evenkeel_cluster::health::queries::{is_balanced, lags_are_known};
 use evenkeel_cluster::health::summary::{Intent, summarize};
 use evenkeel_protocol::v1::TopologyResponse;
+use futures::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 
 use crate::bench::own_cluster::{balance_leaders, change_cluster, until_replaced};
@@ -76,7 +77,11 @@ pub struct DemoArgs {
     data_dir: Option<PathBuf>,
 }
 
-pub async fn run(args: DemoArgs) -> Result<(), Failure> {
+pub fn run(args: DemoArgs) -> LocalBoxFuture<'static, Result<(), Failure>> {
+    Box::pin(run_demo(args))
+}
+
+async fn run_demo(args: DemoArgs) -> Result<(), Failure> {
     // The first partitions' primaries are the first brokers.
     let last = args.brokers.min(args.partitions) - 1;
     if args.kill_broker > last as usize {

@@ -15,6 +15,7 @@ use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_cluster::health::queries::all_led;
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::StreamExt;
+use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 
 use crate::dev::add_broker::{AddBrokerArgs, Requests};
@@ -80,7 +81,11 @@ enum Part {
     AddBroker(AddBrokerArgs),
 }
 
-pub async fn run(args: DevArgs, connection: &Connection) -> Result<(), Failure> {
+pub fn run(args: DevArgs, connection: &Connection) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    Box::pin(run_dev(args, connection))
+}
+
+async fn run_dev(args: DevArgs, connection: &Connection) -> Result<(), Failure> {
     if let Some(Part::AddBroker(args)) = args.part {
         return add_broker::run(args, connection).await;
     }
