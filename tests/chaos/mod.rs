@@ -7,9 +7,9 @@
 //! the power of all brokers ([`power`]).
 //!
 //! ```sh
-//! cargo test --test e2e chaos:: -- --include-ignored --nocapture                    # a short round of each kind
-//! CHAOS_MINUTES=480 cargo test --test e2e chaos:: -- --include-ignored --nocapture  # rounds of 90 s, for a night
-//! CHAOS_SEED=7 cargo test --test e2e chaos:: -- --include-ignored --nocapture       # a round's schedule again
+//! cargo full --test e2e chaos:: -- --include-ignored --nocapture                    # a short round of each kind
+//! CHAOS_MINUTES=480 cargo full --test e2e chaos:: -- --include-ignored --nocapture  # rounds of 90 s, for a night
+//! CHAOS_SEED=7 cargo full --test e2e chaos:: -- --include-ignored --nocapture       # a round's schedule again
 //! ```
 //!
 //! The tests need root, iproute2, nftables and xfsprogs, so they run only with `--include-ignored`.
@@ -25,7 +25,7 @@ mod scaling;
 
 use std::time::{Duration, Instant};
 
-use evenkeel_harness::{CLUSTERS_MAX, slots};
+use evenkeel_harness::whole_machine;
 
 use self::cluster::{Cluster, Disks};
 use self::round::Findings;
@@ -64,7 +64,7 @@ async fn rounds(
     length: Duration,
     run: impl AsyncFn(Cluster, u64, Duration) -> Findings,
 ) {
-    let _machine = slots(CLUSTERS_MAX).await;
+    let _machine = whole_machine().await;
     let first_seed = setting("CHAOS_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let began = Instant::now();
     let mut all = Findings::default();

@@ -6,13 +6,12 @@ use std::process::Output;
 
 use evenkeel_client::{Client, JoinOptions};
 use evenkeel_harness::{
-    ADMIN, Cluster, READER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Secured, Spec, WAIT_TIMEOUT, WRITER, shell,
-    wait_until,
+    ADMIN, Cluster, READER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Secured, Spec, WAIT_TIMEOUT, WRITER,
+    page_text, parts, shell, wait_until,
 };
 use serde_json::Value;
 
 use super::backup::{fill, records};
-use super::readme::{page_text, parts};
 use super::shapes::{Shaped, on_every_shape};
 
 const LAST_SUCCESS: &str = "evenkeel_backup_last_success_timestamp_seconds";

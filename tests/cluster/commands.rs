@@ -349,3 +349,13 @@ async fn an_unreachable_cluster_exits_with_3() {
     // it.
     assert_eq!(evenkeel_unread(["check", "--gateway", &nobody]).await, Some(2));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bench_expiry_reports_every_figure() {
+    let _slot = slot().await;
+    let line = "bench expiry --records 1500 --due-after 8 --sessions 20 --seconds 1 --clients 2 --partitions 3 -o json";
+    let output = evenkeel(line.split(' ')).await;
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert_eq!(output.status.success(), report["false_expiries"] == 0, "{output:?}");
+    assert!(report["expiry_seconds"].as_f64() > Some(0.0) && report["ttl_writes"]["failed"] == 0, "{report}");
+}

@@ -8,12 +8,12 @@ mod program_of_0_1_0;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use evenkeel_client::{Client, ListQuery, WatchQuery};
 use evenkeel_harness::{
-    Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, holders, http, send, unpack,
-    wait_until,
+    Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, command, evenkeel, holders, http, send,
+    unpack, wait_until,
 };
 use evenkeel_protocol::Position;
 use evenkeel_protocol::internal::v1::Command;
@@ -24,13 +24,9 @@ use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{PartitionReader, StateStore, StoreOptions};
 use http::Method;
 use openraft::EntryPayload;
-use openraft::entry::RaftEntry;
-use openraft::storage::RaftStateMachine;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use super::identity::command;
 
 /// The directories in `tests/fixtures`.
 const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];

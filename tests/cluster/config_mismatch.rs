@@ -1,8 +1,10 @@
 //! Brokers whose shared settings differ are reported.
 
-use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, all_led, fixed_partitions, leaders, wait_until};
+use evenkeel_harness::{
+    Cluster, RELAXED_LEASE, Spec, all_led, command, fixed_partitions, leaders, until_printed, wait_until,
+};
 
-use super::identity::{command, configure, until_printed};
+use super::identity::configure;
 
 #[tokio::test]
 async fn rebalances_converge_while_priorities_differ() {

@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use evenkeel_harness::{
-    Cluster, Load, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, terms, wait_until,
+    Cluster, Load, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, terms, until_printed,
+    wait_until,
 };
 use evenkeel_protocol::v1::TopologyResponse;
 use http::Method;
@@ -14,7 +15,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::high_latency::{BROKER_DELAY, far_brokers, reroute};
-use super::identity::until_printed;
 
 pub fn near_brokers(cluster: &Cluster) -> Vec<String> {
     let ports = cluster.ports.brokers.iter().enumerate();

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use evenkeel_client::{Client, ClientError, Cursor, ListQuery, Watch, WatchQuery};
-use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, http};
+use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, cli, http};
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{Consistency, Record};
 use http::{Method, StatusCode};
@@ -16,7 +15,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::revisions::{cli, restored, start_at};
+use super::revisions::{restored, start_at};
 
 /// Watches over HTTP, and returns the first event id.
 async fn first_event_id(cluster: &Cluster, after: &str) -> Result<String, StatusCode> {

@@ -1,13 +1,15 @@
 //! Replicas that hold different records are found and taken out of service.
 
-use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, all_led, leaders, terms, wait_until};
+use evenkeel_harness::{
+    Cluster, RELAXED_LEASE, Spec, all_led, command, leaders, terms, until_printed, wait_until,
+};
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::{Command, Write, WriteFrame};
 use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use futures::StreamExt;
 use tonic_prost::prost::Message;
 
-use super::identity::{command, copy_over, identified, until_printed};
+use super::identity::{copy_over, identified};
 
 async fn write(cluster: &Cluster, value: &str, times: usize) {
     for _ in 0..times {

@@ -11,13 +11,12 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use evenkeel_harness::{
-    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, require, shell, slot, wait_until,
+    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, page_text, parts, shell, slot,
+    wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::sync::SemaphorePermit;
-
-use super::readme::{manual_paths, page_paths, page_text, parts};
 
 /// How long a read-only command is retried until its output matches.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -421,16 +420,6 @@ const HOST_COMMANDS: [&str; 10] = [
     "evenkeel tls inspect /etc/",
     "evenkeel tls inspect broker-",
 ];
-
-/// The commands in a page's `sh` blocks, without comments.
-pub fn shell_commands(page: &str) -> Vec<String> {
-    let text = page_text(page).replace("\\\n", "");
-    let blocks =
-        parts(&text).filter(|(is_code, _)| *is_code).filter_map(|(_, part)| part.strip_prefix("sh\n"));
-    let lines =
-        blocks.flat_map(str::lines).map(|line| line.split(" #").next().unwrap_or(line).trim().to_owned());
-    lines.filter(|line| !line.is_empty()).collect()
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn runbook_commands_succeed() {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use evenkeel_harness::{
-    Cluster, Load, Process, RELAXED_PARK_TIMEOUT, Spec, evenkeel, http, leaders, wait_until,
+    Cluster, Load, Process, RELAXED_PARK_TIMEOUT, Spec, evenkeel, http, leaders, until_gone, wait_until,
 };
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::{Consistency, Precondition, PutRequest};
@@ -254,5 +254,5 @@ async fn records_expire_and_are_touched_on_full_disks() {
         wait_until_full(&cluster, node, true).await;
         client.touch("brief").await.unwrap();
     }
-    super::expiry::until_gone(&client, "brief").await;
+    until_gone(&client, "brief").await;
 }

@@ -3,14 +3,14 @@
 use evenkeel_api::health::{Assessment, FindingKind, State};
 use evenkeel_harness::faulty_syncs::Syncs;
 use evenkeel_harness::{
-    Cluster, Load, Process, RELAXED_LEASE, Spec, all_led, http, leaders, leads_per_broker, terms, wait_until,
+    Cluster, Load, Process, RELAXED_LEASE, Spec, all_led, command, http, leaders, leads_per_broker, terms,
+    until_printed, wait_until,
 };
 use http::Method;
 
 use super::connectivity::{near_brokers, proxy_to};
 use super::fsync_failures::arm;
 use super::high_latency::reaches;
-use crate::cluster::identity::{command, until_printed};
 
 /// Waits until the verdict has this many findings of the kind.
 pub async fn until_found(cluster: &Cluster, kind: FindingKind, count: usize) -> Assessment {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use evenkeel_harness::{Cluster, Spec, all_led, evenkeel_with, set, wait_until};
+use evenkeel_harness::{Cluster, Spec, all_led, set, until_printed, wait_until};
 use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use serde_json::Value;
 
@@ -22,26 +22,6 @@ pub async fn identified(cluster: &Cluster, version: &str) -> String {
         .await;
     }
     uuid
-}
-
-/// The exit code and everything that a command printed.
-pub async fn command(cluster: &Cluster, line: &str) -> (i32, String) {
-    let environment = [
-        ("EVENKEEL_GATEWAY", format!("127.0.0.1:{}", cluster.ports.gateways[0][0])),
-        ("EVENKEEL_API", cluster.api("")),
-        ("EVENKEEL_MONITORING", cluster.monitoring("")),
-    ];
-    let output = evenkeel_with(&environment, line.split(' ')).await;
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-}
-
-/// Waits until a command prints this, and returns its exit code and output.
-pub async fn until_printed(cluster: &Cluster, line: &str, wanted: &str) -> (i32, String) {
-    wait_until(&format!("`{line}` to print {wanted:?}"), async || match command(cluster, line).await {
-        (code, text) if text.contains(wanted) => Ok((code, text)),
-        (_, text) => Err(text),
-    })
-    .await
 }
 
 /// Changes a broker's configuration file, for its next start.

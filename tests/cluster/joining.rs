@@ -5,7 +5,7 @@ use std::path::Path;
 use evenkeel_api::changes::MapBrokerState;
 use evenkeel_harness::{
     Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Secured, Spec, all_led, evenkeel, file_exporter, holders,
-    http, leaders, reserve_ports, set, state_of, terms, wait_until,
+    http, leaders, reserve_ports, set, state_of, terms, until_printed, wait_until,
 };
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
@@ -13,7 +13,7 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use super::bad_configuration::{assert_mentions, refusal};
-use super::identity::{configure, copy_over, until_printed};
+use super::identity::{configure, copy_over};
 
 const RECORDS: usize = 20;
 

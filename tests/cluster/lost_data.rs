@@ -1,13 +1,12 @@
 //! Nothing that once had data begins again empty without an operator.
 
 use evenkeel_client::{Cursor, ListQuery, WatchQuery};
-use evenkeel_harness::{Cluster, Spec, http, wait_until};
+use evenkeel_harness::{Cluster, Spec, command, http, until_printed, wait_until};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
 use tonic::Code;
 
-use super::identity::{command, until_printed};
 use super::shapes::{
     Shape, Shaped, bootstrap_anew, keys, restart_gateway, until_recovered, until_succeeds, write,
 };

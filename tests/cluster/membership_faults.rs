@@ -5,12 +5,11 @@
 
 use evenkeel_api::changes::{Change, ChangeStatus, MapBrokerState, MoveState};
 use evenkeel_harness::{
-    ChangesApi, Cluster, Load, Spec, evenkeel, holders, leaders, replicas_per_broker, state_of, wait_until,
+    ChangesApi, Cluster, Load, Spec, evenkeel, holders, leaders, relaxed, replicas_per_broker, settled,
+    state_of, wait_until,
 };
 use evenkeel_protocol::partition_of;
 use serde_json::{Value, json};
-
-use super::membership::{relaxed, settled};
 
 const STEPS: [MoveState; 3] = [MoveState::Pending, MoveState::Copying, MoveState::Switching];
 

@@ -1,7 +1,7 @@
 //! A move, driven by hand in the gateway's place, so that faults strike between exact steps.
 
 use evenkeel_cluster::map::{ClusterMap, Placed};
-use evenkeel_harness::{Cluster, Load, holders, wait_until};
+use evenkeel_harness::{Cluster, Load, holders, relaxed, settled, wait_until};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::change_members_request::Step;
 use evenkeel_protocol::internal::v1::change_members_response::Result as Outcome;
@@ -9,8 +9,6 @@ use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::{ChangeMembersRequest, GetMapRequest, GroupMembers, Swap};
 use evenkeel_protocol::v1::Role;
 use tonic::transport::{Channel, Endpoint};
-
-use super::membership::{relaxed, settled};
 
 fn service(cluster: &Cluster, node: usize) -> MembershipClient<Channel> {
     let url = format!("http://127.0.0.1:{}", cluster.ports.brokers[node].0);

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use evenkeel_client::{Client, ListQuery};
-use evenkeel_harness::{Cluster, Load, Spec, evenkeel, leads_per_broker, terms, wait_until};
+use evenkeel_harness::{Cluster, Load, Spec, evenkeel, leads_per_broker, terms, until_printed, wait_until};
 use evenkeel_protocol::internal::v1::{
     BrokerListRequest, StepDownRequest, broker_list_response, step_down_response,
 };
@@ -520,8 +520,7 @@ async fn one_of_two_replicas_recovers_from_the_other() {
         (0..2).for_each(|node| pair.restart(node));
         if node == 0 {
             // It had the only replica of the system group.
-            super::identity::until_printed(&pair, "cluster accept-loss --partition 0 --yes", "begins again")
-                .await;
+            until_printed(&pair, "cluster accept-loss --partition 0 --yes", "begins again").await;
         }
         wait_until_recovered(&pair, node, 1).await;
     }

@@ -1,11 +1,11 @@
 //! The procedures of disaster-recovery.md and backup.md, on clusters of every shape.
 
-use evenkeel_harness::{READER, evenkeel, holders, reserve_ports, wait_until};
+use evenkeel_harness::{READER, evenkeel, holders, reserve_ports, until_printed, wait_until};
 use serde_json::json;
 
 use super::advice::follow_health;
 use super::backup_pages::{Terminal, blocks};
-use super::identity::{copy_over, until_printed};
+use super::identity::copy_over;
 use super::shapes::{
     Shape, Shaped, addresses, bootstrap_anew, on_every_shape, restart_gateway, until_succeeds,
 };

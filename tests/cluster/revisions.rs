@@ -1,9 +1,7 @@
 //! Revisions and the conditions on them, over gRPC, HTTP and the command line.
 
-use std::process::Output;
-
 use evenkeel_client::{ClusterUuid, Expect, ListQuery, Revision, WatchQuery};
-use evenkeel_harness::{Cluster, HttpResponse, Spec, evenkeel, send};
+use evenkeel_harness::{Cluster, HttpResponse, Spec, cli, send};
 use evenkeel_protocol::v1::{
     BatchOperation, BatchPut, Consistency, PutRequest, RequestId, StreamedWrite, StreamedWrites,
     batch_operation, streamed_result,
@@ -20,12 +18,6 @@ pub async fn start_at(version: &str, spec: Spec) -> (Cluster, ClusterUuid) {
         .wait_for("a cluster UUID", |view| !view.cluster_uuid.is_empty() && view.cluster_version == version)
         .await;
     (cluster, topology.cluster_uuid.parse().unwrap())
-}
-
-/// Runs a command against the first gateway.
-pub async fn cli(cluster: &Cluster, words: &[&str]) -> Output {
-    let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
-    evenkeel([words, &[&gateway, "--api", &cluster.api("")]].concat()).await
 }
 
 /// Backs a cluster up, ends it, and restores its records into a new one of the same shape.

@@ -1,10 +1,8 @@
 //! Clusters of three members with different histories. Each process keeps the file that it was first given.
 
-use evenkeel_harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, wait_until};
+use evenkeel_harness::{Cluster, RELAXED_PARK_TIMEOUT, Spec, command, wait_until};
 use evenkeel_protocol::v1::Consistency;
 use serde_json::json;
-
-use super::identity::command;
 
 pub const PARTITIONS: u32 = 3;
 const RECORDS: usize = 20;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use evenkeel_api::health::FindingKind;
 use evenkeel_harness::{
-    Cluster, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, Spec, leaders,
-    leads_per_broker,
+    Cluster, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, Spec, command, leaders,
+    leads_per_broker, until_printed,
 };
 use serde_json::json;
 
@@ -13,7 +13,6 @@ use super::connectivity::{move_last_away, near_brokers};
 use super::half_failures::until_found;
 use super::high_latency::{brokers_behind, far_brokers, reroute};
 use super::shapes::until_succeeds;
-use crate::cluster::identity::{command, until_printed};
 
 fn relaxed(spec: Spec) -> Spec {
     spec.broker("raft.lease", RELAXED_LEASE)

@@ -9,7 +9,6 @@ mod examples;
 mod export_receivers;
 mod exporting;
 mod holders;
-mod http_records;
 mod openapi;
 mod python;
 mod python_client;

@@ -5,7 +5,6 @@
 
 mod compose;
 mod dashboard;
-mod dashboard_json;
 mod live;
 mod metrics_reference;
 mod prometheus;

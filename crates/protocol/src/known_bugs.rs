@@ -1,6 +1,6 @@
 //! Planted bugs of pools and records. Each removes one safety rule, and is dormant until it is enabled by name.
 //!
-//! Compiled only with the feature `known-bugs`, which only the simulation enables. They are here because
+//! Compiled only with the feature `known-bugs`, and only the simulation wakes them. They are here because
 //! their crates have no other in common.
 
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -1,10 +1,13 @@
 //! The cluster map and its changes, at one gateway.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use evenkeel_api::changes::{Change, ChangeList, ChangeStatus, Map, MapBrokerState};
 use http::Method;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::cluster::Cluster;
 use crate::http::{HttpResponse, http, send};
 use crate::waiting::wait_until;
 
@@ -127,4 +130,29 @@ pub fn replicas_per_broker(map: &Map) -> Vec<usize> {
     let partitions = || map.partitions.iter().filter(|partition| partition.partition_id != 0);
     let held = |node| partitions().flat_map(|p| &p.replicas).filter(|r| r.node_id == node).count();
     map.brokers.iter().map(|broker| held(broker.node_id)).collect()
+}
+
+/// Waits until each group's voters are those in the map, and every running broker holds exactly its replicas.
+pub async fn settled(cluster: &Cluster) -> Map {
+    let map = cluster
+        .wait_for_map("every move to end", |map| map.partitions.iter().all(|p| p.target.is_none()))
+        .await;
+    for broker in map.brokers.iter().filter(|broker| broker.reachable) {
+        let node = usize::try_from(broker.node_id).unwrap();
+        let groups = map.partitions.iter().map(|partition| partition.partition_id);
+        let groups = groups.map(|id| (id, BTreeSet::from_iter(holders(&map, id))));
+        let wanted: BTreeMap<_, _> = groups.filter(|(_, nodes)| nodes.contains(&broker.node_id)).collect();
+        wait_until(&format!("broker {node} to have these groups and voters: {wanted:?}"), async || {
+            let replicas = cluster.status_of(node).await?.replicas;
+            let found = replicas.iter().map(|replica| {
+                let members = replica.members.clone().unwrap_or_default();
+                let is_plain = members.next_voters.is_empty() && members.learners.is_empty();
+                let voters = members.voters.into_iter().filter(|_| is_plain && !replica.recovering);
+                (replica.partition_id, voters.collect::<BTreeSet<u64>>())
+            });
+            if found.collect::<BTreeMap<_, _>>() == wanted { Ok(()) } else { Err(format!("{replicas:?}")) }
+        })
+        .await;
+    }
+    map
 }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::thread::available_parallelism;
 
 use evenkeel_client::{Client, Options};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
@@ -26,18 +29,19 @@ use crate::secured::ADMIN;
 use crate::small_disk::SmallDisk;
 use crate::waiting::{WAIT_TIMEOUT, wait_until};
 
-/// Most tests spend their time waiting. More concurrent clusters than this would overload two cores.
-pub const CLUSTERS_MAX: u32 = 4;
-static SLOTS: Semaphore = Semaphore::const_new(CLUSTERS_MAX as usize);
+/// Most tests spend their time waiting, so a core serves two clusters. All of them share one disk.
+static CLUSTERS_MAX: LazyLock<u32> =
+    LazyLock::new(|| 2 * available_parallelism().map_or(1, NonZero::get).min(4) as u32);
+static SLOTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(*CLUSTERS_MAX as usize));
 
 /// Waits until one more cluster may run. Those that commands start for themselves count, too.
 pub async fn slot() -> SemaphorePermit<'static> {
-    slots(1).await
+    SLOTS.acquire().await.unwrap()
 }
 
-/// The same for a test that loads the machine like so many clusters.
-pub async fn slots(count: u32) -> SemaphorePermit<'static> {
-    SLOTS.acquire_many(count).await.unwrap()
+/// Waits until no cluster runs, and keeps others from starting.
+pub async fn whole_machine() -> SemaphorePermit<'static> {
+    SLOTS.acquire_many(*CLUSTERS_MAX).await.unwrap()
 }
 
 /// Running brokers and gateways. Dropping it kills them, and prints their logs if the test failed.

@@ -215,3 +215,11 @@ pub fn set(table: &mut Table, path: &str, value: impl Into<Value>) {
         }
     }
 }
+
+/// For tests in which timing is not the subject.
+pub fn relaxed(brokers: u64, partitions: u32) -> Spec {
+    Spec::new(brokers, partitions)
+        .broker("raft.lease", RELAXED_LEASE)
+        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT)
+        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)
+}

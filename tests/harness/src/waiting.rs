@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use evenkeel_client::Client;
+use evenkeel_protocol::v1::Consistency;
 use tokio::time::Instant;
 
 use crate::exits::watching;
@@ -27,4 +29,13 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T,
     });
     let result = watching(what, tokio::time::timeout_at(deadline, polling)).await;
     result.unwrap_or_else(|_| panic!("waited {WAIT_TIMEOUT:?} in vain for {what}; last seen: {last}"))
+}
+
+/// Waits until a record has expired or been deleted.
+pub async fn until_gone(client: &Client, key: &'static str) {
+    wait_until(&format!("{key} to go"), async || match client.get(key, Consistency::Linearizable).await {
+        Ok(None) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
 }

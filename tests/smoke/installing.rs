@@ -3,12 +3,10 @@
 use std::path::PathBuf;
 
 use evenkeel_admin::client::contexts::Contexts;
-use evenkeel_harness::{Load, Process, RELAXED_LEASE, WAIT_TIMEOUT, shell, slot, wait_until};
+use evenkeel_harness::{Load, Process, RELAXED_LEASE, WAIT_TIMEOUT, shell, shell_commands, slot, wait_until};
 use http::Method;
 use rustix::process::Signal;
 use tempfile::TempDir;
-
-use super::documents::shell_commands;
 
 struct Site {
     folder: TempDir,

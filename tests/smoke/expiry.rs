@@ -4,21 +4,11 @@ use std::time::{Duration, Instant};
 
 use evenkeel_client::v1::{Consistency, ListRequest};
 use evenkeel_client::{Client, Operation};
-use evenkeel_harness::{Cluster, Spec, evenkeel, exported_lines, file_exporter, http, slot, wait_until};
+use evenkeel_harness::{Cluster, Spec, command, exported_lines, file_exporter, http, until_gone, wait_until};
 use http::Method;
-use serde_json::{Value, json};
-
-use super::identity::command;
+use serde_json::json;
 
 const HOUR: Duration = Duration::from_secs(3_600);
-
-pub async fn until_gone(client: &Client, key: &'static str) {
-    wait_until(&format!("{key} to go"), async || match client.get(key, Consistency::Linearizable).await {
-        Ok(None) => Ok(()),
-        other => Err(format!("{other:?}")),
-    })
-    .await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ttl_outlasts_a_move_and_a_failover_and_its_end_is_exported() {
@@ -107,14 +97,4 @@ async fn a_restore_keeps_ttls_and_rules_and_tokens_rise() {
     for (before, after) in before.into_iter().zip(tokens(&client).await) {
         assert!(1 << 52 < before && before < after && after < 1 << 53, "{before}, {after}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_expiry_reports_every_figure() {
-    let _slot = slot().await;
-    let line = "bench expiry --records 1500 --due-after 8 --sessions 20 --seconds 1 --clients 2 --partitions 3 -o json";
-    let output = evenkeel(line.split(' ')).await;
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert_eq!(output.status.success(), report["false_expiries"] == 0, "{output:?}");
-    assert!(report["expiry_seconds"].as_f64() > Some(0.0) && report["ttl_writes"]["failed"] == 0, "{report}");
 }

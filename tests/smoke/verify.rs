@@ -1,10 +1,8 @@
 //! `evenkeel verify`.
 
-use evenkeel_harness::{Cluster, Load, Spec, http};
+use evenkeel_harness::{Cluster, Load, Spec, cli, http};
 use http::Method;
 use serde_json::{Value, json};
-
-use super::revisions::cli;
 
 /// The exit code, and the result for each partition.
 async fn verify(cluster: &Cluster, flags: &[&str]) -> (Option<i32>, Vec<Value>) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use evenkeel_harness::evenkeel;
+use evenkeel_harness::{evenkeel, manual_paths, page_paths, page_text, parts, repository};
 use evenkeel_settings::Settings;
 
 /// Paths that pages name in a broker's data directory, not in the repository.
@@ -16,35 +16,9 @@ struct Page {
     text: String,
 }
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
-}
-
-/// The text of a page, given its path from the root of the repository.
-pub fn page_text(path: &str) -> String {
-    page(path).text
-}
-
 fn page(path: impl Into<PathBuf>) -> Page {
     let path = path.into();
-    let text = std::fs::read_to_string(root().join(&path)).unwrap();
-    Page { path, text }
-}
-
-/// The paths of the pages directly in `folder`, sorted.
-pub fn page_paths(folder: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(root().join(folder)).unwrap();
-    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let mut paths: Vec<String> =
-        names.filter(|name| name.ends_with(".md")).map(|name| format!("{folder}/{name}")).collect();
-    assert!(!paths.is_empty(), "{folder} has no pages");
-    paths.sort();
-    paths
-}
-
-/// The paths of all pages under `docs`, except the runbooks, which `tests/monitoring` checks.
-pub fn manual_paths() -> Vec<String> {
-    ["docs", "docs/operations", "docs/reference", "docs/internals"].into_iter().flat_map(page_paths).collect()
+    Page { text: page_text(&path), path }
 }
 
 /// The manual and the pages at the root of the repository.
@@ -55,11 +29,6 @@ fn documents() -> Vec<Page> {
 fn all_pages() -> impl Iterator<Item = Page> {
     let others = ["docs/runbooks", "deploy", "dashboards"].into_iter().flat_map(page_paths);
     documents().into_iter().chain(others.map(page))
-}
-
-/// A page's prose and its code blocks, in turn. A code block has its language in the first line.
-pub fn parts(text: &str) -> impl Iterator<Item = (bool, &str)> {
-    text.split("```").enumerate().map(|(i, part)| (i % 2 == 1, part))
 }
 
 /// Every command that a page shows, starting with its name: `$ evenkeel put KEY` gives `put`, `KEY`.
@@ -166,7 +135,7 @@ fn links_resolve() {
                 "" => path.clone(),
                 file => path.parent().unwrap().join(file),
             };
-            assert!(root().join(&target).exists(), "{}: no {link}", path.display());
+            assert!(repository().join(&target).exists(), "{}: no {link}", path.display());
             followed += 1;
             if !anchor.is_empty() {
                 let headings = page(target).text;
@@ -225,7 +194,7 @@ fn documented_paths_exist() {
         "examples",
         "clients",
     ] {
-        collect(&root().join(folder), Path::new(folder), &mut paths);
+        collect(&repository().join(folder), Path::new(folder), &mut paths);
     }
     let is_path = |text: &&str| {
         let plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);

@@ -1,10 +1,8 @@
 //! Batches over HTTP, and co-location.
 
-use evenkeel_harness::{Cluster, Spec, send};
+use evenkeel_harness::{Cluster, Spec, command, send};
 use http::Method;
 use serde_json::{Value, json};
-
-use super::identity::command;
 
 async fn batch(cluster: &Cluster, operations: Value) -> (u16, Value) {
     let headers = [("content-type", "application/json"), ("idempotency-key", "once")];

@@ -1,10 +1,9 @@
 //! Generates Grafana's JSON from `dashboards/evenkeel.toml`, which leaves out everything that panels have in
 //! common.
 
+use evenkeel_harness::{page_text, repository};
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use super::{at_root, read};
 
 const SOURCE: &str = "dashboards/evenkeel.toml";
 const COMMITTED: &str = "dashboards/evenkeel.json";
@@ -319,12 +318,13 @@ fn leaders_options() -> Value {
 
 #[test]
 fn the_dashboard_json_is_up_to_date() {
-    let source: Source = toml::from_str(&read(SOURCE)).unwrap_or_else(|error| panic!("{SOURCE}: {error}"));
+    let source: Source =
+        toml::from_str(&page_text(SOURCE)).unwrap_or_else(|error| panic!("{SOURCE}: {error}"));
     let made = dashboard(&source);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(at_root(COMMITTED), format!("{made:#}\n")).unwrap();
+        std::fs::write(repository().join(COMMITTED), format!("{made:#}\n")).unwrap();
     }
-    let committed: Value = serde_json::from_str(&read(COMMITTED)).unwrap();
+    let committed: Value = serde_json::from_str(&page_text(COMMITTED)).unwrap();
     assert!(
         committed == made,
         "{COMMITTED} is not what {SOURCE} makes: run this test with UPDATE_GOLDEN=1 and review the difference"
