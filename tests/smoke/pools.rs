@@ -7,8 +7,6 @@ use std::time::Duration;
 use evenkeel_client::v1::Consistency;
 use evenkeel_client::{FencedClient, JoinOptions};
 use evenkeel_harness::{Cluster, Spec, wait_until};
-use futures::StreamExt;
-use http_body_util::BodyExt;
 
 const POOL: &str = "work";
 /// Long enough for a machine that is overloaded.

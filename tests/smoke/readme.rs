@@ -1,6 +1,6 @@
 //! Checks that the commands, settings, links and files named in the documentation exist.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use evenkeel_harness::{evenkeel, manual_paths, page_paths, page_text, parts, repository};
@@ -67,16 +67,17 @@ async fn documented_commands_and_flags_exist() {
     for expected in ["dev", "demo", "status", "rebalance", "put", "get"] {
         assert!(names.contains(expected), "the README does not show `evenkeel {expected}`");
     }
-    let top = help(&["--help"]).await;
+    let mut known = BTreeMap::new();
+    let top = help(&mut known, &["--help"]).await;
     for Page { path, text } in documents() {
         for words in shown_commands(&text) {
             let command = format!("{}: evenkeel {}", path.display(), words.join(" "));
             assert!(lists(&top, words[0]), "{command}: not a command:\n{top}");
-            let mut usage = help(&[words[0], "--help"]).await;
+            let mut usage = help(&mut known, &[words[0], "--help"]).await;
             if let Some(part) = words.get(1)
                 && lists(&usage, part)
             {
-                usage = help(&[words[0], part, "--help"]).await;
+                usage = help(&mut known, &[words[0], part, "--help"]).await;
             }
             for flag in words.iter().filter(|word| word.starts_with("--")) {
                 let flag = flag.split('=').next().unwrap();
@@ -86,10 +87,13 @@ async fn documented_commands_and_flags_exist() {
     }
 }
 
-async fn help(args: &[&str]) -> String {
+async fn help(known: &mut BTreeMap<String, String>, args: &[&str]) -> String {
+    if let Some(text) = known.get(&args.join(" ")) {
+        return text.clone();
+    }
     let output = evenkeel(args.iter().copied()).await;
     assert!(output.status.success(), "{args:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    known.entry(args.join(" ")).or_insert(String::from_utf8(output.stdout).unwrap()).clone()
 }
 
 /// Whether a help text lists this command.

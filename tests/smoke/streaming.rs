@@ -1,9 +1,10 @@
 //! Write streams across leader changes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use evenkeel_client::v1::{Consistency, StreamedWrite};
+use evenkeel_client::v1::Consistency;
 use evenkeel_client::{Client, Condition};
 use evenkeel_harness::{Cluster, Spec, leaders, wait_until};
 

@@ -2,7 +2,7 @@
 
 mod arrival;
 mod drivers;
-#[cfg(test)]
+#[cfg(all(test, feature = "full"))]
 mod fault_tests;
 mod parts;
 mod reconciler;
@@ -213,4 +213,13 @@ where
     let ended = Box::pin(broker.supervise(shutdown, listener_failed)).await;
     broker.stop().await;
     ended
+}
+
+#[cfg(all(test, not(feature = "full")))]
+mod fault_tests {
+    #[test]
+    #[ignore = "needs the feature `full`"]
+    fn all() {
+        panic!("these tests are not compiled in: run `cargo full --lib fault_tests`");
+    }
 }
