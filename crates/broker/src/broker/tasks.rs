@@ -3,6 +3,7 @@
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -29,6 +30,11 @@ impl Tasks {
 
     /// Runs a task until the broker stops.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(task.boxed());
+    }
+
+    /// Not generic, because tokio's task code is compiled once for each type of future.
+    fn spawn_boxed(&mut self, task: BoxFuture<'static, ()>) {
         let mut stop = self.stop.clone();
         self.spawn_to_end(async move {
             tokio::select! {
