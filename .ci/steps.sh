@@ -63,3 +63,23 @@ install_helm() {
     install_from_conda_forge helm 'kubernetes-helm=4.2'
     helm version --short
 }
+
+# The tools with which tests/deployment runs the image and the compose files without an engine.
+install_container_tools() {
+    local packages=() compose=(docker compose)
+    # Docker brings its own runc, and installing the distribution's would remove the engine.
+    command -v runc || packages+=(runc)
+    command -v ip || packages+=(iproute2)
+    command -v readelf || packages+=(binutils)
+    [ "${#packages[@]}" -eq 0 ] || install_packages "${packages[@]}"
+    runc --version
+    if ! docker compose version > /dev/null 2>&1; then
+        install_from_conda_forge docker-compose 'docker-compose=5'
+        compose=(docker-compose)
+    fi
+    if [[ "$("${compose[@]}" version --short)" == 1.* ]]; then
+        printf 'Compose 1 cannot print its configuration as JSON: remove it, and run this again\n' >&2
+        return 1
+    fi
+    "${compose[@]}" version
+}

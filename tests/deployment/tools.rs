@@ -19,6 +19,16 @@ pub fn answers(program: &str, args: &[&str]) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
+/// `docker compose`, or the standalone program.
+pub fn compose_program() -> Vec<&'static str> {
+    let known: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
+    let found = known.into_iter().find(|words| {
+        let args: Vec<&str> = words[1..].iter().copied().chain(["version"]).collect();
+        answers(words[0], &args)
+    });
+    found.expect("this test needs Compose: install conda-forge's package `docker-compose`").to_vec()
+}
+
 /// The binary from which image and package are built. Fails the test if there is none.
 pub fn static_binary() -> PathBuf {
     let named = std::env::var_os(BINARY).map(PathBuf::from);
@@ -45,4 +55,9 @@ pub fn command<S: AsRef<OsStr>>(program: impl AsRef<OsStr>, args: impl IntoItera
     let mut command = Command::new(program);
     command.args(args);
     command
+}
+
+/// A name for a container or a namespace. The chaos tests remove namespaces of this form that a killed run left.
+pub fn unique_name() -> String {
+    format!("evenkeel-{}-{:08x}", std::process::id(), rand::random::<u32>())
 }
