@@ -1,45 +1,60 @@
-//! Which role each gRPC call to a gateway requires. Pure. Anything not named here requires the highest.
+//! Which role each gRPC call to a gateway requires, and how it is admitted. Pure. Anything not named here
+//! requires the highest role.
 
 use evenkeel_transport::{Need, Role};
 
 /// The call whose request is a stream.
 pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";
+/// A call's path is this, followed by its name in [`METHODS`].
+const PATH_PREFIX: &str = "/evenkeel.";
+
+/// How a call is admitted, apart from its role.
+#[derive(Clone, Copy)]
+enum Kind {
+    /// Refused by its header while too many calls are in flight. Metrics count it under this name.
+    Bounded(&'static str),
+    /// Its credentials are checked again as it goes on, and its request takes from the budget of streams.
+    StaysOpen,
+    /// Only its handler limits it.
+    Plain,
+}
+
 /// Every method of the packages `evenkeel.v1` and `evenkeel.v2`.
-const METHODS: [(&str, Need); 24] = [
-    ("v1.Records/Put", Need::Keyed(Role::Write)),
-    ("v1.Records/Get", Need::Keyed(Role::Read)),
-    ("v1.Records/Delete", Need::Keyed(Role::Write)),
-    ("v1.Records/Batch", Need::Keyed(Role::Write)),
-    ("v1.Records/WriteStream", Need::Keyed(Role::Write)),
-    ("v1.Records/List", Need::Keyed(Role::Read)),
-    ("v1.Records/Watch", Need::Keyed(Role::Read)),
-    ("v1.Pools/Join", Need::Keyed(Role::Write)),
-    ("v1.Pools/Heartbeat", Need::Keyed(Role::Write)),
-    ("v2.Pools/ReportFailure", Need::Keyed(Role::Write)),
-    ("v1.Pools/Write", Need::Keyed(Role::Write)),
-    ("v1.Pools/RaiseFence", Need::Keyed(Role::Write)),
-    ("v1.Pools/AwaitAssignment", Need::Keyed(Role::Read)),
-    ("v1.Pools/WatchPool", Need::Keyed(Role::Read)),
-    ("v1.Cluster/Topology", Need::Keyed(Role::Read)),
-    ("v1.Cluster/WatchTopology", Need::Keyed(Role::Read)),
+const METHODS: [(&str, Need, Kind); 24] = [
+    ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded("Put")),
+    ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
+    ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded("Delete")),
+    ("v1.Records/Batch", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v1.Records/WriteStream", Need::Keyed(Role::Write), Kind::StaysOpen),
+    ("v1.Records/List", Need::Keyed(Role::Read), Kind::Bounded("List")),
+    ("v1.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
+    ("v1.Pools/Join", Need::Keyed(Role::Write), Kind::Plain),
+    ("v1.Pools/Heartbeat", Need::Keyed(Role::Write), Kind::Plain),
+    ("v2.Pools/ReportFailure", Need::Keyed(Role::Write), Kind::Plain),
+    ("v1.Pools/Write", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v1.Pools/RaiseFence", Need::Keyed(Role::Write), Kind::Plain),
+    ("v1.Pools/AwaitAssignment", Need::Keyed(Role::Read), Kind::Plain),
+    ("v1.Pools/WatchPool", Need::Keyed(Role::Read), Kind::StaysOpen),
+    ("v1.Cluster/Topology", Need::Keyed(Role::Read), Kind::Plain),
+    ("v1.Cluster/WatchTopology", Need::Keyed(Role::Read), Kind::Plain),
     // A backup needs no other role, and whoever has it can take one.
-    ("v1.Cluster/RecordBackup", Need::Role(Role::Read)),
-    ("v2.Records/Describe", Need::Role(Role::Read)),
-    ("v2.Records/RaiseTokens", Need::Role(Role::Write)),
-    ("v2.Records/Colocate", Need::Role(Role::Operate)),
-    ("v2.Records/Write", Need::Keyed(Role::Write)),
-    ("v2.Records/Get", Need::Keyed(Role::Read)),
-    ("v2.Records/List", Need::Keyed(Role::Read)),
-    ("v2.Records/Watch", Need::Keyed(Role::Read)),
+    ("v1.Cluster/RecordBackup", Need::Role(Role::Read), Kind::Plain),
+    ("v2.Records/Describe", Need::Role(Role::Read), Kind::Plain),
+    ("v2.Records/RaiseTokens", Need::Role(Role::Write), Kind::Plain),
+    ("v2.Records/Colocate", Need::Role(Role::Operate), Kind::Plain),
+    ("v2.Records/Write", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v2.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
+    ("v2.Records/List", Need::Keyed(Role::Read), Kind::Bounded("List")),
+    ("v2.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
 ];
 
 /// The role that a gRPC call requires, from its path `/package.Service/Method`.
 pub(crate) fn grpc_need(path: &str) -> Need {
-    if let Some(method) = path.strip_prefix("/evenkeel.") {
+    if let Some(method) = path.strip_prefix(PATH_PREFIX) {
         return METHODS
             .iter()
-            .find(|(name, _)| *name == method)
-            .map_or(Need::Role(Role::Operate), |(_, need)| *need);
+            .find(|(name, ..)| *name == method)
+            .map_or(Need::Role(Role::Operate), |(_, need, _)| *need);
     }
     match path.trim_start_matches('/').split_once('/') {
         Some(("grpc.health.v1.Health", _)) => Need::Nothing,
@@ -53,7 +68,17 @@ pub(crate) fn grpc_need(path: &str) -> Need {
 
 /// Whether a call stays open, and has its credentials checked again as it goes on.
 pub(crate) fn stays_open(path: &str) -> bool {
-    path == WRITE_STREAM || path.ends_with("Records/Watch") || path.ends_with("Pools/WatchPool")
+    path.strip_prefix(PATH_PREFIX).is_some_and(|method| {
+        METHODS.iter().any(|(name, _, kind)| matches!(kind, Kind::StaysOpen) && *name == method)
+    })
+}
+
+/// The calls that are refused by their header under overload: the path of each, and its name in metrics.
+pub(crate) fn bounded_calls() -> impl Iterator<Item = (String, &'static str)> {
+    METHODS.into_iter().filter_map(|(name, _, kind)| match kind {
+        Kind::Bounded(counted_as) => Some((format!("{PATH_PREFIX}{name}"), counted_as)),
+        Kind::StaysOpen | Kind::Plain => None,
+    })
 }
 
 #[cfg(test)]
@@ -118,7 +143,7 @@ mod tests {
         }
         assert_eq!(
             std::collections::BTreeSet::from_iter(methods),
-            METHODS.map(|(name, _)| name.to_owned()).into()
+            METHODS.map(|(name, ..)| name.to_owned()).into()
         );
     }
 
@@ -126,8 +151,8 @@ mod tests {
     fn the_page_on_security_names_every_call_that_writes() {
         let page = include_str!("../../../docs/operations/security.md");
         let row = page.lines().find(|line| line.starts_with("| `write` |")).unwrap();
-        let writes = METHODS.iter().filter(|(_, need)| *need == Need::Keyed(Role::Write));
-        for call in writes.filter_map(|(name, _)| name.strip_prefix("v1.Records/")) {
+        let writes = METHODS.iter().filter(|(_, need, _)| *need == Need::Keyed(Role::Write));
+        for call in writes.filter_map(|(name, ..)| name.strip_prefix("v1.Records/")) {
             assert!(row.contains(&format!("`{call}`")), "{call} is not in {row}");
         }
     }

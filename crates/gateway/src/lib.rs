@@ -10,7 +10,7 @@
 //! | `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
 //! | `activity` | The last hour, for the console |
-//! | `records_v2`, `colocations`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
+//! | `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
@@ -20,7 +20,6 @@ mod activity;
 mod admission;
 pub mod batch_json;
 mod clock;
-mod colocations;
 mod control_plane;
 mod controller_adapter;
 pub mod fuzz;
@@ -36,7 +35,6 @@ mod metric_definitions;
 mod options;
 mod pools;
 mod records;
-mod records_v2;
 mod refusals;
 mod rights;
 mod topology;

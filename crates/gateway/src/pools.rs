@@ -40,29 +40,64 @@ impl PoolsService {
         Self { pools, records, watchers, join, heartbeat, watch, raise }
     }
 
-    /// Carries out a write once a pool has confirmed its fence, if it has one.
-    pub(crate) async fn write_fenced(
+    pub(crate) async fn join(
         &self,
-        method: WriteMethod,
-        request: Request<v2::WriteRequest>,
-    ) -> Result<v2::WriteResponse, Status> {
-        if let Some(fence) = &request.get_ref().fence {
-            Rights::of(request.extensions()).check(Role::Write, &fence.pool)?;
-            // Until the fence is checked the write waits here, so it counts as in flight.
-            let _permit = self.records.admit()?;
-            or_refusal(Box::pin(self.pools.check_fence(fence))).await?;
-        }
-        self.records.write(method, request).await
+        rights: &Rights,
+        request: Request<JoinRequest>,
+    ) -> Result<Response<Assignment>, Status> {
+        rights.check(Role::Write, &request.get_ref().pool)?;
+        let connection = connection_of(&request);
+        let confirms_offers = request.metadata().get(CONFIRMS_OFFERS).is_some_and(|value| value == "true");
+        self.charged(
+            observe(&self.join, or_refusal(self.pools.join(request.into_inner(), confirms_offers))).await?,
+            connection,
+        )
+    }
+
+    pub(crate) async fn heartbeat(
+        &self,
+        rights: &Rights,
+        request: Request<HeartbeatRequest>,
+    ) -> Result<Response<Assignment>, Status> {
+        rights.check(Role::Write, &request.get_ref().pool)?;
+        let connection = connection_of(&request);
+        let renewed = or_refusal(self.pools.heartbeat(request.into_inner()));
+        self.charged(observe(&self.heartbeat, renewed).await?, connection)
+    }
+
+    /// Not among the metrics of requests: it is meant to take long.
+    pub(crate) async fn await_assignment(
+        &self,
+        rights: &Rights,
+        request: Request<AwaitAssignmentRequest>,
+    ) -> Result<Response<Assignment>, Status> {
+        rights.check(Role::Read, &request.get_ref().pool)?;
+        let connection = connection_of(&request);
+        let assignment = or_refusal(self.pools.await_assignment(request.into_inner())).await?;
+        self.charged(Response::new(assignment), connection)
+    }
+
+    pub(crate) async fn raise_fence(
+        &self,
+        rights: &Rights,
+        request: Request<RaiseFenceRequest>,
+    ) -> Result<Response<RaiseFenceResponse>, Status> {
+        let deadline = self.records.deadline(request.metadata());
+        let RaiseFenceRequest { fence, partition_ids, keys } = request.into_inner();
+        observe(&self.raise, async {
+            Box::pin(self.records.raise_fence(rights, required(fence)?, partition_ids, keys, deadline)).await
+        })
+        .await
     }
 
     /// The pool now, and after each change.
     pub(crate) async fn follow(
         &self,
+        rights: Rights,
         request: Request<WatchPoolRequest>,
     ) -> Result<Response<BoxStream<'static, Result<api::Pool, Status>>>, Status> {
         let (connection, responses) = (connection_of(&request), self.records.responses.clone());
         observe(&self.watch, async {
-            let rights = Rights::of(request.extensions());
             rights.check(Role::Read, &request.get_ref().pool)?;
             let watcher = self.watchers.admit()?;
             let changes = self.pools.watch(&request.get_ref().pool).await?;
@@ -114,31 +149,18 @@ async fn or_refusal<T>(work: impl Future<Output = Result<T, Refused>>) -> Result
 #[tonic::async_trait]
 impl pools_server::Pools for PoolsService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<Assignment>, Status> {
-        Rights::of(request.extensions()).check(Role::Write, &request.get_ref().pool)?;
-        let connection = connection_of(&request);
-        let confirms_offers = request.metadata().get(CONFIRMS_OFFERS).is_some_and(|value| value == "true");
-        self.charged(
-            observe(&self.join, or_refusal(self.pools.join(request.into_inner(), confirms_offers))).await?,
-            connection,
-        )
+        Self::join(self, &self.records.rights(&request)?, request).await
     }
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<Assignment>, Status> {
-        Rights::of(request.extensions()).check(Role::Write, &request.get_ref().pool)?;
-        let connection = connection_of(&request);
-        let renewed = or_refusal(self.pools.heartbeat(request.into_inner()));
-        self.charged(observe(&self.heartbeat, renewed).await?, connection)
+        Self::heartbeat(self, &self.records.rights(&request)?, request).await
     }
 
-    /// Not among the metrics of requests: it is meant to take long.
     async fn await_assignment(
         &self,
         request: Request<AwaitAssignmentRequest>,
     ) -> Result<Response<Assignment>, Status> {
-        Rights::of(request.extensions()).check(Role::Read, &request.get_ref().pool)?;
-        let connection = connection_of(&request);
-        let assignment = or_refusal(self.pools.await_assignment(request.into_inner())).await?;
-        self.charged(Response::new(assignment), connection)
+        Self::await_assignment(self, &self.records.rights(&request)?, request).await
     }
 
     type WatchPoolStream = BoxStream<'static, Result<Pool, Status>>;
@@ -147,37 +169,26 @@ impl pools_server::Pools for PoolsService {
         &self,
         request: Request<WatchPoolRequest>,
     ) -> Result<Response<Self::WatchPoolStream>, Status> {
-        let pools = self.follow(request).await?;
+        let pools = self.follow(self.records.rights(&request)?, request).await?;
         Ok(pools.map(|pools| pools.map(|pool| pool.map(to_v1)).boxed()))
     }
 
     async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {
+        let rights = self.records.rights(&request)?;
         let (metadata, extensions, FencedWrite { fence, operations, request_id }) = request.into_parts();
         let write = v2::WriteRequest {
             fence: Some(required(fence)?),
             ..BatchRequest { operations, request_id }.into()
         };
-        Ok(Response::new(
-            self.write_fenced(WriteMethod::Batch, Request::from_parts(metadata, extensions, write))
-                .await?
-                .into(),
-        ))
+        let request = Request::from_parts(metadata, extensions, write);
+        Ok(Response::new(self.records.write(&rights, WriteMethod::Batch, request).await?.into()))
     }
 
     async fn raise_fence(
         &self,
         request: Request<RaiseFenceRequest>,
     ) -> Result<Response<RaiseFenceResponse>, Status> {
-        let deadline = self.records.deadline(request.metadata());
-        let rights = Rights::of(request.extensions());
-        let RaiseFenceRequest { fence, partition_ids, keys } = request.into_inner();
-        observe(&self.raise, async {
-            let (fence, _permit) = (required(fence)?, self.records.admit()?);
-            rights.check(Role::Write, &fence.pool)?;
-            self.pools.check_fence(&fence).await?;
-            Box::pin(self.records.raise_fence(fence, partition_ids, keys, deadline)).await
-        })
-        .await
+        Self::raise_fence(self, &self.records.rights(&request)?, request).await
     }
 }
 
@@ -187,7 +198,7 @@ impl v2::pools_server::Pools for PoolsService {
         &self,
         request: Request<v2::FailureReport>,
     ) -> Result<Response<v2::FailureReported>, Status> {
-        Rights::of(request.extensions()).check(Role::Write, &request.get_ref().pool)?;
+        self.records.rights(&request)?.check(Role::Write, &request.get_ref().pool)?;
         or_refusal(self.pools.report_failure(request.into_inner())).await?;
         Ok(Response::new(v2::FailureReported {}))
     }

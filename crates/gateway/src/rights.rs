@@ -1,48 +1,75 @@
 //! Checks keys against the prefixes of a caller's token. The names of pools count as keys.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
 use evenkeel_protocol::v2::BatchOperation;
 use evenkeel_protocol::v2::batch_operation::Operation;
-use evenkeel_transport::{Admission, Caller, Denied, Role};
-use tonic::{Extensions, Request};
+use evenkeel_transport::{Admission, Caller, Denied, Role, Security};
+use tonic::Extensions;
 
 use crate::refusals::Refusal;
 
 /// How much of a key an error repeats.
 const SHOWN_BYTES_MAX: usize = 100;
 
-/// Without authentication, it allows everything.
-#[derive(Clone, Default)]
-pub(crate) struct Rights {
-    caller: Option<Arc<Caller>>,
-    admission: Option<Admission>,
+/// The guard refuses requests without credentials, so this one has not passed it.
+const NO_CALLER: Denied = Denied::NoCredentials { accepts_certificates: true };
+
+/// Whether a gateway identifies its callers. Its settings decide that, never a request.
+#[derive(Clone, Copy)]
+pub(crate) enum Authentication {
+    Off,
+    On,
+}
+
+impl Authentication {
+    pub(crate) fn of(security: &Security) -> Self {
+        if security.guard().is_some() { Self::On } else { Self::Off }
+    }
+
+    /// The rights of the caller that the guard has put among a request's extensions.
+    pub(crate) fn rights(self, extensions: &Extensions) -> Result<Rights, Denied> {
+        Ok(Rights(match self {
+            Self::Off => Principal::AuthenticationOff,
+            Self::On => Principal::Known {
+                caller: extensions.get().cloned().ok_or(NO_CALLER)?,
+                admission: extensions.get().cloned(),
+            },
+        }))
+    }
+}
+
+/// What a caller may do. Services take it as an argument, and only [`Authentication::rights`] makes one.
+#[derive(Clone)]
+pub(crate) struct Rights(Principal);
+
+#[derive(Clone)]
+enum Principal {
+    /// Everything is allowed.
+    AuthenticationOff,
+    Known {
+        caller: Arc<Caller>,
+        admission: Option<Admission>,
+    },
 }
 
 impl Rights {
-    pub(crate) fn of(extensions: &Extensions) -> Self {
-        Self { caller: extensions.get().cloned(), admission: extensions.get().cloned() }
+    #[cfg(test)]
+    pub(crate) fn without_authentication() -> Self {
+        Self(Principal::AuthenticationOff)
     }
 
-    /// A call of a gRPC service on behalf of the same caller.
-    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Some(caller) = &self.caller {
-            request.extensions_mut().insert(Arc::clone(caller));
+    pub(crate) fn has_role(&self, role: Role) -> bool {
+        match &self.0 {
+            Principal::AuthenticationOff => true,
+            Principal::Known { caller, .. } => caller.roles.include(role),
         }
-        if let Some(admission) = &self.admission {
-            request.extensions_mut().insert(admission.clone());
-        }
-        request
     }
 
     /// For a call that stays open: its token may have been revoked or changed.
     pub(crate) fn refresh(&mut self) -> Result<(), Denied> {
-        if let Some(admission) = &self.admission {
-            self.caller = admission.check()?;
+        if let Principal::Known { caller, admission: Some(admission) } = &mut self.0 {
+            *caller = admission.check()?.ok_or(NO_CALLER)?;
         }
         Ok(())
     }
@@ -50,12 +77,14 @@ impl Rights {
     /// Checks a key, or a prefix with all of its keys.
     pub(crate) fn check(&self, needs: Role, key: impl AsRef<[u8]>) -> Result<(), Refusal> {
         let key = key.as_ref();
-        let Some(caller) = self.caller.as_ref().filter(|caller| !caller.prefixes.allow(needs, key)) else {
-            return Ok(());
-        };
-        Err(caller
-            .beyond_prefixes(format!("{needs} \"{}\"", key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii()))
-            .into())
+        match &self.0 {
+            Principal::AuthenticationOff => Ok(()),
+            Principal::Known { caller, .. } if caller.prefixes.allow(needs, key) => Ok(()),
+            Principal::Known { caller, .. } => {
+                let shown = key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii();
+                Err(caller.beyond_prefixes(format!("{needs} \"{shown}\"")).into())
+            }
+        }
     }
 
     /// For each message of a watch.
@@ -76,13 +105,5 @@ impl Rights {
             };
             operation.key().map_or(Ok(()), |key| self.check(needs, key))
         })
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for Rights {
-    type Rejection = Infallible;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::of(&parts.extensions))
     }
 }

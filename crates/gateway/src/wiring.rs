@@ -19,16 +19,17 @@ use tokio_util::task::TaskTracker;
 
 use crate::activity::ActivityLog;
 use crate::admission::watchers::Watchers;
-use crate::colocations::Colocations;
 use crate::controller_adapter::ControllerAdapter;
 use crate::http::{HttpState, Permits, api_routes, monitoring_routes};
 use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
 use crate::pools::PoolsService;
+use crate::records::colocations::Colocations;
+use crate::records::grpc_v2::RecordsV2;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
-use crate::records_v2::RecordsV2;
+use crate::rights::Authentication;
 use crate::topology::leaderships::Leaderships;
 use crate::topology::{discovery, feed};
 use crate::verdict::Verdicts;
@@ -80,7 +81,14 @@ impl Wired {
         let Controller { rebalancer, changes, drains, ownership, pools, audit, store, operations } =
             Controller::start(adapter, automatic, &runs, &stopping, &mut background);
         let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
-        let records = RecordsService::new(options, Arc::clone(&router), watchers.clone(), stopping.clone());
+        let records = RecordsService::new(
+            options,
+            Arc::clone(&router),
+            Authentication::of(&security),
+            Box::new(pools.clone()),
+            watchers.clone(),
+            stopping.clone(),
+        );
         let leaderships = Leaderships::default();
         background.spawn(leaderships.clone().follow(topology.clone()));
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
@@ -119,11 +127,14 @@ impl Wired {
 impl Wired {
     pub(crate) fn records_v2(&self) -> RecordsV2 {
         let HttpState { records, pools, colocations, audit, .. } = self.http.clone();
-        RecordsV2 { records, pools, colocations, audit }
+        RecordsV2 { records, pools: pools.pools.clone(), colocations, audit }
     }
 }
 
 /// A gateway without listeners, to be run inside another process, as in a simulation.
+///
+/// Its services and routes have no guard in front, so nothing checks roles. With authentication on, those that
+/// check keys refuse a request that has no caller among its extensions.
 pub struct InProcess(Wired);
 
 impl InProcess {
@@ -142,7 +153,7 @@ impl InProcess {
         Wired::start(
             options,
             memory,
-            (dialer, Security::off()),
+            (dialer, options.read_files()?),
             prometheus,
             stopping,
             progress,

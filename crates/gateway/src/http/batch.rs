@@ -8,6 +8,7 @@ use bytes::Bytes;
 use evenkeel_api::batch::{Batch, BatchApplied, Colocation, Colocations};
 use evenkeel_protocol::v2::{self, WriteRequest};
 use evenkeel_transport::Role;
+use tonic::Request;
 
 use super::errors::{
     BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, PRECONDITION_FAILED, TOO_LARGE,
@@ -80,7 +81,7 @@ async fn apply(
             fence: fence(&headers)?,
         };
         state.records.wait_for_revisions().await;
-        state.pools.write_fenced(WriteMethod::Batch, rights.request(request)).await
+        state.records.write(&rights, WriteMethod::Batch, Request::new(request)).await
     };
     match applied.await {
         Ok(applied) => Json(batch_json::applied(applied)).into_response(),

@@ -1,14 +1,27 @@
-//! Tells callers their own name and roles, so that the console offers only what they may do.
-
-use std::sync::Arc;
+//! Gives handlers their caller's rights. Tells callers their own name and roles, so that the console offers
+//! only what they may do.
 
 use axum::Json;
-use axum::extract::Request;
+use axum::extract::{FromRequestParts, Request};
+use axum::http::request::Parts;
+use axum::response::Response;
 use evenkeel_api::caller as api;
 use evenkeel_server::http::sender;
-use evenkeel_transport::{Caller, Role};
+use evenkeel_transport::Role;
 
+use super::grpc_problem;
 use super::operation::{Operation, get};
+use super::state::SharedState;
+use crate::rights::Rights;
+
+impl FromRequestParts<SharedState> for Rights {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, state: &SharedState) -> Result<Self, Response> {
+        let rights = state.records.authentication.rights(&parts.extensions);
+        rights.map_err(|denied| grpc_problem::response(&denied.into(), &parts.uri))
+    }
+}
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -19,11 +32,8 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn show(request: Request) -> Json<api::Caller> {
-    // The route needs a role, so the caller is unidentified only without authentication.
-    let caller = request.extensions().get::<Arc<Caller>>();
-    let has = |role: &Role| caller.is_none_or(|caller| caller.roles.include(*role));
-    let roles = [Role::Read, Role::Write, Role::Operate].into_iter().filter(has);
+async fn show(rights: Rights, request: Request) -> Json<api::Caller> {
+    let roles = [Role::Read, Role::Write, Role::Operate].into_iter().filter(|role| rights.has_role(*role));
     let (name, _) = sender(request.extensions());
     Json(api::Caller { name, roles: roles.map(|role| role.name().to_owned()).collect() })
 }

@@ -14,15 +14,14 @@ use evenkeel_api::pools::{
 };
 use evenkeel_api::problem::Problem;
 use evenkeel_controller::pools::Intervention;
-use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::{self, AwaitAssignmentRequest, Fence, RaiseFenceRequest, WatchPoolRequest};
 use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, v2};
 use evenkeel_transport::Role;
 use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tonic::Status;
 use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
 use utoipa::openapi::Content;
 
 use super::errors::{BAD_REQUEST, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE};
@@ -216,7 +215,7 @@ async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
 
 async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> Response {
     if event_streams::are_accepted(&headers) {
-        return watch(&state, &rights, &uri)
+        return watch(&state, rights, &uri)
             .await
             .unwrap_or_else(|status| grpc_problem::response(&status, &uri));
     }
@@ -228,9 +227,9 @@ async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, header
     respond(&state, &uri, found).await
 }
 
-async fn watch(state: &HttpState, rights: &Rights, uri: &Uri) -> Result<Response, Status> {
+async fn watch(state: &HttpState, rights: Rights, uri: &Uri) -> Result<Response, Status> {
     let (pool, _) = names_only(uri)?;
-    let pools = state.pools.follow(rights.request(WatchPoolRequest { pool })).await?.into_inner();
+    let pools = state.pools.follow(rights, Request::new(WatchPoolRequest { pool })).await?.into_inner();
     let instance = uri.path().to_owned();
     let events = pools.map(move |pool| {
         let event = match pool {
@@ -261,9 +260,9 @@ async fn join(State(state): State<SharedState>, rights: Rights, uri: Uri, body: 
         let (pool, _) = names_only(&uri)?;
         let join: JoinPool = required(&body, "memberId, name and shards")?;
         let confirms = MetadataValue::from_static(if join.confirms_offers { "true" } else { "false" });
-        let mut request = rights.request(pools_json::join(pool, join));
+        let mut request = Request::new(pools_json::join(pool, join));
         request.metadata_mut().insert(CONFIRMS_OFFERS, confirms);
-        state.pools.join(request).await.map(assignment)
+        state.pools.join(&rights, request).await.map(assignment)
     };
     respond(&state, &uri, joined).await
 }
@@ -272,7 +271,7 @@ async fn heartbeat(State(state): State<SharedState>, rights: Rights, uri: Uri, b
     let renewed = async {
         let (pool, member_id) = names_only(&uri)?;
         let heartbeat = pools_json::heartbeat(pool, member_id, parsed(&body)?.unwrap_or_default());
-        state.pools.heartbeat(rights.request(heartbeat)).await.map(assignment)
+        state.pools.heartbeat(&rights, Request::new(heartbeat)).await.map(assignment)
     };
     respond(&state, &uri, renewed).await
 }
@@ -284,7 +283,7 @@ async fn await_assignment(State(state): State<SharedState>, rights: Rights, uri:
         let (after_revision, wait_ms) =
             (from_zero(&parameters, "afterRevision")?, from_zero(&parameters, "waitMs")?);
         let request = AwaitAssignmentRequest { pool, member_id, after_revision, wait_ms };
-        state.pools.await_assignment(rights.request(request)).await.map(assignment)
+        state.pools.await_assignment(&rights, Request::new(request)).await.map(assignment)
     };
     respond(&state, &uri, awaited).await
 }
@@ -332,7 +331,7 @@ async fn raise(
         let request =
             RaiseFenceRequest { fence, partition_ids, keys: keys.into_iter().map(Into::into).collect() };
         let partition_ids =
-            state.pools.raise_fence(rights.request(request)).await?.into_inner().partition_ids;
+            state.pools.raise_fence(&rights, Request::new(request)).await?.into_inner().partition_ids;
         Ok(FenceRaised { partition_ids })
     };
     respond(&state, &uri, raised).await

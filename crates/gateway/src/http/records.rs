@@ -17,7 +17,7 @@ use evenkeel_protocol::v1::{BatchDelete, GetRequest, ListRequest, RequestId};
 use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
 use evenkeel_server::http::RouteInput;
 use evenkeel_transport::Role;
-use tonic::Status;
+use tonic::{Request, Status};
 use utoipa::openapi::{Content, KnownFormat, SchemaFormat};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -237,7 +237,7 @@ async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, header
     let found = async {
         let parameters = Parameters::of(&uri, &["consistency"])?;
         let request = GetRequest { key: key(&uri)?, consistency: parameters.consistency()?.into() };
-        ready(&state, tags).await.get(rights.request(request)).await
+        ready(&state, tags).await.get(&rights, Request::new(request)).await
     };
     let (_, found, mut extensions) = match found.await {
         Ok(found) => found.into_parts(),
@@ -295,9 +295,8 @@ async fn write(
         let request_id = request_id(&headers, &method, &key, &value, ttl_ms)?;
         let operations =
             vec![batch_operation::Operation::Put(BatchPut { key, value, precondition, ttl_ms }).into()];
-        let request = rights.request(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
-        ready(&state, tags).await;
-        state.pools.write_fenced(WriteMethod::Put, request).await
+        let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
+        ready(&state, tags).await.write(&rights, WriteMethod::Put, request).await
     };
     match written.await {
         Ok(written) => {
@@ -332,8 +331,8 @@ async fn remove(
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
         let request_id = request_id(&headers, &method, &key, &[], None)?;
         let operations = vec![batch_operation::Operation::Delete(BatchDelete { key, precondition }).into()];
-        let request = rights.request(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
-        state.pools.write_fenced(WriteMethod::Delete, request).await
+        let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
+        state.records.write(&rights, WriteMethod::Delete, request).await
     };
     match removed.await {
         Ok(removed) => Json(Deleted {
@@ -355,7 +354,7 @@ async fn list_or_watch(
     let tags = TagKind::of_path(uri.path());
     let records = ready(&state, tags).await;
     if event_streams::are_accepted(&headers) {
-        return watches::watch(records, &rights, &uri, &headers).await;
+        return watches::watch(records, rights, &uri, &headers).await;
     }
     let listed = async {
         let parameters = Parameters::of(&uri, &["prefix", "limit", "pageToken", "consistency", "partition"])?;
@@ -366,7 +365,7 @@ async fn list_or_watch(
             page_token: page_token(&parameters.bytes("pageToken"))?,
             consistency: parameters.consistency()?.into(),
         };
-        let (_, page, _permit) = records.list(rights.request(request), false).await?.into_parts();
+        let (_, page, _permit) = records.list(&rights, Request::new(request), false).await?.into_parts();
         let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
         let positions = Cursor::of_positions(&page.cluster_uuid, &page.positions)
             .map(|cursor| Cursor { cluster, ..cursor }.to_string());

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::activity::ActivityLog;
 use crate::pools::PoolsService;
+use crate::records::colocations::Colocations;
 use crate::records::router::Router as RecordsRouter;
 use crate::records::service::RecordsService;
 use crate::topology::leaderships::Leaderships;
@@ -33,7 +34,7 @@ pub(super) type SharedState = Arc<HttpState>;
 /// The parts of the gateway that handlers use.
 #[derive(Clone)]
 pub(crate) struct HttpState {
-    pub(crate) colocations: crate::colocations::Colocations,
+    pub(crate) colocations: Colocations,
     pub(crate) topology: watch::Receiver<SharedTopology>,
     pub(crate) rebalancer: Rebalancer,
     pub(crate) changes: Changes,

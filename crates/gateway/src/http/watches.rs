@@ -30,7 +30,7 @@ use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Request, Status};
 
 use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
@@ -61,7 +61,7 @@ type Changes = crate::records::service::WatchStream;
 /// Streams the changes of keys with a prefix, after `Last-Event-ID` or from now on.
 pub(super) async fn watch(
     records: &RecordsService,
-    rights: &Rights,
+    rights: Rights,
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Response {
@@ -82,7 +82,7 @@ fn response(stream: EventStream, sent: LargeMessage) -> Response {
 
 async fn start(
     records: &RecordsService,
-    rights: &Rights,
+    rights: Rights,
     uri: &Uri,
     headers: &HeaderMap,
     unsent: Unsent,
@@ -100,9 +100,9 @@ async fn start(
     })?;
     let (prefix, after) = (parameters.bytes("prefix"), cursor.after());
     let cluster_uuid = ClusterUuid::to_wire(cursor.cluster);
-    let mut request = rights.request(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
+    let mut request = Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
     request.extensions_mut().insert(unsent);
-    let changes = records.watch(request).await?.into_inner();
+    let changes = records.watch(rights, request).await?.into_inner();
     let partitions = records.partitions_known();
     for partition in 1..=partitions as u32 {
         cursor.positions.entry(partition).or_insert(Cursor::NOT_BEGUN);

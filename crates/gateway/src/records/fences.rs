@@ -1,8 +1,9 @@
-//! Raises a fence in several partitions, by writes without operations.
+//! Checks fences, and raises one in several partitions, by writes without operations.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use evenkeel_controller::pools::Pools;
 use evenkeel_protocol::v1::{Fence, RaiseFenceResponse};
 use evenkeel_protocol::{PartitionId, partition_of};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -15,7 +16,21 @@ use crate::refusals::Refusal;
 /// Most partitions that one request writes to at once.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// Raises it in the partitions that are named and in those of `keys`, or in all if there are none.
+/// Knows which fences have been granted.
+#[tonic::async_trait]
+pub(crate) trait FenceChecker: Send + Sync {
+    /// Refuses a fence that no pool has granted. A partition that stored it would refuse the shard's owner.
+    async fn check(&self, fence: &Fence) -> Result<(), Refusal>;
+}
+
+#[tonic::async_trait]
+impl FenceChecker for Pools {
+    async fn check(&self, fence: &Fence) -> Result<(), Refusal> {
+        Ok(self.check_fence(fence).await?)
+    }
+}
+
+/// Raises a fence in the partitions that are named and in those of `keys`, or in all if there are none.
 pub(super) async fn raise(
     router: &Router,
     fence: Fence,

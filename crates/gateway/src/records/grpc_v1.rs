@@ -25,7 +25,7 @@ impl Records for RecordsService {
             WriteRequest { operations: vec![put.into()], request_id, fence: None }
         });
         let WriteResponse { partition_id, position, results, revision, .. } =
-            self.write(WriteMethod::Put, request).await?;
+            self.write(&self.rights(&request)?, WriteMethod::Put, request).await?;
         Ok(Response::new(PutResponse { partition_id, position, version: results[0].version, revision }))
     }
 
@@ -35,12 +35,14 @@ impl Records for RecordsService {
             WriteRequest { operations: vec![delete.into()], request_id, fence: None }
         });
         let WriteResponse { partition_id, position, results, .. } =
-            self.write(WriteMethod::Delete, request).await?;
+            self.write(&self.rights(&request)?, WriteMethod::Delete, request).await?;
         Ok(Response::new(DeleteResponse { partition_id, position, existed: results[0].existed }))
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        Ok(Response::new(self.write(WriteMethod::Batch, request.map(Into::into)).await?.into()))
+        Ok(Response::new(
+            self.write(&self.rights(&request)?, WriteMethod::Batch, request.map(Into::into)).await?.into(),
+        ))
     }
 
     type WriteStreamStream = WriteResults;
@@ -49,16 +51,16 @@ impl Records for RecordsService {
         &self,
         request: Request<Streaming<StreamedWrites>>,
     ) -> Result<Response<WriteResults>, Status> {
-        self.open_write_stream(request).await
+        self.open_write_stream(self.rights(&request)?, request).await
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        Ok(Self::get(self, request).await?.map(Into::into))
+        Ok(Self::get(self, &self.rights(&request)?, request).await?.map(Into::into))
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let may_be_old_backup = OldBackups::may_be_one(&request);
-        Ok(Self::list(self, request, may_be_old_backup).await?.map(Into::into))
+        Ok(Self::list(self, &self.rights(&request)?, request, may_be_old_backup).await?.map(Into::into))
     }
 
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
@@ -71,6 +73,8 @@ impl Records for RecordsService {
             backups.iter().try_for_each(|backups| backups.check_changes(opened, &changes))?;
             Ok(changes.into())
         };
-        Ok(Self::watch(self, request).await?.map(|changes| changes.map(convert).boxed()))
+        Ok(Self::watch(self, self.rights(&request)?, request)
+            .await?
+            .map(|changes| changes.map(convert).boxed()))
     }
 }

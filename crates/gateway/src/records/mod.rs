@@ -3,10 +3,12 @@
 
 mod attempt;
 pub(crate) mod cluster_identity;
+pub(crate) mod colocations;
 mod conditions;
 mod fences;
 mod grpc_v1;
-pub(crate) mod list;
+pub(crate) mod grpc_v2;
+mod list;
 mod old_backups;
 mod page_token;
 mod partition_watch;

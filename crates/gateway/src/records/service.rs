@@ -26,11 +26,13 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::attempt::batch_response;
 use super::cluster_identity::{self, check_cluster, set_revision};
+use super::fences::FenceChecker;
 use super::old_backups::OldBackups;
 use super::router::{Router, less_margin};
 use super::streamed_writes::StreamedWriteResults;
 use super::writes::Write;
 use super::{fences, list, watch, watch_delivery};
+use crate::access;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::limits::check_request_id;
 use crate::admission::request_bodies::Gatekeeper;
@@ -40,7 +42,7 @@ use crate::admission::watchers::Watchers;
 use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
-use crate::rights::Rights;
+use crate::rights::{Authentication, Rights};
 
 pub(crate) type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
 pub(super) type WriteResults = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;
@@ -56,6 +58,8 @@ pub(crate) enum WriteMethod {
 pub(crate) struct RecordsService {
     pub(super) old_backups: Arc<OldBackups>,
     router: Arc<Router>,
+    pub(crate) authentication: Authentication,
+    fences: Box<dyn FenceChecker>,
     limits: Limits,
     watchers: Watchers,
     pub(crate) responses: ResponseBudget,
@@ -78,6 +82,8 @@ impl RecordsService {
     pub(crate) fn new(
         options: &Options,
         router: Arc<Router>,
+        authentication: Authentication,
+        fences: Box<dyn FenceChecker>,
         watchers: Watchers,
         stopping: CancellationToken,
     ) -> Self {
@@ -85,6 +91,8 @@ impl RecordsService {
         let responses = ResponseBudget::new(memory.responses);
         Self {
             router,
+            authentication,
+            fences,
             old_backups: Arc::default(),
             limits: options.request_limits(),
             watchers,
@@ -107,16 +115,19 @@ impl RecordsService {
     /// once it is complete, so a client that merely begins requests keeps none from others. Watches have
     /// their own limit.
     pub(crate) fn gatekeeper(router: Arc<Router>) -> Gatekeeper {
-        // A fenced write counts as a batch.
-        let bounded = ["Put", "Delete", "Get", "List", "Batch", "Write"]
-            .map(|name| (name, MethodMetrics::new(if name == "Write" { "Batch" } else { name })));
-        Arc::new(move |path| {
-            let method = path.rsplit('/').next().unwrap_or_default();
-            let Some((_, metrics)) = bounded.iter().find(|(name, _)| *name == method) else {
+        let bounded: Vec<_> =
+            access::bounded_calls().map(|(path, name)| (path, MethodMetrics::new(name))).collect();
+        Arc::new(move |called| {
+            let Some((_, metrics)) = bounded.iter().find(|(path, _)| path == called) else {
                 return Ok(());
             };
             router.admit().map(drop).inspect_err(|_| metrics.record(Code::ResourceExhausted, Duration::ZERO))
         })
+    }
+
+    /// The rights of a gRPC call's caller.
+    pub(crate) fn rights<T>(&self, request: &Request<T>) -> Result<Rights, Status> {
+        Ok(self.authentication.rights(request.extensions())?)
     }
 
     /// How many partitions the cluster has; 0 until a broker has reported.
@@ -144,11 +155,15 @@ impl RecordsService {
     /// Raises a fence in these partitions and in those of these keys, or in all if there are none.
     pub(crate) async fn raise_fence(
         &self,
+        rights: &Rights,
         fence: Fence,
         partition_ids: Vec<u32>,
         keys: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<RaiseFenceResponse, Refusal> {
+        let _permit = self.admit()?;
+        rights.check(Role::Write, &fence.pool)?;
+        self.fences.check(&fence).await?;
         keys.iter().try_for_each(|key| self.limits.check_key(key, "keys"))?;
         fences::raise(&self.router, fence, partition_ids, keys, deadline).await
     }
@@ -187,13 +202,20 @@ pub(crate) async fn observe<T>(
 }
 
 impl RecordsService {
-    /// A pool must have confirmed the fence. The response has a result for each operation.
+    /// Every unary write, over gRPC or HTTP, fenced or not. The response has a result for each operation.
     pub(crate) async fn write(
         &self,
+        rights: &Rights,
         method: WriteMethod,
         request: Request<WriteRequest>,
     ) -> Result<WriteResponse, Status> {
-        let (deadline, rights) = (self.deadline(request.metadata()), Rights::of(request.extensions()));
+        if let Some(fence) = &request.get_ref().fence {
+            rights.check(Role::Write, &fence.pool)?;
+            // Until the fence is checked the write waits here, so it counts as in flight.
+            let _permit = self.admit()?;
+            self.fences.check(fence).await?;
+        }
+        let deadline = self.deadline(request.metadata());
         let request = request.into_inner();
         let metrics = match method {
             WriteMethod::Put => &self.put,
@@ -232,6 +254,7 @@ impl RecordsService {
 
     pub(super) async fn open_write_stream(
         &self,
+        rights: Rights,
         request: Request<Streaming<StreamedWrites>>,
     ) -> Result<Response<WriteResults>, Status> {
         // A stream has no end, so each of its writes has a deadline of its own.
@@ -256,14 +279,17 @@ impl RecordsService {
             Status::from(refusal)
         })?;
         let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());
-        let rights = Rights::of(request.extensions());
         let inbound = (request.into_inner(), rights);
         let responses = StreamedWriteResults::new(router, limits, inbound, stopping, open);
         Ok(Response::new(DropIfUnread::new(responses, self.slow_watcher_timeout)))
     }
 
-    pub(crate) async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        Rights::of(request.extensions()).check(Role::Read, &request.get_ref().key)?;
+    pub(crate) async fn get(
+        &self,
+        rights: &Rights,
+        request: Request<GetRequest>,
+    ) -> Result<Response<GetResponse>, Status> {
+        rights.check(Role::Read, &request.get_ref().key)?;
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
@@ -300,10 +326,11 @@ impl RecordsService {
 
     pub(crate) async fn list(
         &self,
+        rights: &Rights,
         request: Request<ListRequest>,
         may_be_old_backup: bool,
     ) -> Result<Response<ListResponse>, Status> {
-        Rights::of(request.extensions()).check(Role::Read, &request.get_ref().prefix)?;
+        rights.check(Role::Read, &request.get_ref().prefix)?;
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
@@ -326,9 +353,9 @@ impl RecordsService {
 
     pub(crate) async fn watch(
         &self,
+        mut rights: Rights,
         request: Request<WatchRequest>,
     ) -> Result<Response<WatchStream>, Status> {
-        let mut rights = Rights::of(request.extensions());
         rights.check(Role::Read, &request.get_ref().prefix)?;
         // A watch has no end, so the caller's deadline does not bound the wait for the first broker.
         let deadline = Instant::now() + self.router.park_timeout;
@@ -404,19 +431,34 @@ mod tests {
     use super::*;
     use crate::records::reads::tests::{contacts, led_by};
 
+    struct NoPools;
+
+    #[tonic::async_trait]
+    impl FenceChecker for NoPools {
+        async fn check(&self, _: &Fence) -> Result<(), Refusal> {
+            Err(Refusal::invalid("BAD_FENCE", "fence", "there is no pool"))
+        }
+    }
+
+    fn service(router: Arc<Router>, watchers: Watchers) -> RecordsService {
+        let (options, stopping) = (Options::default(), CancellationToken::new());
+        RecordsService::new(&options, router, Authentication::Off, Box::new(NoPools), watchers, stopping)
+    }
+
     #[tokio::test]
     async fn reads_that_wait_do_not_keep_the_message_that_they_came_in() {
         let (_publish, topology) = watch::channel(led_by(0));
         let router = Router::unreachable(&contacts(), topology);
-        let service =
-            RecordsService::new(&Options::default(), router, Watchers::new(1, 1), CancellationToken::new());
+        let service = service(router, Watchers::new(1, 1));
+        let rights = Rights::without_authentication();
         let get = Bytes::from(GetRequest { key: "a".into(), ..Default::default() }.encode_to_vec());
-        let mut waiting = pin!(service.get(Request::new(GetRequest::decode(get.clone()).unwrap())));
+        let mut waiting = pin!(service.get(&rights, Request::new(GetRequest::decode(get.clone()).unwrap())));
         assert!(poll!(&mut waiting).is_pending());
         assert!(get.is_unique());
         let asked = ListRequest { prefix: "a".into(), page_token: "\u{1}ab".into(), ..Default::default() };
         let list = Bytes::from(asked.encode_to_vec());
-        let mut waiting = pin!(service.list(Request::new(ListRequest::decode(list.clone()).unwrap()), false));
+        let mut waiting =
+            pin!(service.list(&rights, Request::new(ListRequest::decode(list.clone()).unwrap()), false));
         assert!(poll!(&mut waiting).is_pending());
         assert!(list.is_unique());
     }
@@ -427,7 +469,7 @@ mod tests {
         let options = Options::default();
         let (_publish, topology) = watch::channel(Default::default());
         let router = Router::unreachable(&[], topology);
-        let service = RecordsService::new(&options, router, Watchers::new(1, 1), CancellationToken::new());
+        let service = service(router, Watchers::new(1, 1));
         let put = || {
             let put =
                 PutRequest { key: "a".into(), value: vec![0; VALUE_BYTES].into(), ..Default::default() };
@@ -452,8 +494,8 @@ mod tests {
         let (_publish, topology) = watch::channel(led_by(0));
         let router = Router::unreachable(&contacts(), topology);
         let watchers = Watchers::new(10, 2);
-        let service = RecordsService::new(&Options::default(), router, watchers, CancellationToken::new());
-        let watch = || service.watch(Request::new(WatchRequest::default()));
+        let service = service(router, watchers);
+        let watch = || service.watch(Rights::without_authentication(), Request::new(WatchRequest::default()));
         let _open = (watch().await.unwrap(), watch().await.unwrap());
         let refused = watch().await.err().unwrap();
         let expected = Refusal::TooManyWatchedPartitions { partitions_max: 2 };

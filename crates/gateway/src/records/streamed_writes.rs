@@ -481,7 +481,7 @@ mod tests {
         StreamedWriteResults::new(
             Arc::clone(router),
             limits,
-            (inbound, Rights::default()),
+            (inbound, Rights::without_authentication()),
             CancellationToken::new(),
             open,
         )

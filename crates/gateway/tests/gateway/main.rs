@@ -16,6 +16,7 @@ mod grpc_tools;
 mod harness;
 mod http_ports;
 mod reading;
+mod rights;
 mod run_ownership;
 mod streaming;
 mod topology_watching;

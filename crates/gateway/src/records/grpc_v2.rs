@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use evenkeel_controller::audit::{Audit, Entry};
+use evenkeel_controller::pools::Pools;
 use evenkeel_protocol::internal::v1::Command;
 use evenkeel_protocol::v1::{GetRequest, ListRequest, WatchRequest};
 use evenkeel_protocol::v2::records_server::Records;
@@ -12,13 +13,11 @@ use evenkeel_protocol::v2::{
     RaiseTokensResponse, WriteRequest, WriteResponse,
 };
 use evenkeel_protocol::{TOKEN_FLOOR_MAX, token_floor};
-
 use evenkeel_server::http::sender;
 use tonic::{Request, Response, Status};
 
-use crate::colocations::Colocations;
-use crate::pools::PoolsService;
-use crate::records::service::{RecordsService, WatchStream, WriteMethod};
+use super::colocations::Colocations;
+use super::service::{RecordsService, WatchStream, WriteMethod};
 use crate::refusals::Refusal;
 
 /// A cluster whose tokens are ahead of the clock counts up by one. This covers those that followed its backup.
@@ -26,7 +25,7 @@ const TOKENS_AFTER_BACKUP_MAX: u64 = 1 << 32;
 
 pub(crate) struct RecordsV2 {
     pub(crate) records: Arc<RecordsService>,
-    pub(crate) pools: Arc<PoolsService>,
+    pub(crate) pools: Pools,
     pub(crate) colocations: Colocations,
     pub(crate) audit: Audit,
 }
@@ -34,21 +33,24 @@ pub(crate) struct RecordsV2 {
 #[tonic::async_trait]
 impl Records for RecordsV2 {
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteResponse>, Status> {
-        self.pools.write_fenced(WriteMethod::Batch, request).await.map(Response::new)
+        self.records
+            .write(&self.records.rights(&request)?, WriteMethod::Batch, request)
+            .await
+            .map(Response::new)
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        self.records.get(request).await
+        self.records.get(&self.records.rights(&request)?, request).await
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        self.records.list(request, false).await
+        self.records.list(&self.records.rights(&request)?, request, false).await
     }
 
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
-        self.records.watch(request).await
+        self.records.watch(self.records.rights(&request)?, request).await
     }
 
     async fn colocate(&self, request: Request<Colocation>) -> Result<Response<Keyspace>, Status> {
@@ -68,7 +70,7 @@ impl Records for RecordsV2 {
     async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<Keyspace>, Status> {
         let _permit = self.records.admit()?;
         let mut keyspace = self.colocations.describe().await?;
-        keyspace.last_token = keyspace.last_token.max(self.pools.pools.last_token());
+        keyspace.last_token = keyspace.last_token.max(self.pools.last_token());
         Ok(Response::new(keyspace))
     }
 
@@ -89,7 +91,7 @@ impl Records for RecordsV2 {
         if last_token >= token_floor(SystemTime::now()) {
             let token_floor = last_token + TOKENS_AFTER_BACKUP_MAX;
             self.colocations.broadcast(Command { token_floor, ..Command::default() }).await?;
-            self.pools.pools.raise_tokens(token_floor).await.map_err(Refusal::from)?;
+            self.pools.raise_tokens(token_floor).await.map_err(Refusal::from)?;
         }
         Ok(Response::new(RaiseTokensResponse {}))
     }

@@ -21,9 +21,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::records::cluster_identity::wait_for_new_cluster;
-use crate::records::list::read_part;
-use crate::records::router::Router;
+use super::cluster_identity::wait_for_new_cluster;
+use super::list::read_part;
+use super::router::Router;
 use crate::refusals::Refusal;
 
 const KEY: &str = "colocations";
