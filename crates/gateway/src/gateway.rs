@@ -236,7 +236,8 @@ impl Gateway {
         wired.background.spawn_on(run_upkeep(prometheus), &control);
 
         let routes = grpc_server::routes(&wired, &health, options.message_bytes_max(), &stopping)?;
-        let connections = Connections::new(grpc, bound(options.limits.connections_max));
+        let connections =
+            Connections::new(grpc, bound(options.limits.connections_max)).http2(security.grpc());
         let grpc = grpc_server::serve(routes, connections, security.clone(), stopping.clone());
         let http = |listener, routes, until: &CancellationToken| {
             let (names, security, until) = (names.clone(), security.clone(), until.clone().cancelled_owned());
@@ -295,7 +296,7 @@ fn offer(state: HttpState, runtime: Handle) -> Offer {
 }
 
 /// The running servers, each with the token that stops it.
-struct Servers {
+pub(crate) struct Servers {
     /// gRPC and the HTTP API.
     serving: JoinSet<Result<(), tonic::transport::Error>>,
     stopping: CancellationToken,
@@ -304,8 +305,15 @@ struct Servers {
 }
 
 impl Servers {
+    pub(crate) fn without_monitoring(
+        serving: JoinSet<Result<(), tonic::transport::Error>>,
+        stopping: CancellationToken,
+    ) -> Self {
+        Self { serving, stopping, monitoring: None, stop_monitoring: CancellationToken::new() }
+    }
+
     /// Lets requests and runs finish and stores the audit. Health and metrics stay available until then.
-    async fn stop(mut self, wired: &Wired) -> Result<(), tonic::transport::Error> {
+    pub(crate) async fn stop(mut self, wired: &Wired) -> Result<(), tonic::transport::Error> {
         tracing::info!("stopping: requests in flight may finish");
         self.stopping.cancel();
         wired.runs.close();

@@ -1,5 +1,6 @@
 //! The gRPC port: its services, their budgets, and the HTTP/2 settings.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,14 +10,17 @@ use evenkeel_protocol::v1::cluster_server::ClusterServer;
 use evenkeel_protocol::v1::pools_server::PoolsServer;
 use evenkeel_protocol::v1::records_server::RecordsServer;
 use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2};
-use evenkeel_server::http::{Connections, MemoryPermit};
+use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{GrpcGuard, Security};
+use futures::Stream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
+use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthReporter;
@@ -102,9 +106,9 @@ pub(crate) fn routes(
 }
 
 /// Serves until `stopping`, and then until the calls in flight have ended.
-pub(crate) async fn serve(
+pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
     routes: Routes,
-    connections: Connections,
+    connections: impl Stream<Item = io::Result<IO>>,
     security: Security,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
@@ -117,11 +121,7 @@ pub(crate) async fn serve(
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
         .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
         .layer(TraceLayer::new(trace_names::grpc))
-        .serve_with_incoming_shutdown(
-            routes.prepare(),
-            connections.http2(security.grpc()),
-            stopping.cancelled_owned(),
-        )
+        .serve_with_incoming_shutdown(routes.prepare(), connections, stopping.cancelled_owned())
         .await
 }
 

@@ -7,7 +7,7 @@
 //!
 //! | Layer, top down | Job |
 //! | --- | --- |
-//! | `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
+//! | `in_process`, `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
 //! | `activity` | The last hour, for the console |
 //! | `pools`, `records`, `topology` | The gRPC services, routing and replay |
@@ -27,6 +27,7 @@ mod gateway;
 mod grpc_server;
 mod health;
 mod http;
+mod in_process;
 mod json_body;
 mod latency;
 mod links;
@@ -44,9 +45,9 @@ mod wiring;
 
 pub use evenkeel_controller::planner;
 pub use gateway::{Addresses, Gateway, GatewayError, run, run_embedded};
+pub use in_process::InProcess;
 pub use metric_definitions::{RecorderError, install_recorder};
 pub use options::{
     ClusterOptions, Contact, LimitOptions, Limits, NetworkOptions, Options, OptionsError, RebalanceOptions,
     RoutingOptions, WRITE_BYTES_MAX,
 };
-pub use wiring::InProcess;

@@ -6,11 +6,9 @@ use evenkeel_cluster::topology::{ClusterState, SharedTopology, Topology};
 use evenkeel_controller::Controller;
 use evenkeel_controller::planner::Policy;
 use evenkeel_protocol::Dialer;
-use evenkeel_protocol::v1::pools_server::Pools;
-use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -20,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use crate::activity::ActivityLog;
 use crate::admission::watchers::Watchers;
 use crate::controller_adapter::ControllerAdapter;
-use crate::http::{HttpState, Permits, api_routes, monitoring_routes};
+use crate::http::{HttpState, Permits};
 use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
@@ -122,68 +120,9 @@ impl Wired {
         };
         Ok(Self { records, watchers, router, http, runs, background })
     }
-}
 
-impl Wired {
     pub(crate) fn records_v2(&self) -> RecordsV2 {
         let HttpState { records, pools, colocations, audit, .. } = self.http.clone();
         RecordsV2 { records, pools: pools.pools.clone(), colocations, audit }
-    }
-}
-
-/// A gateway without listeners, to be run inside another process, as in a simulation.
-///
-/// Its services and routes have no guard in front, so nothing checks roles. With authentication on, those that
-/// check keys refuse a request that has no caller among its extensions.
-pub struct InProcess(Wired);
-
-impl InProcess {
-    /// Starts it on the current runtime. It ends when dropped.
-    ///
-    /// # Errors
-    /// If the options cannot work.
-    pub fn start(options: &Options, dialer: &Dialer) -> Result<Self, OptionsError> {
-        options.validate()?;
-        let prometheus = PrometheusBuilder::new().build_recorder().handle();
-        let (stopping, progress) = (CancellationToken::new(), Progress::new());
-        progress.start();
-        // Not what this machine has, so that the same happens on all machines.
-        let memory =
-            Memory::within(options.memory_bytes_max().unwrap_or(u64::MAX), options.message_bytes_max());
-        Wired::start(
-            options,
-            memory,
-            (dialer, options.read_files()?),
-            prometheus,
-            stopping,
-            progress,
-            &Handle::current(),
-        )
-        .map(Self)
-    }
-
-    /// The service that clients call.
-    pub fn records(&self) -> &impl Records {
-        &*self.0.records
-    }
-
-    /// Its extension.
-    pub fn records_v2(&self) -> impl evenkeel_protocol::v2::records_server::Records + use<> {
-        self.0.records_v2()
-    }
-
-    /// The service that members of pools call.
-    pub fn pools(&self) -> &impl Pools {
-        &*self.0.http.pools
-    }
-
-    /// The routes of the API port.
-    pub fn api(&self) -> axum::Router {
-        api_routes(self.0.http.clone())
-    }
-
-    /// The routes of the monitoring port.
-    pub fn monitoring(&self) -> axum::Router {
-        monitoring_routes(self.0.http.clone())
     }
 }

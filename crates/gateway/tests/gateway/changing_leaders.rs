@@ -21,7 +21,7 @@ fn partition(run: &Value, id: u32) -> &Value {
     run["partitions"].as_array().unwrap().iter().find(|partition| partition["partitionId"] == id).unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_partition_that_balances_itself_is_not_moved() {
     let harness = Harness::start(6).await;
     harness.cluster.kill(0);
@@ -61,7 +61,7 @@ async fn held_run(harness: &Harness, body: &'static str) -> (String, Cancellatio
     (run, hold)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn max_concurrent_is_honoured_in_a_small_cluster() {
     let harness = Harness::start(6).await;
     for partition in [2, 5, 3] {
@@ -79,7 +79,7 @@ async fn max_concurrent_is_honoured_in_a_small_cluster() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cancelling_finishes_only_the_transfer_in_flight() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -101,7 +101,7 @@ async fn cancelling_finishes_only_the_transfer_in_flight() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancel_waits_for_the_new_owner() {
     let harness = Harness::start(6).await;
     let (_, _held) = held_run(&harness, "").await;
@@ -128,7 +128,7 @@ async fn a_cancel_waits_for_the_new_owner() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancel_during_replanning_sends_nothing() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -149,7 +149,7 @@ async fn a_cancel_during_replanning_sends_nothing() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pause_cancels_the_run() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -163,7 +163,7 @@ async fn a_pause_cancels_the_run() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_target_drained_during_the_run_is_skipped() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -179,7 +179,7 @@ async fn a_target_drained_during_the_run_is_skipped() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leaderless_partition_is_deferred() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -195,7 +195,7 @@ async fn a_leaderless_partition_is_deferred() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_lost_during_a_transfer_blocks_no_other() {
     // Two thirds of them move, which is more than are in line at a time.
     const PARTITIONS: u32 = 60;
@@ -265,7 +265,7 @@ async fn take_over(harness: &Harness, leader: Option<u64>, is_cancelled: bool) {
     release(harness, is_cancelled).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_lost_before_a_takeover_blocks_no_other() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -279,7 +279,7 @@ async fn a_leader_lost_before_a_takeover_blocks_no_other() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_takeover_continues_to_the_preferred_leader() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -294,7 +294,7 @@ async fn a_takeover_continues_to_the_preferred_leader() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_takeover_claims_no_election() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -308,7 +308,7 @@ async fn a_cancelled_takeover_claims_no_election() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_takeover_claims_no_failover() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -325,7 +325,7 @@ async fn a_takeover_claims_no_failover() {
 
 /// Its leader had been asked by a gateway that has hung since, and the journal says only that its turn was
 /// near.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_takeover_waits_for_a_transfer_in_flight() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "").await;
@@ -343,7 +343,7 @@ async fn a_cancelled_takeover_waits_for_a_transfer_in_flight() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_takeover_waits_for_all_leaders_together() {
     // Two thirds of them move, which is many more than are in line at a time.
     const PARTITIONS: u32 = 90;
@@ -371,7 +371,7 @@ async fn a_cancelled_takeover_waits_for_all_leaders_together() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_whose_budget_is_spent_waits_for_no_leader() {
     let harness = Harness::start(6).await;
     harness.cluster.set_leader(1, None);
@@ -390,7 +390,7 @@ async fn a_run_whose_budget_is_spent_waits_for_no_leader() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retries_end_at_the_freeze_limit() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -409,7 +409,7 @@ async fn retries_end_at_the_freeze_limit() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_retry_queues_behind_the_others() {
     let harness = Harness::start(6).await;
     let (run, hold) = held_run(&harness, "{}").await;
@@ -422,7 +422,7 @@ async fn a_retry_queues_behind_the_others() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_hanging_leader_is_abandoned_once_replaced() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -442,7 +442,7 @@ async fn a_hanging_leader_is_abandoned_once_replaced() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_run_does_not_retry() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -463,7 +463,7 @@ async fn a_cancelled_run_does_not_retry() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_run_waits_for_a_foreign_transfer() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -488,7 +488,7 @@ async fn a_cancelled_run_waits_for_a_foreign_transfer() {
 }
 
 /// Say for a gateway that hangs, and whose run this one has taken over.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiting_for_a_foreign_transfer_is_no_attempt() {
     for is_moved in [true, false] {
         let harness = Harness::start(3).await;
@@ -510,7 +510,7 @@ async fn waiting_for_a_foreign_transfer_is_no_attempt() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unchanged_partition_is_corrected_at_the_end() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -534,7 +534,7 @@ async fn an_unchanged_partition_is_corrected_at_the_end() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_ends_despite_constant_leader_changes() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(0);

@@ -38,7 +38,7 @@ async fn last_completed(harness: &Harness) -> Value {
     api(harness, "GET", "/v2/topology", "").await.json()["lastCompletedChangeId"].take()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_is_planned_started_once_and_remembered() {
     const RERANK: &str = r#"{"priorities": [{"partitionId": 1, "nodeId": 2, "priority": 9}]}"#;
     let harness = with_map().await;
@@ -78,7 +78,7 @@ async fn a_change_is_planned_started_once_and_remembered() {
     assert_eq!(api(&harness, "GET", "/cluster/v2/map", "").await.status, 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bad_requests_name_their_cause_and_start_nothing() {
     let harness = with_map().await;
     let table = [
@@ -131,7 +131,7 @@ async fn bad_requests_name_their_cause_and_start_nothing() {
     assert_eq!(api(&harness, "GET", "/actuator/cluster", "").await.status, 404);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn zeebes_callers_start_follow_and_cancel_a_change() {
     let harness = with_map().await;
     let same = zeebe(&harness, "POST", "/brokers/?force=false", r#"["0", 1, "2"]"#).await;
@@ -191,7 +191,7 @@ async fn zeebes_callers_start_follow_and_cancel_a_change() {
     assert_eq!(json!(audited(&harness).await), expected);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn old_brokers_have_no_map_and_say_so() {
     let harness = Harness::start(1).await;
     let problem = api(&harness, "GET", "/cluster/v2/map", "").await.json();
@@ -201,7 +201,7 @@ async fn old_brokers_have_no_map_and_say_so() {
     assert_eq!(zeebe(&harness, "PATCH", "", r#"{"brokers": {"count": 2}}"#).await.status, 400);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_exporter_pause_is_kept_in_the_map() {
     let harness = with_map().await;
     for (word, stored) in [("pause?soft=true", Exporting::SoftPaused), ("resume", Exporting::Running)] {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Harness, http};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_single_partition_shows_indices_and_leaderships() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -42,7 +42,7 @@ async fn only_a_single_partition_shows_indices_and_leaderships() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn any_leader_is_balanced_under_even_count() {
     let harness = Harness::with_options(3, |options| options.rebalance.policy = Policy::EvenCount).await;
     harness.cluster.set_leader(2, Some(0));
@@ -53,7 +53,7 @@ async fn any_leader_is_balanced_under_even_count() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_broker_is_shown_with_its_partitions() {
     let harness = Harness::start(3).await;
     let broker = http("GET", harness.addresses.api, "/cluster/v2/brokers/1").await.json();
@@ -74,7 +74,7 @@ async fn a_broker_is_shown_with_its_partitions() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_console_has_a_strict_security_policy() {
     let harness = Harness::start(1).await;
     for (path, kind) in [

@@ -21,7 +21,7 @@ fn edit_map(harness: &Harness, edit: impl FnOnce(&mut ClusterMap)) {
     harness.cluster.set_release(Release::Current(Some(map)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_contact_is_enough_without_a_map() {
     let harness = with_one_contact(Release::HeldBack).await;
     for partition in 1..=3 {
@@ -29,7 +29,7 @@ async fn one_contact_is_enough_without_a_map() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn links_follow_the_map_after_the_contact_has_left() {
     let harness = with_one_contact(Release::Current(None)).await;
     until("the map to be stored", async || harness.cluster.map().is_some()).await;

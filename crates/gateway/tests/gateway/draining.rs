@@ -1,5 +1,7 @@
 //! Draining brokers through the API.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::fake_cluster::Manner;
@@ -22,7 +24,7 @@ async fn until_leads(harness: &Harness, node: usize, drained: bool, leaders: u64
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_drained_broker_leads_nothing_until_undrained_and_rebalanced() {
     let harness = Harness::start(6).await;
     let answer = drain(&harness, "PUT", "1").await;
@@ -52,7 +54,7 @@ async fn a_drained_broker_leads_nothing_until_undrained_and_rebalanced() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_drain_works_without_preferred_leaders() {
     let harness = Harness::start(3).await;
     harness.cluster.share_priority();
@@ -63,7 +65,7 @@ async fn a_drain_works_without_preferred_leaders() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_undrain_during_the_run_keeps_the_rest() {
     let harness = Harness::start(12).await;
     // Including what it leads in place of others.
@@ -84,7 +86,7 @@ async fn an_undrain_during_the_run_keeps_the_rest() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stopping_broker_is_no_valid_named_target() {
     let harness = Harness::start(6).await;
     harness.cluster.begin_to_stop(1);
@@ -103,7 +105,7 @@ async fn a_stopping_broker_is_no_valid_named_target() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_drained_flag_is_set_again() {
     let harness = Harness::start(3).await;
     drain(&harness, "PUT", "2").await;
@@ -112,7 +114,7 @@ async fn a_lost_drained_flag_is_set_again() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_down_broker_can_be_drained() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(1);
@@ -144,7 +146,7 @@ async fn outcome(harness: &Harness, asked: &HttpAnswer) -> [Value; 2] {
     ["result", "currentLeader"].map(|reported| run["partitions"][1][reported].clone())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn plans_ignore_an_outdated_drained_flag() {
     for is_back_before_the_run in [true, false] {
         let harness = Harness::start(3).await;
@@ -172,7 +174,7 @@ async fn plans_ignore_an_outdated_drained_flag() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn plans_ignore_a_missing_drained_flag() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(1);
@@ -187,7 +189,7 @@ async fn plans_ignore_a_missing_drained_flag() {
 }
 
 /// A run is created only if this record is still as it was when it was read.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_drain_conflicts_with_a_concurrent_run() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -199,7 +201,7 @@ async fn a_drain_conflicts_with_a_concurrent_run() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_drain_is_refused_during_an_ownership_rebalance() {
     let harness = Harness::start(12).await;
     for partition in 1..=12 {
@@ -228,7 +230,7 @@ async fn a_drain_is_refused_during_an_ownership_rebalance() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_drain_survives_a_pause() {
     let harness = Harness::start(3).await;
     harness.cluster.take_no_write_after("drained-brokers");
@@ -248,7 +250,7 @@ async fn a_drain_survives_a_pause() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_drains_leave_a_leader() {
     let harness = Harness::start(3).await;
     assert_eq!(drain(&harness, "PUT", "0").await.status, 200);
@@ -265,7 +267,7 @@ async fn concurrent_drains_leave_a_leader() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refused_drain_changes_nothing() {
     let harness = Harness::start(3).await;
     for (node, status, reason) in [("9", 404, "UNKNOWN_BROKER"), ("x", 404, "UNKNOWN_BROKER")] {
@@ -299,6 +301,6 @@ async fn until_not_active(harness: &Harness, node: &str) -> HttpAnswer {
         if answer.json()["reason"] != "ACTIVE" {
             return answer;
         }
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

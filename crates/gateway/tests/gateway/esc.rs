@@ -1,10 +1,11 @@
 //! Cisco ESC's ownership routes.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::harness::{Harness, HttpAnswer, PATIENCE, http, until};
@@ -25,7 +26,10 @@ async fn ownership(harness: &Harness) -> Value {
 
 /// Twelve partitions of 50 records, six on each of the brokers 0 and 1.
 async fn the_example() -> Harness {
-    let harness = Harness::start(12).await;
+    as_the_example(Harness::start(12).await).await
+}
+
+async fn as_the_example(harness: Harness) -> Harness {
     for partition in 1..=12 {
         harness.cluster.tell_records(partition, 50);
         harness.cluster.set_leader(partition, Some(u64::from(partition) % 2));
@@ -82,7 +86,7 @@ fn assert_refused(answer: &HttpAnswer, code: u16, says: &str) {
     assert!(error["error_message"].as_str().unwrap().contains(says), "{body}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn escs_example_balances_in_one_call() {
     let harness = the_example().await;
     let answer = rebalance(&harness).await;
@@ -99,7 +103,7 @@ async fn escs_example_balances_in_one_call() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_next_call_retries_a_failed_move() {
     let harness = the_example().await;
     for partition in [2, 4, 6, 8, 10, 12] {
@@ -123,7 +127,7 @@ async fn the_next_call_retries_a_failed_move() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_blocked_move_is_requested_without_a_run() {
     let harness = the_example().await;
     harness.cluster.set_lag(2, 9 << 20);
@@ -138,7 +142,7 @@ async fn a_blocked_move_is_requested_without_a_run() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_brief_blocker_is_waited_for() {
     let harness = the_example().await;
     harness.cluster.set_lag(2, 9 << 20);
@@ -155,7 +159,7 @@ async fn a_brief_blocker_is_waited_for() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pause_and_resume_are_idempotent() {
     let harness = the_example().await;
     for _ in 0..2 {
@@ -184,7 +188,7 @@ async fn pause_and_resume_are_idempotent() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_rewritten_ownership_record_is_no_pause() {
     for (paused, status) in [(false, 200), (true, 409)] {
         let harness = the_example().await;
@@ -195,7 +199,7 @@ async fn a_rewritten_ownership_record_is_no_pause() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hanging_owners_are_abandoned_once_replaced() {
     let harness = the_example().await;
     let (asked, _held_until_the_end) = begun(&harness).await;
@@ -210,7 +214,7 @@ async fn hanging_owners_are_abandoned_once_replaced() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failover_refuses() {
     let harness = the_example().await;
     harness.cluster.set_leader(0, None);
@@ -222,6 +226,7 @@ async fn a_failover_refuses() {
             if answer.status != 200 {
                 return (answer, asked.elapsed());
             }
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     let (answer, took) = tokio::time::timeout(PATIENCE, refused).await.unwrap();
@@ -231,7 +236,7 @@ async fn a_failover_refuses() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_catching_up_refuses() {
     let harness = the_example().await;
     harness.cluster.set_catching_up(5, true);
@@ -242,7 +247,7 @@ async fn a_leader_that_is_catching_up_refuses() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fewer_than_two_healthy_brokers_refuse() {
     let harness = the_example().await;
     harness.cluster.kill(1);
@@ -252,7 +257,7 @@ async fn fewer_than_two_healthy_brokers_refuse() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stand_alone_cluster_refuses_whatever_else_is_wrong() {
     let harness = the_example().await;
     harness.cluster.kill(1);
@@ -265,7 +270,7 @@ async fn a_stand_alone_cluster_refuses_whatever_else_is_wrong() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_rebalance_outlives_its_client_and_refuses_another() {
     let harness = the_example().await;
     let (first, hold) = begun(&harness).await;
@@ -277,7 +282,7 @@ async fn a_rebalance_outlives_its_client_and_refuses_another() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_concurrent_rebalance_is_refused_before_planning() {
     let harness = the_example().await;
     let (one, other) = tokio::join!(rebalance(&harness), rebalance(&harness));
@@ -289,7 +294,7 @@ async fn a_concurrent_rebalance_is_refused_before_planning() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_broker_that_is_drained_meanwhile_is_given_nothing_more() {
     let harness = the_example().await;
     let (asked, hold) = begun(&harness).await;
@@ -302,7 +307,7 @@ async fn a_broker_that_is_drained_meanwhile_is_given_nothing_more() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pause_cancels_the_rebalance() {
     let harness = the_example().await;
     let (asked, hold) = begun(&harness).await;
@@ -313,7 +318,7 @@ async fn a_pause_cancels_the_rebalance() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stopping_gateway_cancels_the_rebalance_and_responds() {
     let harness = the_example().await;
     let (asked, hold) = begun(&harness).await;
@@ -331,7 +336,7 @@ async fn a_stopping_gateway_cancels_the_rebalance_and_responds() {
     assert_eq!(cluster.step_downs().len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_rebalance_through_another_gateway_refuses() {
     let harness = the_example().await;
     let run = r#"{"id": 3, "owner": "b", "beat": 1, "cancel_requested": false}"#;
@@ -343,7 +348,7 @@ async fn a_rebalance_through_another_gateway_refuses() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_run_has_only_the_earmarked_partitions() {
     let harness = the_example().await;
     let answer = rebalance(&harness).await;
@@ -386,7 +391,7 @@ fn asked(harness: &Harness, partitions: &[u32]) -> usize {
     harness.cluster.step_downs().iter().filter(|(_, partition)| partitions.contains(partition)).count()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_move_cools_down() {
     let harness = automatic(3).await;
     harness.cluster.refuse_step_downs(2, Some(StepDown::ReplicationTimedOut));
@@ -401,7 +406,7 @@ async fn a_failed_move_cools_down() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_move_cools_down() {
     let harness = automatic(3).await;
     // Both should be in the first run.
@@ -424,7 +429,7 @@ async fn a_cancelled_move_cools_down() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_move_off_the_preferred_leader_cools_down() {
     let harness = automatic(6).await;
     // Broker 0 is the primary of both.
@@ -441,7 +446,7 @@ async fn a_move_off_the_preferred_leader_cools_down() {
 
 #[tokio::test]
 async fn ownership_rebalances_are_counted_by_outcome() {
-    let harness = the_example().await;
+    let harness = as_the_example(Harness::on_sockets(12).await).await;
     for outcome in ["completed", "nothing", "refused_paused"] {
         if outcome == "refused_paused" {
             put(&harness, "pause").await;

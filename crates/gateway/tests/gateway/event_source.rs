@@ -1,23 +1,18 @@
 //! What a browser's `EventSource`, and every other client, gets from the routes with events.
 
-use bytes::Bytes;
 use http::Response;
-use http_body_util::{BodyExt, Empty};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 
 use crate::harness::{Harness, PATIENCE, http, until};
+use crate::network;
 
 const EVENTS: (&str, &str) = ("accept", "text/event-stream");
 const BROWSER: &[(&str, &str)] = &[EVENTS, ("cache-control", "no-cache")];
 
 async fn get(harness: &Harness, path: &str, headers: &[(&str, &str)]) -> Response<Incoming> {
-    let request = http::Request::get(format!("http://{}{path}", harness.addresses.api));
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    let client = Client::builder(TokioExecutor::new()).build_http();
-    client.request(request.body(Empty::<Bytes>::new()).unwrap()).await.unwrap()
+    network::request("GET", harness.addresses.api, path, headers, "").await
 }
 
 /// The whole body, which must end.
@@ -32,7 +27,7 @@ fn assert_is_stream(response: &Response<Incoming>) {
     assert_eq!(response.headers()["x-accel-buffering"], "no");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_transient_error_is_an_event_for_browsers_and_a_status_for_others() {
     let harness = Harness::with_options(3, |options| options.limits.watchers_max = 2).await;
     // A run that goes on, so that its streams stay open.
@@ -73,7 +68,7 @@ async fn a_transient_error_is_an_event_for_browsers_and_a_status_for_others() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lasting_error_stops_a_browser() {
     let harness = Harness::start(1).await;
     for (path, status) in [("/cluster/v2/rebalance/7/events", 404), ("/v2/records?lastEventId=nonsense", 400)]

@@ -20,13 +20,12 @@ use evenkeel_protocol::v2::batch_operation;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 pub use self::fake_map::{NOT_READY, Release};
+use crate::network::Network;
 
 pub const BROKERS: u64 = 3;
 /// Changes larger than this are announced.
@@ -131,6 +130,10 @@ impl FakeCluster {
     /// Three brokers with replicas of every partition. Broker (p − 1) mod 3 is p's preferred leader and leads
     /// it. The system group is led by the first broker that is alive, while most are.
     pub async fn start(partitions: u32) -> Self {
+        Self::on(Network::Memory, partitions).await
+    }
+
+    pub async fn on(network: Network, partitions: u32) -> Self {
         let new_partition = |p: u32| Partition {
             leader: Some(u64::from(p.saturating_sub(1)) % BROKERS),
             term: 1,
@@ -176,8 +179,8 @@ impl FakeCluster {
         cluster.publish();
         let mut listeners = Vec::new();
         for node in 0..BROKERS {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            cluster.contacts.push(format!("{node}={}", listener.local_addr().unwrap()));
+            let (address, listener) = network.listen().await;
+            cluster.contacts.push(format!("{node}={address}"));
             listeners.push(listener);
         }
         for (node, listener) in (0..).zip(listeners) {
@@ -189,7 +192,7 @@ impl FakeCluster {
                     .add_service(broker)
                     .add_service(IntegrityServer::new(FakeBroker { node, cluster: cluster.clone() }))
                     .add_service(MembershipServer::new(FakeBroker { node, cluster: cluster.clone() }))
-                    .serve_with_incoming(TcpIncoming::from(listener)),
+                    .serve_with_incoming(listener),
             );
         }
         cluster

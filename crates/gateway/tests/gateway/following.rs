@@ -20,7 +20,7 @@ fn parse(response: &HttpAnswer) -> Vec<(String, Value)> {
     text.split("\n\n").filter_map(event).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn run_events_arrive_in_order() {
     let harness = Harness::start(6).await;
     for partition in [2, 5] {
@@ -52,7 +52,7 @@ async fn run_events_arrive_in_order() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cancellation_is_reported_before_the_run_ends() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -71,7 +71,7 @@ async fn cancellation_is_reported_before_the_run_ends() {
 }
 
 /// Real leaders are in this state for some milliseconds, until a majority has their first entry.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_is_retried_then_reported_as_initializing() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -90,7 +90,7 @@ async fn a_new_leader_is_retried_then_reported_as_initializing() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_run_has_no_events() {
     let harness = Harness::start(3).await;
     for id in ["7", "seven"] {

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -34,7 +34,7 @@ const SERVICES: [&str; 4] =
     ["evenkeel.v1.Records", "evenkeel.v1.Pools", "evenkeel.v1.Cluster", "gateway_protocol.Gateway"];
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reflection_names_every_service_in_both_versions() {
     let harness = Harness::start(1).await;
     let named_v1 = {
@@ -81,7 +81,7 @@ async fn reflection_names_every_service_in_both_versions() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_service_has_a_health_of_its_name_and_others_have_none() {
     let harness = Harness::start(1).await;
     let health = HealthClient::new(harness.channel.clone());
@@ -97,7 +97,7 @@ async fn each_service_has_a_health_of_its_name_and_others_have_none() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_health_watch_of_an_unknown_service_says_so_and_stays_open() {
     let harness = Harness::start(1).await;
     let mut health = HealthClient::new(harness.channel.clone());
@@ -126,7 +126,7 @@ async fn reflected_file(harness: &Harness, asked: MessageRequest) -> FileDescrip
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reflection_describes_error_details_with_their_imports() {
     let harness = Harness::start(1).await;
     for message in ["Status", "ErrorInfo", "RetryInfo", "BadRequest", "PreconditionFailure"] {
@@ -141,7 +141,7 @@ async fn reflection_describes_error_details_with_their_imports() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn public_files_name_their_go_and_java_packages() {
     let harness = Harness::start(1).await;
     for service in SERVICES {
@@ -153,7 +153,7 @@ async fn public_files_name_their_go_and_java_packages() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_may_be_compressed_with_gzip() {
     let harness = Harness::start(1).await;
     let mut records = harness.records().send_compressed(Gzip);
@@ -179,7 +179,7 @@ async fn requests_may_be_compressed_with_gzip() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn compression_does_not_raise_the_size_limits() {
     let harness = Harness::start(1).await;
     for (bytes, code) in [(2 << 20, Code::InvalidArgument), (20 << 20, Code::OutOfRange)] {
@@ -194,7 +194,7 @@ async fn compression_does_not_raise_the_size_limits() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn another_compression_is_refused_with_the_accepted_ones() {
     let harness = Harness::start(1).await;
     let mut request = tonic::Request::new(put(&harness.key(1, 1), "v"));
@@ -205,7 +205,7 @@ async fn another_compression_is_refused_with_the_accepted_ones() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn health_watches_are_bounded_and_checks_are_not() {
     const BEYOND_ROOM: usize = 2_000;
     let harness = Harness::start(1).await;
@@ -229,7 +229,7 @@ async fn health_watches_are_bounded_and_checks_are_not() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reflection_streams_are_bounded() {
     use tonic_reflection::pb::v1::ServerReflectionRequest;
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
@@ -267,7 +267,7 @@ async fn unfinished(mut channel: Channel, path: &'static str, request: Bytes) ->
     Status::from_header_map(&head.headers).or_else(|| Status::from_header_map(&trailers)).unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn health_requests_are_bounded_per_connection() {
     let harness = Harness::start(1).await;
     let requests: [fn(Channel) -> BoxFuture<'static, Status>; 2] = [
@@ -279,8 +279,7 @@ async fn health_requests_are_bounded_per_connection() {
         },
     ];
     for request in requests {
-        let address = format!("http://{}", harness.addresses.grpc);
-        let channel = Endpoint::from_shared(address).unwrap().initial_stream_window_size(0).connect_lazy();
+        let channel = harness.channel_with(|endpoint| endpoint.initial_stream_window_size(0));
         let mut open: JoinSet<_> = (0..=ANONYMOUS_REQUESTS_MAX).map(|_| request(channel.clone())).collect();
         let refused = open.join_next().await.unwrap().unwrap();
         assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
@@ -298,7 +297,7 @@ async fn health_requests_are_bounded_per_connection() {
 #[tokio::test]
 async fn too_many_anonymous_errors_close_the_connection() {
     const BEYOND_BOUND: usize = 2_000;
-    let harness = Harness::start(1).await;
+    let harness = Harness::on_sockets(1).await;
     let health = HealthClient::new(harness.new_channel());
     let unknown = HealthCheckRequest { service: "nobody.Knows".to_owned() };
     let mut errors = 0;
@@ -314,7 +313,7 @@ async fn too_many_anonymous_errors_close_the_connection() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unfinished_health_requests_time_out_and_block_nobody() {
     // These ask for services, which health does not look at.
     const REQUEST: &[u8] = &[0, 0, 0, 0, 2, 0x3a, 0];
@@ -340,7 +339,7 @@ async fn unfinished_health_requests_time_out_and_block_nobody() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_say_which_field_is_wrong_and_when_to_come_back() {
     let harness = Harness::with_options(1, |options| {
         options.routing.park_timeout = std::time::Duration::from_millis(50);

@@ -1,16 +1,16 @@
 //! A gateway in this process, in front of a fake cluster, and clients for its ports.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_gateway::{Addresses, Gateway, Options};
+use evenkeel_gateway::{Addresses, Gateway, GatewayError, InProcess, Options, install_recorder};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{PutRequest, TopologyRequest, TopologyResponse};
-use http_body_util::{BodyExt, Full};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
+use futures::FutureExt;
+use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::Status;
@@ -18,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic_types::{ErrorInfo, StatusExt};
 
 use crate::fake_cluster::{BROKERS, FakeCluster};
+use crate::network::{self, Network};
 
 /// Long enough for anything that should happen, and short enough for a test that fails.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -27,7 +28,7 @@ pub struct Harness {
     pub addresses: Addresses,
     pub channel: Channel,
     stop: Option<oneshot::Sender<()>>,
-    running: JoinHandle<Result<(), evenkeel_gateway::GatewayError>>,
+    running: JoinHandle<Result<(), GatewayError>>,
 }
 
 impl Harness {
@@ -42,17 +43,34 @@ impl Harness {
 
     /// The same for a cluster that has been prepared.
     pub async fn in_front_of(cluster: FakeCluster, change: impl FnOnce(&mut Options)) -> Self {
-        let mut options = Options::default();
-        options.cluster.brokers.clone_from(&cluster.contacts);
-        (options.network.port, options.network.api_port, options.network.monitoring_port) = (0, 0, 0);
+        let mut options = options_for(&cluster);
         change(&mut options);
-        let gateway = Gateway::bind(options).await.unwrap();
+        let gateway = in_process(&options);
+        let (grpc, connections) = Network::Memory.listen().await;
+        let api = network::serve_http(gateway.api()).await;
+        let monitoring = network::serve_http(gateway.monitoring()).await;
+        let (stop, stopped) = oneshot::channel();
+        let running = tokio::spawn(gateway.serve_grpc(connections, stopped.map(drop)));
+        Self::connect(cluster, Addresses { grpc, api, monitoring }, stop, running).await
+    }
+
+    /// A gateway with its listeners and threads. It needs the real clock.
+    pub async fn on_sockets(partitions: u32) -> Self {
+        let cluster = FakeCluster::on(Network::Loopback, partitions).await;
+        let gateway = Gateway::bind(options_for(&cluster)).await.unwrap();
         let addresses = gateway.addresses();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(gateway.serve(async {
-            let _ = stopped.await;
-        }));
-        let channel = Endpoint::from_shared(format!("http://{}", addresses.grpc)).unwrap().connect_lazy();
+        let (stop, stopped) = oneshot::channel();
+        let running = tokio::spawn(gateway.serve(stopped.map(drop)));
+        Self::connect(cluster, addresses, stop, running).await
+    }
+
+    async fn connect(
+        cluster: FakeCluster,
+        addresses: Addresses,
+        stop: oneshot::Sender<()>,
+        running: JoinHandle<Result<(), GatewayError>>,
+    ) -> Self {
+        let channel = network::channel(addresses.grpc, |endpoint| endpoint);
         let harness = Self { cluster, addresses, channel, stop: Some(stop), running };
         harness
             .until_topology(|view| view.brokers.iter().filter(|b| b.reachable).count() == BROKERS as usize)
@@ -66,7 +84,12 @@ impl Harness {
 
     /// A separate connection.
     pub fn new_channel(&self) -> Channel {
-        Endpoint::from_shared(format!("http://{}", self.addresses.grpc)).unwrap().connect_lazy()
+        self.channel_with(|endpoint| endpoint)
+    }
+
+    /// A separate connection with other settings.
+    pub fn channel_with(&self, change: impl FnOnce(Endpoint) -> Endpoint) -> Channel {
+        network::channel(self.addresses.grpc, change)
     }
 
     pub async fn topology(&self) -> TopologyResponse {
@@ -91,6 +114,7 @@ impl Harness {
     }
 
     /// The value of a series in the process's metrics, to which all its tests add; 0 if there is none.
+    /// Only a gateway on sockets serves them.
     pub async fn metric(&self, series: &str) -> f64 {
         let response = http("GET", self.addresses.monitoring, "/metrics").await;
         let text = std::str::from_utf8(&response.body).unwrap();
@@ -110,6 +134,20 @@ impl Harness {
         self.stop.take().unwrap().send(()).unwrap();
         tokio::time::timeout(PATIENCE, &mut self.running).await.unwrap().unwrap().unwrap();
     }
+}
+
+pub fn options_for(cluster: &FakeCluster) -> Options {
+    let mut options = Options::default();
+    options.cluster.brokers.clone_from(&cluster.contacts);
+    (options.network.port, options.network.api_port, options.network.monitoring_port) = (0, 0, 0);
+    options
+}
+
+/// A gateway that reaches its brokers through memory.
+pub fn in_process(options: &Options) -> InProcess {
+    // If another test installed it midway, the shared gauges would see decrements without their increments.
+    install_recorder().unwrap();
+    InProcess::start(options, &network::dialer()).unwrap()
 }
 
 /// Returns once `holds` is true.
@@ -151,41 +189,33 @@ impl HttpAnswer {
     }
 }
 
-pub async fn http(method: &str, at: std::net::SocketAddr, path: &str) -> HttpAnswer {
+pub async fn http(method: &str, at: SocketAddr, path: &str) -> HttpAnswer {
     http_with(method, at, path, "").await
 }
 
-pub async fn http_with(method: &str, at: std::net::SocketAddr, path: &str, body: &'static str) -> HttpAnswer {
+pub async fn http_with(method: &str, at: SocketAddr, path: &str, body: &'static str) -> HttpAnswer {
     send(method, at, path, ("accept", "*/*"), body, || ()).await
 }
 
 /// Posts with an Idempotency-Key.
-pub async fn post_with_key(at: std::net::SocketAddr, path: &str, key: &str) -> HttpAnswer {
+pub async fn post_with_key(at: SocketAddr, path: &str, key: &str) -> HttpAnswer {
     send("POST", at, path, ("idempotency-key", key), "", || ()).await
 }
 
 /// Requests events, and does something between the first bytes of the response and the rest.
-pub async fn http_then(
-    method: &str,
-    at: std::net::SocketAddr,
-    path: &str,
-    then: impl FnOnce(),
-) -> HttpAnswer {
+pub async fn http_then(method: &str, at: SocketAddr, path: &str, then: impl FnOnce()) -> HttpAnswer {
     send(method, at, path, ("accept", "text/event-stream"), "", then).await
 }
 
 pub async fn send(
     method: &str,
-    at: std::net::SocketAddr,
+    at: SocketAddr,
     path: &str,
     header: (&str, &str),
     body: &'static str,
     then: impl FnOnce(),
 ) -> HttpAnswer {
-    let client = Client::builder(TokioExecutor::new()).build_http::<Full<Bytes>>();
-    let request = http::Request::builder().method(method).uri(format!("http://{at}{path}"));
-    let request = request.header(header.0, header.1);
-    let response = client.request(request.body(body.into()).unwrap()).await.unwrap();
+    let response = network::request(method, at, path, &[header], body).await;
     let (head, mut body) = response.into_parts();
     let first = body.frame().await.map(|frame| frame.unwrap().into_data().unwrap()).unwrap_or_default();
     then();

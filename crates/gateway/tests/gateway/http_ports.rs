@@ -27,7 +27,7 @@ fn taking_part(run: &serde_json::Value) -> Vec<&serde_json::Value> {
     run["partitions"].as_array().unwrap().iter().filter(|partition| !left_alone(partition)).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_balanced_cluster_is_left_alone() {
     let harness = Harness::start(3).await;
     assert_eq!(rebalance(&harness).await, ("noop".into(), None));
@@ -35,7 +35,7 @@ async fn a_balanced_cluster_is_left_alone() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_misplaced_leaders_move() {
     let harness = Harness::start(6).await;
     for (partition, leader) in [(2, 0), (3, 0), (5, 0)] {
@@ -66,7 +66,7 @@ async fn only_misplaced_leaders_move() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_second_request_reports_the_running_rebalance() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -84,7 +84,7 @@ async fn a_second_request_reports_the_running_rebalance() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_started_run_is_reported_even_if_it_cannot_be_read_back() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -98,7 +98,7 @@ async fn a_started_run_is_reported_even_if_it_cannot_be_read_back() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_priority_election_a_rebalance_is_refused_and_nothing_is_sent() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -114,7 +114,7 @@ async fn without_priority_election_a_rebalance_is_refused_and_nothing_is_sent() 
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dry_run_waits_for_followers_for_as_long_as_brokers_do() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -139,7 +139,7 @@ fn results(run: &serde_json::Value) -> Vec<&str> {
     taking_part(run).iter().map(|partition| partition["result"].as_str().unwrap_or("none")).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_partition_that_gets_no_leader_fails_the_run_but_not_the_others() {
     let harness = leaderless_and_misplaced().await;
     let settings = r#"{"leaderWaitTimeout": "PT0.05S"}"#;
@@ -150,7 +150,7 @@ async fn a_partition_that_gets_no_leader_fails_the_run_but_not_the_others() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_partition_that_is_electing_is_moved_once_it_has_a_leader() {
     let harness = leaderless_and_misplaced().await;
     let (_, location) = rebalance(&harness).await;
@@ -166,7 +166,7 @@ async fn a_partition_that_is_electing_is_moved_once_it_has_a_leader() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_that_waits_for_a_leader_can_be_cancelled() {
     let harness = leaderless_and_misplaced().await;
     let (_, location) = rebalance(&harness).await;
@@ -180,7 +180,7 @@ async fn a_run_that_waits_for_a_leader_can_be_cancelled() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_waits_briefly_for_a_restarted_broker() {
     let harness = Harness::start(3).await;
     harness.cluster.kill(1);
@@ -196,7 +196,7 @@ async fn a_run_waits_briefly_for_a_restarted_broker() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_run_waits_out_a_hung_preferred_leader() {
     let harness = Harness::start(3).await;
     harness.cluster.set_manner(1, Manner::Silent);
@@ -218,7 +218,7 @@ async fn a_run_waits_out_a_hung_preferred_leader() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_dies_during_a_transfer_is_no_response() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(3, Some(1));
@@ -235,7 +235,7 @@ async fn a_leader_that_dies_during_a_transfer_is_no_response() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_rebalance_works_while_a_broker_is_down() {
     let harness = Harness::start(3).await;
     harness.cluster.set_leader(2, Some(0));
@@ -260,7 +260,7 @@ async fn a_rebalance_works_while_a_broker_is_down() {
 
 #[tokio::test]
 async fn a_stopping_gateway_finishes_requests_in_flight() {
-    let harness = Harness::start(1).await;
+    let harness = Harness::on_sockets(1).await;
     harness.cluster.set_manner(0, Manner::Silent);
     let (mut records, request) = (harness.records(), put(&harness.key(1, 1), "a"));
     let waiting = tokio::spawn(async move { records.put(request).await });
@@ -286,7 +286,7 @@ async fn a_stopping_gateway_finishes_requests_in_flight() {
 
 #[tokio::test]
 async fn an_action_is_audited_even_if_the_client_disconnects() {
-    let harness = Harness::start(1).await;
+    let harness = Harness::on_sockets(1).await;
     harness.cluster.set_manner(0, Manner::Silent);
     let mut operator = TcpStream::connect(harness.addresses.api).await.unwrap();
     let pause = b"PUT /ESCManager/internal/ownership/pause HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -303,7 +303,7 @@ async fn an_action_is_audited_even_if_the_client_disconnects() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_action_is_audited_once_after_an_unknown_outcome() {
     let harness = Harness::start(1).await;
     harness.cluster.set_manner(0, Manner::ApplyAndDoubt);
@@ -319,7 +319,7 @@ async fn an_action_is_audited_once_after_an_unknown_outcome() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_topology_has_zeebes_rest_shape() {
     let harness = Harness::start(1).await;
     let response = http("GET", harness.addresses.api, "/v2/topology").await;
@@ -338,7 +338,7 @@ async fn the_topology_has_zeebes_rest_shape() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_routes_get_a_problem_document() {
     let harness = Harness::start(1).await;
     let table = [
@@ -358,7 +358,7 @@ async fn unknown_routes_get_a_problem_document() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn problems_carry_the_facts_that_clients_need() {
     let harness = Harness::start(3).await;
     let api = harness.addresses.api;
@@ -384,7 +384,7 @@ fn resolved<'a>(document: &'a serde_json::Value, value: &'a serde_json::Value) -
     value["$ref"].as_str().map_or(value, |target| document.pointer(target.trim_start_matches('#')).unwrap())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn error_responses_match_the_openapi_document() {
     let harness = Harness::start(1).await;
     let document = http("GET", harness.addresses.api, "/openapi.json").await.json();
@@ -430,7 +430,7 @@ async fn metrics_show_roles_requests_and_rebalances_with_buckets() {
         "evenkeel_gateway_request_seconds_count{method=\"Put\"}",
         "evenkeel_rebalance_runs_total{result=\"noop\"}",
     ];
-    let harness = Harness::start(1).await;
+    let harness = Harness::on_sockets(1).await;
     let counted = async || futures::future::join_all(COUNTERS.map(|series| harness.metric(series))).await;
     let before = counted().await;
     harness.records().put(put(&harness.key(1, 1), "a")).await.unwrap();
@@ -466,7 +466,7 @@ async fn metrics_show_roles_requests_and_rebalances_with_buckets() {
 
 #[tokio::test]
 async fn health_follows_the_brokers() {
-    let harness = Harness::start(1).await;
+    let harness = Harness::on_sockets(1).await;
     let endpoints = ["", "/liveness", "/readiness", "/startup"];
     for endpoint in endpoints {
         let response =
@@ -527,7 +527,7 @@ async fn a_taken_port_is_named_with_its_remedy() {
     assert!(error.ends_with("stop the process that holds the port or choose another one"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pausing_exporters_names_the_unreachable_brokers() {
     let harness = Harness::start(3).await;
     for (word, paused) in [("pause", true), ("resume", false)] {

@@ -1,4 +1,7 @@
-//! The whole gateway over real sockets, in front of brokers that misbehave on demand.
+//! The whole gateway, in front of brokers that misbehave on demand.
+//!
+//! Tests run on paused time, over connections in memory. That clock advances only while every task waits, so a
+//! loop that polls must sleep: use `until`. Tests of listeners use `Harness::on_sockets` and the real clock.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop")]
 
@@ -15,6 +18,7 @@ mod following;
 mod grpc_tools;
 mod harness;
 mod http_ports;
+mod network;
 mod reading;
 mod rights;
 mod run_ownership;

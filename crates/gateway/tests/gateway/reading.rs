@@ -10,7 +10,7 @@ use http_body_util::Full;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::harness::{Harness, PATIENCE, error_info, http, put, until};
@@ -19,7 +19,7 @@ fn get(key: &Bytes, consistency: Consistency) -> GetRequest {
     GetRequest { key: key.clone(), consistency: consistency.into() }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reads_find_records_and_report_missing_ones() {
     let harness = Harness::start(3).await;
     let mut records = harness.records();
@@ -34,7 +34,7 @@ async fn reads_find_records_and_report_missing_ones() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stale_reads_spread_over_replicas_and_others_go_to_the_leader() {
     const READS: u64 = 300;
     let harness = Harness::start(1).await;
@@ -58,7 +58,7 @@ async fn stale_reads_spread_over_replicas_and_others_go_to_the_leader() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn while_no_stream_of_gets_is_open_records_are_read_by_calls() {
     let harness = Harness::start(3).await;
     let key = harness.key(2, 3);
@@ -71,7 +71,7 @@ async fn while_no_stream_of_gets_is_open_records_are_read_by_calls() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_beyond_what_this_gateway_lets_in_is_read_all_the_same() {
     const VALUE_BYTES: usize = 20 << 20;
     let harness = Harness::start(1).await;
@@ -87,9 +87,9 @@ async fn a_record_beyond_what_this_gateway_lets_in_is_read_all_the_same() {
 async fn leave_unread(harness: &Harness, request: &GetRequest) -> (Channel, Vec<http::Response<Body>>) {
     let message = request.encode_to_vec();
     let message = Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
-    let gateway = Endpoint::from_shared(format!("http://{}", harness.addresses.grpc)).unwrap();
-    let narrow = gateway.initial_stream_window_size(1 << 10).initial_connection_window_size(1 << 16);
-    let mut narrow = narrow.connect_lazy();
+    let mut narrow = harness.channel_with(|endpoint| {
+        endpoint.initial_stream_window_size(1 << 10).initial_connection_window_size(1 << 16)
+    });
     let mut unread = Vec::new();
     loop {
         let request = http::Request::post("/evenkeel.v1.Records/Get")
@@ -106,7 +106,7 @@ async fn leave_unread(harness: &Harness, request: &GetRequest) -> (Channel, Vec<
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unread_large_responses_are_bounded_per_connection() {
     const PARTITIONS: u32 = 100;
     const LARGE_BYTES: usize = 16 << 20;
@@ -144,7 +144,7 @@ async fn unread_large_responses_are_bounded_per_connection() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_page_of_all_partitions_takes_little_more_from_them_than_it_holds() {
     const PARTITIONS: u32 = 100;
     const PAGE_RECORDS: u64 = 100;
@@ -161,7 +161,7 @@ async fn a_page_of_all_partitions_takes_little_more_from_them_than_it_holds() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_page_of_large_records_takes_from_most_partitions_only_what_can_get_into_it() {
     const PARTITIONS: u32 = 40;
     let harness = Harness::start(PARTITIONS).await;
@@ -184,7 +184,7 @@ async fn a_page_of_large_records_takes_from_most_partitions_only_what_can_get_in
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_waits_for_the_next_leader_and_a_stale_one_does_not() {
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -203,7 +203,7 @@ async fn a_read_waits_for_the_next_leader_and_a_stale_one_does_not() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_without_a_leader_ends_at_its_deadline() {
     let harness = Harness::with_options(1, |o| o.routing.park_timeout = Duration::from_millis(100)).await;
     harness.cluster.set_leader(1, None);
@@ -214,7 +214,7 @@ async fn a_read_without_a_leader_ends_at_its_deadline() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn listing_pages_through_all_partitions_in_key_order() {
     let harness = Harness::start(3).await;
     let mut records = harness.records();
@@ -260,7 +260,7 @@ async fn listing_pages_through_all_partitions_in_key_order() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn existing_zeebe_clients_read_the_topology() {
     let harness = Harness::start(4).await;
     let mut client = GatewayClient::new(harness.channel.clone());

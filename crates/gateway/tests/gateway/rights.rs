@@ -3,8 +3,6 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use evenkeel_gateway::{InProcess, Options};
-use evenkeel_protocol::Dialer;
 use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v2::records_server::Records as _;
@@ -13,22 +11,21 @@ use tonic::codegen::Service;
 use tonic::{Code, Request};
 
 use crate::fake_cluster::FakeCluster;
-use crate::harness::{error_info, put};
+use crate::harness::{error_info, in_process, options_for, put};
 
 fn empty<T: Default>() -> Request<T> {
     Request::new(T::default())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_without_a_caller_is_refused_unless_authentication_is_off() {
     let cluster = FakeCluster::start(1).await;
-    let mut options = Options::default();
-    options.cluster.brokers.clone_from(&cluster.contacts);
-    let open = InProcess::start(&options, &Dialer::network()).unwrap();
+    let mut options = options_for(&cluster);
+    let open = in_process(&options);
     let tokens = format!("{}/tokens-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     std::fs::write(&tokens, format!("app write {}\n", hashed("token-of-app"))).unwrap();
     options.auth.tokens_file = tokens.as_str().into();
-    let guarded = InProcess::start(&options, &Dialer::network()).unwrap();
+    let guarded = in_process(&options);
     std::fs::remove_file(tokens).unwrap();
 
     let write = || Request::new(put(&"k".into(), "v"));

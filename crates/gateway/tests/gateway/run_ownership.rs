@@ -3,14 +3,14 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
-use evenkeel_gateway::{InProcess, Options};
-use evenkeel_protocol::Dialer;
+use evenkeel_gateway::InProcess;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde_json::{Value, json};
 use tonic::codegen::Service;
 
 use crate::fake_cluster::FakeCluster;
-use crate::harness::{Harness, finished_run, http, post_with_key, until};
+use crate::harness::{Harness, finished_run, http, options_for, post_with_key, until};
+use crate::network;
 
 const RUNS: &str = "/cluster/v2/rebalance";
 const ACTIVE: &str = "rebalance/active";
@@ -23,7 +23,7 @@ async fn unbalanced() -> Harness {
     harness
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stale_owner_cannot_touch_the_next_run() {
     let harness = unbalanced().await;
     http("POST", harness.addresses.api, RUNS).await;
@@ -47,7 +47,7 @@ async fn a_stale_owner_cannot_touch_the_next_run() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stale_takeover_cannot_touch_the_next_run() {
     let harness = unbalanced().await;
     harness.cluster.overtake_anew(&[
@@ -65,7 +65,7 @@ async fn a_stale_takeover_cannot_touch_the_next_run() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_owner_sends_heartbeats_while_loading() {
     const PLAN: &str = "rebalance/plan/00000000000000000001/";
     let harness = unbalanced().await;
@@ -84,7 +84,7 @@ async fn a_new_owner_sends_heartbeats_while_loading() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unreadable_run_can_be_cancelled() {
     let harness = unbalanced().await;
     harness.cluster.put(0, "rebalance/head/00000000000000000007", r#"{"written": "by a newer version"}"#);
@@ -98,7 +98,7 @@ async fn an_unreadable_run_can_be_cancelled() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unreadable_run_is_skipped_and_pruned() {
     let harness = Harness::start(3).await;
     let api = harness.addresses.api;
@@ -131,7 +131,7 @@ async fn an_unreadable_run_is_skipped_and_pruned() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_run_id_is_returned_even_if_reads_fail() {
     let harness = unbalanced().await;
     harness.cluster.take_no_write_after(ACTIVE);
@@ -144,7 +144,7 @@ async fn the_run_id_is_returned_even_if_reads_fail() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_idempotency_key_outlives_its_run() {
     let harness = Harness::start(3).await;
     http("POST", harness.addresses.api, RUNS).await;
@@ -172,7 +172,7 @@ async fn no_idempotency_key_outlives_its_run() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_noop_run_is_corrected_after_storing() {
     let harness = Harness::start(3).await;
     harness.cluster.take_no_write_after("rebalance/last-id");
@@ -191,7 +191,7 @@ async fn a_noop_run_is_corrected_after_storing() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_repeated_request_gets_its_own_run() {
     let harness = unbalanced().await;
     let api = harness.addresses.api;
@@ -213,7 +213,7 @@ async fn a_repeated_request_gets_its_own_run() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_wrong_clock_prunes_no_recent_key() {
     let harness = Harness::start(3).await;
     let at_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2 * 86_400;
@@ -233,7 +233,7 @@ async fn a_wrong_clock_prunes_no_recent_key() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn metrics_follow_runs_of_any_owner() {
     // Other tests of this process have runs of their own.
     let recorder = PrometheusBuilder::new().build_recorder();
@@ -242,9 +242,7 @@ async fn metrics_follow_runs_of_any_owner() {
     let (active, none) = ("evenkeel_rebalance_active 1", "evenkeel_rebalance_active 0");
     let cluster = FakeCluster::start(3).await;
     cluster.set_leader(2, Some(0));
-    let mut options = Options::default();
-    options.cluster.brokers.clone_from(&cluster.contacts);
-    let gateway = InProcess::start(&options, &Dialer::network()).unwrap();
+    let gateway = InProcess::start(&options_for(&cluster), &network::dialer()).unwrap();
     let heard = |node: u32| shows(&format!("evenkeel_broker_reachable{{broker=\"{node}\"}} 1"));
     until("all brokers to be heard", async || (0..3).all(heard)).await;
     until("no run to be shown", async || shows(none)).await;

@@ -13,7 +13,7 @@ use evenkeel_protocol::v1::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use crate::fake_cluster::Manner;
@@ -83,7 +83,7 @@ fn versions(result: &WriteResult) -> Vec<u64> {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn streamed_writes_get_results_by_tag() {
     let harness = Harness::start(3).await;
     let mut writes = Writes::open(&harness).await;
@@ -119,7 +119,7 @@ async fn streamed_writes_get_results_by_tag() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_that_cannot_be_has_its_own_error_and_the_stream_goes_on() {
     let harness = Harness::with_options(2, |o| o.limits.value_bytes_max = 8).await;
     let mut writes = Writes::open(&harness).await;
@@ -167,7 +167,7 @@ async fn a_write_that_cannot_be_has_its_own_error_and_the_stream_goes_on() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn streamed_writes_with_lost_responses_apply_once() {
     const WRITES: u64 = 300;
     for manner in [Manner::ApplyAndBreak, Manner::ApplyAndDoubt, Manner::Silent] {
@@ -189,7 +189,7 @@ async fn streamed_writes_with_lost_responses_apply_once() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_parked_while_their_partition_has_no_leader_go_to_the_next_and_hold_up_no_others() {
     let harness = Harness::start(2).await;
     harness.cluster.set_leader(1, None);
@@ -203,7 +203,7 @@ async fn writes_parked_while_their_partition_has_no_leader_go_to_the_next_and_ho
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_sent_again_on_another_stream_is_applied_once() {
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -225,7 +225,7 @@ async fn a_write_sent_again_on_another_stream_is_applied_once() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_stream_is_not_read() {
     const WRITES: usize = 3 * STREAM_WRITES_MAX;
     let harness = Harness::with_options(1, |o| {
@@ -269,7 +269,7 @@ async fn a_full_stream_is_not_read() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_stream_blocks_neither_calls_nor_other_streams() {
     const WRITES_MAX: u64 = 8;
     const WRITES: u64 = 100;
@@ -292,7 +292,7 @@ async fn a_full_stream_blocks_neither_calls_nor_other_streams() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_blocked_stream_resumes_when_others_finish() {
     let harness = Harness::with_options(3, |o| {
         o.routing.in_flight_max = 2;
@@ -324,7 +324,7 @@ async fn a_blocked_stream_resumes_when_others_finish() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn streams_that_are_not_read_hold_up_nothing_else_on_their_connection() {
     const STREAMS: usize = 40;
     let harness = Harness::with_options(2, |o| {
@@ -354,7 +354,7 @@ async fn streams_that_are_not_read_hold_up_nothing_else_on_their_connection() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unread_stream_is_dropped_and_frees_its_budget() {
     const WRITES_MAX: u64 = 10;
     // Less than its share if there are two streams, so it is not held back.
@@ -367,9 +367,8 @@ async fn an_unread_stream_is_dropped_and_frees_its_budget() {
     .await;
     harness.cluster.set_manner(0, Manner::Silent);
     let silent = harness.key(1, 1);
-    let gateway = Endpoint::from_shared(format!("http://{}", harness.addresses.grpc)).unwrap();
     // Less than one response needs.
-    let channel = gateway.initial_stream_window_size(64).connect_lazy();
+    let channel = harness.channel_with(|endpoint| endpoint.initial_stream_window_size(64));
     let mut writes = Writes::open_by(RecordsClient::new(channel)).await;
     writes.send((0..HELD).map(|tag| write(tag, vec![put(&silent, "a")])).collect()).await;
     until("its writes to arrive", async || harness.cluster.received().len() as u64 == HELD).await;
@@ -393,7 +392,7 @@ async fn an_unread_stream_is_dropped_and_frees_its_budget() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_of_too_many_writes_ends_the_stream() {
     let harness = Harness::start(1).await;
     let mut writes = Writes::open(&harness).await;
@@ -404,7 +403,7 @@ async fn a_message_of_too_many_writes_ends_the_stream() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn write_streams_are_bounded_and_finish_on_shutdown() {
     const STREAMS_MAX: usize = 1_024;
     let harness = Harness::start(1).await;

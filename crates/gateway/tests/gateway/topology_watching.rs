@@ -6,7 +6,7 @@ use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{Epoch, LeaderChanged, TopologyEvent, TopologyResponse, WatchTopologyRequest};
 use tonic::{Code, Streaming};
 
-use crate::harness::{Harness, PATIENCE, error_info};
+use crate::harness::{Harness, PATIENCE, error_info, until};
 
 async fn watch(harness: &Harness) -> Streaming<TopologyEvent> {
     let mut cluster = ClusterClient::new(harness.new_channel());
@@ -25,7 +25,7 @@ async fn first_snapshot(events: &mut Streaming<TopologyEvent>) -> TopologyRespon
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_sends_a_snapshot_then_leader_changes() {
     let harness = Harness::start(3).await;
     let mut events = watch(&harness).await;
@@ -50,7 +50,7 @@ async fn a_watch_sends_a_snapshot_then_leader_changes() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dead_broker_and_its_lost_leaders_are_reported() {
     let harness = Harness::start(2).await;
     let mut events = watch(&harness).await;
@@ -70,7 +70,7 @@ async fn a_dead_broker_and_its_lost_leaders_are_reported() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn topology_watches_hold_a_permit_while_open() {
     let harness = Harness::with_options(1, |o| o.limits.watchers_max = 1).await;
     let mut events = watch(&harness).await;
@@ -79,16 +79,12 @@ async fn topology_watches_hold_a_permit_while_open() {
     let status = cluster.watch_topology(WatchTopologyRequest {}).await.unwrap_err();
     assert_eq!((status.code(), &*error_info(&status).reason), (Code::ResourceExhausted, "TOO_MANY_WATCHERS"));
     drop(events);
-    let admitted = async {
-        while cluster.watch_topology(WatchTopologyRequest {}).await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, admitted).await.unwrap();
+    until("a free permit", async || cluster.clone().watch_topology(WatchTopologyRequest {}).await.is_ok())
+        .await;
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stopping_gateway_ends_topology_watches_so_that_clients_go_elsewhere() {
     let harness = Harness::start(1).await;
     let mut events = watch(&harness).await;

@@ -12,7 +12,7 @@ async fn verified(harness: &Harness, hashes: [Option<u64>; 3]) -> Value {
     serde_json::from_str(std::str::from_utf8(&response.body).unwrap().lines().last().unwrap()).unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_replica_that_a_majority_outvotes_is_quarantined() {
     let harness = Harness::start(1).await;
     let disputed = verified(&harness, [Some(1), Some(2), None]).await;

@@ -6,7 +6,7 @@ use evenkeel_protocol::v1::{PartitionPosition, PutRequest, WatchRequest, WatchRe
 use tonic::{Code, Streaming};
 
 use crate::fake_cluster::Manner;
-use crate::harness::{Harness, PATIENCE, error_info, http_then, put};
+use crate::harness::{Harness, PATIENCE, error_info, http_then, put, until};
 
 async fn next(changes: &mut Streaming<WatchResponse>) -> WatchResponse {
     tokio::time::timeout(PATIENCE, changes.message()).await.unwrap().unwrap().unwrap()
@@ -26,7 +26,7 @@ async fn take(changes: &mut Streaming<WatchResponse>, count: usize) -> Vec<(u32,
     taken
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_goes_on_at_the_next_leader_without_gap_or_duplicate() {
     let harness = Harness::start(1).await;
     let mut records = harness.records();
@@ -57,7 +57,7 @@ async fn a_watch_goes_on_at_the_next_leader_without_gap_or_duplicate() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_ends_rather_than_seem_quiet_if_only_this_gateway_does_not_reach_the_leader() {
     let harness = Harness::start(2).await;
     let request = WatchRequest { partition_ids: vec![2], ..WatchRequest::default() };
@@ -72,7 +72,7 @@ async fn a_watch_ends_rather_than_seem_quiet_if_only_this_gateway_does_not_reach
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_http_watch_marks_partitions_that_have_not_begun() {
     let harness = Harness::start(2).await;
     harness.cluster.set_manner(harness.cluster.leader(2).unwrap(), Manner::Silent);
@@ -87,7 +87,7 @@ async fn an_http_watch_marks_partitions_that_have_not_begun() {
     assert!(received.contains("watching") && received.contains("id: 1:0,2:?\n"), "{received}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_resumes_from_a_position_filters_by_prefix_and_covers_all_partitions() {
     let harness = Harness::start(2).await;
     let mut records = harness.records();
@@ -113,7 +113,7 @@ async fn a_watch_resumes_from_a_position_filters_by_prefix_and_covers_all_partit
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_large_change_is_fetched_from_its_announced_position() {
     const VALUE_BYTES: usize = 1 << 20;
     let harness = Harness::start(1).await;
@@ -147,7 +147,7 @@ async fn a_large_change_is_fetched_from_its_announced_position() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_from_before_what_is_kept_names_the_first_available_position() {
     let harness = Harness::start(1).await;
     let mut records = harness.records();
@@ -164,7 +164,7 @@ async fn a_watch_from_before_what_is_kept_names_the_first_available_position() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watches_hold_a_permit_while_open() {
     let harness = Harness::with_options(1, |o| o.limits.watchers_max = 1).await;
     let mut records = harness.records();
@@ -173,18 +173,13 @@ async fn watches_hold_a_permit_while_open() {
     let status = records.watch(WatchRequest::default()).await.unwrap_err();
     assert_eq!(error_info(&status).reason, "TOO_MANY_WATCHERS");
     drop(changes);
-    let admitted = async {
-        while records.watch(WatchRequest::default()).await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, admitted).await.unwrap();
+    until("a free permit", async || harness.records().watch(WatchRequest::default()).await.is_ok()).await;
     let unknown = WatchRequest { partition_ids: vec![9], ..WatchRequest::default() };
     assert!(records.watch(unknown).await.is_err());
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stopping_gateway_ends_watches_so_that_clients_resume_elsewhere() {
     let harness = Harness::start(1).await;
     let mut changes = harness.records().watch(WatchRequest::default()).await.unwrap().into_inner();
@@ -195,7 +190,7 @@ async fn a_stopping_gateway_ends_watches_so_that_clients_resume_elsewhere() {
     tokio::time::timeout(PATIENCE, stopping).await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watchers_that_do_not_read_hold_nobody_back() {
     const WATCHERS: usize = 8;
     let harness = Harness::start(1).await;

@@ -32,7 +32,7 @@ fn distinct_ids(harness: &Harness) -> Vec<(u64, u64)> {
     ids
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_return_version_and_position() {
     let harness = Harness::start(3).await;
     let mut records = harness.records();
@@ -53,7 +53,7 @@ async fn writes_return_version_and_position() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_parked_while_its_partition_has_no_leader_goes_to_the_next_one() {
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -70,7 +70,7 @@ async fn a_write_parked_while_its_partition_has_no_leader_goes_to_the_next_one()
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_with_a_lost_response_applies_once() {
     for manner in [Manner::ApplyAndBreak, Manner::ApplyAndDoubt, Manner::Silent] {
         let harness = Harness::start(1).await;
@@ -90,7 +90,7 @@ async fn a_write_with_a_lost_response_applies_once() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_hint_is_followed_before_the_topology_shows_it() {
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -102,7 +102,7 @@ async fn a_hint_is_followed_before_the_topology_shows_it() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn brokers_that_point_at_each_other_cannot_make_a_request_spin() {
     let harness = Harness::with_options(1, |o| o.routing.park_timeout = Duration::from_millis(300)).await;
     let key = harness.key(1, 1);
@@ -126,7 +126,7 @@ async fn brokers_that_point_at_each_other_cannot_make_a_request_spin() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn at_the_deadline_a_write_that_may_have_been_applied_says_so_and_gives_its_id() {
     // Not the caller's own deadline: the client would give up then, and a response that comes late would be
     // lost.
@@ -147,7 +147,7 @@ async fn at_the_deadline_a_write_that_may_have_been_applied_says_so_and_gives_it
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_an_overloaded_leader_refuses_goes_back_to_its_client_at_once() {
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -162,7 +162,7 @@ async fn what_an_overloaded_leader_refuses_goes_back_to_its_client_at_once() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn parked_bytes_are_bounded() {
     let harness = Harness::with_options(1, |o| o.routing.parked_bytes_max = 300).await;
     let key = harness.key(1, 1);
@@ -192,7 +192,7 @@ async fn parked_bytes_are_bounded() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_in_flight_are_bounded() {
     let harness = Harness::with_options(1, |o| o.routing.in_flight_max = 1).await;
     let key = harness.key(1, 1);
@@ -206,7 +206,7 @@ async fn requests_in_flight_are_bounded() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leaderless_partition_does_not_starve_others() {
     const REQUESTS_MAX: usize = 8;
     let harness = Harness::with_options(2, |o| o.routing.in_flight_max = REQUESTS_MAX as i64).await;
@@ -230,7 +230,7 @@ async fn a_leaderless_partition_does_not_starve_others() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unfinished_requests_hold_no_permit() {
     const REQUESTS_MAX: i64 = 8;
     let harness = Harness::with_options(1, |o| o.routing.in_flight_max = REQUESTS_MAX).await;
@@ -251,7 +251,7 @@ async fn unfinished_requests_hold_no_permit() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_incomplete_request_id_is_refused() {
     let harness = Harness::start(1).await;
     let mut records = harness.records();
@@ -276,7 +276,7 @@ async fn an_incomplete_request_id_is_refused() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn preconditions_and_client_request_ids_pass_through() {
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -300,7 +300,7 @@ async fn preconditions_and_client_request_ids_pass_through() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_beyond_a_limit_are_refused_before_anything_is_sent() {
     let harness = Harness::start(2).await;
     let mut records = harness.records();
@@ -340,7 +340,7 @@ async fn requests_beyond_a_limit_are_refused_before_anything_is_sent() {
     harness.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_is_one_write_with_a_result_for_each_operation() {
     let harness = Harness::start(2).await;
     let key = harness.key(2, 2);
@@ -355,11 +355,12 @@ async fn a_batch_is_one_write_with_a_result_for_each_operation() {
     harness.stop().await;
 }
 
+/// On real time: the writers never rest, so paused time would not advance.
 #[tokio::test]
 async fn many_concurrent_writes_survive_leader_changes_without_an_error_or_a_double_apply() {
     const WRITERS: u64 = 16;
     const ROUNDS: u64 = 100;
-    let harness = Harness::start(3).await;
+    let harness = Harness::on_sockets(3).await;
     let enough = CancellationToken::new();
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
