@@ -284,50 +284,6 @@ async fn a_dry_run_matches_the_run_until_the_topology_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_malformed_request_starts_nothing() {
-    let cluster = Cluster::start_balanced(spec(3)).await;
-    cluster.give(1, 1).await;
-    let before = cluster.topology().await;
-    let api = cluster.rebalance_api(0);
-    let table = [
-        ("", r#"{"replicationLagTreshold": 1}"#, "replicationLagTreshold"),
-        ("", r#"{"replicationLagThreshold": -1}"#, "replicationLagThreshold"),
-        ("", r#"{"replicationLagThreshold": "8 miles"}"#, "replicationLagThreshold"),
-        ("", r#"{"replicationTimeout": "soon"}"#, "replicationTimeout"),
-        ("", r#"{"leaderWaitTimeout": 10}"#, "leaderWaitTimeout"),
-        ("", r#"{"pauseBudget": "PT"}"#, "pauseBudget"),
-        ("", r#"{"maxTransferAttempts": 101}"#, "maxTransferAttempts"),
-        ("", r#"{"maxConcurrent": 0}"#, "maxConcurrent"),
-        ("", r#"{"policy": "fair"}"#, "policy"),
-        ("", r#"{"partitions": [2, 4]}"#, "partition 4"),
-        ("", r#"{"partitions": [0]}"#, "partition 0"),
-        ("", r#"{"partitions": ["one"]}"#, "partitions"),
-        ("", r#"{"targets": {"4": 1}}"#, "partition 4"),
-        ("", r#"{"targets": {"1": 7}}"#, "broker 7"),
-        ("", r#"{"targets": {"1": "seven"}}"#, "targets"),
-        ("", r#"["policy"]"#, "object"),
-        ("", "{", "body"),
-        ("?dryRun=maybe", "", "dryRun"),
-        ("?dryRun=true", r#"{"policy": "fair"}"#, "policy"),
-        ("?dryRun=true", r#"{"partitions": [4]}"#, "partition 4"),
-    ];
-    for (query, body, named) in table {
-        let response = api.post_as(query, &[JSON], body).await;
-        let reported = problem(&response, 400);
-        assert!(reported["detail"].as_str().unwrap().contains(named), "{query} {body}: {reported}");
-    }
-    let long = "k".repeat(257);
-    for key in ["", &long] {
-        let reported = problem(&api.post_as("", &[("idempotency-key", key)], "").await, 400);
-        assert!(reported["detail"].as_str().unwrap().contains("Idempotency-Key"), "{reported}");
-    }
-    let balance = api.balance().await;
-    assert_eq!((&balance["state"], &balance["runningRebalance"]), (&json!("UNBALANCED"), &json!(null)));
-    assert!(api.history().await.is_empty(), "nothing was started");
-    assert_eq!(terms(&cluster.topology().await), terms(&before));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_second_run_is_refused_while_one_is_active() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;

@@ -22,6 +22,7 @@ mod network;
 mod reading;
 mod rights;
 mod run_ownership;
+mod run_requests;
 mod streaming;
 mod topology_watching;
 mod verifying;
