@@ -2,7 +2,7 @@
 //! docs/operations/restarts.md#upgrade.
 //!
 //! The test needs a binary of that release, so `cargo test --workspace` leaves it out.
-//! `.ci/campaign upgrade` builds those of 0.1.0 and 0.3.0, and runs for each:
+//! `.ci/campaign upgrade` builds one of each release, and runs for each:
 //!
 //! ```sh
 //! EVENKEEL_OLD_BINARY=PATH cargo test --test upgrade -- --nocapture
@@ -64,7 +64,7 @@ static OLD: LazyLock<Old> = LazyLock::new(|| {
     let output = output.unwrap_or_else(|error| panic!("{}: {error}; {remedy}", binary.display()));
     let release = String::from_utf8_lossy(&output.stdout).trim().trim_start_matches("evenkeel ").to_owned();
     let version = release.parse().expect(&remedy);
-    assert!(version < ClusterVersion::NEWEST, "{remedy}");
+    assert_ne!(release, env!("CARGO_PKG_VERSION"), "{remedy}");
     Old { binary, release, version }
 });
 
@@ -260,21 +260,28 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     upgrade.roll_brokers(&BROKERS[..2], Release::New).await;
     assert_eq!(upgrade.wait_for_version(OLD.version).await, uuid, "one broker still holds the version back");
     let (client, ttl) = (upgrade.cluster.client_of(0), Duration::from_secs(3_600));
-    assert_eq!(
-        client.put_with_ttl("a/1", "", ttl).await.unwrap_err().refusal().unwrap().reason,
-        "CLUSTER_VERSION_TOO_LOW"
-    );
+    let knew_ttls = OLD.version >= ClusterVersion::V0_4;
+    match client.put_with_ttl("a/1", "", ttl).await {
+        Ok(_) => assert!(knew_ttls),
+        Err(error) => {
+            assert!(!knew_ttls && error.refusal().unwrap().reason == "CLUSTER_VERSION_TOO_LOW", "{error}")
+        }
+    }
     upgrade.roll_brokers(&BROKERS[2..], Release::New).await;
     assert_eq!(upgrade.wait_for_version(ClusterVersion::NEWEST).await, uuid);
     upgrade.cluster.wait_for_map("the imported layout", |map| map.brokers.len() == BROKERS.len()).await;
 
     client.put_with_ttl("a/1", "", ttl).await.unwrap();
-    assert!(upgrade.cluster.client_of(OLD_GATEWAY).put_with_ttl("a/2", "", ttl).await.is_err());
-    let gateway = format!("--gateway=127.0.0.1:{}", upgrade.cluster.ports.gateways[0][0]);
-    let file = upgrade.cluster.config_file(0).with_extension("jsonl");
-    let backup = Command::new(&OLD.binary).args(["backup", &gateway]).arg(&file).output().unwrap();
-    assert!(!file.exists() && String::from_utf8_lossy(&backup.stderr).contains("TTLs"), "{backup:?}");
-    upgrade.assert_no_way_back(2).await;
+    if !knew_ttls {
+        assert!(upgrade.cluster.client_of(OLD_GATEWAY).put_with_ttl("a/2", "", ttl).await.is_err());
+        let gateway = format!("--gateway=127.0.0.1:{}", upgrade.cluster.ports.gateways[0][0]);
+        let file = upgrade.cluster.config_file(0).with_extension("jsonl");
+        let backup = Command::new(&OLD.binary).args(["backup", &gateway]).arg(&file).output().unwrap();
+        assert!(!file.exists() && String::from_utf8_lossy(&backup.stderr).contains("TTLs"), "{backup:?}");
+    }
+    if OLD.version < ClusterVersion::NEWEST {
+        upgrade.assert_no_way_back(2).await;
+    }
     for command in ["rebalance", "verify", "health"] {
         upgrade.command(&[command]).await;
     }

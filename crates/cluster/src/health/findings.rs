@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use evenkeel_api::health::{Finding, FindingKind, State};
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Broker, Disagreement, TopologyResponse};
+use evenkeel_protocol::{ClusterVersion, NodeId};
 
 use crate::advice::{Goal, Situation};
 use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
@@ -20,9 +20,13 @@ pub fn identity(topology: &TopologyResponse) -> Option<String> {
 /// Brokers that hold the cluster version below what their release supports.
 pub fn held_back(topology: &TopologyResponse) -> Option<Finding> {
     let holds = |broker: &&Broker| {
+        // A release without new formats brings no cluster version.
+        let supported = broker.version.parse().map(|release| ClusterVersion::NEWEST.min(release));
         broker.cluster_version_max == topology.cluster_version
-            && !broker.cluster_version_max.is_empty()
-            && !broker.version.starts_with(&format!("{}.", broker.cluster_version_max))
+            && broker
+                .cluster_version_max
+                .parse()
+                .is_ok_and(|max: ClusterVersion| supported.is_ok_and(|own| max < own))
     };
     let nodes: Vec<u64> = topology.brokers.iter().filter(holds).map(|broker| broker.node_id).collect();
     (!nodes.is_empty()).then(|| Finding {
@@ -150,5 +154,8 @@ mod tests {
             held_back(&topology(brokers)).unwrap().what,
             "the cluster version is held at 0.1 by broker 1"
         );
+        let newest = ClusterVersion::NEWEST.to_string();
+        let current = topology(vec![broker(0, env!("CARGO_PKG_VERSION"), &newest)]);
+        assert_eq!(held_back(&TopologyResponse { cluster_version: newest, ..current }), None);
     }
 }
