@@ -36,6 +36,7 @@ impl ClockCredit {
             .highest_reached(|node| self.0.get(&node).map_or(0, |(_, credit)| *credit))
             .unwrap_or(0)
             .max(0);
+        assert!(spent <= CREDIT_MS_MAX, "a longer tick could expire a record early");
         self.0.values_mut().for_each(|(_, credit)| *credit -= spent);
         spent.unsigned_abs()
     }

@@ -27,6 +27,16 @@ pub struct Round {
     pub readings: Readings,
 }
 
+/// Why ticks stopped during a leadership. The next round starts them again.
+#[derive(Debug, thiserror::Error)]
+enum TickError {
+    #[error("deadlines cannot be read: {0}")]
+    Storage(#[from] std::io::Error),
+    /// Usual while the leader changes.
+    #[error("a tick was not applied: {0:?}")]
+    NotApplied(Option<Box<WriteResponse>>),
+}
+
 pub struct Ticks {
     replica: Arc<Replica>,
     free_space: FreeSpace,
@@ -42,17 +52,24 @@ impl Ticks {
 
     /// Returns when the leadership ends, no record has a TTL, or a tick has failed.
     pub async fn run(mut self, rounds: watch::Receiver<Arc<Round>>) -> PartitionId {
+        let partition = self.replica.partition();
         if let Some(scope) = self.replica.leader_scope() {
             tokio::select! {
                 () = scope.ended() => {}
-                _ = Box::pin(self.follow(rounds)) => {}
+                ended = Box::pin(self.follow(rounds)) => match ended {
+                    Ok(()) => {}
+                    Err(error @ TickError::Storage(_)) => tracing::warn!(%partition, "{error}"),
+                    Err(error @ TickError::NotApplied(_)) => tracing::debug!(%partition, "{error}"),
+                },
             }
         }
-        self.replica.partition()
+        partition
     }
 
-    async fn follow(&mut self, mut rounds: watch::Receiver<Arc<Round>>) -> Option<()> {
-        self.replica.has_caught_up().await.then_some(())?;
+    async fn follow(&mut self, mut rounds: watch::Receiver<Arc<Round>>) -> Result<(), TickError> {
+        if !self.replica.has_caught_up().await {
+            return Ok(());
+        }
         self.clock_ms = self.replica.reader().clock_ms();
         // The time of an earlier leader's ticks ends before this leader's first round.
         let (mut credits, mut advanced_at) = (ClockCredit::default(), None);
@@ -63,7 +80,9 @@ impl Ticks {
         while self.replica.reader().expiring() > 0 && self.free_space.headroom() != Headroom::Exhausted {
             let mut spent = 0;
             if let Ok(changed) = timeout(pause, rounds.changed()).await {
-                changed.ok()?;
+                if changed.is_err() {
+                    break;
+                }
                 let round = Arc::clone(&rounds.borrow_and_update());
                 if Some(round.began) >= advanced_at {
                     let quorum = if has_bug!(TrustLeaderClock) {
@@ -82,15 +101,14 @@ impl Ticks {
                 pause = if self.has_backlog() { clock::now() - began } else { Duration::MAX };
             }
         }
-        Some(())
+        Ok(())
     }
 
     fn has_backlog(&self) -> bool {
         self.swept.0 <= self.clock_ms
     }
 
-    /// `None` unless it was applied.
-    async fn tick(&mut self, to: u64) -> Option<()> {
+    async fn tick(&mut self, to: u64) -> Result<(), TickError> {
         let (deadlines, keys): (Vec<u64>, _) = self.take_due(to).await?.into_iter().unzip();
         let command = pb::Command {
             tick: Some(Box::new(pb::Tick { from: self.clock_ms, to, keys })),
@@ -100,9 +118,9 @@ impl Ticks {
         self.replica
             .write(vec![Command(command.encode_to_vec().into())], |given| response = Some(given))
             .await;
-        let WriteResponse::Outcome(pb::Outcome { outcome: Some(Outcome::Applied(applied)) }) = response?
+        let Some(WriteResponse::Outcome(pb::Outcome { outcome: Some(Outcome::Applied(applied)) })) = response
         else {
-            return None;
+            return Err(TickError::NotApplied(response.map(Box::new)));
         };
         self.clock_ms = to;
         let expired =
@@ -110,12 +128,12 @@ impl Ticks {
         metric::expired(
             expired.map(|(deadline, _)| Duration::from_millis(to - deadline + DEADLINE_MARGIN_MS)),
         );
-        Some(())
+        Ok(())
     }
 
-    async fn take_due(&mut self, to: u64) -> Option<Vec<Deadline>> {
+    async fn take_due(&mut self, to: u64) -> std::io::Result<Vec<Deadline>> {
         if self.swept.0 > to {
-            return Some(Vec::new());
+            return Ok(Vec::new());
         }
         let (after, horizon) = (self.swept.clone(), self.clock_ms + HORIZON_MS);
         let read = self
@@ -123,13 +141,12 @@ impl Ticks {
             .reader()
             .off_runtime(move |reader| reader.deadlines(&after, horizon, KEYS_MAX))
             .await;
-        let mut found =
-            read.flatten().inspect_err(|error| tracing::warn!(%error, "deadlines cannot be read")).ok()?;
+        let mut found = read.flatten()?;
         let later = found.split_off(found.partition_point(|(deadline, _)| *deadline <= to));
         self.swept = match found.get(KEYS_MAX - 1) {
             Some(last) => last.clone(),
             None => (later.first().map_or(horizon, |(deadline, _)| *deadline), Bytes::new()),
         };
-        Some(found)
+        Ok(found)
     }
 }

@@ -346,6 +346,7 @@ impl PartitionState {
             let head = record.as_ref().map(StoredRecord::head).unwrap_or_default();
             self.versions.set(&key, head);
             if ![0, head.deadline].contains(&stored_deadline) {
+                debug_assert!(self.row.expiring > 0, "every stored deadline is counted");
                 write.remove(scope.deadline_key(stored_deadline, &key));
                 self.row.expiring = self.row.expiring.saturating_sub(1);
             }

@@ -18,7 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{self as internal, Outcome, outcome};
 use evenkeel_protocol::v1::{BatchDelete, Precondition, RequestId, Revision, precondition::Condition};
-use evenkeel_protocol::v2::{BatchOperation, BatchPut, Record, batch_operation::Operation};
+use evenkeel_protocol::v2::{
+    BatchCheck, BatchIncrement, BatchOperation, BatchPut, Record, batch_operation::Operation,
+};
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
 use parking_lot::Mutex;
@@ -115,7 +117,14 @@ fn text(bytes: &[u8]) -> &str {
 
 /// `[^pool/shard/token] [#client.sequence] put KEY VALUE [CONDITION] ; del KEY [CONDITION] ; ...`, where a condition is `absent`,
 /// `exists`, `vN` for a version or `@N` for the revision at a position. `!absent` and `!exists` are false.
+/// There are also `touch KEY [CONDITION]` and `add KEY NUMBER [CONDITION]`; `put:MS` and `add:MS` give a TTL. A tick is a
+/// command of its own: `tick FROM TO [KEY]...`.
 fn parse(text: &str) -> Bytes {
+    if let ["tick", from, to, keys @ ..] = &text.split(' ').collect::<Vec<_>>()[..] {
+        let keys = keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
+        let tick = internal::Tick { from: from.parse().unwrap(), to: to.parse().unwrap(), keys };
+        return internal::Command { tick: Some(Box::new(tick)), ..Default::default() }.encode_to_vec().into();
+    }
     let (fence, text) = match text.strip_prefix('^') {
         Some(rest) => {
             let (fence, rest) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -156,13 +165,24 @@ fn parse_operation(text: &str) -> BatchOperation {
         })
     };
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-    let operation = match words[0] {
+    let (verb, ttl_ms) =
+        words[0].split_once(':').map_or((words[0], None), |(verb, ms)| (verb, ms.parse().ok()));
+    let operation = match verb {
         "put" => Operation::Put(BatchPut {
             key: bytes(words[1]),
             value: bytes(words[2]),
             precondition: precondition(words.get(3)),
-            ttl_ms: None,
+            ttl_ms,
         }),
+        "add" => Operation::Increment(BatchIncrement {
+            key: bytes(words[1]),
+            by: words[2].parse().ok(),
+            precondition: precondition(words.get(3)),
+            ttl_ms,
+        }),
+        "touch" => {
+            Operation::Touch(BatchCheck { key: bytes(words[1]), precondition: precondition(words.get(2)) })
+        }
         "del" => {
             Operation::Delete(BatchDelete { key: bytes(words[1]), precondition: precondition(words.get(2)) })
         }

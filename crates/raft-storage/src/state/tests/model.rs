@@ -1,4 +1,4 @@
-//! Random commands, batch sizes, reopens and snapshot installs against a plain map.
+//! Random commands, ticks, batch sizes, reopens and snapshot installs against a plain map.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,19 +9,38 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::testing::SimulatedState;
+use crate::{DEADLINE_MARGIN_MS, Deadline};
 
 /// What the state machine should do, as simply as possible.
 #[derive(Default)]
 struct Model {
-    records: BTreeMap<String, (u64, u64, String)>,
+    records: BTreeMap<String, Entry>,
+    clock_ms: u64,
     clients: HashMap<u64, (u64, Vec<Op>, String)>,
     reported: Vec<(u64, String, u64)>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Entry {
+    version: u64,
+    position: u64,
+    value: usize,
+    ttl_ms: Option<u64>,
+    deadline: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Verb {
+    Put { ttl_ms: Option<u64> },
+    Increment { ttl_ms: Option<u64> },
+    Touch,
+    Delete,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 struct Op {
     key: char,
-    put: bool,
+    verb: Verb,
     condition: Option<u64>,
 }
 
@@ -29,14 +48,56 @@ struct Op {
 type Id = Option<(u64, u64)>;
 
 #[derive(Clone, Debug)]
+enum Proposal {
+    Write(Id, Vec<Op>),
+    /// Advances the clock by so many milliseconds, and names keys that may be due.
+    Tick(u64, Vec<char>),
+}
+
+#[derive(Clone, Debug)]
 enum Step {
-    Apply(Vec<(Id, Vec<Op>)>),
+    Apply(Vec<Proposal>),
     Reopen,
     /// Moves the partition's state to the other store by a snapshot, replacing what it was there.
     Install,
 }
 
 impl Model {
+    /// Returns the command's text, and the response to expect.
+    fn propose(&mut self, position: u64, proposal: &Proposal) -> (String, String) {
+        match proposal {
+            Proposal::Write(id, ops) => (command_text(*id, ops), self.apply(position, *id, ops)),
+            Proposal::Tick(ms, keys) => {
+                let named: String = keys.iter().flat_map(|key| [' ', *key]).collect();
+                let text = format!("tick {} {}{named}", self.clock_ms, self.clock_ms + ms);
+                self.clock_ms += ms;
+                let results: String =
+                    keys.iter().map(|key| self.expire(position, &key.to_string())).collect();
+                (text, format!("@{position}{results}"))
+            }
+        }
+    }
+
+    fn expire(&mut self, position: u64, key: &str) -> String {
+        let Some(&Entry { version, deadline, .. }) = self.records.get(key) else { return " v0".into() };
+        if deadline.is_none_or(|at| at > self.clock_ms) {
+            return format!(" v{version}+");
+        }
+        self.records.remove(key);
+        self.reported.push((position, format!("-{key}"), version));
+        " v0+".into()
+    }
+
+    fn deadlines(&self) -> Vec<Deadline> {
+        let mut all: Vec<Deadline> = self
+            .records
+            .iter()
+            .filter_map(|(key, entry)| Some((entry.deadline?, key.clone().into())))
+            .collect();
+        all.sort();
+        all
+    }
+
     fn apply(&mut self, position: u64, id: Id, ops: &[Op]) -> String {
         if let Some((client, sequence)) = id
             && let Some((last, last_ops, respond)) = self.clients.get(&client)
@@ -60,21 +121,32 @@ impl Model {
         let mut respond = format!("@{position}");
         for (n, op) in ops.iter().enumerate() {
             let key = op.key.to_string();
-            let version = records.get(&key).map_or(0, |record| record.0);
-            if op.condition.is_some_and(|wanted| wanted != version) {
+            let before = records.remove(&key);
+            let version = before.map_or(0, |entry| entry.version);
+            if op.condition.is_some_and(|wanted| wanted != version) || op.verb == Verb::Touch && version == 0
+            {
                 return format!("failed {n} at v{version}");
             }
-            let existed = if version > 0 { "+" } else { "" };
-            if op.put {
-                records.insert(key.clone(), (version + 1, position, n.to_string()));
-                respond += &format!(" v{}{existed}", version + 1);
-                reported.push((position, format!("+{key}{n}"), version + 1));
-            } else {
-                respond += &format!(" v0{existed}");
-                if records.remove(&key).is_some() {
-                    reported.push((position, format!("-{key}"), version));
+            let deadline = |ttl_ms: Option<u64>| ttl_ms.map(|ms| self.clock_ms + ms + DEADLINE_MARGIN_MS);
+            let zero = |ttl_ms| Entry { ttl_ms, deadline: deadline(ttl_ms), ..Entry::default() };
+            let added_to =
+                |base: Entry| Entry { version: version + 1, position, value: base.value + n, ..base };
+            let after = match op.verb {
+                Verb::Put { ttl_ms } => Some(added_to(zero(ttl_ms))),
+                Verb::Increment { ttl_ms } => Some(added_to(before.unwrap_or(zero(ttl_ms)))),
+                Verb::Touch => before.map(|entry| Entry { deadline: deadline(entry.ttl_ms), ..entry }),
+                Verb::Delete => None,
+            };
+            match after {
+                Some(entry) if entry.version > version => {
+                    reported.push((position, format!("+{key}{}", entry.value), entry.version))
                 }
+                None if version > 0 => reported.push((position, format!("-{key}"), version)),
+                _ => {}
             }
+            let existed = if version > 0 { "+" } else { "" };
+            respond += &format!(" v{}{existed}", after.map_or(0, |entry| entry.version));
+            records.extend(after.map(|entry| (key, entry)));
         }
         self.records = records;
         self.reported.extend(reported);
@@ -83,7 +155,10 @@ impl Model {
 
     fn keys(&self) -> String {
         let records = self.records.iter();
-        records.map(|(k, (v, p, value))| format!("{k}={value}@{p}v{v}")).collect::<Vec<_>>().join(" ")
+        records
+            .map(|(key, of)| format!("{key}={}@{}v{}", of.value, of.position, of.version))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 
@@ -95,21 +170,37 @@ fn command_text(id: Id, ops: &[Op]) -> String {
             Some(0) => " absent".into(),
             Some(version) => format!(" v{version}"),
         };
-        if op.put { format!("put {} {n}{condition}", op.key) } else { format!("del {}{condition}", op.key) }
+        let (key, ttl) = (op.key, |ms: Option<u64>| ms.map_or(String::new(), |ms| format!(":{ms}")));
+        match op.verb {
+            Verb::Put { ttl_ms } => format!("put{} {key} {n}{condition}", ttl(ttl_ms)),
+            Verb::Increment { ttl_ms } => format!("add{} {key} {n}{condition}", ttl(ttl_ms)),
+            Verb::Touch => format!("touch {key}{condition}"),
+            Verb::Delete => format!("del {key}{condition}"),
+        }
     });
     id + &ops.collect::<Vec<_>>().join(" ; ")
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let op = (prop::char::range('a', 'e'), prop::bool::weighted(0.7), prop::option::weighted(0.3, 0u64..4))
-        .prop_map(|(key, put, condition)| Op { key, put, condition });
+fn steps(version: ClusterVersion) -> impl Strategy<Value = Vec<Step>> {
+    let has_ttls = version >= ClusterVersion::V0_4;
+    let mut verbs = vec![Verb::Put { ttl_ms: None }, Verb::Put { ttl_ms: None }, Verb::Delete];
+    for ttl_ms in [None, Some(1_000), Some(3_000)].into_iter().filter(|_| has_ttls) {
+        verbs.extend([Verb::Put { ttl_ms }, Verb::Increment { ttl_ms }, Verb::Touch]);
+    }
+    let (key, verb) = (|| prop::char::range('a', 'e'), prop::sample::select(verbs));
+    let op = (key(), verb.clone(), prop::option::weighted(0.3, 0u64..4))
+        .prop_map(|(key, verb, condition)| Op { key, verb, condition });
     let id = prop::option::weighted(0.6, (1u64..4, 1u64..12));
     let command = (id, prop::collection::vec(op, 1..5));
     // A few writes that recur, so that some requests are retries.
-    let recurring = (1u64..4, 1u64..12, any::<bool>()).prop_map(|(client, sequence, put)| {
-        (Some((client, sequence)), vec![Op { key: 'a', put, condition: None }])
+    let recurring = (1u64..4, 1u64..12, verb).prop_map(|(client, sequence, verb)| {
+        (Some((client, sequence)), vec![Op { key: 'a', verb, condition: None }])
     });
-    let command = prop_oneof![2 => command, 1 => recurring];
+    let write = prop_oneof![2 => command, 1 => recurring].prop_map(|(id, ops)| Proposal::Write(id, ops));
+    // Whole seconds, so that the clock often stops exactly at a deadline.
+    let tick = (0u64..3, prop::collection::vec(key(), 0..5))
+        .prop_map(|(seconds, keys)| Proposal::Tick(seconds * 1_000, keys));
+    let command = if has_ttls { prop_oneof![3 => write, 1 => tick].boxed() } else { write.boxed() };
     let step = prop_oneof![
         8 => prop::collection::vec(command, 1..12).prop_map(Step::Apply),
         1 => Just(Step::Reopen),
@@ -125,12 +216,11 @@ async fn run(stores: [&StateStore; 2], id: GroupId, version: ClusterVersion, ste
     for step in steps {
         match step {
             Step::Apply(commands) => {
-                let texts = commands.iter().map(|(id, ops)| command_text(*id, ops)).collect::<Vec<_>>();
-                let expected = commands
+                let (texts, expected): (Vec<_>, Vec<_>) = commands
                     .iter()
                     .zip(partition.next..)
-                    .map(|((id, ops), position)| model.apply(position, *id, ops))
-                    .collect::<Vec<_>>();
+                    .map(|(proposal, position)| model.propose(position, proposal))
+                    .unzip();
                 let texts = texts.iter().map(String::as_str).collect::<Vec<_>>();
                 assert_eq!(partition.apply(&texts).await, expected, "{texts:?}");
             }
@@ -147,6 +237,10 @@ async fn run(stores: [&StateStore; 2], id: GroupId, version: ClusterVersion, ste
             }
         }
         assert_eq!(partition.keys(), model.keys());
+        let deadlines = partition.reader.deadlines(&Deadline::default(), u64::MAX, usize::MAX).unwrap();
+        assert_eq!(deadlines, model.deadlines());
+        assert_eq!(partition.reader.expiring(), deadlines.len() as u64);
+        assert_eq!(partition.reader.clock_ms(), model.clock_ms);
         let first = partition.reader.first_available_position();
         let changes = partition.reader.changes(Position(first.0 - 1), b"", 99_999, usize::MAX).unwrap();
         let reported = changes.events.iter().map(|event| {
@@ -175,10 +269,10 @@ fn page_by_page(partition: &Partition, first: Position) -> Vec<WatchEvent> {
 /// Works for stores on disk and simulated ones; snapshots go from one to the other and back.
 fn does_what_a_plain_map_does(runtime: &tokio::runtime::Runtime, [here, there]: [&StateStore; 2]) {
     let partitions = AtomicU32::new(1);
-    for version in [ClusterVersion::V0_1, ClusterVersion::V0_2] {
+    for version in [ClusterVersion::V0_1, ClusterVersion::V0_2, ClusterVersion::V0_4] {
         [here, there].iter().for_each(|store| store.set_cluster_version(version));
         let config = ProptestConfig { cases: 50, failure_persistence: None, ..ProptestConfig::default() };
-        proptest!(config, |(steps in steps())| {
+        proptest!(config, |(steps in steps(version))| {
             let id = partitions.fetch_add(1, Ordering::Relaxed);
             runtime.block_on(run([here, there], id, version, steps));
         });
