@@ -146,3 +146,34 @@ async fn a_second_cluster_stays_stopped_until_it_is_pinned() {
     restart_gateway(&mut cluster);
     assert_eq!(cluster.wait_for_version("0.4").await, second);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn colocated_writes_stay_readable_while_losses_are_accepted_one_by_one() {
+    // Broker 0 has the only replicas of the system group, and of partitions 1 and 2.
+    let mut cluster = Cluster::start(Spec::new(2, 3).fixed(&[&["0=1"], &["0=1"], &["1=1"]])).await;
+    cluster.wait_for_map("a map", |_| true).await;
+    until_succeeds(&cluster, "colocate add orders/").await;
+    write(&cluster).await;
+    until_recovered(&cluster, &[0, 1]).await;
+    cluster.lose_disk(0);
+    restart_gateway(&mut cluster);
+    cluster.restart(0);
+    until_succeeds(&cluster, "cluster accept-loss --partition 0,1 --yes").await;
+
+    // Without the rule, both keys would belong to partition 1.
+    let hashes_to = |text: &str| partition_of(text.as_bytes(), 3).0;
+    let keys = [1, 3].map(|partition| {
+        let orders =
+            (0..).map(|number| format!("orders/{number}")).filter(|order| hashes_to(order) == partition);
+        (orders.map(|order| order + "/total").find(|key| hashes_to(key) == 1).unwrap(), partition)
+    });
+    let client = cluster.client();
+    for (key, partition) in &keys {
+        assert_eq!(client.put(key.clone(), "first", None).await.unwrap().partition_id, *partition);
+    }
+    until_succeeds(&cluster, ACCEPT).await;
+    write(&cluster).await;
+    for (key, _) in keys {
+        assert_eq!(client.get(key, Consistency::Linearizable).await.unwrap().unwrap().value, "first");
+    }
+}

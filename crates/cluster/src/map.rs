@@ -112,14 +112,21 @@ pub struct Refounding {
     /// The first voters, and the UUIDs of their data directories. No other directory founds the group, so a later
     /// loss needs an operator again.
     pub founders: BTreeMap<NodeId, String>,
+    /// The partition serves no key until a gateway has given it the rules of co-location. A gateway of release 0.4.0
+    /// does not set this, because it sends nothing if there are no rules.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_routing: bool,
 }
 
 impl Refounding {
+    /// Only a group that has begun again reaches this index.
+    pub const INDEX_STEP: u64 = 1 << 46;
+
     /// The index of its first entry. It is beyond the lost log, so no position or revision repeats: 2^46 entries
     /// take 22 years at 100,000 a second.
     #[must_use]
     pub fn first_index(&self) -> u64 {
-        u64::from(self.losses) << 46
+        u64::from(self.losses) * Self::INDEX_STEP
     }
 
     /// The term of its first entry, so that no epoch repeats either.

@@ -161,6 +161,8 @@ pub(crate) enum Refusal {
     Overflow { operation: u32 },
     #[error("the key's prefix has just been co-located, and nothing was done; retry")]
     Misrouted,
+    #[error("this gateway has yet to learn which keys are co-located, and nothing was done; retry")]
+    RoutingUnknown,
     /// The cluster's state does not allow it.
     #[error("{problem}")]
     Conflict { reason: &'static str, problem: String },
@@ -238,7 +240,7 @@ impl Refusal {
             Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
             Self::NotANumber { .. } => (Code::FailedPrecondition, "NOT_A_NUMBER"),
             Self::Overflow { .. } => (Code::FailedPrecondition, "OVERFLOW"),
-            Self::Misrouted => (Code::Unavailable, "NO_TOPOLOGY"),
+            Self::Misrouted | Self::RoutingUnknown => (Code::Unavailable, "NO_TOPOLOGY"),
             Self::Conflict { reason, .. } => (Code::FailedPrecondition, reason),
             Self::Denied(denied) => (
                 if denied.is_forbidden() { Code::PermissionDenied } else { Code::Unauthenticated },
@@ -314,6 +316,7 @@ impl Refusal {
             Self::NoTopology
             | Self::Pool(_)
             | Self::Misrouted
+            | Self::RoutingUnknown
             | Self::Conflict { .. }
             | Self::Denied(_)
             | Self::Backup(_)
@@ -348,6 +351,7 @@ impl Refusal {
             | Self::OutcomeUnknown { id_given: true, .. }
             | Self::Stopping => Some(RETRY_WHEN_LEADERLESS),
             Self::Misrouted => Some(Duration::ZERO),
+            Self::RoutingUnknown => Some(Duration::from_millis(100)),
             Self::Pool(Refused::Busy) => Some(RETRY_WHEN_FULL),
             Self::Pool(Refused::Stopping | Refused::Store(_))
             | Self::Backup(NotRecorded::Busy | NotRecorded::Store(_)) => Some(RETRY_WHEN_LEADERLESS),

@@ -136,6 +136,13 @@ impl Replica {
         self.members.state.lock().placement.clone()
     }
 
+    /// Whether the partition has lost the rules of co-location with its data, and cannot tell which keys are its own.
+    pub fn awaits_routing(&self) -> bool {
+        let needs =
+            self.members.state.lock().placement.refounding.as_ref().is_some_and(|last| last.needs_routing);
+        needs && self.reader().routing().is_none()
+    }
+
     /// Takes the group's entry from a new map, which may omit this replica.
     pub fn set_placement(&self, placement: &GroupEntry) {
         let mut state = self.members.state.lock();

@@ -93,6 +93,11 @@ pub fn too_many_reads() -> pb::Refused {
     refused(Reason::Overloaded, format!("{READS_MAX} reads are in flight already; retry later"))
 }
 
+/// For a key in a partition that has yet to learn the rules of co-location. Gateways retry it.
+pub fn routing_unknown() -> pb::Refused {
+    refused(Reason::Stopped, "the partition has begun again, and waits for the rules of co-location")
+}
+
 pub fn unknown_partition(partition: u32) -> pb::Refused {
     refused(Reason::UnknownPartition, format!("partition {partition} has no replica on this broker"))
 }

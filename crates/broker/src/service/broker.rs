@@ -13,7 +13,7 @@ use futures::stream::BoxStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::admission::{InFlightLimits, readable, unknown_partition};
+use super::admission::{InFlightLimits, readable, routing_unknown, unknown_partition};
 use super::writes::Writer;
 use super::{gets, watches};
 use crate::change_feed::ChangeFeeds;
@@ -76,6 +76,7 @@ impl broker_server::Broker for BrokerService {
         let result = match self.readable(request.partition_id, request.stale).await {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
+            Ok((replica, _)) if replica.awaits_routing() => R::Refused(routing_unknown()),
             Ok((replica, _permit)) => match get(&replica, request.key).await {
                 Ok(R::Found(found)) => R::Found(counted(&replica, request.stale, found)),
                 Ok(refusal) => refusal,

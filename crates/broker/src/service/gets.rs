@@ -19,7 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::admission::{InFlightLimits, readable};
+use super::admission::{InFlightLimits, readable, routing_unknown};
 use super::get_responses::{self, Get, RESPONSE_BYTES_MAX, ResponseQueue, tagged};
 use crate::registry::Registry;
 use crate::replica::{ReadRefusal, Replica, refused};
@@ -81,6 +81,9 @@ impl Getter {
         _permit: Option<OwnedSemaphorePermit>,
     ) {
         match readable(&self.registry, partition, stale).await {
+            Ok(replica) if replica.awaits_routing() => {
+                self.queue.refuse(&gets, &GetResult::Refused(routing_unknown()))
+            }
             Ok(replica) => {
                 let now = Instant::now();
                 gets.iter_mut().for_each(|get| get.start_waiting(now));

@@ -10,10 +10,11 @@ use evenkeel_protocol::{COMMAND_BYTES_MAX, SYSTEM_GROUP};
 use evenkeel_raft_storage::Command;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use super::admission::{InFlightLimits, unknown_partition};
+use super::admission::{InFlightLimits, routing_unknown, unknown_partition};
 use crate::disk::flow_control::FlowControl;
 use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::registry::Registry;
@@ -75,6 +76,10 @@ impl Writer {
         let Some(replica) = self.registry.get(partition) else {
             return refuse(results, &writes, &unknown_partition(partition)).await;
         };
+        if replica.awaits_routing() {
+            let with_keys: Vec<_> = writes.extract_if(.., |write| has_keys(&write.command)).collect();
+            refuse(results, &with_keys, &routing_unknown()).await;
+        }
         let headroom = self.free_space.headroom();
         if headroom != Headroom::Enough {
             let others: Vec<_> = writes
@@ -116,6 +121,10 @@ async fn refuse(results: &Results, writes: &[TaggedWrite], why: &pb::Refused) {
             return;
         }
     }
+}
+
+fn has_keys(command: &Command) -> bool {
+    pb::Command::decode(command.0.clone()).is_ok_and(|command| !command.operations.is_empty())
 }
 
 fn too_large(bytes: usize) -> pb::Refused {

@@ -138,7 +138,12 @@ fn refounded(
         *entry = GroupEntry {
             replicas: entry.replicas.iter().map(|placed| Placed { since: version, ..*placed }).collect(),
             target: None,
-            refounding: Some(Refounding { losses: losses.saturating_add(1), version, founders }),
+            refounding: Some(Refounding {
+                losses: losses.saturating_add(1),
+                version,
+                founders,
+                needs_routing: id != SYSTEM_GROUP,
+            }),
         };
     }
     Ok(next)

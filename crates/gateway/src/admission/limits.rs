@@ -12,6 +12,8 @@ use crate::refusals::Refusal;
 
 /// Most operations in one batch: a broker applies them in one go, while all of its partitions wait.
 pub(crate) const OPERATIONS_MAX: usize = 100_000;
+/// The one refusal that depends on the rules of co-location.
+pub(crate) const SEVERAL_PARTITIONS: &str = "SEVERAL_PARTITIONS";
 
 impl Limits {
     /// Whether a key may be written or read.
@@ -115,7 +117,7 @@ impl Limits {
                         key.escape_ascii(),
                     );
                     let field = format!("operations[{index}].key");
-                    return Err(Refusal::invalid("SEVERAL_PARTITIONS", field, problem));
+                    return Err(Refusal::invalid(SEVERAL_PARTITIONS, field, problem));
                 }
             }
         }

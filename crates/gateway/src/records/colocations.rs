@@ -16,14 +16,15 @@ use evenkeel_controller::pools::Refused;
 use evenkeel_controller::system_store::{SystemStore, SystemStoreError};
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Command, Routing};
 use evenkeel_protocol::v2::{Colocation, Keyspace};
-use evenkeel_protocol::{ClusterVersion, PartitionId, has_bug};
+use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP, has_bug};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::cluster_identity::wait_for_new_cluster;
 use super::list::read_part;
-use super::router::Router;
+use super::router::{KnownRules, Router};
+use super::routing_source;
 use crate::refusals::Refusal;
 
 const KEY: &str = "colocations";
@@ -96,24 +97,65 @@ impl Colocations {
 
     /// Follows the system group. After a group has lost its data, it gives the rules back to it.
     pub(crate) async fn run(self) {
-        let (mut topology, mut repaired) = (self.router.topology.clone(), 0);
-        while topology
-            .wait_for(|view| view.cluster_version >= ClusterVersion::V0_4 && view.has_system_leader())
-            .await
-            .is_ok()
-        {
+        let (mut topology, mut restored, mut repaired) = (self.router.topology.clone(), 0, 0);
+        while topology.wait_for(|view| view.cluster_version >= ClusterVersion::V0_4).await.is_ok() {
             let losses = self.losses();
+            let is_unknown = matches!(self.router.rules(), KnownRules::Unknown);
+            if (is_unknown || losses != restored) && Box::pin(self.restore()).await.is_ok() {
+                restored = losses;
+            }
+            let (has_system_leader, are_all_led) = {
+                let view = topology.borrow();
+                (view.has_system_leader(), view.partitions.iter().all(|of| of.leader.is_some()))
+            };
             if losses != repaired
+                && has_system_leader
+                && are_all_led
                 && let Ok(survey) = self.survey("", true).await
                 && self.repair(&survey).await.is_ok()
             {
                 repaired = losses;
             }
-            if let Err(error) = self.settle().await {
+            if has_system_leader && let Err(error) = self.settle().await {
                 tracing::debug!("the rules of co-location may be stale: {error}");
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Learns the rules, and gives them to the partitions that have begun again. Other groups may still be lost.
+    async fn restore(&self) -> Result<(), Refusal> {
+        self.router.learn(self.surviving_rules().await?);
+        let partitions_count = self.check_version().await?;
+        let routing = match self.router.rules() {
+            KnownRules::Declared(routing) => Routing::clone(&routing),
+            KnownRules::NoneDeclared => Routing { partitions_count, ..Routing::default() },
+            KnownRules::Unknown => return Err(Refusal::RoutingUnknown),
+        };
+        let refounded = (1..=partitions_count).filter(|id| self.is_refounded(PartitionId(*id)) == Some(true));
+        self.send_to(refounded.collect(), Command { routing: Some(Box::new(routing)), ..Command::default() })
+            .await
+    }
+
+    /// The rules of any group that has kept them. There are none once all groups have lost them.
+    async fn surviving_rules(&self) -> Result<Routing, Refusal> {
+        let of_partitions = routing_source::read(&self.router, Instant::now() + TIMEOUT).await;
+        if let Ok(Some(routing)) = of_partitions {
+            return Ok(routing);
+        }
+        if !self.router.topology.borrow().has_system_leader() {
+            return Err(Refusal::RoutingUnknown);
+        }
+        match self.store.get::<Stored>(KEY).await.map_err(unavailable)? {
+            Some(stored) => Ok(stored.value.routing),
+            None if self.is_refounded(SYSTEM_GROUP) == Some(false) => Ok(Routing::default()),
+            None => of_partitions.map(Option::unwrap_or_default),
+        }
+    }
+
+    /// `None` while this gateway has no map.
+    fn is_refounded(&self, group: PartitionId) -> Option<bool> {
+        Some(self.router.topology.borrow().map.as_ref()?.group(group)?.refounding.is_some())
     }
 
     /// Changes whenever a group begins again.
@@ -137,13 +179,14 @@ impl Colocations {
 
     /// Writes a command that is safe to repeat to every partition.
     pub(crate) async fn broadcast(&self, command: Command) -> Result<(), Refusal> {
+        self.send_to((1..=self.check_version().await?).collect(), command).await
+    }
+
+    async fn send_to(&self, partitions: Vec<u32>, command: Command) -> Result<(), Refusal> {
         let send = |id| {
             Box::pin(self.router.send_idempotent(PartitionId(id), command.clone(), Instant::now() + TIMEOUT))
         };
-        stream::iter(1..=self.check_version().await?)
-            .map(Ok)
-            .try_for_each_concurrent(IN_FLIGHT_MAX, send)
-            .await
+        stream::iter(partitions).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, send).await
     }
 
     /// Finishes a declaration that has begun.
@@ -156,7 +199,10 @@ impl Colocations {
                 .map_err(unavailable)?
                 .map(|stored| stored.value)
                 .unwrap_or_default();
-            self.router.learn(routing.clone());
+            // A system group without rules may have lost them.
+            if routing.version > 0 {
+                self.router.learn(routing.clone());
+            }
             if !pending {
                 return Ok(routing);
             }

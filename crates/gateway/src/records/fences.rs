@@ -9,7 +9,7 @@ use evenkeel_protocol::{PartitionId, partition_of};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use super::router::Router;
+use super::router::{KnownRules, Router};
 use super::writes::Write;
 use crate::refusals::Refusal;
 
@@ -45,7 +45,7 @@ pub(super) async fn raise(
     let of_keys = keys.into_iter().map(|key| partition_of(&key, partitions_count).0);
     let mut partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
     // Clients of release 0.3.0 remember where a fence is raised by routing keys themselves, without rules.
-    if partitions.is_empty() || router.routing().is_some() {
+    if partitions.is_empty() || !matches!(router.rules(), KnownRules::NoneDeclared) {
         partitions.extend(1..=partitions_count);
     }
     let partition_ids: Vec<u32> = partitions.into_iter().collect();

@@ -16,6 +16,7 @@ pub(crate) mod reads;
 mod replay;
 mod request_ids;
 pub(crate) mod router;
+mod routing_source;
 pub(crate) mod service;
 mod stream_load;
 mod streamed_writes;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
 use evenkeel_protocol::internal::v1::Routing;
-use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, partition_under};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP, partition_under};
 use metrics::Gauge;
 use parking_lot::RwLock;
 use prost::Message;
@@ -59,7 +59,15 @@ pub(crate) struct Router {
     pub(super) watch_messages: Budget,
     pub(super) park_timeout: Duration,
     /// The newest rules of co-location that this gateway has seen, and their cluster. Partitions correct them.
-    routing: RwLock<(Option<ClusterUuid>, Arc<Routing>)>,
+    routing: RwLock<Option<(Option<ClusterUuid>, Arc<Routing>)>>,
+}
+
+/// What a gateway knows about the rules of co-location.
+pub(super) enum KnownRules {
+    /// No group that knows them has responded yet.
+    Unknown,
+    NoneDeclared,
+    Declared(Arc<Routing>),
 }
 
 /// As many calls wait for a leader as are allowed to.
@@ -106,26 +114,33 @@ impl Router {
         self.topology.borrow().cluster_uuid
     }
 
-    /// `None` if no rule was ever declared.
-    pub(crate) fn routing(&self) -> Option<Arc<Routing>> {
-        let (cluster, routing) = &*self.routing.read();
-        (routing.version > 0 && *cluster == self.cluster_uuid()).then(|| Arc::clone(routing))
+    pub(super) fn rules(&self) -> KnownRules {
+        let (cluster, version) = {
+            let view = self.topology.borrow();
+            (view.cluster_uuid, view.cluster_version)
+        };
+        match self.routing.read().as_ref().filter(|(of, _)| *of == cluster) {
+            Some((_, routing)) if routing.version > 0 => KnownRules::Declared(Arc::clone(routing)),
+            None if version >= ClusterVersion::V0_4 => KnownRules::Unknown,
+            _ => KnownRules::NoneDeclared,
+        }
     }
 
     /// Adopts rules unless newer ones are known.
     pub(crate) fn learn(&self, routing: Routing) {
         let cluster = self.cluster_uuid();
         let mut known = self.routing.write();
-        if known.0 != cluster || known.1.version < routing.version {
-            *known = (cluster, Arc::new(routing));
+        if known.as_ref().is_none_or(|(of, known)| *of != cluster || known.version < routing.version) {
+            *known = Some((cluster, Arc::new(routing)));
         }
     }
 
-    /// Maps keys to partitions by the rules as they are now.
+    /// Maps keys to partitions by the known rules. That is a guess, which the partition corrects.
     pub(crate) fn partitioner(&self, partitions_count: u32) -> impl Fn(&[u8]) -> PartitionId + use<> {
-        let routing = self.routing();
+        let rules = self.rules();
         move |key| {
-            partition_under(routing.as_ref().map_or(&[], |routing| &routing.rules), key, partitions_count)
+            let rules = if let KnownRules::Declared(routing) = &rules { &routing.rules[..] } else { &[] };
+            partition_under(rules, key, partitions_count)
         }
     }
 

@@ -31,10 +31,10 @@ use super::old_backups::OldBackups;
 use super::router::{Router, less_margin};
 use super::streamed_writes::StreamedWriteResults;
 use super::writes::Write;
-use super::{fences, list, watch, watch_delivery};
+use super::{fences, list, routing_source, watch, watch_delivery};
 use crate::access;
 use crate::admission::budget::{Budget, Permit};
-use crate::admission::limits::check_request_id;
+use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::unread_streams::DropIfUnread;
@@ -230,7 +230,20 @@ impl RecordsService {
             check_request_id(request.request_id.as_ref())?;
             let (WriteRequest { operations, request_id, fence }, partitions) =
                 self.router.partitions_count_for(request, deadline).await?;
-            let partition = self.limits.check_batch(&operations, self.router.partitioner(partitions))?;
+            let check = || self.limits.check_batch(&operations, self.router.partitioner(partitions));
+            let partition = match check() {
+                Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => {
+                    let _parked = self
+                        .router
+                        .parked
+                        .try_acquire(operations.iter().map(Message::encoded_len).sum())
+                        .ok_or(Refusal::RoutingUnknown)?;
+                    // Boxed because it is large and rarely needed.
+                    Box::pin(routing_source::refresh(&self.router, deadline)).await?;
+                    check()?
+                }
+                checked => checked?,
+            };
             let count = operations.len();
             let increments: Vec<usize> = (0..count)
                 .filter(|at| {

@@ -33,11 +33,11 @@ use tonic::{Code, Status};
 
 use super::attempt::{Attempt, Attempted, batch_response};
 use super::replay::{Replay, RetryReason};
-use super::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router, less_margin};
+use super::router::{KnownRules, RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router, less_margin};
 use super::stream_load::StreamLoad;
 use super::writes::{EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
-use crate::admission::limits::check_request_id;
+use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::links::tagged_stream::Wait;
 use crate::links::write_stream::{Completion, Reply};
 use crate::metric_definitions::MethodMetrics;
@@ -255,8 +255,16 @@ where
         check_request_id(write.request_id.as_ref())?;
         let operations: Vec<_> = std::mem::take(&mut write.operations).into_iter().map(Into::into).collect();
         self.rights.check_batch(&operations)?;
-        let partition =
-            self.limits.check_batch(&operations, self.router.partitioner(topology.partitions_count))?;
+        let check =
+            || self.limits.check_batch(&operations, self.router.partitioner(topology.partitions_count));
+        let partition = match check() {
+            Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => match self.router.rules() {
+                KnownRules::Unknown => return Err(Refusal::RoutingUnknown),
+                // They may have arrived since the first check.
+                KnownRules::NoneDeclared | KnownRules::Declared(_) => check()?,
+            },
+            checked => checked?,
+        };
         let (leader, seen) = topology
             .partition(partition)
             .map_or((None, (None, None)), |view| (Replay::default().target(view), view.seen()));

@@ -18,7 +18,7 @@ use super::attempt::{Attempt, Attempted, applied};
 use super::cluster_identity::wait_for_new_cluster;
 use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
-use super::router::{Router, is_bounded, sheds};
+use super::router::{KnownRules, Router, is_bounded, sheds};
 use crate::admission::budget::Permit;
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
@@ -195,7 +195,8 @@ impl Router {
 
     /// The partition of all keys of a command, by the rules that have just been learned.
     fn reroute(&self, command: &EncodedCommand) -> Result<PartitionId, Refusal> {
-        let partition_of = self.partitioner(self.routing().ok_or(Refusal::Misrouted)?.partitions_count);
+        let KnownRules::Declared(routing) = self.rules() else { return Err(Refusal::Misrouted) };
+        let partition_of = self.partitioner(routing.partitions_count);
         let operations = Command::decode(command.bytes.clone()).unwrap_or_default().operations;
         let mut partitions = operations.iter().filter_map(|operation| Some(partition_of(operation.key()?)));
         partitions.next().filter(|first| partitions.all(|other| other == *first)).ok_or(Refusal::Misrouted)
