@@ -113,6 +113,22 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn emptied_machines_wait_for_the_one_with_data() {
+    let _slot = slot().await;
+    let mut site = Site::new();
+    site.follow(&shell_commands("deploy/README.md")[..5]).await;
+    for node in 0..3 {
+        site.until(&format!("test -s machine-{node}/etc/evenkeel/cluster.pin")).await;
+    }
+    site.brokers.iter_mut().for_each(Process::kill);
+    site.run("rm -r machine-0/var machine-1/var").await.unwrap();
+    site.brokers[..2].iter_mut().for_each(Process::restart);
+    site.until("evenkeel health 2>&1 | grep 'start the brokers that have data'").await;
+    site.brokers[2].restart();
+    site.until("evenkeel health 2>&1 | grep -e '--rely-on 2'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_overwritten() {
     let site = Site::new();
     let install = "evenkeel install --root 'a b' one/broker-0.tar";

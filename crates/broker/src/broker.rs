@@ -28,6 +28,7 @@ use self::parts::{Foundation, Storage};
 use self::wiring::Broker;
 use crate::config::Options;
 use crate::disk::open::open_storage;
+use crate::disk::pin_file;
 use crate::error::BrokerError;
 use crate::membership::join::Seeds;
 use crate::metric_definitions;
@@ -70,7 +71,10 @@ async fn bind_and_serve(
     progress: Progress,
     mut shutdown: BoxFuture<'static, ()>,
 ) -> Result<(), BrokerError> {
-    let validated = options.validate()?;
+    let mut validated = options.validate()?;
+    if validated.pinned.is_none() {
+        validated.pinned = pin_file::pinned(&options)?;
+    }
     let security = options.read_files(&validated)?;
     let advertised = &validated.address;
     if advertised.port != options.network.port {

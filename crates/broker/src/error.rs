@@ -70,6 +70,8 @@ pub enum BrokerError {
          own volume or an empty directory"
     )]
     NotPinned { ours: ClusterUuid, pinned: ClusterUuid },
+    #[error("cluster.pin_file = {file}: {source}; copy it from another broker, or set cluster.uuid")]
+    PinFile { file: String, source: std::io::Error },
     #[error("data.directory: identity.json cannot be written ({0}); check the disk and its free space")]
     WriteIdentity(std::io::Error),
     #[error(
@@ -151,7 +153,7 @@ impl BrokerError {
             E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::RefusedByPeer { .. } => {
                 true
             }
-            E::Claimed { .. } | E::NotPinned { .. } => true,
+            E::Claimed { .. } | E::NotPinned { .. } | E::PinFile { .. } => true,
             E::OtherCluster { .. } | E::JoinRefused { .. } | E::JoinMismatch(_) => true,
             // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,

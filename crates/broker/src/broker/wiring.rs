@@ -15,6 +15,7 @@ use super::tasks::Tasks;
 use crate::disk::free_space::Headroom;
 use crate::disk::inventory::Inventory;
 use crate::disk::layout::LayoutFingerprint;
+use crate::disk::pin_file;
 use crate::disk::{open, vanished};
 use crate::election::elector::Impediment;
 use crate::election::ticker::Ticker;
@@ -97,6 +98,7 @@ impl Broker {
         tasks.spawn(parts.gossip.clone().run());
         tasks.spawn(claims::run(parts.handshake.clone(), parts.peering.clone()));
         tasks.spawn_to_end(parts.security.clone().watch_files());
+        tasks.spawn_to_end(pin_file::record(options.cluster.clone(), parts.gossip.maps.clone()));
         tasks.spawn(parts.manage_free_space());
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());

@@ -67,6 +67,8 @@ pub struct ClusterOptions {
     pub join: Vec<String>,
     /// The UUID of the only cluster to take part in; empty for any.
     pub uuid: String,
+    /// Where the broker records its cluster, to be pinned to it after it has lost its data; empty for nowhere.
+    pub pin_file: String,
     /// How long a founder with an empty directory waits for an existing cluster to claim it.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub bootstrap_delay: Duration,
@@ -103,6 +105,7 @@ impl Default for ClusterOptions {
             brokers: vec!["0=127.0.0.1:26501".into()],
             join: Vec::new(),
             uuid: String::new(),
+            pin_file: String::new(),
             bootstrap_delay: Duration::from_secs(3),
             zone: String::new(),
             replace_after: Duration::ZERO,
@@ -341,6 +344,10 @@ impl Settings for Options {
         (
             "cluster.uuid",
             "Take part only in the cluster with this UUID, and never bootstrap a new one; empty: any",
+        ),
+        (
+            "cluster.pin_file",
+            "A file outside the data disk that records the cluster, and pins a broker that has lost its data",
         ),
         (
             "cluster.bootstrap_delay",

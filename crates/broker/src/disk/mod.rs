@@ -10,5 +10,6 @@ pub mod layout;
 pub mod map_cache;
 pub mod marks;
 pub mod open;
+pub mod pin_file;
 pub mod shares;
 pub mod vanished;

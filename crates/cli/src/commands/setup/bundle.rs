@@ -10,6 +10,8 @@ pub const NAMES: [&str; 5] = [CA, "broker.crt", KEY, "tokens", SETTINGS];
 /// Where the settings expect the other files, and the data.
 pub const CONFIG_DIRECTORY: &str = "/etc/evenkeel";
 pub const DATA_DIRECTORY: &str = "/var/lib/evenkeel/broker";
+/// Beside the settings. The broker writes it.
+pub const PIN: &str = "cluster.pin";
 const BYTES_MAX: u64 = 16 << 20;
 
 /// The text of each of [`NAMES`].

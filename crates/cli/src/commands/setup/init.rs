@@ -16,7 +16,7 @@ use evenkeel_transport::is_loopback;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::bundle::{self, CONFIG_DIRECTORY, DATA_DIRECTORY};
+use super::bundle::{self, CONFIG_DIRECTORY, DATA_DIRECTORY, PIN};
 use crate::broker_settings::BrokerSettings;
 use crate::commands::ca::{Ca, CertificateSpec, write_new};
 use crate::commands::{context, tls, token};
@@ -209,6 +209,7 @@ fn settings(Inventory { name, hosts }: &Inventory, node: usize, first: usize, pa
 [cluster]
 id = {name}
 node_id = {node}
+pin_file = "{CONFIG_DIRECTORY}/{PIN}"
 {members}
 
 [network]

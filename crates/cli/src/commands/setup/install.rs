@@ -134,6 +134,10 @@ fn write_files(bundle: &Bundle, root: &Path) -> Result<PathBuf, Failure> {
         }
         write_missing(&config.join(name), text.as_bytes(), if name == bundle::KEY { 0o600 } else { 0o644 })?;
     }
+    let pin = config.join(bundle::PIN);
+    if !pin.exists() {
+        write_missing(&pin, b"", 0o644)?;
+    }
     Ok(config.join(SETTINGS))
 }
 
@@ -171,6 +175,7 @@ fn start_service() -> Result<(), Failure> {
     let key = format!("{CONFIG_DIRECTORY}/{}", bundle::KEY);
     execute("chgrp", &[USER, CONFIG_DIRECTORY, &key])?;
     execute("chmod", &["g+rX", CONFIG_DIRECTORY, &key])?;
+    execute("chown", &[USER, &format!("{CONFIG_DIRECTORY}/{}", bundle::PIN)])?;
     // The package's unit is kept up to date with the package.
     if !Path::new("/usr/lib/systemd/system").join(UNIT).exists() {
         let unit = BROKER_UNIT.replace(PACKAGED_PROGRAM, service_program()?);
