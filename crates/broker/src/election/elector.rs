@@ -182,11 +182,15 @@ impl Elector {
         state.schedule.broker_heard(broker.0, now);
     }
 
+    /// A node heartbeat has arrived, and says that its broker is stuck.
+    pub fn broker_stuck(&self, broker: NodeId) {
+        self.0.state.lock().broker_heard_at = Some(clock::now());
+        self.broker_lost(broker);
+    }
+
     /// The broker's connection has ended, or it has reported that it is no longer to be trusted.
     pub fn broker_lost(&self, broker: NodeId) {
-        let mut state = self.0.state.lock();
-        state.broker_heard_at = Some(clock::now());
-        if state.schedule.broker_lost(broker.0) {
+        if self.0.state.lock().schedule.broker_lost(broker.0) {
             self.0.wake.notify_one();
         }
     }

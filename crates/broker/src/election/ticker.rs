@@ -9,7 +9,6 @@
 //! usually a heartbeat; for every other partition, one read of a flag.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use evenkeel_cluster::Quorum;
 use evenkeel_protocol::NodeId;
@@ -18,6 +17,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
 use super::elector::{Elector, INELIGIBLE, Impediment};
+use super::reachability::{Inbound, Reachability};
 use crate::clock;
 use crate::config::RaftOptions;
 use crate::registry::{Registry, ReplicaList};
@@ -28,8 +28,6 @@ use crate::replication::read_lease::short_lease;
 
 /// Parts of a heartbeat interval.
 const SLOTS: u32 = 8;
-/// A broker to which no other has connected for this long must not lead. Peers normally connect within a second.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The state of the tick loop.
 pub struct Ticker {
@@ -44,7 +42,7 @@ pub struct Ticker {
     connections: u64,
     /// How many more slots visit all their partitions.
     full_slots: u32,
-    reachable_at: Instant,
+    reachability: Reachability,
     ineligible: Option<Impediment>,
     was_stuck: bool,
 }
@@ -66,7 +64,7 @@ impl Ticker {
             options,
             connections: 0,
             full_slots: 0,
-            reachable_at: clock::now(),
+            reachability: Reachability::default(),
             ineligible: None,
             was_stuck: false,
         }
@@ -166,18 +164,21 @@ impl Ticker {
         let now = clock::now();
         let responds =
             |node| self.peers.get(node).is_some_and(|peer| peer.responded_within(now, self.options.lease));
-        // If most peers do not respond, their silence says nothing about this broker.
-        if self.elector.hears_a_broker()
-            // Nobody connects to a broker that waits to be added, or has left.
+        // Nobody connects to a broker that waits to be added, or has left.
+        let inbound = if !Quorum::of(self.peers.iter().map(|peer| peer.node)).is_met(responds)
             || !self.registry.iter().any(|replica| replica.is_placed())
-            || !Quorum::of(self.peers.iter().map(|peer| peer.node)).is_met(responds)
         {
-            self.reachable_at = now;
-        }
+            Inbound::Unknown
+        } else if self.elector.hears_a_broker() {
+            Inbound::Heard
+        } else {
+            Inbound::Silent
+        };
+        let is_unreachable = self.reachability.observe(inbound, self.options.lease, now);
         let ineligible = if self.registry.disk_hangs() {
             Some(Impediment::DiskHangs)
         } else {
-            (now - self.reachable_at > UNREACHABLE_AFTER).then_some(Impediment::Unreachable)
+            is_unreachable.then_some(Impediment::Unreachable)
         };
         if std::mem::replace(&mut self.ineligible, ineligible) == ineligible {
             return;
@@ -264,7 +265,7 @@ fn quiesce_request(replica: &Replica, number: u64) -> Option<pb::RestRequest> {
 /// Responds to a node heartbeat, and quiesces the followers that can. The caller adds the state of disk and peers.
 pub fn respond(registry: &Registry, elector: &Elector, heartbeat: pb::Pulse) -> pb::PulseAnswer {
     if heartbeat.stuck {
-        elector.broker_lost(NodeId(heartbeat.node_id));
+        elector.broker_stuck(NodeId(heartbeat.node_id));
     } else {
         elector.broker_heard(NodeId(heartbeat.node_id));
     }
