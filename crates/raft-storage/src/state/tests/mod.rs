@@ -19,7 +19,7 @@ use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{self as internal, Outcome, outcome};
 use evenkeel_protocol::v1::{BatchDelete, Precondition, RequestId, Revision, precondition::Condition};
 use evenkeel_protocol::v2::{
-    BatchCheck, BatchIncrement, BatchOperation, BatchPut, Record, batch_operation::Operation,
+    BatchIncrement, BatchKey, BatchOperation, BatchPut, Record, batch_operation::Operation,
 };
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
@@ -181,7 +181,7 @@ fn parse_operation(text: &str) -> BatchOperation {
             ttl_ms,
         }),
         "touch" => {
-            Operation::Touch(BatchCheck { key: bytes(words[1]), precondition: precondition(words.get(2)) })
+            Operation::Touch(BatchKey { key: bytes(words[1]), precondition: precondition(words.get(2)) })
         }
         "del" => {
             Operation::Delete(BatchDelete { key: bytes(words[1]), precondition: precondition(words.get(2)) })
