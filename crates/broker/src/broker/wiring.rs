@@ -98,7 +98,7 @@ impl Broker {
         tasks.spawn(parts.gossip.clone().run());
         tasks.spawn(claims::run(parts.handshake.clone(), parts.peering.clone()));
         tasks.spawn_to_end(parts.security.clone().watch_files());
-        tasks.spawn_to_end(pin_file::record(options.cluster.clone(), parts.gossip.maps.clone()));
+        tasks.spawn(pin_file::record(options.cluster.clone(), parts.gossip.maps.clone()));
         tasks.spawn(parts.manage_free_space());
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
