@@ -66,6 +66,8 @@ async fn a_slow_disk_costs_its_leaderships_unless_all_are_slow() {
 
     flags[1..].iter().for_each(|flag| std::fs::remove_file(flag).unwrap());
     cluster.wait_for("the others to lead", |view| all_led(view) && leads_per_broker(view)[0] == 0).await;
+    let (_, refusal) = until_printed(&cluster, "rebalance --target 1=0", "broker 0 has a slow disk").await;
+    assert!(!refusal.contains("undrain"), "{refusal}");
     std::fs::remove_file(&flags[0]).unwrap();
     until_found(&cluster, FindingKind::SlowDisk, 0).await;
     cluster.rebalance_until_balanced().await;

@@ -8,7 +8,7 @@ use evenkeel_protocol::internal::v1::BrokerStatus;
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId, Priority};
 
-use crate::planner::{BrokerState, ClusterView, PartitionState, ReplicaState};
+use crate::planner::{BrokerState, ClusterView, Ineligible, PartitionState, ReplicaState};
 
 /// What a leader reports about one follower.
 #[derive(Clone, Copy, Debug)]
@@ -112,12 +112,24 @@ pub(crate) fn is_leaving(topology: &Topology, node: NodeId) -> bool {
     entry.is_some_and(|entry| entry.state == MemberState::Leaving)
 }
 
+/// A drain comes last, because ending it would not cure the others.
+fn why_ineligible(topology: &Topology, broker: &BrokerView) -> Option<Ineligible> {
+    let causes = [
+        (broker.stopping, Ineligible::Stopping),
+        (is_leaving(topology, broker.node), Ineligible::Leaving),
+        (broker.facts.state_damaged, Ineligible::Damaged),
+        (broker.vitals.storage_lags, Ineligible::SlowDisk),
+        (broker.is_deprioritized(), Ineligible::Drained),
+    ];
+    causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
+}
+
 /// The cluster in the form that the planner needs.
 pub(crate) fn cluster_view(topology: &Topology, reports: &LeaderReports) -> ClusterView {
     let broker = |broker: &BrokerView| BrokerState {
         node: broker.node,
         healthy: broker.reachable,
-        drained: broker.stopping || broker.is_deprioritized() || is_leaving(topology, broker.node),
+        ineligible: why_ineligible(topology, broker),
         zone_rank: topology.map.as_ref().map_or(0, |map| {
             let zone = map.brokers.get(&broker.node).map(|entry| &entry.zone);
             map.head.leader_zones.iter().take_while(|preferred| Some(*preferred) != zone).count()

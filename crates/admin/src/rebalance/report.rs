@@ -302,7 +302,7 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
         Some("PAUSED") => "ownership is paused; `evenkeel resume` and run it again",
         Some("CAPPED") => "raise --max-leaders-per-broker, or leave it out",
         Some("DRAINED") if result_of(partition) == Some(PartitionResult::Cancelled) => {
-            "that broker is drained: name another, or `evenkeel undrain` it first"
+            "that broker should lead nothing now; the detail says why"
         }
         Some("NO_CANDIDATE") if result_of(partition) == Some(PartitionResult::Unreachable) => {
             "no other replica can take over from its drained leader; the detail says why"

@@ -31,15 +31,30 @@ pub struct BrokerState {
     pub node: NodeId,
     /// It is reachable.
     pub healthy: bool,
-    /// It should lead nothing: it is drained, stopping or damaged.
-    pub drained: bool,
+    /// Why it should lead nothing. Plans report every cause as `DRAINED`.
+    pub ineligible: Option<Ineligible>,
     /// The position of its zone among those preferred for leaders. Other zones come last, together.
     pub zone_rank: usize,
 }
 
+/// Why a broker leads only what no other can.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ineligible {
+    /// By an operator.
+    Drained,
+    /// Its process is about to exit.
+    Stopping,
+    /// A change is removing it.
+    Leaving,
+    /// It has found damage in its state database.
+    Damaged,
+    /// Its storage is much slower than the others'.
+    SlowDisk,
+}
+
 impl BrokerState {
     pub(super) fn may_lead(&self) -> bool {
-        self.healthy && !self.drained
+        self.healthy && self.ineligible.is_none()
     }
 }
 

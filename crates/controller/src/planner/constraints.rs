@@ -51,7 +51,7 @@ impl Brokers {
     }
 
     pub(super) fn drained(&self, node: NodeId) -> bool {
-        self.find(node).is_some_and(|i| self.states[i].drained)
+        self.find(node).is_some_and(|i| self.states[i].ineligible.is_some())
     }
 }
 

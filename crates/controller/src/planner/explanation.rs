@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use evenkeel_protocol::NodeId;
 
+use super::cluster_view::Ineligible;
 use super::constraints::{Constraints, Mobility, Obstacle, highest_priority, obstacle};
 use super::decisions::{Decision, Reason};
 use super::evaluator::{Evaluator, Loads};
@@ -80,9 +81,13 @@ impl Explanation<'_, '_> {
             },
             Reason::Drained => match self.target_obstacle() {
                 Some(obstacle) => {
-                    format!("broker {from} is drained and gives it to another; {}", self.skipped(obstacle))
+                    format!(
+                        "broker {from} {} and gives it to another; {}",
+                        self.condition(from),
+                        self.skipped(obstacle)
+                    )
                 }
-                None => format!("broker {from} is drained; {takes_over}"),
+                None => format!("broker {from} {}; {takes_over}", self.condition(from)),
             },
             Reason::Override => format!("the request names broker {to}; {takes_over}"),
             _ if self
@@ -168,7 +173,8 @@ impl Explanation<'_, '_> {
             Reason::Drained => {
                 let preferred = evaluator.drained_preferred(self.constraints).unwrap_or(node);
                 format!(
-                    "its preferred leader, broker {preferred}, is drained, and broker {node} is the next best"
+                    "its preferred leader, broker {preferred}, {}, and broker {node} is the next best",
+                    self.condition(preferred)
                 )
             }
             Reason::Capped => format!(
@@ -232,21 +238,45 @@ impl Explanation<'_, '_> {
                 self.cap()
             ),
             (Reason::Drained, _) => {
-                format!("broker {desired} is drained and is given nothing; undrain it or name another broker")
+                let remedy = match self.cause(self.desired) {
+                    Ineligible::Drained => "undrain it or name another broker",
+                    Ineligible::Stopping | Ineligible::Leaving => "name another broker",
+                    Ineligible::Damaged | Ineligible::SlowDisk => {
+                        "follow `evenkeel health` or name another broker"
+                    }
+                };
+                format!("broker {desired} {} and is given nothing; {remedy}", self.condition(self.desired))
             }
             (Reason::NoCandidate, _) => {
                 let leader = partition.leader;
                 let others = partition.replicas.iter().map(|r| r.node).filter(|node| Some(*node) != leader);
                 let others: Vec<NodeId> = others.collect();
+                let condition = self.condition(leader);
                 let leader = leader.map_or_else(String::new, |node| node.to_string());
                 if others.is_empty() {
                     return format!(
-                        "broker {leader} is drained but holds the only replica, so it keeps leading"
+                        "broker {leader} {condition} but holds the only replica, so it keeps leading"
                     );
                 }
-                format!("broker {leader} is drained but nobody can take over: {}", self.with_remedy(others))
+                format!("broker {leader} {condition} but nobody can take over: {}", self.with_remedy(others))
             }
             _ => self.with_remedy(self.desired),
+        }
+    }
+
+    fn cause(&self, node: Option<NodeId>) -> Ineligible {
+        let brokers = self.evaluator.brokers;
+        node.and_then(|node| brokers.at(brokers.find(node)?).ineligible).unwrap_or(Ineligible::Drained)
+    }
+
+    /// What to say of a broker that should lead nothing.
+    fn condition(&self, node: impl Into<Option<NodeId>>) -> &'static str {
+        match self.cause(node.into()) {
+            Ineligible::Drained => "is drained",
+            Ineligible::Stopping => "is stopping",
+            Ineligible::Leaving => "is leaving the cluster",
+            Ineligible::Damaged => "has a damaged state database",
+            Ineligible::SlowDisk => "has a slow disk",
         }
     }
 
@@ -270,8 +300,7 @@ impl Explanation<'_, '_> {
             }
             Remedy::Time => "wait until it takes entries from the leader, then ask again",
             Remedy::Repair => "`evenkeel health` names the remedy",
-            // The planner treats those like drained ones.
-            Remedy::Undrain => "undrain one, unless it is stopping or damaged",
+            Remedy::Undrain => "undrain one",
         };
         format!("{obstacles}; {remedy}")
     }
@@ -289,7 +318,13 @@ impl Explanation<'_, '_> {
             let (what, best) = match obstacle(replica, self.evaluator.brokers, lag_bytes_max) {
                 None => continue,
                 Some(Obstacle::Unreachable) => ("is unreachable".to_owned(), Remedy::Repair),
-                Some(Obstacle::Drained) => ("is drained".to_owned(), Remedy::Undrain),
+                Some(Obstacle::Drained) => {
+                    let is_drained = self.cause(Some(node)) == Ineligible::Drained;
+                    (
+                        self.condition(node).to_owned(),
+                        if is_drained { Remedy::Undrain } else { Remedy::Repair },
+                    )
+                }
                 Some(Obstacle::NotReplicating) => {
                     ("has not responded to this leader yet".to_owned(), Remedy::Time)
                 }

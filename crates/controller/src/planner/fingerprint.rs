@@ -27,7 +27,7 @@ pub(super) fn fingerprint(
     hash.count(brokers.len());
     for broker in brokers.iter() {
         hash.number(broker.node.0);
-        hash.number(u64::from(broker.healthy) << 1 | u64::from(broker.drained));
+        hash.number(u64::from(broker.healthy) << 1 | u64::from(broker.ineligible.is_some()));
     }
     hash.count(all_constraints.len());
     for (constraints, decision) in all_constraints.iter().zip(decisions) {

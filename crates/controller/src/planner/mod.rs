@@ -39,7 +39,7 @@ mod records;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
-pub use cluster_view::{BrokerState, ClusterView, PartitionState, ReplicaState};
+pub use cluster_view::{BrokerState, ClusterView, Ineligible, PartitionState, ReplicaState};
 use constraints::{Brokers, Constraints};
 pub use decisions::{Blocker, BrokerLoad, Decision, PartitionDecision, Plan, Reason, Transfer};
 use evaluator::{Evaluator, Loads};

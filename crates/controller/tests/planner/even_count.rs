@@ -20,10 +20,14 @@ fn options(cluster: &ClusterView) -> Vec<Vec<NodeId>> {
         };
         let able = partition.replicas.iter().filter(|r| {
             let lag = r.lag_bytes.is_some_and(|lag| lag <= REPLICATION_LAG_BYTES_MAX);
-            r.node != leader && r.reachable && lag && broker(r.node).healthy && !broker(r.node).drained
+            r.node != leader
+                && r.reachable
+                && lag
+                && broker(r.node).healthy
+                && broker(r.node).ineligible.is_none()
         });
         let mut options: Vec<NodeId> = able.map(|replica| replica.node).collect();
-        if !broker(leader).drained || options.is_empty() {
+        if broker(leader).ineligible.is_none() || options.is_empty() {
             options.push(leader);
         }
         options

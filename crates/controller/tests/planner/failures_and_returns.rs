@@ -54,7 +54,7 @@ impl Life {
                 }
                 _ => {}
             }
-            let drained = self.cluster.brokers[i].drained;
+            let drained = self.cluster.brokers[i].ineligible.is_some();
             if self.one_in(if drained { 20 } else { 4 * HOURS_BETWEEN_FAILURES }) {
                 set_drained(&mut self.cluster, node, !drained);
                 self.events += 1;

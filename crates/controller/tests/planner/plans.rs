@@ -61,7 +61,7 @@ proptest! {
     ) {
         let request = PlanRequest { policy, leaders_per_broker_max: cap, ..PlanRequest::default() };
         let drained: BTreeSet<NodeId> =
-            cluster.brokers.iter().filter(|b| b.drained && b.healthy).map(|b| b.node).collect();
+            cluster.brokers.iter().filter(|b| b.ineligible.is_some() && b.healthy).map(|b| b.node).collect();
         for decision in plan(&cluster, &request).decisions {
             if decision.current.is_some_and(|leader| drained.contains(&leader)) {
                 let left = matches!(decision.decision, Decision::Move { .. });
@@ -81,14 +81,14 @@ proptest! {
         for load in plan.brokers.iter().filter(|load| load.leaders_after > cap) {
             for transfer in plan.transfers.iter().filter(|transfer| transfer.to == load.node) {
                 let from = cluster.brokers.iter().find(|b| b.node == transfer.from).unwrap();
-                prop_assert!(from.drained, "{:?} makes {:?}", transfer, load);
+                prop_assert!(from.ineligible.is_some(), "{:?} makes {:?}", transfer, load);
             }
         }
         // Nor is it exceeded if every partition that may have to take the next best broker does so.
         for load in plan.brokers.iter().filter(|load| load.leaders_after <= cap) {
             let may_come = plan.decisions.iter().filter(|decided| match &decided.decision {
                 Decision::Move { from, alternatives, .. } => {
-                    let drained = cluster.brokers.iter().any(|b| b.node == *from && b.drained);
+                    let drained = cluster.brokers.iter().any(|b| b.node == *from && b.ineligible.is_some());
                     !drained && alternatives.contains(&load.node)
                 }
                 Decision::Stay | Decision::Skip => false,
@@ -104,7 +104,7 @@ proptest! {
         policy in prop_oneof![Just(Policy::EvenCount), Just(Policy::Records)],
         slow in (0_u64..7).prop_map(NodeId),
     ) {
-        cluster.brokers.iter_mut().for_each(|broker| broker.drained = false);
+        cluster.brokers.iter_mut().for_each(|broker| broker.ineligible = None);
         let request = PlanRequest { policy, ..PlanRequest::default() };
         let expected = plan(&cluster, &request);
         for replica in cluster.partitions.iter_mut().flat_map(|partition| &mut partition.replicas) {
@@ -125,12 +125,12 @@ proptest! {
             let expected = partition
                 .leader
                 .filter(|leader| broker(*leader).healthy)
-                .filter(|leader| broker(*leader).drained || (partition.priority_election && single))
+                .filter(|leader| broker(*leader).ineligible.is_some() || (partition.priority_election && single))
                 .and_then(|leader| {
                     let best = partition
                         .replicas
                         .iter()
-                        .filter(|r| broker(r.node).healthy && !broker(r.node).drained)
+                        .filter(|r| broker(r.node).healthy && broker(r.node).ineligible.is_none())
                         .filter(|r| r.reachable)
                         .filter(|r| r.lag_bytes.is_some_and(|lag| lag <= request.replication_lag_bytes_max))
                         .max_by_key(|r| (r.priority, std::cmp::Reverse(r.node)))?;
@@ -189,7 +189,7 @@ fn relevant_inputs_change_the_fingerprint() {
         |c| c.partitions[0].replicas[2].lag_bytes = Some(u64::MAX),
         |c| c.partitions[0].priority_election = false,
         |c| c.brokers[2].healthy = false,
-        |c| c.brokers[2].drained = true,
+        |c| set_drained(c, NodeId(2), true),
         |c| c.paused = true,
     ];
     let mut seen = BTreeSet::from([first.clone()]);

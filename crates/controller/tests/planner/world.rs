@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use evenkeel_cluster::Load;
 use evenkeel_gateway_controller::planner::{
-    BrokerState, ClusterView, Decision, PartitionState, Plan, ReplicaState, Transfer,
+    BrokerState, ClusterView, Decision, Ineligible, PartitionState, Plan, ReplicaState, Transfer,
 };
 use evenkeel_protocol::{NodeId, PartitionId, Priority};
 use proptest::prelude::*;
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 const LAG_AFTER_RETURN: (Option<u64>, Option<u64>) = (Some(1 << 20), Some(64 << 20));
 
 pub fn broker(node: u64) -> BrokerState {
-    BrokerState { node: NodeId(node), healthy: true, drained: false, zone_rank: 0 }
+    BrokerState { node: NodeId(node), healthy: true, ineligible: None, zone_rank: 0 }
 }
 
 pub fn replica(node: u64, priority: u32) -> ReplicaState {
@@ -103,7 +103,11 @@ pub fn set_healthy(cluster: &mut ClusterView, node: NodeId, healthy: bool) {
 }
 
 pub fn set_drained(cluster: &mut ClusterView, node: NodeId, drained: bool) {
-    cluster.brokers.iter_mut().filter(|b| b.node == node).for_each(|b| b.drained = drained);
+    cluster
+        .brokers
+        .iter_mut()
+        .filter(|b| b.node == node)
+        .for_each(|b| b.ineligible = drained.then_some(Ineligible::Drained));
 }
 
 fn elect(cluster: &mut ClusterView) {
@@ -143,7 +147,7 @@ pub fn check(cluster: &ClusterView, plan: &Plan, lag_bytes_max: u64) {
             Decision::Move { from, to, alternatives } => {
                 assert_eq!(decision.current, Some(*from));
                 // The request may name a broker that cannot take over what has to leave.
-                let has_to_leave = cluster.brokers.iter().any(|b| b.node == *from && b.drained);
+                let has_to_leave = cluster.brokers.iter().any(|b| b.node == *from && b.ineligible.is_some());
                 assert!(has_to_leave || decision.desired == Some(*to), "{}", decision.detail);
                 assert_ne!(from, to);
                 assert!(!alternatives.contains(from) && !alternatives.contains(to));
@@ -151,7 +155,7 @@ pub fn check(cluster: &ClusterView, plan: &Plan, lag_bytes_max: u64) {
                 for node in alternatives.iter().chain([to]) {
                     let replica = partition.replicas.iter().find(|r| r.node == *node).unwrap();
                     let broker = cluster.brokers.iter().find(|b| b.node == *node).unwrap();
-                    assert!(replica.reachable && broker.healthy && !broker.drained);
+                    assert!(replica.reachable && broker.healthy && broker.ineligible.is_none());
                     assert!(
                         replica.lag_bytes.map_or(replica.lag_entries == Some(0), |lag| lag <= lag_bytes_max)
                     );
@@ -188,8 +192,13 @@ pub fn clusters(
     brokers: std::ops::Range<usize>,
     partitions: std::ops::Range<usize>,
 ) -> impl Strategy<Value = ClusterView> {
-    let broker = (prop::bool::weighted(0.85), prop::bool::weighted(0.15))
-        .prop_map(|(healthy, drained)| BrokerState { node: NodeId(0), healthy, drained, zone_rank: 0 });
+    let broker =
+        (prop::bool::weighted(0.85), prop::bool::weighted(0.15)).prop_map(|(healthy, drained)| BrokerState {
+            node: NodeId(0),
+            healthy,
+            ineligible: drained.then_some(Ineligible::Drained),
+            zone_rank: 0,
+        });
     proptest::collection::vec(broker, brokers).prop_flat_map(move |mut brokers| {
         for (node, broker) in brokers.iter_mut().enumerate() {
             broker.node = NodeId(node as u64);

@@ -70,7 +70,7 @@ fn cluster() -> ClusterView {
     let brokers = (0..BROKERS).map(|node| BrokerState {
         node: NodeId(node),
         healthy: true,
-        drained: false,
+        ineligible: None,
         zone_rank: 0,
     });
     ClusterView {
