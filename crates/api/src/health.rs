@@ -73,6 +73,8 @@ pub enum FindingKind {
     Relayed,
     /// A round trip is too long for the lease.
     Distance,
+    /// A round trip has grown too long for the lease, and distance does not explain it.
+    Congestion,
     /// The loss of one zone would stop partitions.
     Layout,
     /// Brokers disagree on a setting.

@@ -265,6 +265,11 @@ impl Peer {
         self.round_trips.lock().shortest()
     }
 
+    /// The shortest round trip since this broker started.
+    pub fn round_trip_floor(&self) -> Duration {
+        self.round_trips.lock().floor()
+    }
+
     /// See [`evenkeel_cluster::distance`].
     pub fn distance(&self) -> Duration {
         evenkeel_cluster::distance(self.round_trip())

@@ -332,6 +332,7 @@ impl StatusHub {
                 .map(|peer| pb::PeerLink {
                     node_id: peer.node.0,
                     round_trip_ms: peer.round_trip().as_millis() as u32,
+                    round_trip_floor_ms: Some(peer.round_trip_floor().as_millis() as u32),
                 })
                 .collect(),
             lease_ms: lease.as_millis() as u32,

@@ -5,6 +5,7 @@ pub mod assessment;
 #[doc(hidden)]
 pub mod example;
 pub mod findings;
+mod links;
 mod operations;
 mod processes;
 pub mod queries;
@@ -27,6 +28,7 @@ use crate::topology::published::to_v1;
 pub fn judge(topology: &Topology, operations: &Operations, gateway: &Vitals, now: SystemTime) -> Assessment {
     let intent = Intent { joint: topology.joint_quorums(), ..operations.intent.clone() };
     let mut others = processes::findings(topology, gateway, now);
+    others.extend(links::cut(topology).into_iter().chain(links::slow(topology)));
     others.extend(operations.findings(topology, now));
     let mut found = assessment::assess_with(&to_v1(topology), &intent, others);
     found.cluster_name.clone_from(&topology.cluster_name);

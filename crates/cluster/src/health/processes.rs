@@ -1,21 +1,18 @@
-//! Findings from what brokers and the gateway measure about themselves, and about the links between them.
+//! Findings from what brokers and the gateway measure about themselves.
 
-use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use evenkeel_api::health::{Finding, FindingKind, State};
+use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::Vitals;
-use evenkeel_protocol::{NodeId, PartitionId};
 
 use crate::topology::{BrokerView, Topology};
-use crate::words::{self, PARTITIONS_NAMED_MAX, shortened};
+use crate::words::{self, PARTITIONS_NAMED_MAX};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// These two limits are those of the alerts.
 const CERTIFICATE_DAYS_MIN: u64 = 14;
 const FREE_PERCENT_MIN: u64 = 10;
-/// An election takes two round trips, and so may the renewal of a lease.
-const ROUND_TRIPS_PER_LEASE: u32 = 2;
 
 pub(super) fn findings(topology: &Topology, gateway: &Vitals, now: SystemTime) -> Vec<Finding> {
     let mut found = of_process("this gateway", gateway, now);
@@ -31,7 +28,6 @@ pub(super) fn findings(topology: &Topology, gateway: &Vitals, now: SystemTime) -
             )
         }));
     }
-    found.extend(cut_links(topology).into_iter().chain(distance(topology)));
     found
 }
 
@@ -140,47 +136,4 @@ fn of_storage(topology: &Topology, BrokerView { node, vitals, facts, .. }: &Brok
         ));
     }
     found
-}
-
-fn cut_links(topology: &Topology) -> Option<Finding> {
-    let of_partitions = topology
-        .brokers
-        .iter()
-        .flat_map(|broker| broker.replicas.iter().map(|replica| (broker.node, replica)));
-    let replicas =
-        of_partitions.chain(topology.system_replicas.iter().map(|(node, replica)| (*node, replica)));
-    let cut = replicas.filter(|(_, replica)| replica.cut_off && !replica.learner);
-    let links: BTreeSet<(NodeId, NodeId)> = cut
-        .filter_map(|(node, replica)| Some((topology.partition(replica.partition)?.leader?, node)))
-        .collect();
-    let what = shortened(
-        links.iter().map(|(from, to)| format!("broker {from} cannot reach broker {to}")),
-        PARTITIONS_NAMED_MAX,
-    );
-    (!links.is_empty()).then(|| {
-        Finding::new(
-            FindingKind::LinkCut,
-            State::Degraded,
-            what,
-            "both are running, so check the network between them, and their logs",
-        )
-    })
-}
-
-fn distance(topology: &Topology) -> Option<Finding> {
-    let links =
-        topology.brokers.iter().flat_map(|broker| broker.vitals.peers.iter().map(move |peer| (broker, peer)));
-    let (broker, peer) = links
-        .filter(|(broker, peer)| peer.round_trip_ms > broker.vitals.lease_ms / ROUND_TRIPS_PER_LEASE)
-        .max_by_key(|(_, peer)| peer.round_trip_ms)?;
-    let what = format!(
-        "the round trip of {} ms from broker {} to broker {} is too long for the lease",
-        peer.round_trip_ms, broker.node, peer.node_id
-    );
-    let lease_ms = (3 * u64::from(peer.round_trip_ms)).next_multiple_of(500);
-    Some(Finding::warning(
-        FindingKind::Distance,
-        what,
-        format!("set raft.lease to {lease_ms}ms on every broker"),
-    ))
 }

@@ -106,13 +106,18 @@ fn half_failures_are_found() {
     assert_found(K::Certificate, Degraded, |t, _| t.brokers[1].vitals.certificates_expire_at = Some(NOW));
     assert_found(K::Throttled, Healthy, |t, _| t.brokers[1].vitals.throttles = true);
     assert_found(K::Relayed, Healthy, |t, _| t.brokers[1].route.via = Some(NodeId(0)));
-    assert_found(K::Distance, Healthy, |t, _| {
-        t.brokers[1].vitals = Vitals {
-            lease_ms: 500,
-            peers: vec![PeerLink { node_id: 0, round_trip_ms: 300 }],
-            ..Vitals::default()
-        }
-    });
+}
+
+#[test]
+fn only_distance_calls_for_a_longer_lease() {
+    fn delay(topology: &mut Topology, round_trip_ms: u32, round_trip_floor_ms: Option<u32>) {
+        let peers = vec![PeerLink { node_id: 0, round_trip_ms, round_trip_floor_ms }];
+        topology.brokers[1].vitals = Vitals { lease_ms: 500, peers, ..Vitals::default() };
+    }
+    assert_found(K::Distance, Healthy, |t, _| delay(t, 300, Some(290)));
+    assert_found(K::Distance, Healthy, |t, _| delay(t, 300, None));
+    assert_found(K::Congestion, Healthy, |t, _| delay(t, 300, Some(1)));
+    assert_found(K::Congestion, Healthy, |t, _| delay(t, 20_000, None));
 }
 
 #[test]

@@ -43,6 +43,7 @@ mod tests {
             .map(|(node_id, round_trip_ms)| evenkeel_protocol::internal::v1::PeerLink {
                 node_id,
                 round_trip_ms,
+                round_trip_floor_ms: None,
             })
             .into();
         let partition = PartitionView {
