@@ -10,7 +10,8 @@ use http::Method;
 
 use super::connectivity::{near_brokers, proxy_to};
 use super::fsync_failures::arm;
-use super::high_latency::reaches;
+use super::high_latency::{reaches, reroute};
+use super::rare_outcomes::give_system_group;
 
 /// Waits until the verdict has this many findings of the kind.
 pub async fn until_found(cluster: &Cluster, kind: FindingKind, count: usize) -> Assessment {
@@ -137,4 +138,17 @@ async fn unowned_shards_are_a_warning_in_the_command_and_the_metric() {
         if found == Some(1.0) { Ok(()) } else { Err(format!("{found:?}")) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cut_between_two_followers_is_found() {
+    let mut cluster = Cluster::start(Spec::new(3, 1).broker("raft.lease", RELAXED_LEASE)).await;
+    let ((address, link), near) = (proxy_to(&cluster, 2).await, near_brokers(&cluster));
+    let proxied = [&near[..2], &[address]].concat();
+    reroute(&mut cluster, |node| if node == 1 { proxied.clone() } else { near.clone() }).await;
+    cluster.give(1, 0).await;
+    give_system_group(&cluster, 0).await;
+    until_found(&cluster, FindingKind::LinkCut, 0).await;
+    link.abort();
+    assert_eq!(until_printed(&cluster, "health", "broker 1 cannot reach broker 2").await.0, 10);
 }

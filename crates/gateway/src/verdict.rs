@@ -1,15 +1,17 @@
 //! Gathers what the verdict on health depends on, and exports the verdict as metrics.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use evenkeel_cluster::health::{Assessment, Operations, judge};
+use evenkeel_cluster::health::{Assessment, History, Observations, Operations, judge};
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_controller::operations::OperationsReader;
 use evenkeel_protocol::internal::v1::Vitals;
 use evenkeel_transport::Security;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::metric_definitions;
+use crate::{clock, metric_definitions};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -19,6 +21,7 @@ pub(crate) struct Verdicts {
     pub(crate) topology: watch::Receiver<SharedTopology>,
     pub(crate) operations: OperationsReader,
     pub(crate) security: Security,
+    pub(crate) history: Arc<Mutex<History>>,
 }
 
 impl Verdicts {
@@ -38,13 +41,14 @@ impl Verdicts {
     fn judge(&self, topology: &Topology, operations: &Operations) -> Assessment {
         let expire_at =
             self.security.certificates_expire_at().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-        let own = Vitals {
+        let vitals = Vitals {
             certificates_expire_at: expire_at.map(|at| at.as_secs()),
             unusable_file: self.security.unusable_file().unwrap_or_default(),
             out_of_descriptors: evenkeel_server::descriptors::are_exhausted(),
             ..Vitals::default()
         };
-        judge(topology, operations, &own, SystemTime::now())
+        let trends = self.history.lock().observe(topology, clock::now());
+        judge(topology, operations, &Observations { vitals, trends }, SystemTime::now())
     }
 
     /// Never returns.

@@ -92,7 +92,7 @@ impl Wired {
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
         let records = Arc::new(records);
-        let verdicts = Verdicts { topology: topology.clone(), operations, security };
+        let verdicts = Verdicts { topology: topology.clone(), operations, security, history: Arc::default() };
         background.spawn(verdicts.clone().export());
         let colocations = Colocations { router: Arc::clone(&router), store: store.clone() };
         background.spawn(colocations.clone().run());

@@ -13,7 +13,30 @@ const ROUND_TRIPS_PER_LEASE: u32 = 2;
 /// No distance explains a longer round trip.
 const DISTANCE_MS_MAX: u32 = 1_000;
 
-pub(super) fn cut(topology: &Topology) -> Option<Finding> {
+/// From one broker to another.
+pub type Link = (NodeId, NodeId);
+
+/// The links that an election or a transfer could need, and that do not work although both brokers run.
+pub(super) fn missing(topology: &Topology) -> Vec<Link> {
+    let running = || topology.brokers.iter().filter(|broker| broker.is_healthy());
+    let share_a_group = |(from, to): &Link| {
+        let mut groups = topology.system.iter().chain(&topology.partitions);
+        groups.any(|group| group.replicas.contains(from) && group.replicas.contains(to))
+    };
+    let mut links = Vec::new();
+    // Releases before 0.4.0 report no links, and no lease.
+    for from in running().filter(|broker| broker.vitals.lease_ms > 0) {
+        let is_silent =
+            |to: &NodeId| *to != from.node && from.vitals.peers.iter().all(|peer| peer.node_id != to.0);
+        links.extend(
+            running().map(|to| to.node).filter(is_silent).map(|to| (from.node, to)).filter(share_a_group),
+        );
+    }
+    links
+}
+
+/// The links that leaders lack now, and those that have been missing for a while.
+pub(super) fn cut(topology: &Topology, lasting: &BTreeSet<Link>) -> Option<Finding> {
     let of_partitions = topology
         .brokers
         .iter()
@@ -21,8 +44,9 @@ pub(super) fn cut(topology: &Topology) -> Option<Finding> {
     let replicas =
         of_partitions.chain(topology.system_replicas.iter().map(|(node, replica)| (*node, replica)));
     let cut = replicas.filter(|(_, replica)| replica.cut_off && !replica.learner);
-    let links: BTreeSet<(NodeId, NodeId)> = cut
+    let links: BTreeSet<Link> = cut
         .filter_map(|(node, replica)| Some((topology.partition(replica.partition)?.leader?, node)))
+        .chain(lasting.iter().copied())
         .collect();
     let what = shortened(
         links.iter().map(|(from, to)| format!("broker {from} cannot reach broker {to}")),

@@ -5,6 +5,7 @@ pub mod assessment;
 #[doc(hidden)]
 pub mod example;
 pub mod findings;
+mod history;
 mod links;
 mod operations;
 mod processes;
@@ -18,17 +19,48 @@ use std::time::SystemTime;
 pub use evenkeel_api::health::{Assessment, Finding, FindingKind, State};
 use evenkeel_protocol::internal::v1::Vitals;
 
+pub use self::history::{History, Trends};
 pub use self::operations::Operations;
 pub use self::processes::why_unable_to_return;
 use self::summary::Intent;
 use crate::topology::Topology;
 use crate::topology::published::to_v1;
 
-/// Judges the cluster as one gateway sees it. `gateway` is what that gateway measures about itself.
-pub fn judge(topology: &Topology, operations: &Operations, gateway: &Vitals, now: SystemTime) -> Assessment {
+/// What a gateway has measured itself.
+#[derive(Clone, Debug, Default)]
+pub struct Observations {
+    /// About its process.
+    pub vitals: Vitals,
+    /// From the topologies before this one.
+    pub trends: Trends,
+}
+
+/// Judges the cluster as one gateway sees it. A brief change of leader is no problem if nothing else is wrong.
+pub fn judge(
+    topology: &Topology,
+    operations: &Operations,
+    gateway: &Observations,
+    now: SystemTime,
+) -> Assessment {
+    let found = judge_instant(topology, operations, gateway, now);
+    if found.healthy || gateway.trends.settling.is_empty() {
+        return found;
+    }
+    let Assessment { healthy, state, verdict, problems, .. } =
+        judge_instant(&gateway.trends.settled(topology), operations, gateway, now);
+    // The numbers stay as they were reported.
+    if healthy { Assessment { healthy, state, verdict, problems, ..found } } else { found }
+}
+
+fn judge_instant(
+    topology: &Topology,
+    operations: &Operations,
+    gateway: &Observations,
+    now: SystemTime,
+) -> Assessment {
     let intent = Intent { joint: topology.joint_quorums(), ..operations.intent.clone() };
-    let mut others = processes::findings(topology, gateway, now);
-    others.extend(links::cut(topology).into_iter().chain(links::slow(topology)));
+    let mut others = processes::findings(topology, &gateway.vitals, now);
+    others.extend(links::cut(topology, &gateway.trends.cut_links).into_iter().chain(links::slow(topology)));
     others.extend(operations.findings(topology, now));
     let mut found = assessment::assess_with(&to_v1(topology), &intent, others);
     found.cluster_name.clone_from(&topology.cluster_name);

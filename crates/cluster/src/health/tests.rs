@@ -1,8 +1,8 @@
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use evenkeel_protocol::internal::v1::PeerLink;
 use evenkeel_protocol::v1::Role;
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
 use super::State::{Degraded, Healthy, Unhealthy};
 use super::{FindingKind as K, *};
@@ -13,7 +13,7 @@ const NOW: u64 = 1_800_000_000;
 type Fault = fn(&mut Topology, &mut Operations);
 
 /// Broker 0 of three leads the only partition.
-fn judged(fault: Fault) -> Assessment {
+fn sound() -> Topology {
     let broker = |node| {
         let role = if node == 0 { Role::Leader } else { Role::Follower };
         BrokerView {
@@ -22,7 +22,7 @@ fn judged(fault: Fault) -> Assessment {
         }
     };
     let (leader, replicas) = (Some(NodeId(0)), (0..3).map(NodeId).collect());
-    let mut topology = Topology {
+    Topology {
         partitions_count: 1,
         priority_election: true,
         brokers: (0..3).map(broker).collect(),
@@ -30,13 +30,17 @@ fn judged(fault: Fault) -> Assessment {
             leader,
             preferred_leader: leader,
             replicas,
+            epoch: Some(Epoch { term: 1, node: NodeId(0) }),
             ..PartitionView::unknown(1)
         }],
         ..Topology::default()
-    };
-    let mut operations = Operations::default();
+    }
+}
+
+fn judged(fault: Fault) -> Assessment {
+    let (mut topology, mut operations) = (sound(), Operations::default());
     fault(&mut topology, &mut operations);
-    judge(&topology, &operations, &Vitals::default(), UNIX_EPOCH + Duration::from_secs(NOW))
+    judge(&topology, &operations, &Observations::default(), UNIX_EPOCH + Duration::from_secs(NOW))
 }
 
 fn assert_found(kind: FindingKind, state: State, fault: Fault) {
@@ -139,4 +143,46 @@ fn an_expired_certificate_or_an_unusable_file_forbids_a_restart() {
         };
         assert_eq!(why_unable_to_return(&vitals, UNIX_EPOCH + Duration::from_secs(NOW)).is_some(), is_unable);
     }
+}
+
+/// Changes a sound cluster at these milliseconds, and expects the state after each change.
+fn assert_states(steps: &[(u64, Fault, State)]) {
+    let (mut topology, mut operations, mut history) = (sound(), Operations::default(), History::default());
+    let began = Instant::now();
+    history.observe(&topology, began);
+    for (ms, change, state) in steps {
+        change(&mut topology, &mut operations);
+        let trends = history.observe(&topology, began + Duration::from_millis(*ms));
+        let found =
+            judge(&topology, &operations, &Observations { trends, ..Observations::default() }, UNIX_EPOCH);
+        assert_eq!(found.state, *state, "at {ms} ms: {found:?}");
+    }
+}
+
+#[test]
+fn only_a_brief_change_of_leader_is_healthy() {
+    let step_down: Fault = |t, _| {
+        t.partitions[0].leader = None;
+        t.brokers.iter_mut().for_each(|broker| broker.replicas[0] = ReplicaView::following(1));
+    };
+    let elect: Fault = |t, _| {
+        t.partitions[0].leader = Some(NodeId(1));
+        t.partitions[0].epoch = Some(Epoch { term: 2, node: NodeId(1) });
+    };
+    assert_states(&[(0, step_down, Healthy), (20, elect, Healthy), (2_020, |_, _| (), Degraded)]);
+    assert_states(&[(0, step_down, Healthy), (2_000, |_, _| (), Unhealthy)]);
+    assert_states(&[(0, step_down, Healthy), (1, |t, _| t.brokers[0].reachable = false, Unhealthy)]);
+}
+
+#[test]
+fn a_lasting_cut_between_followers_is_found() {
+    fn connect(topology: &mut Topology, to: &[u64]) {
+        let peers = to.iter().map(|&node_id| PeerLink { node_id, ..PeerLink::default() }).collect();
+        topology.brokers[1].vitals = Vitals { lease_ms: 500, peers, ..Vitals::default() };
+    }
+    assert_states(&[
+        (0, |t, _| connect(t, &[0]), Healthy),
+        (3_000, |_, _| (), Degraded),
+        (3_001, |t, _| connect(t, &[0, 2]), Healthy),
+    ]);
 }
