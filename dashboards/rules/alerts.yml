@@ -27,6 +27,18 @@ groups:
             and writes wait until they time out.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelPartitionLeaderless.md
 
+      - alert: EvenkeelRequestsFailing
+        expr: max by (cluster, namespace) (evenkeel_health_findings{kind="REQUESTS_FAILING"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Requests time out although their partitions have leaders.
+          description: >-
+            For a minute a gateway's requests to some partitions have run out of time. `evenkeel health` at that gateway
+            names them.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRequestsFailing.md
+
       - alert: EvenkeelQuorumMarginZero
         expr: >-
           count by (cluster, namespace) (

@@ -10,7 +10,7 @@ use evenkeel_harness::{
 use evenkeel_protocol::v1::TopologyResponse;
 use http::Method;
 use rustix::process::Signal;
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -30,6 +30,11 @@ pub async fn move_last_away(cluster: &mut Cluster, delay: Duration) {
 
 /// A link from one broker to another, and what cuts it.
 pub async fn proxy_to(cluster: &Cluster, node: usize) -> (String, AbortHandle) {
+    narrow_proxy_to(cluster, node, usize::MAX).await
+}
+
+/// The same with a wrong MTU: a connection stalls for good once its caller sends more than so many bytes at once.
+pub async fn narrow_proxy_to(cluster: &Cluster, node: usize, bytes_max: usize) -> (String, AbortHandle) {
     let port = cluster.ports.brokers[node].0;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = format!("{node}={}", listener.local_addr().unwrap());
@@ -40,7 +45,23 @@ pub async fn proxy_to(cluster: &Cluster, node: usize) -> (String, AbortHandle) {
             let Ok(mut to) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else { continue };
             from.set_nodelay(true).unwrap();
             to.set_nodelay(true).unwrap();
-            connections.spawn(async move { copy_bidirectional(&mut from, &mut to).await });
+            connections.spawn(async move {
+                let ((mut requests, mut caller), (mut responses, mut broker)) = (from.split(), to.split());
+                let forward = async {
+                    let mut buffer = vec![0; 64 << 10];
+                    while let read @ 1.. = requests.read(&mut buffer).await? {
+                        if read > bytes_max {
+                            return copy(&mut requests, &mut sink()).await;
+                        }
+                        broker.write_all(&buffer[..read]).await?;
+                    }
+                    Ok(0)
+                };
+                tokio::select! {
+                    ended = forward => ended,
+                    ended = copy(&mut responses, &mut caller) => ended,
+                }
+            });
         }
     });
     (address, way.abort_handle())

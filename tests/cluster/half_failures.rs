@@ -8,10 +8,11 @@ use evenkeel_harness::{
 };
 use http::Method;
 
-use super::connectivity::{near_brokers, proxy_to};
+use super::connectivity::{narrow_proxy_to, near_brokers, proxy_to};
 use super::fsync_failures::arm;
 use super::high_latency::{reaches, reroute};
 use super::rare_outcomes::give_system_group;
+use super::shapes::restart_gateway;
 
 /// Waits until the verdict has this many findings of the kind.
 pub async fn until_found(cluster: &Cluster, kind: FindingKind, count: usize) -> Assessment {
@@ -151,4 +152,25 @@ async fn a_cut_between_two_followers_is_found() {
     until_found(&cluster, FindingKind::LinkCut, 0).await;
     link.abort();
     assert_eq!(until_printed(&cluster, "health", "broker 1 cannot reach broker 2").await.0, 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_large_packets_are_unhealthy_or_relayed_around() {
+    let mut cluster =
+        Cluster::start(Spec::new(3, 1).fixed(&[&["1=1"]]).broker("raft.lease", RELAXED_LEASE)).await;
+    let mut brokers = near_brokers(&cluster);
+    brokers[1] = narrow_proxy_to(&cluster, 1, 8_000).await.0;
+    reaches(&cluster.config_file(0).with_file_name("gateway-0.toml"), &brokers);
+    cluster.gateways[0].set("routing.relay", false);
+    restart_gateway(&mut cluster);
+    cluster.wait_for("all leaders", all_led).await;
+    let client = cluster.client();
+    let write = tokio::spawn(async move { client.put("large", vec![0; 20_000], None).await });
+    assert_eq!(until_found(&cluster, FindingKind::RequestsFailing, 1).await.state, State::Unhealthy);
+
+    cluster.gateways[0].environment.pop();
+    restart_gateway(&mut cluster);
+    write.await.unwrap().unwrap();
+    until_found(&cluster, FindingKind::Relayed, 1).await;
+    until_found(&cluster, FindingKind::RequestsFailing, 0).await;
 }

@@ -42,6 +42,8 @@ pub enum FindingKind {
     Unwritable,
     /// Partitions have no leader, or no quorum.
     Leaderless,
+    /// Requests time out although their partitions have leaders.
+    RequestsFailing,
     /// The system group cannot decide.
     SystemGroup,
     /// Replicas differ.

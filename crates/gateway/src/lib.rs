@@ -34,6 +34,7 @@ mod links;
 mod memory;
 mod metric_definitions;
 mod options;
+mod outcomes;
 mod pools;
 mod records;
 mod refusals;

@@ -124,9 +124,9 @@ pub(crate) fn verdict(before: &Assessment, now: &Assessment) {
     let count = |kind: &Open<FindingKind>| now.findings().filter(|found| found.kind == *kind).count() as f64;
     gauge!(VERDICT).set(evenkeel_cluster::health::severity(now));
     gauge!(GATEWAY_RELAYED_BROKERS).set(count(&FindingKind::Relayed.into()));
-    // An alert reads this kind, so it always has a series.
-    let always = FindingKind::LinkCut.into();
-    for kind in before.findings().chain(now.findings()).map(|found| &found.kind).chain([&always]) {
+    // Alerts read these kinds, so they always have a series.
+    let always = [FindingKind::LinkCut, FindingKind::RequestsFailing].map(Open::from);
+    for kind in before.findings().chain(now.findings()).map(|found| &found.kind).chain(&always) {
         gauge!(HEALTH_FINDINGS, "kind" => kind.to_string()).set(count(kind));
     }
 }

@@ -11,6 +11,7 @@ use evenkeel_transport::Security;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::outcomes::Outcomes;
 use crate::{clock, metric_definitions};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -22,6 +23,7 @@ pub(crate) struct Verdicts {
     pub(crate) operations: OperationsReader,
     pub(crate) security: Security,
     pub(crate) history: Arc<Mutex<History>>,
+    pub(crate) outcomes: Arc<Outcomes>,
 }
 
 impl Verdicts {
@@ -47,8 +49,9 @@ impl Verdicts {
             out_of_descriptors: evenkeel_server::descriptors::are_exhausted(),
             ..Vitals::default()
         };
+        let failing = self.outcomes.timeouts().lasting();
         let trends = self.history.lock().observe(topology, clock::now());
-        judge(topology, operations, &Observations { vitals, trends }, SystemTime::now())
+        judge(topology, operations, &Observations { vitals, trends, failing }, SystemTime::now())
     }
 
     /// Never returns.

@@ -65,12 +65,16 @@ impl Wired {
         let (publish, topology) = watch::channel(SharedTopology::new(initial));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;
-        if options.routing.relay {
-            background.spawn(crate::links::relay::run(links.clone(), topology.clone()));
-        }
         let state = ClusterState::new(&contacts).pinned_to(options.pinned_cluster()?);
         background.spawn(feed::run(state, received, publish, links.clone(), progress.clone()));
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
+        if options.routing.relay {
+            background.spawn(crate::links::relay::run(
+                router.links.clone(),
+                topology.clone(),
+                Arc::clone(&router.outcomes),
+            ));
+        }
         // Everything spawned from here on belongs to the control plane.
         let _entered = control.enter();
         background.spawn(discovery::run(topology.clone(), router.links.clone(), events.clone()));
@@ -92,7 +96,13 @@ impl Wired {
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
         let records = Arc::new(records);
-        let verdicts = Verdicts { topology: topology.clone(), operations, security, history: Arc::default() };
+        let verdicts = Verdicts {
+            topology: topology.clone(),
+            operations,
+            security,
+            history: Arc::default(),
+            outcomes: Arc::clone(&router.outcomes),
+        };
         background.spawn(verdicts.clone().export());
         let colocations = Colocations { router: Arc::clone(&router), store: store.clone() };
         background.spawn(colocations.clone().run());

@@ -189,6 +189,28 @@ tests:
                 `evenkeel pools list` names the pool.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelShardsUnowned.md
 
+  - name: requests time out at one of two gateways
+    interval: 30s
+    input_series:
+      - series: evenkeel_health_findings{cluster="c", namespace="n", pod="g0", kind="REQUESTS_FAILING"}
+        values: 0x20
+      - series: evenkeel_health_findings{cluster="c", namespace="n", pod="g1", kind="REQUESTS_FAILING"}
+        values: 0x3 1 0x4 1x10
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: EvenkeelRequestsFailing
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: EvenkeelRequestsFailing
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: Requests time out although their partitions have leaders.
+              description: >-
+                For a minute a gateway's requests to some partitions have run out of time. `evenkeel health` at that gateway
+                names them.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRequestsFailing.md
+
   # ---- leaders
   - name: a partition without leader, as two gateways see it
     interval: 30s

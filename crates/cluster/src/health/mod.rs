@@ -8,16 +8,19 @@ pub mod findings;
 mod history;
 mod links;
 mod operations;
+pub mod outcomes;
 mod processes;
 pub mod queries;
 pub mod summary;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 pub use evenkeel_api::health::{Assessment, Finding, FindingKind, State};
 use evenkeel_protocol::internal::v1::Vitals;
+use evenkeel_protocol::{NodeId, PartitionId};
 
 pub use self::history::{History, Trends};
 pub use self::operations::Operations;
@@ -33,6 +36,8 @@ pub struct Observations {
     pub vitals: Vitals,
     /// From the topologies before this one.
     pub trends: Trends,
+    /// The partitions whose requests keep timing out, and their leaders.
+    pub failing: BTreeMap<PartitionId, NodeId>,
 }
 
 /// Judges the cluster as one gateway sees it. A brief change of leader is no problem if nothing else is wrong.
@@ -61,6 +66,7 @@ fn judge_instant(
     let intent = Intent { joint: topology.joint_quorums(), ..operations.intent.clone() };
     let mut others = processes::findings(topology, &gateway.vitals, now);
     others.extend(links::cut(topology, &gateway.trends.cut_links).into_iter().chain(links::slow(topology)));
+    others.extend(outcomes::finding(&gateway.failing));
     others.extend(operations.findings(topology, now));
     let mut found = assessment::assess_with(&to_v1(topology), &intent, others);
     found.cluster_name.clone_from(&topology.cluster_name);

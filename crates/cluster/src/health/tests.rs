@@ -96,6 +96,8 @@ fn the_condition_of_every_alert_is_a_finding() {
             "BackupTooOld" => (K::BackupOld, Healthy, |_, o| o.no_backup_since = Some(UNIX_EPOCH)),
             // It is about Prometheus, which a cluster need not have.
             "BrokerNotScraped" => continue,
+            // It needs requests, and has its own test.
+            "RequestsFailing" => continue,
             _ => panic!("the alert {alert} has no finding"),
         };
         assert_found(kind, state, fault);
@@ -185,4 +187,36 @@ fn a_lasting_cut_between_followers_is_found() {
         (3_000, |_, _| (), Degraded),
         (3_001, |t, _| connect(t, &[0, 2]), Healthy),
     ]);
+}
+
+#[test]
+fn lasting_timeouts_are_unhealthy_until_a_similar_request_succeeds() {
+    let (topology, mut timeouts, start) = (sound(), outcomes::Timeouts::default(), Instant::now());
+    let at = |ms| start + Duration::from_millis(ms);
+    for (began, ended, bytes, is_answered, state) in [
+        // Short deadlines.
+        (0, 100, 4_000, false, Healthy),
+        (6_000, 6_100, 4_000, false, Healthy),
+        (7_000, 10_000, 4_000, false, Healthy),
+        (10_000, 13_000, 4_000, false, Unhealthy),
+        (13_000, 13_001, 50, true, Unhealthy),
+        (14_000, 14_001, 3_900, true, Healthy),
+        (20_000, 30_000, 4_000, false, Unhealthy),
+        // No write has failed since.
+        (42_000, 42_001, 0, true, Healthy),
+    ] {
+        let request = outcomes::Request { partition: PartitionId(1), bytes, began: at(began) };
+        if is_answered {
+            timeouts.answered(request)
+        } else {
+            timeouts.timed_out(request, &topology, at(ended))
+        }
+        timeouts.expire(&topology, at(ended));
+        let gateway = Observations { failing: timeouts.lasting(), ..Observations::default() };
+        assert_eq!(
+            judge(&topology, &Operations::default(), &gateway, UNIX_EPOCH).state,
+            state,
+            "at {ended} ms"
+        );
+    }
 }

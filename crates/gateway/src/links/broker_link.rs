@@ -42,6 +42,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// longer.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Fills even a jumbo frame, so that a probe fails on a path that loses large packets.
+const PROBE_PADDING_BYTES: usize = 9_000;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// A stream that lived this long was healthy, so the next back-off starts small again.
@@ -209,9 +211,12 @@ impl BrokerLink {
     pub(super) async fn probe(&self, endpoint: Endpoint) -> Result<(), Status> {
         let channel = (self.dial)(endpoint, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
         let mut client = MembershipClient::new(channel);
-        let asked =
-            timeout(OPEN_TIMEOUT, client.get_map(GetMapRequest { known_version: u64::MAX, or_seed: false }))
-                .await;
+        let mut request = Request::new(GetMapRequest { known_version: u64::MAX, or_seed: false });
+        // HPACK does not shorten this letter.
+        if let Ok(padding) = "X".repeat(PROBE_PADDING_BYTES).parse() {
+            request.metadata_mut().insert("evenkeel-padding", padding);
+        }
+        let asked = timeout(OPEN_TIMEOUT, client.get_map(request)).await;
         asked.map_err(|late| Status::from_error(Box::new(late)))?.map(drop)
     }
 

@@ -1,4 +1,4 @@
-//! Routes the calls for a broker through another one while this gateway cannot reach it.
+//! Routes the calls for a broker through another one while this gateway cannot reach it, or its requests time out.
 //!
 //! A relay is used only once a call has got through it and a direct one has not. So a broker that is down is never
 //! relayed to, and failovers take no longer.
@@ -18,6 +18,7 @@ use tonic::transport::Endpoint;
 
 use super::broker_link::BrokerLink;
 use super::broker_links::BrokerLinks;
+use crate::outcomes::Outcomes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Brokers report once a second.
@@ -30,15 +31,20 @@ const DIRECT_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const CANDIDATES_MAX: usize = 2;
 
 /// Never returns.
-pub(crate) async fn run(links: BrokerLinks, topology: watch::Receiver<SharedTopology>) {
+pub(crate) async fn run(
+    links: BrokerLinks,
+    topology: watch::Receiver<SharedTopology>,
+    outcomes: Arc<Outcomes>,
+) {
     let (mut busy, mut running) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
-        for link in links.members().into_iter().filter(|link| link.silent_for() > SILENCE_MAX) {
+        for link in links.members().into_iter().filter(|link| is_failing(link, &outcomes)) {
             let relays = candidates(&topology.borrow(), link.node);
             if !relays.is_empty() && busy.insert(link.node) {
                 running.push(Box::pin(relay_while_cut(
                     link,
                     relays.into_iter().filter_map(|node| links.get(node)).collect(),
+                    &outcomes,
                 )));
             }
         }
@@ -47,6 +53,10 @@ pub(crate) async fn run(links: BrokerLinks, topology: watch::Receiver<SharedTopo
             () = sleep(POLL_INTERVAL) => {}
         }
     }
+}
+
+fn is_failing(link: &BrokerLink, outcomes: &Outcomes) -> bool {
+    link.silent_for() > SILENCE_MAX || outcomes.timeouts().concern(link.node)
 }
 
 /// Some of the brokers that this gateway reaches directly, and that reach `node`.
@@ -61,8 +71,8 @@ fn candidates(topology: &Topology, node: NodeId) -> Vec<NodeId> {
     nodes
 }
 
-async fn relay_while_cut(link: Arc<BrokerLink>, relays: Vec<Arc<BrokerLink>>) -> NodeId {
-    let Some((via, endpoint)) = find(&link, &relays).await else {
+async fn relay_while_cut(link: Arc<BrokerLink>, relays: Vec<Arc<BrokerLink>>, outcomes: &Outcomes) -> NodeId {
+    let Some((via, endpoint)) = find(&link, &relays).await.filter(|_| is_failing(&link, outcomes)) else {
         sleep(PROBE_INTERVAL).await;
         return link.node;
     };
@@ -109,5 +119,5 @@ async fn find(link: &BrokerLink, relays: &[Arc<BrokerLink>]) -> Option<(NodeId, 
     };
     let direct = timeout(began.elapsed() + DIRECT_GRACE, link.probe(link.endpoint.clone())).await;
     let is_answered = direct.is_ok_and(|probed| probed.err().is_none_or(|status| is_refusal(&status)));
-    (!is_answered && link.silent_for() > SILENCE_MAX).then_some(found)
+    (!is_answered).then_some(found)
 }

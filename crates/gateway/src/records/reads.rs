@@ -36,11 +36,12 @@ impl Router {
     where
         F: Future<Output = Result<ReadResponse<T>, Status>>,
     {
+        let began = Instant::now();
         let mut replay = Replay::default();
         let mut permit = None;
         let mut candidates =
             if stale { reachable_replicas(&self.topology.borrow(), partition) } else { Vec::new() };
-        loop {
+        let result = loop {
             let (leader, seen) = self.target(&replay, partition);
             let replica = candidates.pop();
             let target = replica.or(leader);
@@ -60,7 +61,7 @@ impl Router {
                     tokio::select! {
                         biased;
                         response = call(Arc::clone(&link), until) => match response {
-                            Ok(ReadResponse::Value(value)) => return Ok(value),
+                            Ok(ReadResponse::Value(value)) => break Ok(value),
                             Ok(ReadResponse::Refused(Refused { misrouted: Some(misrouted), .. })) => match misrouted.routing {
                                 Some(routing) => {
                                     self.learn(*routing);
@@ -78,7 +79,7 @@ impl Router {
                 return Err(Refusal::BrokerOverloaded { partition });
             }
             if Instant::now() >= deadline {
-                return Err(gave_up(partition, reason));
+                break Err(gave_up(partition, reason));
             }
             metric_definitions::replays(reason.label()).increment(1);
             evenkeel_server::traces::event("replayed", reason.label());
@@ -91,14 +92,19 @@ impl Router {
                 }
                 self.wait_for_leader_change(partition, seen, pause, deadline).await;
                 if Instant::now() >= deadline {
-                    return Err(gave_up(partition, reason));
+                    break Err(gave_up(partition, reason));
                 }
                 // From now on the leader is asked, and replicas again only if there is none.
                 if stale && self.target(&replay, partition).0.is_none() {
                     candidates = reachable_replicas(&self.topology.borrow(), partition);
                 }
             }
+        };
+        // A stale read says nothing about the leader.
+        if !stale {
+            self.outcomes.record(partition, 0, began, &result);
         }
+        result
     }
 }
 

@@ -23,6 +23,7 @@ use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::metric_definitions;
 use crate::options::{Options, bound};
+use crate::outcomes::Outcomes;
 use crate::refusals::Refusal;
 
 /// If a response takes longer than this, the gateway also watches for a change of leader, which a dead broker
@@ -39,6 +40,7 @@ pub(crate) struct Router {
     pub(crate) memory: Memory,
     pub(crate) topology: watch::Receiver<SharedTopology>,
     pub(crate) links: BrokerLinks,
+    pub(crate) outcomes: Arc<Outcomes>,
     pub(super) lanes: Lanes,
     /// Commands of calls in flight, parked or not, and of abandoned calls that are still queued for a broker.
     pub(super) call_bytes: Budget,
@@ -85,6 +87,7 @@ impl Router {
         let parked_bytes_max = bound(options.routing.parked_bytes_max).min(memory.calls);
         Self {
             memory,
+            outcomes: Arc::new(Outcomes::new(topology.clone())),
             topology,
             links,
             lanes: Lanes::default(),

@@ -409,6 +409,7 @@ where
         if let Err(refusal) = &outcome {
             sent.span.fail(|| refusal.to_string());
         }
+        self.router.outcomes.record(sent.partition, sent.command.bytes.len(), sent.at, &outcome);
         self.load.end(sent.command.bytes.len());
         if !sent.id_given && !matches!(outcome, Err(Refusal::OutcomeUnknown { .. })) {
             self.router.lanes.settle(sent.id);

@@ -151,9 +151,10 @@ impl Router {
         in_doubt: Refusal,
         deadline: Instant,
     ) -> Result<outcome::Applied, Refusal> {
+        let began = Instant::now();
         let first = self.attempt_at_leader(&Replay::default(), partition, command, deadline).await;
-        self.applied(match first.attempt {
-            Attempt::Known(outcome) => outcome,
+        let outcome = match first.attempt {
+            Attempt::Known(outcome) => Ok(outcome),
             // Boxed because it is large and rarely needed.
             _ => {
                 Box::pin(self.send_until_known(
@@ -164,9 +165,11 @@ impl Router {
                     Source::Call,
                     Some(first),
                 ))
-                .await?
+                .await
             }
-        })
+        };
+        self.outcomes.record(partition, command.bytes.len(), began, &outcome);
+        self.applied(outcome?)
     }
 
     /// Sends a command that is safe to repeat.
