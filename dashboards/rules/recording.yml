@@ -8,11 +8,19 @@
 groups:
   - name: evenkeel.recording
     rules:
+      # 1 for a gateway that reaches at most half of the brokers while another reaches more. Its view does not count.
+      - record: instance:evenkeel_gateway_in_minority:bool
+        expr: >-
+          (avg by (cluster, namespace, instance) (evenkeel_broker_reachable) <= bool 0.5)
+          * on (cluster, namespace) group_left ()
+          max by (cluster, namespace) (avg by (cluster, namespace, instance) (evenkeel_broker_reachable) > bool 0.5)
+
       # The role of each replica, by partition and by its broker's node id.
       - record: broker:zeebe_gateway_topology_partition_roles:max
         expr: >-
           max by (cluster, namespace, partition, broker)
-          (zeebe_gateway_topology_partition_roles and on (cluster, namespace, instance) evenkeel_build_info)
+          (zeebe_gateway_topology_partition_roles and on (cluster, namespace, instance) evenkeel_build_info
+          unless on (cluster, namespace, instance) instance:evenkeel_gateway_in_minority:bool == 1)
 
       # How many partitions each broker leads.
       - record: broker:evenkeel_partitions_led:sum
@@ -40,11 +48,12 @@ groups:
           min by (cluster, namespace)
           (max by (cluster, namespace, partition) (evenkeel_partition_quorum_margin))
 
-      # Brokers that no gateway reaches.
+      # Brokers that no gateway of the majority reaches.
       - record: cluster:evenkeel_brokers_away:sum
         expr: >-
           sum by (cluster, namespace)
-          (max by (cluster, namespace, broker) (evenkeel_broker_reachable) == bool 0)
+          (max by (cluster, namespace, broker) (evenkeel_broker_reachable
+          unless on (cluster, namespace, instance) instance:evenkeel_gateway_in_minority:bool == 1) == bool 0)
 
       # Drained brokers, plus one if rebalancing is paused.
       - record: cluster:evenkeel_maintenance:sum

@@ -33,7 +33,11 @@ async fn a_broker_without_quorum_is_alive_and_not_ready() {
         let response = ask(port, group).await.unwrap();
         assert_eq!(response.status, 200, "{group}: {}", response.text());
     }
+    let [.., gateway] = cluster.ports.gateways[0];
+    wait_for(gateway, "/gateway", "DOWN").await;
+    assert!(http(Method::HEAD, &cluster.api("/")).await.unwrap().headers.contains_key("evenkeel-isolated"));
     cluster.restart(1);
+    wait_for(gateway, "/gateway", "UP").await;
     wait_for(port, "/readiness", "UP").await;
     // A rolling restart waits for this, and can: a broker does not need all the others for it.
     let body = wait_for(cluster.ports.brokers[1].1, "/readiness", "UP").await;

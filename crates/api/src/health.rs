@@ -7,6 +7,9 @@ use utoipa::ToSchema;
 
 use crate::Open;
 
+/// The header with which a gateway says, at `/`, that it reaches neither a leader nor most brokers.
+pub const ISOLATED_HEADER: &str = "evenkeel-isolated";
+
 /// The cluster's state, best first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]

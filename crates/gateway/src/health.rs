@@ -112,7 +112,7 @@ impl Health for PublicHealth {
     }
 }
 
-/// Reports SERVING while a broker can be reached and the gateway is not leaving.
+/// Reports SERVING unless the gateway is isolated or leaving.
 pub(crate) async fn report_health(
     mut health: HealthReporter,
     mut topology: watch::Receiver<SharedTopology>,
@@ -120,14 +120,14 @@ pub(crate) async fn report_health(
     stopping: CancellationToken,
 ) {
     loop {
-        let reachable = topology.borrow_and_update().is_reachable();
-        let status = if reachable { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let isolated = topology.borrow_and_update().is_isolated();
+        let status = if isolated { ServingStatus::NotServing } else { ServingStatus::Serving };
         for name in HEALTH_NAMES {
             health.set_service_status(name, status).await;
         }
         tokio::select! {
             () = leaving.cancelled() => break,
-            changed = topology.wait_for(|view| view.is_reachable() != reachable) => {
+            changed = topology.wait_for(|view| view.is_isolated() != isolated) => {
                 if changed.is_err() {
                     break;
                 }

@@ -361,3 +361,45 @@ tests:
         exp_samples:
           - labels: instance:evenkeel_data_disk_free:ratio{cluster="c", namespace="n", pod="p", instance="i"}
             value: 0.25
+
+  - name: a broker that only its own gateway reaches counts as down
+    interval: 1m
+    input_series:
+      - series: evenkeel_build_info{cluster="c", namespace="n", instance="b0"}
+        values: 1x5
+      - series: zeebe_gateway_topology_partition_roles{cluster="c", namespace="n", instance="b0", partition="1", broker="0"}
+        values: 1x5
+      - series: evenkeel_broker_reachable{cluster="c", namespace="n", instance="b0", broker="0"}
+        values: 1x5
+      - series: evenkeel_broker_reachable{cluster="c", namespace="n", instance="b0", broker="1"}
+        values: 0x5
+      - series: evenkeel_broker_reachable{cluster="c", namespace="n", instance="b0", broker="2"}
+        values: 0x5
+      - series: evenkeel_build_info{cluster="c", namespace="n", instance="b1"}
+        values: 1x5
+      - series: zeebe_gateway_topology_partition_roles{cluster="c", namespace="n", instance="b1", partition="1", broker="0"}
+        values: 0x5
+      - series: evenkeel_broker_reachable{cluster="c", namespace="n", instance="b1", broker="0"}
+        values: 0x5
+      - series: evenkeel_broker_reachable{cluster="c", namespace="n", instance="b1", broker="1"}
+        values: 1x5
+      - series: evenkeel_broker_reachable{cluster="c", namespace="n", instance="b1", broker="2"}
+        values: 1x5
+    promql_expr_test:
+      - expr: instance:evenkeel_gateway_in_minority:bool
+        eval_time: 3m
+        exp_samples:
+          - labels: instance:evenkeel_gateway_in_minority:bool{cluster="c", namespace="n", instance="b0"}
+            value: 1
+          - labels: instance:evenkeel_gateway_in_minority:bool{cluster="c", namespace="n", instance="b1"}
+            value: 0
+      - expr: cluster:evenkeel_brokers_away:sum
+        eval_time: 3m
+        exp_samples:
+          - labels: cluster:evenkeel_brokers_away:sum{cluster="c", namespace="n"}
+            value: 1
+      - expr: broker:zeebe_gateway_topology_partition_roles:max
+        eval_time: 3m
+        exp_samples:
+          - labels: broker:zeebe_gateway_topology_partition_roles:max{cluster="c", namespace="n", partition="1", broker="0"}
+            value: 0

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use evenkeel_api::audit::AuditEntry;
 use evenkeel_api::brokers::{Broker, BrokerList, Drained, Undrained};
+use evenkeel_api::health::ISOLATED_HEADER;
 use evenkeel_api::ownership::{Ownership, Paused};
 use evenkeel_api::partitions::{Partition, PartitionList};
 use evenkeel_api::rebalance::{Cancelled, PartitionResult, RebalanceRequest, Run, RunSummary};
@@ -72,7 +73,7 @@ impl ClusterApi {
 
     /// Finds a gateway that responds, and stays with it. The probe is read-only: a hung gateway may still
     /// carry out a request later, and another one would repeat it. A slow gateway is not abandoned, since the
-    /// others may be down.
+    /// others may be down. An isolated one is used only if no other responds promptly.
     async fn responsive_gateway(&self) -> Result<usize, Failure> {
         let index = self.index.load(Relaxed);
         if self.bases.len() < 2 {
@@ -80,24 +81,29 @@ impl ClusterApi {
         }
         let probe = |index| async move {
             let url = self.url(index, PAGE_PATH);
-            self.http.send(&Method::HEAD, &url, None).await.map(|_| index)
+            self.http
+                .send(&Method::HEAD, &url, None)
+                .await
+                .map(|response| (index, response.header(ISOLATED_HEADER).is_some()))
         };
         let (mut others, mut asked) = (index..index + self.bases.len(), FuturesUnordered::new());
         let mut failure = Failure::unreachable("no gateway responds");
-        loop {
+        let mut isolated = None;
+        let found = loop {
             asked.extend(others.next().map(probe));
-            match tokio::time::timeout(SLOW_AFTER, asked.next()).await {
-                Ok(Some(Ok(found))) => {
-                    // Another caller may have moved on meanwhile.
-                    let _ = self.index.compare_exchange(index, found, Relaxed, Relaxed);
-                    return Ok(found);
-                }
+            match (tokio::time::timeout(SLOW_AFTER, asked.next()).await, isolated) {
+                (Ok(Some(Ok((found, false)))), _) => break found,
+                (Ok(Some(Ok((found, true)))), None) => isolated = Some(found),
+                (Ok(None) | Err(_), Some(found)) if others.is_empty() => break found,
                 // Rejected credentials are more informative than another gateway being down.
-                Ok(Some(Err(other))) if failure.code != EXIT_AUTH => failure = other,
-                Ok(Some(Err(_))) | Err(_) => {}
-                Ok(None) => return Err(failure),
+                (Ok(Some(Err(other))), _) if failure.code != EXIT_AUTH => failure = other,
+                (Ok(Some(_)) | Err(_), _) => {}
+                (Ok(None), _) => return Err(failure),
             }
-        }
+        };
+        // Another caller may have moved on meanwhile.
+        let _ = self.index.compare_exchange(index, found, Relaxed, Relaxed);
+        Ok(found)
     }
 
     /// Sends a request to a responsive gateway. Returns the URL and the successful response.
@@ -340,6 +346,18 @@ mod tests {
         let slow = serve_http(routes().route("/", get(move || asked.clone()))).await;
         let api = ClusterApi::new(Http::default(), vec![slow, down]);
         assert!(api.undrain(1).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn isolated_gateway_is_the_last_resort() {
+        let isolated =
+            |routes: Router| serve_http(routes.route("/", get(async || [(ISOLATED_HEADER, "true")])));
+        for bases in [
+            vec![isolated(Router::new()).await, serve_http(routes()).await],
+            vec![isolated(routes()).await, isolated(routes()).await],
+        ] {
+            assert!(ClusterApi::new(Http::default(), bases).undrain(1).await.unwrap());
+        }
     }
 
     #[test]

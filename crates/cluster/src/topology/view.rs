@@ -365,6 +365,14 @@ impl Topology {
         self.system.as_ref().is_some_and(|group| group.leader.is_some())
     }
 
+    /// Whether this gateway reaches neither a majority of the brokers nor any partition's leader. Another may do better.
+    #[must_use]
+    pub fn is_isolated(&self) -> bool {
+        let reachable = self.brokers.iter().filter(|broker| broker.reachable).count();
+        reachable < Quorum::majority_of(self.brokers.len())
+            && self.partitions.iter().all(|partition| partition.leader.is_none())
+    }
+
     /// Whether any broker can be reached.
     #[must_use]
     pub fn is_reachable(&self) -> bool {

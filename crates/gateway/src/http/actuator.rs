@@ -133,6 +133,6 @@ impl HttpState {
         let topology = self.topology.borrow();
         let reachable = topology.brokers.iter().filter(|broker| broker.reachable).count();
         let details = json!({ "known": topology.brokers.len(), "reachable": reachable });
-        health.with("brokers", topology.is_reachable(), details)
+        health.with("brokers", !topology.is_isolated(), details)
     }
 }

@@ -6,14 +6,16 @@
 
 use std::hash::Hasher;
 
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use evenkeel_api::health::ISOLATED_HEADER;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::errors::{NOT_FOUND, problem};
 use super::operation::{Operation, get, string};
 use super::rules::Rules;
+use super::state::SharedState;
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -85,7 +87,12 @@ pub(super) fn operations() -> Vec<Operation> {
         get("/", index)
             .under(Rules::PUBLIC)
             .named("console", "The web console")
-            .text("text/html", "A page that loads files from /console"),
+            .text("text/html", "A page that loads files from /console")
+            .response_header(
+                ISOLATED_HEADER,
+                string(),
+                "Present if the gateway reaches neither a leader nor most brokers",
+            ),
         get("/console/{name}", file)
             .under(Rules::PUBLIC)
             .named("consoleFile", "A file of the console")
@@ -95,8 +102,10 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn index(headers: HeaderMap, uri: Uri) -> Response {
-    serve(INDEX, &headers, &uri)
+/// The CLI also chooses a gateway by this response.
+async fn index(State(state): State<SharedState>, headers: HeaderMap, uri: Uri) -> Response {
+    let isolated = state.topology.borrow().is_isolated().then_some([(ISOLATED_HEADER, "true")]);
+    (isolated, serve(INDEX, &headers, &uri)).into_response()
 }
 
 async fn file(Path(name): Path<String>, headers: HeaderMap, uri: Uri) -> Response {

@@ -59,7 +59,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 30
-          # Requests can be forwarded, because a broker can be reached.
+          # Requests can be forwarded, because a leader or most brokers can be reached.
           readinessProbe:
             {{- include "evenkeel.probe" (list . "readiness") | nindent 12 }}
             periodSeconds: 5
