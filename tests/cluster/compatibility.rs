@@ -8,7 +8,7 @@ mod program_of_0_1_0;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use base64::prelude::BASE64_STANDARD;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use evenkeel_client::{Client, ListQuery, WatchQuery};
 use evenkeel_harness::{
@@ -24,6 +24,8 @@ use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{PartitionReader, StateStore, StoreOptions};
 use http::Method;
 use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use openraft::storage::RaftStateMachine;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};

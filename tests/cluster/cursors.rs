@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use evenkeel_client::{Client, ClientError, Cursor, ListQuery, Watch, WatchQuery};

@@ -1,7 +1,5 @@
 //! Records are imported from files and pipes, and restored from backups, as people save them.
 
-use std::fmt::Write as _;
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 
 use evenkeel_client::ListQuery;
