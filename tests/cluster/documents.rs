@@ -11,8 +11,8 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use evenkeel_harness::{
-    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, page_text, parts, shell, slot,
-    wait_until,
+    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, manual_paths, page_paths, page_text,
+    parts, require, shell, shell_commands, slot, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
