@@ -312,6 +312,8 @@ pub fn on_response(registry: &Registry, peer: NodeId, response: &pb::PulseAnswer
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use evenkeel_protocol::PartitionId;
 
     use super::*;
