@@ -119,6 +119,8 @@ async fn emptied_machines_wait_for_the_one_with_data() {
     site.follow(&shell_commands("deploy/README.md")[..5]).await;
     for node in 0..3 {
         site.until(&format!("test -s machine-{node}/etc/evenkeel/cluster.pin")).await;
+        let log = site.brokers[node].log();
+        assert!(!log.contains("ERROR"), "a first start logs no error: {log}");
     }
     site.brokers.iter_mut().for_each(Process::kill);
     site.run("rm -r machine-0/var machine-1/var").await.unwrap();

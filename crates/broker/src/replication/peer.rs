@@ -13,7 +13,8 @@ use evenkeel_protocol::internal::v1::handshake_client::HandshakeClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::{
-    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, wire_version,
+    AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, unclaimed,
+    wire_version,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -389,6 +390,8 @@ impl Peer {
     fn on_connect_error(&self, status: &Status) {
         if status.code() == Code::Aborted {
             // The handshake has yet to finish, and reports its own errors.
+        } else if unclaimed::is_refusal(status) && !unclaimed::is_overdue(status) {
+            tracing::debug!(peer = %self.node, "peer is starting");
         } else if is_refusal(status) {
             tracing::error!(peer = %self.node, address = %self.address, message = status.message(), "peer refused");
             // The peer may have moved. A healthy channel would never resolve its name again.

@@ -75,6 +75,11 @@ pub struct ForeignBroker {
 }
 
 impl ForeignBroker {
+    /// One side has no UUID yet, as for a moment in every new cluster.
+    pub fn may_be_starting(&self) -> bool {
+        [self.ours, self.theirs].contains(&Claim::NoUuidYet)
+    }
+
     fn remedy(&self) -> &'static str {
         match self.ours {
             _ if self.is_rival => {

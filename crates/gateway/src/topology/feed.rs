@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_cluster::topology::{
-    BrokerView, ClusterState, Event, Group, Listed, PartitionView, SharedTopology, Topology, TopologyDelta,
+    BrokerView, ClusterState, Event, Group, Listed, PartitionView, SharedTopology, StatusRefused, Topology,
+    TopologyDelta,
 };
 use evenkeel_protocol::{AgentPrefix, ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP, wire_version};
 use evenkeel_server::supervision::Progress;
@@ -91,7 +92,11 @@ fn apply(state: &mut ClusterState, event: Event, now: Instant, refusals: &mut Ha
         (Err(refused), Some(node)) => {
             let text = refused.to_string();
             if refusals.insert(node, text.clone()).as_ref() != Some(&text) {
-                tracing::error!("status ignored: {text}");
+                if matches!(refused, StatusRefused::ForeignBroker(foreign) if foreign.may_be_starting()) {
+                    tracing::warn!("status ignored: {text}");
+                } else {
+                    tracing::error!("status ignored: {text}");
+                }
             }
         }
         (_, None) => {}
