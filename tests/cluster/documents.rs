@@ -3,8 +3,7 @@
 //! Numbers, addresses and identifiers match any value. Every line shown must appear, in order. For JSON, only
 //! field names are compared: all of them, or a subset if the page elides some with `…`.
 //!
-//! A page is one scenario. On a busy machine a spurious election can derail it, so a failed scenario is
-//! retried on a new cluster.
+//! A page is one scenario, on a cluster of its own.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -270,6 +269,15 @@ async fn tutorial_output_matches() {
         let mut run = 0;
         for shown in &shown_in("docs/tutorial.md") {
             match shown.command.as_str() {
+                // The broker was killed under load, so the next priority may have had the shorter log, and lost.
+                "evenkeel status" if shown.output.iter().any(|line| line.contains("start broker 1")) => {
+                    wait_until("the next priorities to lead", async || {
+                        cluster
+                            .prepare("evenkeel rebalance; evenkeel status | grep 'ones: start broker 1'")
+                            .await
+                    })
+                    .await;
+                }
                 // Of the two possible leaders of partition 5, the one that the page shows.
                 command if command.starts_with("curl -s localhost:9610") => {
                     cluster.prepare("evenkeel partitions transfer 5 --to 0").await?;
