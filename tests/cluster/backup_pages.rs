@@ -35,7 +35,7 @@ const TRUNCATED: &str = "carry() { head -c -20; }";
 
 /// The code blocks in this language under a page's heading.
 pub fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
-    let text = page_text(&format!("docs/operations/{page}"));
+    let text = page_text(format!("docs/operations/{page}"));
     let section = text.split_once(&format!("\n## {heading}\n")).unwrap().1.split("\n## ").next().unwrap();
     let code = parts(section).filter_map(|(is_code, part)| part.strip_prefix(language).filter(|_| is_code));
     code.map(|block| block.trim().to_owned()).collect()
