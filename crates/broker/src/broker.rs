@@ -2,7 +2,9 @@
 
 mod arrival;
 mod drivers;
-#[cfg(all(test, feature = "full"))]
+// Two attributes, because clippy allows `unwrap` only below a plain `cfg(test)`.
+#[cfg(test)]
+#[cfg(feature = "full")]
 mod fault_tests;
 mod parts;
 mod reconciler;
