@@ -91,7 +91,8 @@ async fn a_duplicate_node_id_exits_once_there_is_a_map() {
     assert!(second.log().contains("cluster.node_id = 1 is in use"), "{}", second.log());
 }
 
-fn another_broker_1(cluster: &Cluster, folder: &std::path::Path) -> Process {
+/// On other ports, with its data in `folder/data`.
+pub fn another_broker_1(cluster: &Cluster, folder: &std::path::Path) -> Process {
     let [config, data, log] = ["toml", "data", "log"].map(|name| folder.join(name));
     let mut settings = cluster.spec.broker_config(1, &cluster.ports, &data);
     let [port, monitoring] = reserve_ports();
@@ -105,7 +106,9 @@ fn another_broker_1(cluster: &Cluster, folder: &std::path::Path) -> Process {
 async fn a_duplicate_node_id_is_reported_without_a_map() {
     let cluster = Cluster::start(Spec::new(3, 1).broker("cluster.version_max", "0.2")).await;
     let folder = tempfile::tempdir().unwrap();
-    let _second = another_broker_1(&cluster, folder.path());
+    let mut second = another_broker_1(&cluster, folder.path());
+    assert_eq!(second.ended().await.code(), Some(2));
+    assert!(second.log().contains("cluster.node_id = 1 is in use"), "{}", second.log());
     for other in [0, 2] {
         wait_until(&format!("broker {other} to notice"), async || {
             let log = &cluster.brokers[other];

@@ -52,17 +52,17 @@ async fn rebuild_as_advised(cluster: &mut Cluster, node: usize) {
     .await;
 }
 
-/// Broker 1 goes back to an old copy and, with broker 2, forgets writes that only broker 0 still has.
+/// Broker 1 goes back to an old copy. Broker 2 does not notice, so they forget writes that only broker 0 still has.
 async fn forked_by_an_old_copy(later_writes: usize) {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
     identified(&cluster, "0.4").await;
     write(&cluster, "common", 3).await;
     let copy = tempfile::tempdir().unwrap();
-    cluster.stop(1).await;
+    cluster.wait_until_caught_up(2).await;
+    cluster.kill(2);
+    cluster.kill(1);
     copy_over(&cluster.data_directory(1), copy.path());
     cluster.restart(1);
-    cluster.wait_until_caught_up(1).await;
-    cluster.stop(2).await;
     write(&cluster, "lost", 20).await;
     cluster.stop(0).await;
     cluster.kill(1);

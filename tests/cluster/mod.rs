@@ -40,6 +40,7 @@ mod membership_api;
 mod membership_faults;
 mod membership_steps;
 mod metrics;
+mod old_copies;
 mod operator_cli;
 mod overload;
 mod ownership;

@@ -8,6 +8,7 @@ mod drivers;
 mod fault_tests;
 mod parts;
 mod reconciler;
+mod restarts;
 mod tasks;
 mod wiring;
 

@@ -39,6 +39,13 @@ pub enum BrokerError {
     NotElsewhere { partition: u32, missing: String, remedy: String },
     #[error("--rely-on: {0}")]
     RelyOn(String),
+    #[error(
+        "cluster.node_id = {node} is in use: the other brokers reach another process at this broker's address. If this \
+         machine was replaced, disable its service; otherwise correct the id, or their cluster.brokers"
+    )]
+    Duplicate { node: NodeId },
+    #[error("--keep-copy: {0}")]
+    KeepCopy(String),
     #[error(transparent)]
     Rebuild(#[from] RebuildError),
     #[error(transparent)]
@@ -153,8 +160,8 @@ impl BrokerError {
             E::Damaged { .. } | E::Rebuilding { .. } | E::OnlyReplica { .. } | E::RefusedByPeer { .. } => {
                 true
             }
-            E::Claimed { .. } | E::NotPinned { .. } | E::PinFile { .. } => true,
-            E::OtherCluster { .. } | E::JoinRefused { .. } | E::JoinMismatch(_) => true,
+            E::Claimed { .. } | E::NotPinned { .. } | E::PinFile { .. } | E::KeepCopy(_) => true,
+            E::OtherCluster { .. } | E::JoinRefused { .. } | E::JoinMismatch(_) | E::Duplicate { .. } => true,
             // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,
             E::Log(error) => matches!(error, OpenWalError::NewerFormat { .. }),

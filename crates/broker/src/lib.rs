@@ -10,6 +10,7 @@
 //! | reports | `restart_risk`, `status` |
 //! | replicas | `registry`, `replica`, `change_feed` |
 //! | peers and disk | `replication`, `disk`, `identity` |
+//! | what peers remember | `watermarks` |
 //! | basics | `error`, [`config`], `metric_definitions`, `clock`, `stop` |
 
 mod broker;
@@ -38,10 +39,12 @@ mod status;
 mod stop;
 mod storage_monitor;
 pub mod transfer;
+mod watermarks;
 
 pub use broker::{Surroundings, run, run_on};
 pub use config::{Options, OptionsError, PARTITIONS_MAX, Validated};
 pub use error::BrokerError;
 pub use evenkeel_raft_storage::{Affected, Wiped};
+pub use membership::keep_copy::keep_copy;
 pub use membership::rebuild::{Others, rebuild};
 pub use observer::{Observed, Observer};

@@ -32,6 +32,8 @@ pub struct Observed {
     pub disputed: bool,
     /// It is new or has lost its data, and is no voter yet.
     pub recovering: bool,
+    /// It recovers because its disk is an old copy.
+    pub old_copy: bool,
     /// The newest membership in its log, and the newest that it knows to be committed.
     pub members: Arc<StoredMembership>,
     pub committed_members: Arc<StoredMembership>,
@@ -80,6 +82,7 @@ fn observe(replica: &Replica) -> Observed {
         quarantined,
         disputed,
         recovering: !replica.is_voter(),
+        old_copy: replica.participation().has_old_copy(),
         members: metrics.membership_config.clone(),
         committed_members: metrics.committed_membership_config.clone(),
         purged: metrics.purged.as_ref().map_or(0, |id| id.index),

@@ -27,7 +27,7 @@ struct Inner {
     /// Any group's handle shows how the shared WAL fares, whether or not the broker has replicas.
     wal: Option<GroupLog>,
     replicas: RwLock<Replicas>,
-    last_quarantine: Mutex<Option<Instant>>,
+    stopped_one_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -68,11 +68,8 @@ impl Registry {
         }
     }
 
-    /// Stops a replica, and no longer lists it.
-    pub async fn remove(&self, partition: PartitionId) -> Option<Arc<Replica>> {
-        if self.get(partition.0)?.raft_metrics().running_state.is_ok() {
-            self.stop(partition).await;
-        }
+    /// No longer lists a replica that has stopped.
+    pub fn remove(&self, partition: PartitionId) -> Option<Arc<Replica>> {
         let mut replicas = self.0.replicas.write();
         replicas.list.take();
         replicas.by_partition.remove(&partition)
@@ -120,14 +117,14 @@ impl Registry {
         busy_since.is_some_and(|since| since.elapsed() > self.0.lease * CUT_OFF_LEASES)
     }
 
-    /// Records that a replica was just quarantined. If it was a quiesced leader, its followers still rely on
-    /// this broker's node heartbeat.
-    pub fn note_quarantine(&self) {
-        *self.0.last_quarantine.lock() = Some(clock::now());
+    /// Records that a replica was just stopped without a transfer. If it was a quiesced leader, its followers still
+    /// rely on this broker's node heartbeat.
+    pub fn note_stopped_one(&self) {
+        *self.0.stopped_one_at.lock() = Some(clock::now());
     }
 
-    pub fn quarantined_within(&self, time: Duration) -> bool {
-        self.0.last_quarantine.lock().is_some_and(|at| clock::now() - at < time)
+    pub fn stopped_one_within(&self, time: Duration) -> bool {
+        self.0.stopped_one_at.lock().is_some_and(|at| clock::now() - at < time)
     }
 }
 
@@ -167,7 +164,8 @@ mod tests {
         assert_eq!(registry.iter().map(|replica| replica.partition().0).collect::<Vec<_>>(), [3, 7]);
         assert_eq!(before.len(), 1);
 
-        assert!(registry.remove(PartitionId(7)).await.is_some());
+        registry.stop(PartitionId(7)).await;
+        assert!(registry.remove(PartitionId(7)).is_some());
         assert!(registry.get(7).is_none() && registry.list().len() == 1);
         assert!(seventh.raft_metrics().running_state.is_err());
         assert!(seventh.confirm_leadership().await.is_err());

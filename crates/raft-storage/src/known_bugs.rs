@@ -43,11 +43,13 @@ pub enum KnownBug {
     IgnoreClaims,
     /// A follower ends its leader's lease as soon as the connection closes.
     TrustClosedConnection,
+    /// A broker that returns with less than its peers remember votes at once.
+    TrustOldCopy,
 }
 
 impl KnownBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 16] = [
+    pub const ALL: [(Self, &str); 17] = [
         (Self::AcknowledgeBeforeSync, "acknowledge-before-sync"),
         (Self::SkipRequestIds, "skip-request-ids"),
         (Self::ServeExpiredLease, "serve-expired-lease"),
@@ -64,6 +66,7 @@ impl KnownBug {
         (Self::TrustDamagedFiles, "trust-damaged-files"),
         (Self::IgnoreClaims, "ignore-claims"),
         (Self::TrustClosedConnection, "trust-closed-connection"),
+        (Self::TrustOldCopy, "trust-old-copy"),
     ];
 
     /// Gives this process the bug from now on.

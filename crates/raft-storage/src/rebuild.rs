@@ -115,7 +115,10 @@ impl Rebuild<'_> {
             recovering.groups.insert(group);
             recovering.relies_on.extend(relies_on.iter().filter(|(of, _)| *of == group));
         }
-        let groups = &recovering.groups;
+        // An old copy that was not named may be all that is left of its group.
+        let wiped: BTreeSet<GroupId> =
+            recovering.groups.difference(&recovering.old_copies).copied().collect();
+        let groups = &wiped;
         // Makes space for what is written now. The broker reserves it again once it runs.
         self.data.keep_reserve(0).map_err(self.io())?;
         self.write_wal(groups).await?;
@@ -125,7 +128,7 @@ impl Rebuild<'_> {
         self.replace_wal(&mut kept).map_err(self.io())?;
         self.replace_state(groups, &mut kept)?;
         self.data.set_rebuild_unfinished(false).map_err(self.io())?;
-        Ok(Wiped { groups: recovering.groups, kept })
+        Ok(Wiped { groups: wiped, kept })
     }
 
     fn damaged(&self) -> Result<Affected, RebuildError> {
@@ -283,6 +286,21 @@ mod tests {
         flip_bit(&table);
         assert_eq!(rebuild.wipe(&plan, &[]).await.unwrap().kept.len(), 1, "the log");
         assert!(table.exists());
+    }
+
+    #[tokio::test]
+    async fn an_old_copy_is_wiped_only_if_it_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(dir.path(), "c", 0, 2).unwrap();
+        let log = WalOptions::new(data.log_directory());
+        create_empty_wal(log.clone()).await.unwrap();
+        let both = BTreeSet::from([1, 2]);
+        let marks =
+            RecoveringReplicas { groups: both.clone(), old_copies: both.clone(), ..Default::default() };
+        data.set_rebuilding(&marks).unwrap();
+        let rebuild = Rebuild { data: &data, hosted: both, log, store: StoreOptions::default() };
+        let wiped = rebuild.wipe(&Affected::Groups([1].into()), &[]).await.unwrap();
+        assert_eq!((wiped.groups, data.rebuilding().unwrap().old_copies), ([1].into(), [2].into()));
     }
 
     #[tokio::test]

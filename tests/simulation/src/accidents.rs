@@ -2,17 +2,21 @@
 //! disk of another cluster.
 //!
 //! An accident is planned together with an outage of its broker. It happens just before the broker starts
-//! again, and only if the cluster must survive it then. The one exception is the harmful revert.
+//! again, and only if the cluster must survive it then. The one exception is a harmful revert that the peers
+//! cannot notice.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_raft_storage::DataDirectory;
+
 use crate::checker::{Checker, Group};
 use crate::disk_image::DiskImage;
-use crate::machine::Machine;
+use crate::machine::{CLUSTER, Machine};
 use crate::rng::SeededRng;
 use crate::shape::{Disks, Shape};
+use crate::watermarks::{self, Progress};
 
 /// How often recoveries are polled. Polling reads real files.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,14 +37,18 @@ enum Accident {
     Revert,
     HarmfulRevert,
     Foreign,
+    /// No accident: the operator accepts the old copies of groups that have no other replica.
+    KeepCopy,
 }
 
 enum Disk {
     Intact,
     /// Emptied, and not yet rebuilt.
     Rebuilding,
-    /// Reverted, and not yet caught up.
-    CatchingUp,
+    /// Reverted after this boot. It has not yet caught up, or a peer may still make it recover.
+    CatchingUp {
+        lost_boot: u64,
+    },
     /// Another cluster's. The operator notices at `noticed_at`, unless the broker ends before.
     Foreign {
         own: DiskImage,
@@ -56,6 +64,8 @@ struct Broker {
     copy: Option<DiskImage>,
     /// The [memberships](Checker::memberships_id) when it was taken.
     copied_under: Option<u64>,
+    /// The copy holds no more than this.
+    copied_at: Progress,
 }
 
 pub struct Accidents {
@@ -78,6 +88,7 @@ impl Accidents {
             planned: None,
             copy: None,
             copied_under: None,
+            copied_at: (0, 0),
         };
         Self {
             rng: SeededRng::new(seed, "accidents"),
@@ -161,6 +172,7 @@ impl Accidents {
             Some(Accident::Empty) if self.may_empty(node, checker) => self.empty(node, checker),
             Some(Accident::Revert) if self.may_revert(node, checker) => self.revert(node, checker),
             Some(Accident::HarmfulRevert) if self.are_all_intact() => self.revert(node, checker),
+            Some(Accident::KeepCopy) => self.keep_copy(node, checker),
             Some(Accident::Foreign) if self.may_swap(checker) => self.swap_for_foreign(node, checker),
             _ => Ok(()),
         }
@@ -217,7 +229,11 @@ impl Accidents {
                 checker.event("disks rebuilt", &format!("broker {node} is rebuilt"));
                 self.brokers[node].disk = Disk::Intact;
             }
-            Disk::CatchingUp if checker.has_caught_up(node) => {
+            Disk::CatchingUp { .. } if has_only_old_copy(node, checker) => {
+                self.brokers[node].planned = Some(Accident::KeepCopy);
+                self.outages.push(restart);
+            }
+            Disk::CatchingUp { lost_boot } if self.has_recovered(node, lost_boot, checker) => {
                 checker.note(&format!("broker {node} has caught up"));
                 self.brokers[node].disk = Disk::Intact;
             }
@@ -238,6 +254,26 @@ impl Accidents {
             }
             _ => {}
         }
+    }
+
+    fn has_recovered(&self, node: usize, lost_boot: u64, checker: &Checker) -> bool {
+        let is_voter = |peer: &usize| checker.groups.iter().any(|group| group.voters().contains(peer));
+        let has_accepted = |peer: usize| {
+            watermarks::remembered(&self.brokers[peer].machine, node).is_none_or(|(boot, _)| boot > lost_boot)
+        };
+        checker.has_caught_up(node)
+            && checker.replicas().all(|(of, seen)| of != node || !seen.old_copy)
+            && !self.has_foreign_disk()
+            && (!is_voter(&node) || (0..self.brokers.len()).filter(is_voter).all(has_accepted))
+    }
+
+    /// Whether the group has other voters, and each remembers more of the broker than its copy holds.
+    fn must_notice(&self, node: usize, group: &Group) -> bool {
+        let remembers = |peer: &usize| {
+            watermarks::remembered(&self.brokers[*peer].machine, node) > Some(self.brokers[node].copied_at)
+        };
+        let voters = group.voters();
+        voters.len() > 1 && voters.iter().filter(|voter| **voter != node).all(remembers)
     }
 
     /// After the last fault, brokers with a quarantined replica are emptied one by one, where that is safe.
@@ -265,6 +301,8 @@ impl Accidents {
             {
                 broker.copy = Some(DiskImage::of(&broker.machine)?);
                 broker.copied_under = memberships;
+                // The copy also has the batch that awaits its sync, and the one before may not count as durable yet.
+                broker.copied_at = (watermarks::last_boot(&broker.machine), checker.durable_batch(node) + 2);
             }
         }
         Ok(())
@@ -280,7 +318,10 @@ impl Accidents {
 
     /// Whether most brokers are sure to know that they belong to this cluster.
     fn is_outnumbered(&self) -> bool {
-        let own = self.brokers.iter().filter(|broker| matches!(broker.disk, Disk::Intact | Disk::CatchingUp));
+        let own = self
+            .brokers
+            .iter()
+            .filter(|broker| matches!(broker.disk, Disk::Intact | Disk::CatchingUp { .. }));
         2 * own.count() > self.brokers.len()
     }
 
@@ -291,7 +332,7 @@ impl Accidents {
         }
         let is_lost = |member: usize| {
             member == node
-                || matches!(self.brokers[member].disk, Disk::Rebuilding | Disk::CatchingUp)
+                || matches!(self.brokers[member].disk, Disk::Rebuilding | Disk::CatchingUp { .. })
                 || is_quarantined(member, checker)
         };
         checker
@@ -338,15 +379,32 @@ impl Accidents {
     }
 
     fn revert(&mut self, node: usize, checker: &mut Checker) -> io::Result<()> {
+        let (noticed, harmed): (Vec<u32>, Vec<u32>) = (checker.harmed_by_revert(node).into_iter())
+            .partition(|group| self.must_notice(node, &checker.groups[*group as usize]));
         let broker = &mut self.brokers[node];
         let Some(copy) = &broker.copy else { return Ok(()) };
-        let harmed = checker.harmed_by_revert(node);
-        let kind = if harmed.is_empty() { "harmless reverts" } else { "harmful reverts" };
+        let kind = match (&harmed[..], &noticed[..]) {
+            ([], []) => "harmless reverts",
+            ([], _) => "reverts that peers must notice",
+            _ => "harmful reverts",
+        };
         checker.event(kind, &format!("broker {node}'s disk is reverted, which harms groups {harmed:?}"));
         harmed.into_iter().for_each(|group| checker.harm(group));
         checker.lose_disk(node);
-        broker.disk = Disk::CatchingUp;
+        broker.disk = Disk::CatchingUp { lost_boot: watermarks::last_boot(&broker.machine) };
         copy.install(&broker.machine)
+    }
+
+    fn keep_copy(&self, node: usize, checker: &mut Checker) -> io::Result<()> {
+        checker.event("old copies kept", &format!("the operator keeps broker {node}'s old copy"));
+        let folder = self.brokers[node].machine.folder();
+        let data = DataDirectory::open(folder, CLUSTER, node as u64, self.shape.partitions)
+            .map_err(io::Error::other)?;
+        let mut marks = data.rebuilding()?;
+        marks.kept.extend(
+            marks.old_copies.iter().filter(|group| checker.groups[**group as usize].voters() == [node]),
+        );
+        data.set_rebuilding(&marks)
     }
 
     fn swap_for_foreign(&mut self, node: usize, checker: &mut Checker) -> io::Result<()> {
@@ -380,6 +438,11 @@ fn votes_again(node: usize, checker: &Checker) -> bool {
                 || checker.replicas_of(id).iter().any(|(of, seen)| *of == node && !seen.recovering)
         },
     )
+}
+
+fn has_only_old_copy(node: usize, checker: &Checker) -> bool {
+    let is_alone = |group: u32| checker.groups[group as usize].voters() == [node];
+    checker.replicas().any(|(of, seen)| of == node && seen.old_copy && is_alone(seen.partition.0))
 }
 
 fn is_quarantined(node: usize, checker: &Checker) -> bool {

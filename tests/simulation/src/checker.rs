@@ -249,6 +249,11 @@ impl Checker {
         })
     }
 
+    /// Of a running broker's WAL.
+    pub fn durable_batch(&self, node: usize) -> u64 {
+        self.brokers[node].storage.as_ref().map_or(0, |(log, _)| log.durable_batch())
+    }
+
     pub fn brokers(&self) -> usize {
         self.brokers.len()
     }

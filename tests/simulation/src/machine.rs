@@ -21,7 +21,7 @@ use crate::network;
 use crate::shape::Shape;
 
 pub const PORT: u16 = 26501;
-const CLUSTER: &str = "simulated";
+pub const CLUSTER: &str = "simulated";
 /// The disk space that brokers report. The real disk's free space is not a function of the seed.
 const SPACE: DiskSpace = DiskSpace { free_bytes: 1 << 40, size_bytes: 1 << 41 };
 /// How often a machine's clock is moved ahead.

@@ -32,6 +32,7 @@ mod scripted;
 mod seed_runner;
 mod shape;
 mod trace;
+mod watermarks;
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -76,12 +76,22 @@ impl Drivers {
 
     /// Stops a replica with all that drives it, and no longer lists it.
     pub async fn remove(&mut self, partition: PartitionId) {
+        self.stop(partition).await;
+        self.parts.registry.remove(partition);
+        self.parts.status.changed(partition);
+    }
+
+    /// Stops a replica with all that drives it. It is reported as inactive until it is started again.
+    pub async fn stop(&mut self, partition: PartitionId) {
         let Parts { registry, elector, status, exporting, feeds, .. } = &*self.parts;
         // The drivers go first, or they would take the stop for a failure.
         if let Some(mut tasks) = self.of_replicas.remove(&partition) {
             tasks.shutdown().await;
         }
-        if let Some(replica) = registry.remove(partition).await {
+        if let Some(replica) = registry.get(partition.0) {
+            if replica.raft_metrics().running_state.is_ok() {
+                registry.stop(partition).await;
+            }
             replica.close_leader_scope();
         }
         elector.remove(partition);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use evenkeel_cluster::map::ClusterMap;
-use evenkeel_protocol::{Dialer, NodeId};
+use evenkeel_protocol::{Dialer, NodeId, PartitionId};
 use evenkeel_raft_storage::data_dir::Presence;
 use evenkeel_raft_storage::{DataDirectory, DataDirectoryError, Offload, StateStore, Wal};
 use evenkeel_transport::Security;
@@ -35,6 +35,7 @@ use crate::replication::catch_up::CatchUpLimiter;
 use crate::replication::peers::Peers;
 use crate::status::{Identity, StatusHub};
 use crate::transfer::step_down::Transfers;
+use crate::watermarks::file::{Found, WatermarkFile};
 
 /// What a broker stores, already open.
 pub struct Storage {
@@ -67,6 +68,7 @@ pub struct Parts {
     pub identity: LocalIdentity,
     pub maps: MapCache,
     pub marks: Arc<Marks>,
+    pub watermark_file: Arc<WatermarkFile>,
     pub seeds: Seeds,
     pub peering: Peering,
     pub peers: Peers,
@@ -100,7 +102,9 @@ impl Parts {
         let presence = (offload == Offload::Threads).then(|| Presence::of(data)).transpose();
         let presence =
             presence.map_err(|source| DataDirectoryError::Io { path: data.path().into(), source })?;
-        let peering = Peering::new(&validated, &map, identity.prefix().clone(), dialer);
+        let watermark_file = Arc::new(record_boot(&storage, &marks, inventory).await?);
+        let peering = Peering::new(&validated, &map, identity.prefix().clone(), dialer)
+            .with_watermarks(watermark_file.watermarks.clone());
         let raft = &options.raft;
         let limiter = CatchUpLimiter::new(raft.catch_up_bytes_per_s_max, raft.catch_up_bytes_per_s_min);
         let peers = Peers::default().with_catch_up_limiter(limiter.with_move_min(raft.move_bytes_per_s_min));
@@ -179,6 +183,7 @@ impl Parts {
             identity,
             maps,
             marks,
+            watermark_file,
             seeds,
             peering,
             peers,
@@ -203,6 +208,31 @@ impl Parts {
             status: self.status.clone(),
         }
     }
+}
+
+/// Records this start. If the directory is incomplete, its replicas recover first.
+async fn record_boot(
+    storage: &Storage,
+    marks: &Marks,
+    inventory: &Inventory,
+) -> Result<WatermarkFile, BrokerError> {
+    let (data, wal) = (storage.data.clone(), storage.log.clone());
+    let is_recovering = marks.recovering().await != Default::default();
+    let (file, found) = WatermarkFile::open(data, storage.offload, wal, is_recovering);
+    if found == Found::Incomplete {
+        tracing::error!(
+            "the data directory lacks part of what this broker wrote there, as after an incomplete copy: its replicas \
+             do not vote until they have recovered from their peers; if that does not end, follow `evenkeel health`"
+        );
+        let held = storage
+            .log
+            .groups()
+            .into_iter()
+            .filter(|group| inventory.held.contains_key(&PartitionId(*group)));
+        marks.add_old_copies(held).await?;
+    }
+    file.boot(found).await;
+    Ok(file)
 }
 
 /// Stores the configured layout in a directory that has none, if each replica's log agrees with it.

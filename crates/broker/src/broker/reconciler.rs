@@ -17,23 +17,29 @@ use std::time::Duration;
 use evenkeel_cluster::map::{ClusterMap, Exporting, GroupEntry, Refounding};
 use evenkeel_protocol::{Backoff, PartitionId};
 use evenkeel_raft_storage::{ExportingPhase, RecoveringReplicas, forget_replica};
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
 use super::drivers::Drivers;
 use super::parts::Parts;
+use super::restarts::Restarts;
 use crate::config::drift;
 use crate::disk::inventory::Inventory;
 use crate::error::BrokerError;
 use crate::membership::reconcile::{self, Local, Step};
 use crate::membership::removal;
+use crate::replica::lost_positions::SkipRequest;
 use crate::replica::participation::Fence;
+use crate::watermarks::history::Watermark;
 
 /// After a pass that could not write the data directory.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The first and the longest pause between two questions about a replica that the map omits.
 const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const CONFIRM_INTERVAL_MAX: Duration = Duration::from_secs(3);
+/// Further requests to skip are dropped, and made again.
+const SKIP_REQUESTS_MAX: usize = 256;
 
 /// The end of work that a pass does not wait for.
 enum Done {
@@ -53,11 +59,16 @@ pub struct Reconciler {
     forgetting: BTreeSet<PartitionId>,
     forgotten: BTreeSet<PartitionId>,
     has_compared_settings: bool,
+    pub skips: mpsc::Sender<SkipRequest>,
+    skip_requests: mpsc::Receiver<SkipRequest>,
 }
 
 impl Reconciler {
     pub fn new(parts: Arc<Parts>, drivers: Drivers, inventory: Inventory) -> Self {
+        let (skips, skip_requests) = mpsc::channel(SKIP_REQUESTS_MAX);
         Self {
+            skips,
+            skip_requests,
             parts,
             drivers,
             inventory,
@@ -73,11 +84,13 @@ impl Reconciler {
     /// Returns only if the broker must stop.
     pub async fn run(&mut self) -> BrokerError {
         let parts = self.parts.clone();
-        let mut changes = parts.maps.subscribe();
+        let (mut changes, mut lost) = (parts.maps.subscribe(), parts.watermark_file.watermarks.lost());
+        let mut skip = None;
         loop {
             let maps = changes.borrow_and_update().clone();
             self.connect(maps.newest());
-            let passed = self.pass(&maps.current).await;
+            let seen = *lost.borrow_and_update();
+            let passed = self.restart_replicas(seen, skip.take()).await.and(self.pass(&maps.current).await);
             if !Arc::ptr_eq(&parts.status.map(), &maps.current) {
                 parts.status.set_map(maps.current);
                 parts.bootstrap.ask_again();
@@ -94,6 +107,11 @@ impl Reconciler {
             let mut done = tokio::select! {
                 // The sender lives as long as `parts`.
                 _ = changes.changed() => None,
+                _ = lost.changed() => None,
+                request = self.skip_requests.recv() => {
+                    skip = request;
+                    None
+                }
                 () = parts.status.joiners().changed() => None,
                 () = parts.bootstrap.changed() => None,
                 () = sleep(RETRY_INTERVAL), if must_retry => None,
@@ -126,6 +144,26 @@ impl Reconciler {
             }
             bootstrap.ask_again();
         }
+    }
+
+    async fn restart_replicas(
+        &mut self,
+        lost: Option<Watermark>,
+        skip: Option<SkipRequest>,
+    ) -> Result<(), BrokerError> {
+        if lost.is_none() && skip.is_none() {
+            return Ok(());
+        }
+        // These ask on behalf of replicas that may now stop. The next pass asks again.
+        std::mem::take(&mut self.confirming).values().for_each(AbortHandle::abort);
+        let mut restarts = Restarts { parts: &self.parts, drivers: &mut self.drivers };
+        if let Some(lost) = lost {
+            Box::pin(restarts.recover_old_copies(lost)).await?;
+        }
+        if let Some(skip) = skip {
+            Box::pin(restarts.skip_lost_positions(skip)).await?;
+        }
+        Ok(())
     }
 
     fn record(&mut self, done: Done) {

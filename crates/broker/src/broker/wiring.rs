@@ -21,8 +21,8 @@ use crate::election::elector::Impediment;
 use crate::election::ticker::Ticker;
 use crate::error::BrokerError;
 use crate::integrity::checker::Checker;
-use crate::membership::claims;
 use crate::membership::sponsor::Sponsor;
+use crate::membership::{claims, duplicate};
 use crate::observer::Observer;
 use crate::replica::proposal_permits::ProposalPermits;
 use crate::retention::Retention;
@@ -81,6 +81,7 @@ impl Broker {
             elector.clone(),
             peers.clone(),
             parts.validated.node,
+            parts.watermark_file.watermarks.clone(),
             options.raft.clone(),
         );
         tasks.spawn(ticker.run());
@@ -100,6 +101,7 @@ impl Broker {
         tasks.spawn_to_end(parts.security.clone().watch_files());
         tasks.spawn(pin_file::record(options.cluster.clone(), parts.gossip.maps.clone()));
         tasks.spawn(parts.manage_free_space());
+        tasks.spawn(parts.watermark_file.clone().save_periodically());
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
         tasks.spawn(Retention::new(options, registry.clone(), store.clone(), free_space.clone()).run());
@@ -161,6 +163,8 @@ impl Broker {
             flow: parts.flow.clone(),
             inbound: Default::default(),
             bootstrap: parts.bootstrap.clone(),
+            watermarks: parts.watermark_file.watermarks.clone(),
+            skips: self.reconciler.skips.clone(),
         };
         Services {
             raft,
@@ -215,6 +219,7 @@ impl Broker {
             }
             Some(failure) = self.failures.recv() => Err(failure),
             other_cluster = parts.handshake.run() => Err(other_cluster),
+            displaced = duplicate::until_displaced(validated.node, &parts.peers) => Err(displaced),
             failure = self.reconciler.run() => Err(failure),
             refused = parts.bootstrap.run(&parts.peers) => Err(refused),
             refused = parts.seeds.stay_listed(&storage.data, &parts.gossip, status) => Err(refused),
@@ -224,7 +229,7 @@ impl Broker {
 
     /// Stops the replicas, the WAL and all tasks.
     pub async fn stop(&mut self) {
-        let Parts { status, storage, registry, .. } = &*self.parts;
+        let Parts { status, storage, registry, marks, watermark_file, .. } = &*self.parts;
         // Connections are served until the process ends, and peers must not rely on this broker meanwhile.
         status.set_stopping();
         self.request_stop.send_replace(true);
@@ -234,6 +239,7 @@ impl Broker {
             if let Err(error) = storage.log.close().await {
                 tracing::warn!(%error, "the WAL did not close cleanly");
             }
+            watermark_file.save(marks.recovering().await != Default::default()).await;
         };
         if tokio::time::timeout(STOP_TIMEOUT, stopping).await.is_err() {
             tracing::warn!("replicas still run after {STOP_TIMEOUT:?}; stopping anyway");

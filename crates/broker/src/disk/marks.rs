@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use evenkeel_raft_storage::{DataDirectory, Offload, RecoveringReplicas};
+use evenkeel_raft_storage::{DataDirectory, GroupId, Offload, RecoveringReplicas};
 
 use crate::error::BrokerError;
 
@@ -23,6 +23,18 @@ impl Marks {
 
     pub async fn recovering(&self) -> RecoveringReplicas {
         self.recovering.lock().await.clone()
+    }
+
+    /// Records that these replicas have gone back to an earlier state. Those that are no voters anyway stay as they are.
+    pub async fn add_old_copies(&self, groups: impl IntoIterator<Item = GroupId>) -> Result<(), BrokerError> {
+        let add = |marks: &mut RecoveringReplicas| {
+            for group in groups {
+                if !marks.quarantined.contains(&group) && marks.groups.insert(group) {
+                    marks.old_copies.insert(group);
+                }
+            }
+        };
+        self.change(add).await
     }
 
     /// Makes a change durably. Once it is being written, it completes even if the caller is cancelled.

@@ -25,6 +25,7 @@ use crate::replica::Replica;
 use crate::replica::quiescence::{Action, Facts};
 use crate::replication::peers::Peers;
 use crate::replication::read_lease::short_lease;
+use crate::watermarks::Watermarks;
 
 /// Parts of a heartbeat interval.
 const SLOTS: u32 = 8;
@@ -35,8 +36,7 @@ pub struct Ticker {
     elector: Elector,
     peers: Peers,
     node: NodeId,
-    /// Tells two processes with the same node id apart.
-    process: u32,
+    watermarks: Watermarks,
     options: RaftOptions,
     /// The sum of all peers' connection counts at the last tick.
     connections: u64,
@@ -53,6 +53,7 @@ impl Ticker {
         elector: Elector,
         peers: Peers,
         node: NodeId,
+        watermarks: Watermarks,
         options: RaftOptions,
     ) -> Self {
         Self {
@@ -60,7 +61,7 @@ impl Ticker {
             elector,
             peers,
             node,
-            process: rand::random(),
+            watermarks,
             options,
             connections: 0,
             full_slots: 0,
@@ -209,7 +210,8 @@ impl Ticker {
                     node_id: self.node.0,
                     rests,
                     stuck,
-                    process: self.process,
+                    process: self.watermarks.process(),
+                    watermark: self.watermarks.own(),
                     sent_at_us: None,
                 });
             }
@@ -223,7 +225,7 @@ impl Ticker {
         let is_another_eligible =
             || self.peers.iter().any(|peer| peer.is_connected() && !peer.is_ineligible());
         let wants_elections =
-            self.ineligible.is_some() && is_another_eligible() || self.registry.quarantined_within(lease * 2);
+            self.ineligible.is_some() && is_another_eligible() || self.registry.stopped_one_within(lease * 2);
         // Active leaders stop their heartbeats while the WAL's queue is full. This does the same for quiesced ones.
         let blocked_since = self.registry.queue_full_since();
         let is_stuck = wants_elections || blocked_since.is_some_and(|since| since.elapsed() > lease);

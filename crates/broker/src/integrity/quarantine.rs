@@ -22,7 +22,7 @@ impl Quarantine {
         let group = replica.partition().0;
         replica.participation().quarantine();
         self.stop(replica, reason).await;
-        self.registry.note_quarantine();
+        self.registry.note_stopped_one();
         let marked = self.marks.change(|marks| {
             marks.quarantined.insert(group);
         });

@@ -269,9 +269,7 @@ mod tests {
         let maps =
             MapCache::new(data, Offload::InPlace, seed(&options, &options.validate().unwrap()).unwrap());
         let bootstrap = Bootstrap::new(identity, maps, Registry::default());
-        let peer = |address| {
-            Peer::new(NodeId(1), address, "layout", &Default::default(), &Dialer::network()).unwrap()
-        };
+        let peer = |address| Peer::at(NodeId(1), address, &Dialer::network());
         // The port is open, and nothing serves yet.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let starting = peer(listener.local_addr().unwrap().to_string());

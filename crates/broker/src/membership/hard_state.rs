@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_raft_storage::type_config::raft::Vote;
 use tokio::time::timeout;
 
 use crate::replica::Replica;
@@ -16,7 +17,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The hard state of the replica of the same group on `peer`, which first confirms its leadership if asked to.
 /// `None` unless that replica is intact and responds.
 pub async fn request(replica: &Replica, peer: &Peer, confirm: bool) -> Option<pb::StandingResponse> {
-    let request = pb::StandingRequest { group: replica.partition().0, node_id: replica.node().0, confirm };
+    call(replica, peer, pb::StandingRequest { confirm, ..Default::default() }).await
+}
+
+/// Asks the survivor of a lost majority to skip the lost positions. Its next report shows whether it has.
+pub async fn request_skip(replica: &Replica, survivor: &Peer, vote: &Vote) {
+    let skip_lost_positions = Some(wire::vote_to_wire(vote));
+    call(replica, survivor, pb::StandingRequest { skip_lost_positions, ..Default::default() }).await;
+}
+
+async fn call(replica: &Replica, peer: &Peer, request: pb::StandingRequest) -> Option<pb::StandingResponse> {
+    let request = pb::StandingRequest { group: replica.partition().0, node_id: replica.node().0, ..request };
     let response = timeout(REQUEST_TIMEOUT, peer.client().standing(request)).await.ok()?.ok()?.into_inner();
     (!response.rebuilding).then_some(response)
 }
@@ -59,5 +70,6 @@ pub async fn report(replica: &Replica, request: &pb::StandingRequest) -> pb::Sta
         last_log_id,
         confirmed,
         caller_since: replica.placement().on(NodeId(request.node_id)).map_or(0, |placed| placed.since),
+        can_skip: true,
     }
 }

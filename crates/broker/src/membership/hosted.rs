@@ -41,8 +41,17 @@ impl Starter {
         check_states_reach_log(storage, &hosted(map, self.host.node()))?;
         let empty: Vec<_> = stored.iter().filter(|stored| stored.is_empty()).map(Stored::partition).collect();
         self.mark_empty(map, &empty).await?;
-        let marks = self.marks.recovering().await;
-        for stored in stored {
+        let mut marks = self.marks.recovering().await;
+        for mut stored in stored {
+            let group = stored.partition().0;
+            if marks.kept.contains(&group) {
+                stored
+                    .skip_lost_positions(self.host.node())
+                    .await
+                    .map_err(|error| BrokerError::LogFailed(error.to_string()))?;
+                self.marks.change(|marks| marks.remove(group)).await?;
+                marks.remove(group);
+            }
             self.start_stored(map, stored, &marks).await?;
         }
         Ok(())
@@ -83,13 +92,14 @@ impl Starter {
         self.host.open(partition, placement(map, partition), since)
     }
 
-    async fn start_stored(
+    /// Like [`Self::start`], with storage that is open already.
+    pub async fn start_stored(
         &self,
         map: &ClusterMap,
         mut stored: Stored,
         marks: &RecoveringReplicas,
     ) -> Result<Arc<Replica>, BrokerError> {
-        let stage = initial_stage(stored.partition(), self.host.node(), marks);
+        let stage = initial_stage(&stored, self.host.node(), marks);
         // Only the seed names the members that a group began with. Raft would never repair other members under
         // the same log id.
         let founds = map.head.version == 0 || matches!(stage, Stage::Voter);
@@ -123,8 +133,8 @@ fn founds_unasked(map: &ClusterMap, entry: &GroupEntry, is_claimed: bool) -> boo
     map.head.version == 0 && map.brokers.len() == 1 && !is_claimed
 }
 
-fn initial_stage(partition: PartitionId, node: NodeId, marks: &RecoveringReplicas) -> Stage {
-    let group = partition.0;
+fn initial_stage(stored: &Stored, node: NodeId, marks: &RecoveringReplicas) -> Stage {
+    let group = stored.partition().0;
     if marks.quarantined.contains(&group) {
         Stage::Quarantined
     } else if !marks.groups.contains(&group) {
@@ -133,6 +143,11 @@ fn initial_stage(partition: PartitionId, node: NodeId, marks: &RecoveringReplica
         Stage::Undetermined
     } else {
         let relies_on = marks.relies_on.iter().filter(|(of, _)| *of == group).map(|(_, node)| NodeId(*node));
-        Stage::Recovering(Fence::new(node, relies_on.collect::<BTreeSet<_>>()))
+        let fence = Fence::new(node, relies_on.collect::<BTreeSet<_>>());
+        Stage::Recovering(match stored.log.vote() {
+            _ if marks.old_copies.contains(&group) => fence.with_old_copy(),
+            None => fence.awaiting_skip(),
+            Some(_) => fence,
+        })
     }
 }

@@ -12,6 +12,7 @@ use crate::disk::layout::LayoutFingerprint;
 use crate::error::BrokerError;
 use crate::replication::peer::Peer;
 use crate::replication::peers::Peers;
+use crate::watermarks::Watermarks;
 
 /// How this broker reaches the others.
 #[derive(Clone)]
@@ -21,12 +22,25 @@ pub struct Peering {
     layout: LayoutFingerprint,
     prefix: AgentPrefix,
     pub dialer: Dialer,
+    watermarks: Watermarks,
 }
 
 impl Peering {
     pub fn new(validated: &Validated, map: &ClusterMap, prefix: AgentPrefix, dialer: Dialer) -> Self {
         let (me, overrides) = (validated.node, validated.brokers.clone());
-        Self { me, overrides, layout: LayoutFingerprint::of(map), prefix, dialer }
+        Self {
+            me,
+            overrides,
+            layout: LayoutFingerprint::of(map),
+            prefix,
+            dialer,
+            watermarks: Watermarks::default(),
+        }
+    }
+
+    /// For a running broker, whose Raft calls must carry them.
+    pub fn with_watermarks(self, watermarks: Watermarks) -> Self {
+        Self { watermarks, ..self }
     }
 
     /// Where to connect to a broker that is said to be at `address`.
@@ -36,8 +50,15 @@ impl Peering {
 
     /// Prepares a connection, which is opened on first use.
     pub fn dial(&self, node: NodeId, address: String) -> Result<Arc<Peer>, BrokerError> {
-        Peer::new(node, address.clone(), &self.layout.to_string(), &self.prefix, &self.dialer)
-            .map_err(|source| BrokerError::Address { address, source })
+        Peer::new(
+            node,
+            address.clone(),
+            &self.layout.to_string(),
+            &self.prefix,
+            &self.dialer,
+            self.watermarks.clone(),
+        )
+        .map_err(|source| BrokerError::Address { address, source })
     }
 
     /// Adds, readdresses and removes peers, and returns the new ones.

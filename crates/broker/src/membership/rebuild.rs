@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use evenkeel_cluster::advice::{Brokers, Goal, Rebuild as Rebuilding, advise, ranges};
+use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::{GroupHealth, LagVerdict, ReplicaHealth, ReplicaSet};
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::{Affected, DataDirectory, Rebuild, Wiped};
 
 use super::peer_survey::{IntactReplicas, PeerSurvey};
-use crate::config::Options;
+use crate::config::{Options, Validated};
 use crate::disk::inventory::Inventory;
 use crate::disk::layout::nodes;
 use crate::disk::map_cache::known_map;
@@ -34,20 +35,7 @@ pub enum Others {
 /// When the broker is running, more is damaged than was named, too few other replicas are intact, or the disk
 /// fails.
 pub async fn rebuild(options: Options, named: Affected, others: Others) -> Result<Wiped, BrokerError> {
-    let validated = options.validate()?;
-    let (cluster, directory) = (&options.cluster, &options.data.directory);
-    let not_joined = || {
-        BrokerError::JoinMismatch(format!(
-            "data.directory = {directory}: has no cluster map, so there is nothing to rebuild; start the broker, which fetches it"
-        ))
-    };
-    let (name, partitions) = if validated.join.is_empty() {
-        (cluster.id.clone(), cluster.partitions)
-    } else {
-        DataDirectory::stored_cluster(directory)?.ok_or_else(not_joined)?
-    };
-    let data = DataDirectory::open_for_rebuild(directory, &name, cluster.node_id, partitions)?;
-    let map = known_map(&options, &validated, &data)?.ok_or_else(not_joined)?;
+    let (validated, data, map) = open_stopped(&options)?;
     let hosted = hosted(&map, validated.node);
     if let Some(partition) = only_replica(&named, &hosted) {
         return Err(BrokerError::OnlyReplica { partition: partition.0 });
@@ -73,6 +61,25 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
         relies_on = check_others(&forgetting, validated.node, &others, &survey.intact_replicas())?;
     }
     Ok(rebuild.wipe(&plan, &relies_on).await?)
+}
+
+/// Opens the data directory of a stopped broker, with its cached map.
+pub(super) fn open_stopped(options: &Options) -> Result<(Validated, DataDirectory, ClusterMap), BrokerError> {
+    let validated = options.validate()?;
+    let (cluster, directory) = (&options.cluster, &options.data.directory);
+    let not_joined = || {
+        BrokerError::JoinMismatch(format!(
+            "data.directory = {directory}: has no cluster map, so there is nothing to rebuild; start the broker, which fetches it"
+        ))
+    };
+    let (name, partitions) = if validated.join.is_empty() {
+        (cluster.id.clone(), cluster.partitions)
+    } else {
+        DataDirectory::stored_cluster(directory)?.ok_or_else(not_joined)?
+    };
+    let data = DataDirectory::open_for_rebuild(directory, &name, cluster.node_id, partitions)?;
+    let map = known_map(options, &validated, &data)?.ok_or_else(not_joined)?;
+    Ok((validated, data, map))
 }
 
 /// A wiped replica becomes a voter again only with the help of intact ones. With too few of those, the

@@ -130,6 +130,14 @@ impl Recovery<'_> {
                 refresh_at = clock::now() + REFRESH_INTERVAL;
                 self.collect_hard_states().await;
             }
+            if let Some((survivor, vote)) = replica.participation().survivor_to_skip()
+                && let Some(survivor) = self.peers.get(survivor)
+            {
+                hard_state::request_skip(replica, &survivor, &vote).await;
+            }
+            if replica.participation().is_ahead_of_other_voter(replica.log().durable()) {
+                return true;
+            }
             let has_stopped = match self.accepted_goal() {
                 Some((vote, last)) if holds(replica, &vote, &last).await => return true,
                 Some(_) => timeout(POLL_INTERVAL, progress.changed()).await.is_ok_and(|seen| seen.is_err()),
@@ -183,6 +191,7 @@ fn to_report(replica: &Replica, response: &pb::StandingResponse, is_late: bool) 
             .map_or_else(|| ReplicaSet::placed(&placement), |logged| ReplicaSet::logged(logged, &placement)),
         is_committed: logged.is_none_or(|logged| logged.committed),
         is_late,
+        can_skip: response.can_skip,
     }
 }
 

@@ -6,13 +6,15 @@
 //! leader expect a shorter log.
 //!
 //! If most replicas are lost for good, an operator names the survivors with `--rely-on`. They replace the quorum
-//! and get this replica's vote.
+//! and get this replica's vote, once the one with the most up-to-date log has skipped the [`lost_positions`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::{Quorum, ReplicaSet};
 use evenkeel_protocol::NodeId;
 use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
+
+use super::lost_positions;
 
 /// Orders votes by leader, whether or not a majority has granted them.
 pub fn vote_order(vote: &Vote) -> (u64, u64) {
@@ -30,6 +32,8 @@ pub struct Report {
     pub is_committed: bool,
     /// It was requested after every election in which the empty replica may have voted had ended.
     pub is_late: bool,
+    /// It runs release 0.5.0 or later, and so can skip lost positions.
+    pub can_skip: bool,
 }
 
 /// What other replicas have reported to an empty one.
@@ -39,17 +43,67 @@ pub struct Fence {
     /// The survivors that an operator named; otherwise empty.
     relies_on: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, Report>,
+    /// The survivors' log may still reach positions that the lost replicas have used.
+    awaits_skip: bool,
+    has_old_copy: bool,
 }
 
 impl Fence {
     pub fn new(node: NodeId, relies_on: BTreeSet<NodeId>) -> Self {
-        Self { node, relies_on, reports: BTreeMap::new() }
+        Self { node, relies_on, reports: BTreeMap::new(), awaits_skip: false, has_old_copy: false }
+    }
+
+    /// For a replica that has helped no survivor yet.
+    pub fn awaiting_skip(self) -> Self {
+        Self { awaits_skip: !self.relies_on.is_empty(), ..self }
+    }
+
+    /// For a replica that is not empty, but has gone back to an earlier state.
+    pub fn with_old_copy(self) -> Self {
+        Self { has_old_copy: true, ..self }
+    }
+
+    pub(super) fn has_old_copy(&self) -> bool {
+        self.has_old_copy
     }
 
     pub(super) fn record(&mut self, node: NodeId, mut report: Report) {
         let known = self.reports.get(&node).and_then(|known| known.vote);
         report.vote = known.into_iter().chain(report.vote).max_by_key(vote_order);
         self.reports.insert(node, report);
+        if self.newest().is_some_and(|newest| self.is_complete(newest) && !self.needs_skip(newest)) {
+            self.awaits_skip = false;
+        }
+    }
+
+    /// The survivor that has yet to skip, and its vote.
+    pub(super) fn survivor_to_skip(&self) -> Option<(NodeId, Vote)> {
+        self.newest().filter(|newest| self.awaits_skip && self.is_complete(newest))?;
+        let (node, newest) = self.reports.iter().max_by_key(|(_, report)| report.last_log_id)?;
+        Some((*node, newest.vote?))
+    }
+
+    fn needs_skip(&self, newest: &Report) -> bool {
+        let has_reported = |node| self.reports.contains_key(&node);
+        // An intact replica beside the survivors shows that the group serves again.
+        let is_serving = self.reports.keys().any(|node| !self.relies_on.contains(node));
+        let has_lost_nothing = newest.members.quorum().can_recover(self.node, has_reported);
+        let has_skipped = newest.last_log_id.is_some_and(lost_positions::has_skipped);
+        newest.can_skip && newest.vote.is_some() && !is_serving && !has_lost_nothing && !has_skipped
+    }
+
+    /// Whether an old copy that ends with `last_log_id` is ahead of the only other voter. Then it lacks nothing that
+    /// was committed, and could never elect that voter.
+    pub(super) fn is_ahead_of_other_voter(&self, last_log_id: Option<LogId>) -> bool {
+        self.newest().is_some_and(|newest| {
+            let members = &newest.members;
+            self.has_old_copy
+                && members.size() == 2
+                && !members.is_joint()
+                && members.contains(self.node)
+                && self.is_complete(newest)
+                && last_log_id > self.last_log_id_of_voters(newest)
+        })
     }
 
     /// Why the leader with this vote is refused, if it is.
@@ -57,6 +111,9 @@ impl Fence {
         let Some(newest) = self.newest().filter(|newest| self.is_complete(newest)) else {
             return Some("too few other replicas have reported their votes");
         };
+        if self.awaits_skip {
+            return Some("the survivors have not skipped the lost positions yet");
+        }
         if !self.reports.contains_key(&NodeId(leader.leader_id.node_id)) {
             return Some("this leader has not reported its vote");
         }
@@ -68,7 +125,7 @@ impl Fence {
     pub(super) fn may_elect(&self, candidate: &Vote, last_log_id: Option<LogId>) -> bool {
         let node = NodeId(candidate.leader_id.node_id);
         if !self.relies_on.is_empty() {
-            return self.relies_on.contains(&node);
+            return self.relies_on.contains(&node) && !self.awaits_skip;
         }
         self.newest().is_some_and(|newest| {
             newest.members.quorum().is_blocked(|voter| voter == self.node)
@@ -156,7 +213,14 @@ mod tests {
         let (voters, next_voters, learners) = (voters.into(), next.into(), learners.into());
         let logged = GroupMembers { voters, next_voters, learners, ..Default::default() };
         let members = ReplicaSet::logged(&logged, &GroupEntry::default());
-        Report { vote: Some(leader()), last_log_id: entry(9), members, is_committed: true, is_late: false }
+        Report {
+            vote: Some(leader()),
+            last_log_id: entry(9),
+            members,
+            is_committed: true,
+            is_late: false,
+            can_skip: true,
+        }
     }
 
     /// The fence of broker 0, after these brokers have reported the same.
@@ -274,6 +338,48 @@ mod tests {
         let own_entry = Some(LogId::new(CommittedLeaderId { term: 5, node_id: 0 }, 10));
         assert!(!elects(Report { last_log_id: own_entry, ..arriving }));
         assert!(!elects(Report { is_committed: false, ..leaving }));
+    }
+
+    #[test]
+    fn the_most_up_to_date_survivor_skips_before_any_is_helped() {
+        let five = report([&[0, 1, 2, 3, 4], &[], &[]]);
+        let mut fence = Fence::new(NodeId(0), [1, 2].map(NodeId).into()).awaiting_skip();
+        fence.record(NodeId(1), Report { last_log_id: entry(12), ..five.clone() });
+        assert_eq!(fence.survivor_to_skip(), None, "broker 2 may have more");
+        fence.record(NodeId(2), five.clone());
+        assert_eq!(fence.survivor_to_skip(), Some((NodeId(1), leader())));
+        assert!(fence.refusal(&leader()).is_some() && !fence.may_elect(&Vote::new(5, 1), entry(12)));
+
+        let skipped = lost_positions::skip_from(12, 4, NodeId(1));
+        let vote = Vote::new(skipped.leader_id.term + 1, 1);
+        fence.record(NodeId(1), Report { vote: Some(vote), last_log_id: Some(skipped), ..five });
+        assert!(fence.survivor_to_skip().is_none() && fence.may_elect(&vote, Some(skipped)));
+        assert!(fence.refusal(&leader()).is_some(), "it has led among the lost positions");
+    }
+
+    #[test]
+    fn nobody_skips_without_need_or_ability() {
+        let (two, three) = (report([&[0, 1], &[], &[]]), report([&[0, 1, 2], &[], &[]]));
+        let table = [
+            ("a majority is lost", &[1][..], three.clone(), true),
+            ("an earlier release", &[1], Report { can_skip: false, ..three.clone() }, false),
+            ("broker 2 has recovered", &[2, 1], three, false),
+            ("the other of two has every write", &[1], two, false),
+        ];
+        for (case, reporters, report, expected) in table {
+            let mut fence = Fence::new(NodeId(0), [NodeId(1)].into()).awaiting_skip();
+            reporters.iter().for_each(|node| fence.record(NodeId(*node), report.clone()));
+            assert_eq!(fence.survivor_to_skip().is_some(), expected, "{case}");
+            assert_eq!(fence.may_elect(&Vote::new(5, 1), entry(9)), !expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn an_old_copy_that_is_ahead_of_the_other_of_two_has_recovered() {
+        let (two, three) = (report([&[0, 1], &[], &[]]), report([&[0, 1, 2], &[], &[]]));
+        let is_ahead = |fence: Fence, last| fence.is_ahead_of_other_voter(entry(last));
+        assert_eq!([9, 10].map(|last| is_ahead(fence(&[1], &two).with_old_copy(), last)), [false, true]);
+        assert!(!is_ahead(fence(&[1], &two), 10) && !is_ahead(fence(&[1, 2], &three).with_old_copy(), 10));
     }
 
     #[test]

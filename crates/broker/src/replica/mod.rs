@@ -16,6 +16,7 @@ mod commits;
 pub mod fence;
 mod gate;
 pub mod leader_scope;
+pub mod lost_positions;
 mod members;
 pub mod participation;
 pub mod penalties;
@@ -94,6 +95,8 @@ pub struct Replica {
     promised_until: Option<Instant>,
     promise: Mutex<promise::Promise>,
     votes_awaiting_fsync: InFlightCounter,
+    /// The last vote that it has granted since it started.
+    granted: Mutex<Option<Vote>>,
 
     lease: Duration,
     /// `raft.lease_reads`. A clock that stops while others elect a new leader makes a lease last too long.

@@ -59,6 +59,22 @@ impl Participation {
         }
     }
 
+    /// Whether it recovers from an old or incomplete copy, and so still has data.
+    pub fn has_old_copy(&self) -> bool {
+        matches!(&*self.0.lock(), Stage::Recovering(fence) if fence.has_old_copy())
+    }
+
+    /// See [`Fence::survivor_to_skip`].
+    pub fn survivor_to_skip(&self) -> Option<(NodeId, Vote)> {
+        let Stage::Recovering(fence) = &*self.0.lock() else { return None };
+        fence.survivor_to_skip()
+    }
+
+    /// See [`Fence::is_ahead_of_other_voter`].
+    pub fn is_ahead_of_other_voter(&self, last_log_id: Option<LogId>) -> bool {
+        matches!(&*self.0.lock(), Stage::Recovering(fence) if fence.is_ahead_of_other_voter(last_log_id))
+    }
+
     /// Makes the replica a voter. Returns `false` if it is quarantined.
     pub(super) fn promote(&self) -> bool {
         let mut stage = self.0.lock();

@@ -11,7 +11,7 @@ use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId, 
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, StateStore, Wal};
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::{EntryPayload, Membership, SnapshotPolicy};
+use openraft::{EntryPayload, Membership, RaftLogReader, SnapshotPolicy};
 use parking_lot::Mutex;
 
 use super::leader_scope::Leadership;
@@ -20,7 +20,7 @@ use super::participation::{Participation, Stage};
 use super::quiescence::Quiescence;
 use super::reads::reliable_lease;
 use super::served::Served;
-use super::{Raft, Replica};
+use super::{Raft, Replica, lost_positions};
 use crate::clock;
 use crate::config::Options;
 use crate::error::BrokerError;
@@ -84,13 +84,39 @@ impl Stored {
     /// Durably begins an empty replica after its group's lost history, as if it had installed a snapshot that holds
     /// only the founders. What a crash leaves of this must be deleted.
     pub async fn refound(mut self, refounding: &Refounding) -> std::io::Result<()> {
-        let term = refounding.first_term();
-        let entry = founding_entry(term, refounding.first_index(), refounding.founders.keys().copied());
+        let founders = refounding.founders.keys().copied();
+        self.begin_with(founding_entry(refounding.first_term(), refounding.first_index(), founders)).await
+    }
+
+    /// Applies the whole log, as its next leader would, and durably continues it beyond the [`lost_positions`].
+    pub async fn skip_lost_positions(&mut self, node: NodeId) -> std::io::Result<()> {
+        purge_replaced(&mut self.log, &mut self.state_machine).await?;
+        let last = self.log.state().last_log_id.map_or(0, |last| last.index);
+        let mut next = self.state_machine.applied_state().await?.0.map_or(0, |applied| applied.index + 1);
+        while next <= last {
+            let entries = self.log.limited_get_log_entries(next, last + 1).await?;
+            let read = entries.last().map(|entry| entry.log_id.index);
+            next =
+                1 + read.ok_or_else(|| std::io::Error::other(format!("entry {next} is not in the log")))?;
+            self.state_machine
+                .apply(futures::stream::iter(entries.into_iter().map(|entry| Ok((entry, None)))))
+                .await?;
+        }
+        let term = self.log.vote().map_or(0, |vote| vote.leader_id.term);
+        let id = lost_positions::skip_from(last.max(next), term, node);
+        tracing::warn!(
+            partition = %self.partition(), from = last, to = id.index,
+            "writes were lost, so positions continue beyond theirs: watches must start again from a list"
+        );
+        self.begin_with(Entry::new(id, EntryPayload::Blank)).await
+    }
+
+    async fn begin_with(&mut self, entry: Entry) -> std::io::Result<()> {
         let id = entry.log_id;
         self.state_machine.begin_with(entry).await?;
         self.log.purge(id).await?;
         // openraft requires a vote that is no older than the log.
-        self.log.save_vote(&Vote::new(term + 1, 0)).await?;
+        self.log.save_vote(&Vote::new(id.leader_id.term + 1, id.leader_id.node_id)).await?;
         self.log.flush().await.map_err(std::io::Error::other)
     }
 }
@@ -170,6 +196,7 @@ impl Host {
             promised_until,
             promise: Mutex::default(),
             votes_awaiting_fsync: Default::default(),
+            granted: Mutex::default(),
             lease: self.lease,
             lease_reads: self.lease_reads,
             leadership: Leadership::new(partition),

@@ -4,9 +4,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use evenkeel_cluster::FREEZE_MS_MAX;
+use evenkeel_raft_storage::type_config::raft::Vote;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
+use super::fence::vote_order;
 use super::{RaftMetrics, Replica};
 use crate::clock;
 use crate::replication::in_flight::InFlightGuard;
@@ -79,6 +81,18 @@ impl Replica {
     /// Marks a vote as awaiting fsync until the guard is dropped.
     pub fn begin_voting(&self) -> InFlightGuard {
         self.votes_awaiting_fsync.one()
+    }
+
+    pub fn note_granted(&self, vote: Vote) {
+        *self.granted.lock() = Some(vote);
+    }
+
+    /// Whether it has applied an entry of a leader that it has elected since it started, which may be itself. It then
+    /// holds all that the group still counts as committed.
+    pub fn follows_own_choice(&self) -> bool {
+        let applied = self.reader.checksum().applied.map(|id| (id.leader_id.term, id.leader_id.node_id));
+        let (granted, led) = (*self.granted.lock(), self.leads().map(|epoch| (epoch.term, epoch.node.0)));
+        applied.is_some() && [granted.as_ref().map(vote_order), led].contains(&applied)
     }
 
     pub fn is_voting(&self) -> bool {

@@ -7,7 +7,6 @@
 
 pub(crate) mod catch_up;
 pub(crate) mod coalesce;
-pub(crate) mod duplicate_id;
 pub(crate) mod in_flight;
 pub(crate) mod move_pace;
 pub(crate) mod network;

@@ -19,15 +19,16 @@ use evenkeel_protocol::{
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 
-use super::duplicate_id::{DuplicateDetector, Process};
 use super::in_flight::InFlightCounter;
 use super::peer_stream::{AppendStream, Frames, PeerStream};
 use crate::clock;
 use crate::replication::round_trips::RoundTrips;
 use crate::stop::Stop;
+use crate::watermarks::{Calling, Watermarks};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A paused process or a cut link is detected within two of these.
@@ -54,10 +55,12 @@ pub struct Peer {
     connections: AtomicU64,
     /// Failed attempts to connect since the last connection.
     failures: AtomicU32,
+    /// It refused the last attempt, because another process runs under this broker's id.
+    knows_duplicate: AtomicBool,
     retry: Notify,
     disconnect: Notify,
     retired: CancellationToken,
-    duplicates: Mutex<DuplicateDetector>,
+    watermarks: Watermarks,
     next_stream_id: AtomicU64,
     /// Bytes of entries, over all partitions, that are queued or sent and have no response yet.
     pub(super) in_flight_bytes: InFlightCounter,
@@ -72,6 +75,7 @@ pub struct Peer {
     writable_peers: Mutex<Vec<u64>>,
     lease_ms: AtomicU32,
     storage: Mutex<Option<pb::StorageLoad>>,
+    process: Mutex<Option<u32>>,
 }
 
 /// The peer stream is down.
@@ -90,6 +94,7 @@ impl Peer {
         layout: &str,
         prefix: &AgentPrefix,
         dialer: &Dialer,
+        watermarks: Watermarks,
     ) -> Result<Arc<Self>, tonic::transport::Error> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .user_agent(format!("{} {layout}", wire_version::user_agent(node)))?
@@ -113,16 +118,18 @@ impl Peer {
             connected: watch::Sender::new(false),
             connections: AtomicU64::new(0),
             failures: AtomicU32::new(0),
+            knows_duplicate: AtomicBool::new(false),
             retry: Notify::new(),
             disconnect: Notify::new(),
             retired: CancellationToken::new(),
-            duplicates: Mutex::default(),
+            watermarks,
             next_stream_id: AtomicU64::new(1),
             in_flight_bytes: InFlightCounter::default(),
             created_at: clock::now(),
             responded_at: Mutex::new(None),
             round_trips: Mutex::default(),
             storage: Mutex::default(),
+            process: Mutex::default(),
             deprioritized: AtomicBool::new(false),
             ineligible: AtomicBool::new(false),
             full: AtomicBool::new(false),
@@ -138,8 +145,8 @@ impl Peer {
     }
 
     /// A client for votes, transfers, snapshots and probes.
-    pub fn client(&self) -> RaftClient<PrefixedChannel> {
-        RaftClient::new(self.channel())
+    pub fn client(&self) -> RaftClient<InterceptedService<PrefixedChannel, Calling>> {
+        RaftClient::new(InterceptedService::new(self.channel(), self.watermarks.calling(self.node)))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -186,21 +193,15 @@ impl Peer {
         self.disconnect.notify_waiters();
     }
 
-    /// The peer has connected to this broker, so it is running, and the next attempt to connect need not
-    /// wait.
-    pub fn on_inbound_connection(&self, process: Process) {
-        self.retry_now();
-        let other = self.duplicates.lock().on_connection(process);
-        if let Some(other) = other {
-            let [one, other] = [process, other].map(|process| process.address.map(|at| at.to_string()));
-            tracing::error!(
-                one,
-                other,
-                "two processes run as broker {} and disconnect each other: stop the one that was replaced, or \
-                 correct its cluster.node_id",
-                self.node
-            );
-        }
+    /// The process that responds at the peer's address, if one has within `period` and runs release 0.5.0 or later.
+    pub fn responding_process(&self, period: Duration) -> Option<u32> {
+        let process = *self.process.lock();
+        process.filter(|_| self.responded_within(clock::now(), period))
+    }
+
+    /// Whether it refuses this process, because another one responds at this broker's address.
+    pub fn knows_duplicate(&self) -> bool {
+        self.knows_duplicate.load(Ordering::Relaxed)
     }
 
     /// Whether the peer stream is up.
@@ -388,8 +389,9 @@ impl Peer {
     }
 
     fn on_connect_error(&self, status: &Status) {
+        self.knows_duplicate.store(status.code() == Code::AlreadyExists, Ordering::Relaxed);
         if status.code() == Code::Aborted {
-            // The handshake has yet to finish, and reports its own errors.
+            // The handshake or a check of watermarks has yet to finish, and reports its own errors.
         } else if unclaimed::is_refusal(status) && !unclaimed::is_overdue(status) {
             tracing::debug!(peer = %self.node, "peer is starting");
         } else if is_refusal(status) {
@@ -413,6 +415,8 @@ impl Peer {
         self.disk_hangs.store(response.disk_hangs, Ordering::Relaxed);
         self.lease_ms.store(response.lease_ms, Ordering::Relaxed);
         *self.storage.lock() = response.storage;
+        *self.process.lock() = response.process;
+        self.watermarks.record(self.node, response.watermark);
         if let Some(sent_at) = response.sent_at_us.map(Duration::from_micros) {
             self.record_round_trip((clock::now() - self.created_at).saturating_sub(sent_at));
         }
@@ -423,12 +427,14 @@ impl Peer {
         // Before the peer can respond to a leader.
         self.lease_ms.store(0, Ordering::Relaxed);
         // The peer may have restarted, and will report soon.
+        *self.process.lock() = None;
         self.ineligible.store(false, Ordering::Relaxed);
         self.full.store(false, Ordering::Relaxed);
         self.disk_hangs.store(false, Ordering::Relaxed);
         *self.stream.lock() = Some(stream.clone());
         self.connections.fetch_add(1, Ordering::AcqRel);
         self.failures.store(0, Ordering::Relaxed);
+        self.knows_duplicate.store(false, Ordering::Relaxed);
         *self.responded_at.lock() = Some(clock::now());
         self.connected.send_replace(true);
         Connection { peer: self, stream }
@@ -437,8 +443,12 @@ impl Peer {
     /// A peer that is down.
     #[cfg(test)]
     pub fn down(node: NodeId) -> Arc<Self> {
-        Self::new(node, "127.0.0.1:1".to_owned(), "layout", &AgentPrefix::default(), &Dialer::network())
-            .unwrap()
+        Self::at(node, "127.0.0.1:1".to_owned(), &Dialer::network())
+    }
+
+    #[cfg(test)]
+    pub fn at(node: NodeId, address: String, dialer: &Dialer) -> Arc<Self> {
+        Self::new(node, address, "layout", &AgentPrefix::default(), dialer, Watermarks::default()).unwrap()
     }
 
     /// Makes the peer count as connected until the result is dropped.
@@ -485,7 +495,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let other = tonic::transport::Server::builder().add_routes(tonic::service::Routes::default());
         let serving = tokio::spawn(other.serve_with_incoming(TcpListenerStream::new(listener)));
-        let peer = Peer::new(NodeId(1), address, "layout", &AgentPrefix::default(), &dialer).unwrap();
+        let peer = Peer::at(NodeId(1), address, &dialer);
         assert!(!peer.run_stream(&|_| {}).await);
         assert_eq!(connections.load(Ordering::Relaxed), 2);
         // A peer that is down is retried on the same channel.

@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -31,10 +30,10 @@ use crate::registry::Registry;
 use crate::replica::Replica;
 use crate::replica::spans::FollowerSpans;
 use crate::replication::coalesce::coalesce;
-use crate::replication::duplicate_id::Process;
 use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
 use crate::replication::peers::Peers;
 use crate::replication::wire;
+use crate::watermarks::Watermarks;
 
 /// Results waiting for the connection. A full queue slows the reading of requests.
 const RESULTS_MAX: usize = 16_384;
@@ -45,7 +44,6 @@ const NODE_HEARTBEATS_MAX: usize = 4;
 /// Serves a stream that another broker has opened, and yields the responses.
 pub fn receive(
     service: &RaftService,
-    address: Option<IpAddr>,
     inbound: Streaming<pb::AppendFrame>,
 ) -> BoxStream<'static, Result<pb::AppendResultFrame, Status>> {
     let (results, results_rx) = mpsc::channel(RESULTS_MAX);
@@ -61,7 +59,7 @@ pub fn receive(
         newest: service.inbound.newest.clone(),
         number: service.inbound.newest.begin(),
         append_budget: service.inbound.budget.clone(),
-        address,
+        watermarks: service.watermarks.clone(),
         heard: None,
         sent_entries: None,
         streams: HashMap::new(),
@@ -125,8 +123,7 @@ struct Receiver {
     newest: NewestStreams,
     number: StreamNumber,
     append_budget: AppendBudget,
-    /// Where the stream comes from.
-    address: Option<IpAddr>,
+    watermarks: Watermarks,
     /// The broker at the other end, once it has sent a node heartbeat.
     heard: Option<(NodeId, Replaced)>,
     /// Set once it has sent entries.
@@ -194,10 +191,13 @@ impl Receiver {
                 self.elector.broker_lost(broker);
             }
             self.heard = Some((broker, newest));
-            let process = Process { id: heartbeat.process, address: self.address };
+            // It runs, so the next attempt to connect to it need not wait.
             if let Some(peer) = self.peers.get(broker) {
-                peer.on_inbound_connection(process);
+                peer.retry_now();
             }
+        }
+        if self.peers.get(broker).is_some() {
+            self.watermarks.record(broker, heartbeat.watermark);
         }
         let full = self.free_space.headroom() == Headroom::Exhausted;
         let takers = self.peers.writable();
@@ -206,6 +206,8 @@ impl Receiver {
             full,
             takers,
             storage: Some(self.flow.load()),
+            watermark: self.watermarks.own(),
+            process: Some(self.watermarks.process()),
             ..response
         });
     }

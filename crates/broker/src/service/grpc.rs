@@ -21,6 +21,7 @@ use tonic::transport::server::Connected;
 use tower::util::MapResponseLayer;
 
 use super::broker::BrokerService;
+use super::callers::CallerCheck;
 use super::integrity::IntegrityService;
 use super::membership::MembershipService;
 use crate::disk::layout::LayoutFingerprint;
@@ -131,6 +132,7 @@ where
     let of_brokers = identity.clone();
     let of_cluster = move |request| identity.check_gateway(wire_version::check(request, me)?);
     let handshake = HandshakeServer::from_arc(handshake);
+    let callers = CallerCheck::new(raft.watermarks.clone(), raft.peers.clone(), raft.registry.lease());
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -148,7 +150,7 @@ where
         .layer(GrpcGuard::new(guard, need))
         .layer(MapResponseLayer::new(in_chunks))
         .add_service(InterceptedService::new(raft, move |request| {
-            of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)
+            callers.check(of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)?)
         }))
         .add_service(relay.before(InterceptedService::new(broker, of_cluster.clone())))
         .add_service(relay.before(InterceptedService::new(membership, of_cluster.clone())))

@@ -8,6 +8,7 @@ pub mod admission;
 mod append_budget;
 mod appends;
 pub mod broker;
+mod callers;
 mod exporting;
 mod get_responses;
 mod gets;

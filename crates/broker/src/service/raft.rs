@@ -5,7 +5,6 @@ use std::sync::Arc;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::raft_server;
-use evenkeel_transport::Connection;
 use futures::stream::BoxStream;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status, Streaming};
@@ -17,6 +16,7 @@ use crate::disk::free_space::Headroom;
 use crate::election::deposed::SLOW_SUCCESSOR_MAX;
 use crate::membership::hard_state;
 use crate::replica::Replica;
+use crate::replica::lost_positions::SkipRequest;
 use crate::replication::wire;
 
 /// The refusal of a transfer to a stopping broker.
@@ -127,9 +127,7 @@ impl raft_server::Raft for RaftService {
         &self,
         request: Request<Streaming<pb::AppendFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let connection = request.extensions().get::<Arc<Connection>>();
-        let address = connection.and_then(|connection| connection.source).map(|source| source.ip());
-        Ok(Response::new(appends::receive(self, address, request.into_inner())))
+        Ok(Response::new(appends::receive(self, request.into_inner())))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
@@ -151,7 +149,7 @@ impl raft_server::Raft for RaftService {
             return Ok(Response::new(wire::vote_response_to_wire(&refusal)));
         }
         let elector = &self.elector;
-        let asked_at = clock::now();
+        let (asked_at, candidate) = (clock::now(), decoded.vote);
         // A transfer's target does not wait longer for a slow vote. The old leader then campaigns again.
         let _voting = (!request.pre_vote && !request.leadership_transfer).then(|| replica.begin_voting());
         let votes_until = (!request.pre_vote).then(|| elector.votes(replica.partition()));
@@ -163,7 +161,10 @@ impl raft_server::Raft for RaftService {
         let response = response.map_err(|e| Status::unavailable(e.to_string()))?;
         match (response.vote_granted, votes_until) {
             (true, None) => elector.promised(replica.partition(), replica.longest_distance()),
-            (true, Some(_)) => elector.voted(replica.partition(), clock::now() - asked_at),
+            (true, Some(_)) => {
+                replica.note_granted(candidate);
+                elector.voted(replica.partition(), clock::now() - asked_at);
+            }
             (false, None) => {}
             (false, Some(until)) => elector.refused(replica.partition(), until),
         }
@@ -232,6 +233,10 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<pb::StandingResponse>, Status> {
         let request = request.into_inner();
         let replica = &self.replica(request.group)?;
+        if let Some(vote) = request.skip_lost_positions.as_ref().map(wire::vote_from_wire) {
+            // The caller asks again until it sees the result.
+            let _ = self.skips.try_send(SkipRequest { partition: replica.partition(), vote });
+        }
         Ok(Response::new(hard_state::report(replica, &request).await))
     }
 

@@ -7,7 +7,9 @@ use crate::disk::free_space::FreeSpace;
 use crate::election::elector::Elector;
 use crate::membership::bootstrap::Bootstrap;
 use crate::registry::Registry;
+use crate::replica::lost_positions::SkipRequest;
 use crate::replication::peers::Peers;
+use crate::watermarks::Watermarks;
 
 pub struct RaftService {
     pub stopwatch: crate::clock::Stopwatch,
@@ -19,6 +21,8 @@ pub struct RaftService {
     pub flow: FlowControl,
     pub inbound: Inbound,
     pub bootstrap: Bootstrap,
+    pub watermarks: Watermarks,
+    pub skips: tokio::sync::mpsc::Sender<SkipRequest>,
 }
 
 pub fn not_hosted(group: u32) -> String {

@@ -89,6 +89,7 @@ impl StatusHub {
             members: replica.logged_members(),
             learner: role == Role::Inactive && replica.is_learner(),
             recovering: !replica.is_voter() && !replica.is_quarantined(),
+            old_copy: replica.participation().has_old_copy(),
             size_bytes: replica.reader().size_bytes(),
             received_bytes: replica.reader().received_bytes(),
             since: replica.since(),

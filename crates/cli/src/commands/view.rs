@@ -80,8 +80,10 @@ pub async fn fetch_view_with<T>(
     let running = running.map(|run| run.rebalance_id);
     let unknown = paused.as_ref().err().map(ToString::to_string);
     let paused = paused.unwrap_or(false);
-    let mut view =
-        ClusterView::new(topology, Intent { paused, running, unknown, joint: joint.unwrap_or_default() });
+    let mut view = ClusterView::new(
+        topology,
+        Intent { paused, running, unknown, joint: joint.unwrap_or_default(), ..Intent::default() },
+    );
     // The gateway's own verdict counts, unless it is too old to have one or another gateway sees more.
     if let Ok(health) = with_timeout(timeout, api.health()).await
         && health.brokers_reachable >= view.health.brokers_reachable

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use clap::Args;
 use evenkeel_admin::failure::{EXIT_USAGE, Failure};
 use evenkeel_admin::output::note;
-use evenkeel_broker::{Affected, Others};
+use evenkeel_broker::{Affected, BrokerError, Others};
+use evenkeel_cluster::words::listed;
 use evenkeel_protocol::NodeId;
 use evenkeel_settings::SettingsArgs;
 use rustix::process::{Gid, Uid, geteuid};
@@ -36,10 +37,13 @@ pub struct RebuildArgs {
     #[arg(long)]
     others_are_whole: bool,
     /// A broker that still has the data, if a majority of replicas is lost permanently; may be repeated.
-    /// Writes that only the lost replicas had are gone and their positions are reused: restart watches and
-    /// exporters from scratch
+    /// Writes that only the lost replicas had are gone, and watches must start again from a list
     #[arg(long, value_name = "BROKER", conflicts_with = "others_are_whole")]
     rely_on: Vec<u64>,
+    /// Discard nothing, and let this broker's old copy of the partitions serve, because no broker has a newer
+    /// one. Writes since the copy was made are gone
+    #[arg(long, conflicts_with_all = ["others_are_whole", "rely_on"])]
+    keep_copy: bool,
     #[command(flatten)]
     settings: SettingsArgs<BrokerSettings>,
 }
@@ -51,22 +55,19 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
     } else {
         Affected::Groups(args.partition.into_iter().flatten().collect())
     };
+    let directory = options.data.directory.clone();
+    if args.keep_copy {
+        let kept = as_owner(&directory, || evenkeel_broker::keep_copy(options, named))?;
+        note(format_args!("keeping the old copy of partitions {}; 0 is the system group", listed(&kept)));
+        note("start the broker, and follow `evenkeel health`");
+        return Ok(());
+    }
     let others = match args.others_are_whole {
         true => Others::Whole,
         false if args.rely_on.is_empty() => Others::Asked,
         false => Others::LostBut(args.rely_on.into_iter().map(NodeId).collect()),
     };
-    // On threads of its own, since the user is set for each thread.
-    let rebuilt = std::thread::spawn(move || {
-        let directory = &options.data.directory;
-        become_owner(directory).map_err(|error| {
-            Failure::new(1, format!("data directory {directory}: {error}; run the command as its owner"))
-        })?;
-        runtime::start(0)?.block_on(evenkeel_broker::rebuild(options, named, others)).map_err(|error| {
-            Failure::new(if error.is_configuration() { EXIT_USAGE } else { 1 }, error.to_string())
-        })
-    });
-    let forgotten = rebuilt.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    let forgotten = as_owner(&directory, || evenkeel_broker::rebuild(options, named, others))?;
     let groups: Vec<String> = forgotten.groups.iter().map(ToString::to_string).collect();
     let (done, then) = match groups.is_empty() {
         true => ("no replica lost anything; the WAL was rewritten".to_owned(), "start the broker"),
@@ -84,6 +85,23 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
     }
     note(then);
     Ok(())
+}
+
+/// Runs `work` as the directory's owner, on a thread of its own, since the user is set for each thread.
+fn as_owner<T: Send, F: Future<Output = Result<T, BrokerError>>>(
+    directory: &str,
+    work: impl FnOnce() -> F + Send,
+) -> Result<T, Failure> {
+    let run = || {
+        become_owner(directory).map_err(|error| {
+            Failure::new(1, format!("data directory {directory}: {error}; run the command as its owner"))
+        })?;
+        runtime::start(0)?.block_on(work()).map_err(|error| {
+            Failure::new(if error.is_configuration() { EXIT_USAGE } else { 1 }, error.to_string())
+        })
+    };
+    std::thread::scope(|scope| scope.spawn(run).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Makes this thread, and those that it starts, write as the directory's owner. The broker's user often has

@@ -41,6 +41,8 @@ pub struct Brokers {
     pub down: BTreeSet<NodeId>,
     /// Those that an operator has drained.
     pub drained: BTreeSet<NodeId>,
+    /// For each group, the one with the newest old copy. Such a replica is inactive, but not empty.
+    pub old_copies: BTreeMap<PartitionId, NodeId>,
 }
 
 impl Brokers {
@@ -50,7 +52,7 @@ impl Brokers {
             let replicas = group.replicas.iter().map(|(node, _)| *node);
             replicas.filter(|node| action_for(group, *node) == Some(Action::Start))
         });
-        Self { down: down.collect(), drained: BTreeSet::new() }
+        Self { down: down.collect(), ..Self::default() }
     }
 }
 
@@ -86,6 +88,15 @@ pub struct Rebuild {
     pub rely_on: Vec<NodeId>,
 }
 
+/// A run of `evenkeel broker rebuild --keep-copy`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeepCopy {
+    /// Where to run it.
+    pub broker: NodeId,
+    /// Whose old copies to accept there.
+    pub partitions: BTreeSet<PartitionId>,
+}
+
 /// The next steps. `Display` words them as one clause; the default means that nothing has to be done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Advice {
@@ -95,6 +106,8 @@ pub struct Advice {
     pub rebuild: Option<Rebuild>,
     /// Whether a group that has a quorum has yet to elect a leader.
     pub awaits_election: bool,
+    /// An old copy to accept, because no replica has anything newer.
+    pub keep_copy: Option<KeepCopy>,
     /// Groups of which no replica has the data.
     pub lost: BTreeSet<PartitionId>,
     /// The broker that cannot be drained completely, because it has a partition's only replica.
@@ -166,6 +179,14 @@ impl Advice {
         }
     }
 
+    /// Keeps one command, as [`Self::add_rebuild`] does.
+    fn add_keep_copy(&mut self, partition: PartitionId, broker: NodeId) {
+        let first = self.keep_copy.get_or_insert(KeepCopy { broker, partitions: BTreeSet::new() });
+        if first.broker == broker {
+            first.partitions.insert(partition);
+        }
+    }
+
     /// Gives the group a leader, and then brings back the `wanted` replicas.
     fn restore(
         &mut self,
@@ -226,7 +247,10 @@ impl Advice {
         }
         match (&intact[..], goal) {
             ([], _) if emptied.is_empty() => self.awaits_election = true,
-            ([], _) => self.lost.extend([group.id]),
+            ([], _) => match brokers.old_copies.get(&group.id) {
+                Some(broker) => self.add_keep_copy(group.id, *broker),
+                None => self.lost.extend([group.id]),
+            },
             (survivors, goal) => {
                 // Several survivors accept only the votes of the lowest node ids, so that they need each other's.
                 let is_preferred = |node| survivors.len() == 1 && goal == Goal::Rebuild(node);

@@ -68,7 +68,7 @@ impl Situation {
         }
         let down =
             brokers_where(|broker| !broker.reachable && !broker.state_damaged && broker.refused.is_empty());
-        let brokers = Brokers { down, drained: brokers_where(|broker| broker.drained) };
+        let brokers = Brokers { down, drained: brokers_where(|broker| broker.drained), ..Brokers::default() };
         Self { groups: groups.into_values().collect(), brokers }
     }
 

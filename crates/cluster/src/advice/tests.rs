@@ -369,3 +369,16 @@ fn advice_counts_both_halves_of_joint_consensus() {
     assert_eq!(moving(&[Inactive, Inactive, READY, READY]).rebuild.unwrap().brokers, [NodeId(0)]);
     assert_eq!(moving(&[READY, READY, Inactive, Inactive]).rebuild.unwrap().brokers, [NodeId(2)]);
 }
+
+#[test]
+fn an_old_copy_is_kept_rather_than_given_up() {
+    let nodes = [0, 1, 2].map(NodeId);
+    let mut model = healthy(&nodes, 3);
+    nodes.iter().for_each(|node| inflict(&mut model, *node, Fault::Emptied));
+    model.brokers.old_copies =
+        [(1, 2), (2, 2), (3, 0)].map(|(id, node)| (PartitionId(id), NodeId(node))).into();
+    let advice = advise(&model.health(), &model.brokers, Goal::Health);
+    assert_eq!(advice.lost, [SYSTEM_GROUP].into());
+    let command = "stop broker 2, run `evenkeel broker rebuild --config FILE --partition 1-2 --keep-copy`";
+    assert!(advice.to_string().contains(command), "{advice}");
+}

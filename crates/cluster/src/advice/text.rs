@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 use evenkeel_protocol::{NodeId, PartitionId};
 
-use super::{Action, Advice, Rebuild};
+use super::{Action, Advice, KeepCopy, Rebuild};
 use crate::words::listed;
 
 /// More partitions than this are written as ranges.
@@ -23,7 +23,9 @@ impl Display for Advice {
             );
         }
         let mut clauses = vec![steps.join(" and ")];
-        clauses.extend(self.rebuild.as_ref().map(ToString::to_string));
+        // One command that stops a broker at a time.
+        let keep_copy = self.keep_copy.as_ref().map(ToString::to_string);
+        clauses.extend(keep_copy.or_else(|| self.rebuild.as_ref().map(ToString::to_string)));
         if !self.lost.is_empty() {
             clauses.push(format!(
                 "unless the brokers are just starting, no replica has the data of partition {0}: put their disks back, \
@@ -92,6 +94,18 @@ impl Display for Rebuild {
             )?;
         }
         Ok(())
+    }
+}
+
+impl Display for KeepCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (broker, partitions) = (self.broker, ranges(&self.partitions));
+        write!(
+            f,
+            "only an old copy of partition {partitions} is left; unless you have a newer one to put in its place, stop \
+             broker {broker}, run `evenkeel broker rebuild --config FILE --partition {partitions} --keep-copy`, and \
+             start it again; writes since the copy are gone, see docs/operations/disaster-recovery.md"
+        )
     }
 }
 

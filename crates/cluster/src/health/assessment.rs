@@ -25,7 +25,7 @@ pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
 pub(super) fn assess_with(topology: &TopologyResponse, intent: &Intent, others: Vec<Finding>) -> Assessment {
     let partitions = &topology.partitions;
     let leaderless = named(partitions, |partition| partition.leader.is_none());
-    let situation = Situation::of(topology, &intent.joint);
+    let situation = intent.situation(topology);
     let checks = [broker_problems, replica_problems];
     let mut problems = divergence_problems(topology, &situation);
     // These are often the cause of the others, so they stay first.

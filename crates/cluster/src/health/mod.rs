@@ -63,7 +63,11 @@ fn judge_instant(
     gateway: &Observations,
     now: SystemTime,
 ) -> Assessment {
-    let intent = Intent { joint: topology.joint_quorums(), ..operations.intent.clone() };
+    let intent = Intent {
+        joint: topology.joint_quorums(),
+        old_copies: topology.newest_old_copies(),
+        ..operations.intent.clone()
+    };
     let mut others = processes::findings(topology, &gateway.vitals, now);
     others.extend(links::cut(topology, &gateway.trends.cut_links).into_iter().chain(links::slow(topology)));
     others.extend(outcomes::finding(&gateway.failing));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_api::health::Finding;
 use evenkeel_protocol::v1::{Broker, Partition, Replica, TopologyResponse};
-use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
+use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
 use super::queries::{
     Lead, damaged, drained, full, hanging, lead, leaders_per_broker, replicas, takes_no_writes,
@@ -35,6 +35,16 @@ pub struct Intent {
     pub unknown: Option<String>,
     /// The moves that are in joint consensus. Only set while a replica is inactive.
     pub joint: JointQuorums,
+    /// For each group, the broker with the newest old copy. Only a gateway knows them.
+    pub old_copies: BTreeMap<PartitionId, NodeId>,
+}
+
+impl Intent {
+    pub(super) fn situation(&self, topology: &TopologyResponse) -> Situation {
+        let mut situation = Situation::of(topology, &self.joint);
+        situation.brokers.old_copies.clone_from(&self.old_copies);
+        situation
+    }
 }
 
 /// Summarizes the cluster's state and the remedies in one line.
@@ -46,7 +56,7 @@ pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
         .iter()
         .filter(|partition| lead(topology, partition) == Lead::NotPrimary)
         .collect();
-    let situation = Situation::of(topology, &intent.joint);
+    let situation = intent.situation(topology);
     let mut parts = faults(topology, &situation);
     if total == 0 {
         parts.push("the gateway knows no partition yet: are the brokers running?".to_owned());
@@ -144,7 +154,8 @@ pub fn advice(topology: &TopologyResponse, misplaced: &[&Partition], intent: &In
         .collect();
     let nodes: Vec<NodeId> =
         awaited.values().copied().collect::<BTreeSet<_>>().into_iter().map(NodeId).collect();
-    let first = Situation::of(topology, &intent.joint)
+    let first = intent
+        .situation(topology)
         .advice_for(|group| awaited.contains_key(&group.id.0), Goal::Recovery(&nodes));
     let movable = misplaced.len() - awaited.len();
     let rebalance = match intent.paused {

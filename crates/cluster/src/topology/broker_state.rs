@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_protocol::internal::v1::{ReplicaStatus, Vitals};
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId};
 
 use super::directory::{Contact, Listed};
 use super::identity::ForeignBroker;
@@ -167,6 +167,10 @@ impl BrokerState {
                 version_max: head.map(|head| ClusterVersion::from_wire(head.cluster_version_max)),
                 refused: self.refused.as_ref().map(ToString::to_string).or(cut_off),
                 quarantined: partitions(|replica| replica.quarantined),
+                old_copies: (self.status.iter().flat_map(|status| &status.replicas))
+                    .filter(|replica| replica.old_copy)
+                    .map(|replica| (PartitionId(replica.partition_id), replica.last_log_index))
+                    .collect(),
                 disputed: if reachable {
                     partitions(|replica| !replica.differs_from.is_empty())
                 } else {

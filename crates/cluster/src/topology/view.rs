@@ -105,6 +105,8 @@ pub struct Integrity {
     pub quarantined: Vec<u32>,
     /// Groups in which its replica differs from another, while no majority decides.
     pub disputed: Vec<u32>,
+    /// Groups that it recovers because it has an old copy of them, and where the log of that ends.
+    pub old_copies: BTreeMap<PartitionId, u64>,
 }
 
 /// The way from a gateway to a broker.
@@ -357,6 +359,17 @@ impl Topology {
     pub fn joint_quorums(&self) -> BTreeMap<PartitionId, Quorum> {
         let groups = self.system.iter().chain(&self.partitions);
         groups.filter_map(|group| Some((group.id, group.joint.clone()?))).collect()
+    }
+
+    /// For each group of which reachable brokers have an old copy, the one whose log is longest.
+    #[must_use]
+    pub fn newest_old_copies(&self) -> BTreeMap<PartitionId, NodeId> {
+        let reachable = self.brokers.iter().filter(|broker| broker.reachable);
+        let mut copies: Vec<(u64, PartitionId, NodeId)> = reachable
+            .flat_map(|broker| broker.integrity.old_copies.iter().map(|(id, last)| (*last, *id, broker.node)))
+            .collect();
+        copies.sort_unstable();
+        copies.into_iter().map(|(_, id, node)| (id, node)).collect()
     }
 
     /// Whether the system group has a leader.

@@ -102,6 +102,10 @@ fn check_lost(topology: &Topology, id: PartitionId) -> Result<(), ChangeError> {
             (_, Some(replica)) if replica.role != Role::Inactive => {
                 format!("{name} is not lost: broker {node} has it; follow `evenkeel health`")
             }
+            (Some(broker), _) if broker.integrity.old_copies.contains_key(&id) => format!(
+                "broker {node} has an old copy of {name}; follow `evenkeel health` to keep it, or move that broker's \
+                 data.directory aside to give it up"
+            ),
             (_, Some(replica)) if replica.recovering || replica.learner => continue,
             (Some(broker), _) if broker.integrity.quarantined.contains(&id.0) => continue,
             _ => format!("broker {node} has not reported on {name} yet; retry"),

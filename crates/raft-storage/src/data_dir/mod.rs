@@ -11,6 +11,7 @@
 //! | `exporting-paused` | present while the broker's exporters must export nothing |
 //! | `exporting-soft-paused` | present while they export without reporting their progress |
 //! | `rebuilding.json` | groups whose replicas here are being rebuilt, may be new, or are quarantined |
+//! | `watermarks.json` | how far this directory and the peers' have come; kept by the broker |
 //! | `rebuild-unfinished` | present while replicas are being wiped: nothing else may use the directory |
 //! | `reserve` | no data: disk space that is released when the disk is full |
 //! | `lock` | locked for as long as a broker runs on the directory |
@@ -303,6 +304,14 @@ impl DataDirectory {
     /// When the directory cannot be written.
     pub fn write_file(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
         reserve::with_space(&self.path.join(RESERVE_FILE), || checked_json::write(&self.path, name, content))
+    }
+
+    /// Like [`Self::write_file`], but leaves the reserve to more important files.
+    ///
+    /// # Errors
+    /// When the directory cannot be written.
+    pub fn write_file_if_space(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
+        checked_json::write(&self.path, name, content)
     }
 
     /// Reads what [`Self::write_file`] wrote; `None` if there is no such file.

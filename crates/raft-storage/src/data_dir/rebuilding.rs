@@ -30,6 +30,12 @@ pub struct RecoveringReplicas {
     /// are not in `groups`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub quarantined: BTreeSet<GroupId>,
+    /// Those of `groups` that still have the data of an old or incomplete copy of the directory.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub old_copies: BTreeSet<GroupId>,
+    /// Those of `old_copies` that an operator has accepted, because nothing newer is left.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept: BTreeSet<GroupId>,
 }
 
 impl RecoveringReplicas {
@@ -38,6 +44,8 @@ impl RecoveringReplicas {
         self.groups.remove(&group);
         self.may_be_new.remove(&group);
         self.quarantined.remove(&group);
+        self.old_copies.remove(&group);
+        self.kept.remove(&group);
         self.relies_on.retain(|(relying, _)| *relying != group);
     }
 }

@@ -39,6 +39,16 @@ pub async fn forget_replica(wal: &Wal, store: &StateStore, group: GroupId) -> io
     state.and(log)
 }
 
+impl StateStore {
+    /// Returns once a stopped replica's partition can be opened again.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::ResourceBusy`] if its state machine stays in use.
+    pub async fn released(&self, partition: GroupId) -> io::Result<()> {
+        wait_for_release(&self.inner, partition).await.map(drop)
+    }
+}
+
 /// Claims the partition once its state machine is gone.
 async fn wait_for_release(store: &StoreInner, partition: GroupId) -> io::Result<Arc<()>> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;

@@ -138,8 +138,9 @@ impl PartitionState {
 
     /// Makes watches that resume before `position` fail, as if the changes up to there had been trimmed.
     pub(super) fn skip_changes_through(&mut self, position: u64) {
-        assert!(self.applied().is_none(), "only an empty state begins at a later position");
+        assert!(self.applied().is_none_or(|applied| applied.index < position), "it skips only forward");
         (self.row.changes_first, self.row.changes_last) = (position + 1, Some(position));
+        (self.row.changes_count, self.row.changes_bytes) = (0, 0);
         self.changes = RetainedChanges::new(&self.store.options, &self.row);
     }
 

@@ -54,12 +54,13 @@ impl PartitionStateMachine {
         Self { log: Some(log), ..self }
     }
 
-    /// Durably applies the first entry of a group that begins again after a loss. Earlier positions belong to the
-    /// lost history.
+    /// Durably applies the first entry after a loss, at a far later position. The records stay. Watches cannot resume
+    /// before it, since their positions may belong to the lost history.
     ///
     /// # Errors
     /// When the state database has failed.
     pub async fn begin_with(&mut self, entry: raft::Entry) -> io::Result<()> {
+        self.trim_changes(Trim { bytes_max: 0, through: u64::MAX }).await?;
         self.usable()?.skip_changes_through(entry.log_id.index);
         self.apply_batch(vec![(entry, None)], |(), _| {}).await?;
         self.store.persist_now().await

@@ -140,6 +140,21 @@ impl Wal {
         self.handle.wal.core.lock().segments.values().map(|segment| segment.bytes).sum()
     }
 
+    /// Tells this WAL from one that has replaced it, whose batches are numbered anew.
+    pub fn id(&self) -> u64 {
+        self.handle.wal.salt.0
+    }
+
+    /// The number of the last durable batch. It never falls, also across restarts.
+    pub fn durable_batch(&self) -> u64 {
+        self.handle.wal.core.lock().durable_batch
+    }
+
+    /// Whether any group has voted, or followed a leader.
+    pub fn has_votes(&self) -> bool {
+        self.handle.wal.core.lock().groups.values().any(|group| group.vote.is_some())
+    }
+
     /// Directory of the WAL.
     pub fn directory(&self) -> &Path {
         &self.handle.wal.options.directory

@@ -147,7 +147,7 @@ pub struct WalCore {
     pub queue_full_since: Option<Instant>,
     pub votes: Votes,
     pub cache: EntryCache,
-    durable_batch: u64,
+    pub durable_batch: u64,
     /// Frames before this segment and offset are durable.
     pub durable_until: (u64, u64),
     pub failure: Option<Arc<WalFailure>>,

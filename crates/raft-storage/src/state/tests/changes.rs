@@ -171,3 +171,23 @@ async fn waiting_watchers_are_woken_by_an_apply() {
     partition.apply(&["put a 1", "put a 2"]).await;
     assert_eq!(buffered.await.unwrap(), 2);
 }
+
+#[tokio::test]
+async fn a_skip_keeps_the_records_and_no_earlier_position() {
+    const FAR: u64 = 1 << 38;
+    let (dir, store) = open_store(small());
+    let mut partition = Partition::open(&store, 1);
+    partition.apply(&["put a 1", "put b 2"]).await;
+    partition.machine.begin_with(raft::Entry::new(log_id(FAR), EntryPayload::Blank)).await.unwrap();
+    drop((partition, store));
+
+    let store = StateStore::open(dir.path(), small()).unwrap();
+    let mut partition = Partition::open(&store, 1);
+    partition.apply(&["put a 3"]).await;
+    assert_eq!(partition.keys(), format!("a=3@{}v2 b=2@2v1", FAR + 1));
+    let after = |position| partition.reader.changes(Position(position), b"", 10, 1 << 20);
+    for earlier in [0, 2, 3, FAR - 1] {
+        assert!(matches!(after(earlier), Err(ChangesError::OutOfRange { .. })), "{earlier}");
+    }
+    assert_eq!(after(FAR).unwrap().events.len(), 1);
+}

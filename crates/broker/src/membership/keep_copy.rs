@@ -1,0 +1,97 @@
+//! `evenkeel broker rebuild --keep-copy`: accepts a stopped broker's old copy of groups that have nothing newer left.
+
+use std::collections::BTreeSet;
+
+use evenkeel_cluster::ReplicaSet;
+use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_raft_storage::{Affected, GroupId};
+
+use super::peer_survey::{IntactReplicas, PeerSurvey};
+use super::rebuild::open_stopped;
+use crate::config::Options;
+use crate::error::BrokerError;
+
+/// Records that the old copies of the `named` groups, or all if none is named, become voters at the next start.
+/// Returns those groups.
+///
+/// # Errors
+/// When the broker is running, one of them is no old copy, or another broker may have something newer.
+pub async fn keep_copy(options: Options, named: Affected) -> Result<BTreeSet<GroupId>, BrokerError> {
+    let (validated, data, map) = open_stopped(&options)?;
+    let failed = |source| BrokerError::Rebuilding { directory: options.data.directory.clone(), source };
+    let mut marks = data.rebuilding().map_err(failed)?;
+    let groups = match named {
+        Affected::Groups(groups) if !groups.is_empty() => groups,
+        _ if marks.old_copies.is_empty() => return Err(BrokerError::KeepCopy(no_old_copy("any partition"))),
+        _ => marks.old_copies.clone(),
+    };
+    if let Some(group) = groups.difference(&marks.old_copies).next() {
+        return Err(BrokerError::KeepCopy(no_old_copy(&format!("partition {group}"))));
+    }
+    let survey = PeerSurvey::take(map, &validated, &data).await?;
+    let (hosted, intact) = (survey.hosted(validated.node), survey.intact_replicas());
+    for partition in groups.iter().copied().map(PartitionId) {
+        let members = hosted.iter().find(|(id, _)| *id == partition).map(|(_, members)| members);
+        check_nothing_newer(partition, members, validated.node, &intact).map_err(BrokerError::KeepCopy)?;
+    }
+    marks.kept.extend(&groups);
+    data.set_rebuilding(&marks).map_err(failed)?;
+    Ok(groups)
+}
+
+fn no_old_copy(of: &str) -> String {
+    format!(
+        "this broker has no old copy of {of} that waits to recover; start it, and follow `evenkeel health`"
+    )
+}
+
+/// A kept copy wins every election, so each other voter must itself report that it has nothing better.
+fn check_nothing_newer(
+    partition: PartitionId,
+    members: Option<&ReplicaSet>,
+    me: NodeId,
+    intact: &IntactReplicas,
+) -> Result<(), String> {
+    let members =
+        members.ok_or_else(|| format!("partition {partition} has moved to other brokers; leave it out"))?;
+    members.nodes().filter(|node| *node != me).try_for_each(|node| match intact.get(&node) {
+        None => Err(format!(
+            "broker {node} does not respond, and may have newer data of partition {partition}; start it, on an empty \
+             data.directory if its disk is lost"
+        )),
+        Some(groups) if groups.contains(&partition.0) => Err(format!(
+            "broker {node} has an intact replica of partition {partition}; start this broker, and follow `evenkeel health`"
+        )),
+        Some(_) => Ok(()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_cluster::Member;
+    use evenkeel_protocol::Priority;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_is_kept_only_if_no_other_voter_may_have_more() {
+        let intact: IntactReplicas = [(NodeId(1), [].into()), (NodeId(2), [8].into())].into();
+        let table: [(u32, &[u64], Option<&str>); 5] = [
+            (7, &[0], None),
+            (7, &[0, 1, 2], None),
+            (8, &[0, 1, 2], Some("broker 2 has an intact replica")),
+            (7, &[0, 1, 3], Some("broker 3 does not respond")),
+            (7, &[], Some("has moved")),
+        ];
+        for (partition, nodes, refusal) in table {
+            let member = |node: &u64| Member { node: NodeId(*node), priority: Priority(1) };
+            let members = (!nodes.is_empty()).then(|| ReplicaSet::new(nodes.iter().map(member)));
+            match (check_nothing_newer(PartitionId(partition), members.as_ref(), NodeId(0), &intact), refusal)
+            {
+                (Ok(()), None) => {}
+                (Err(why), Some(part)) if why.contains(part) => {}
+                (other, _) => panic!("{partition} on {nodes:?}: {other:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Where a group's log continues after writes were lost and its records were kept. Pure.
+//!
+//! Revisions, cursors and exporters' positions are log indexes, and gateways believe the highest term. If the lost
+//! ones were used again, a resumed watch would miss changes, and a receiver would take new ones for duplicates. So the
+//! replica that is left continues far beyond them, as if it had installed a snapshot there.
+
+use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, LogId, Vote};
+
+/// A month of entries at 100,000 a second. It fits 256 times into the step of an accepted loss.
+const INDEX_STEP: u64 = 1 << 38;
+const TERM_STEP: u64 = 1 << 20;
+
+/// A recovering replica asks the survivor to skip, unless that has voted again since it reported `vote`.
+#[derive(Clone, Copy, Debug)]
+pub struct SkipRequest {
+    pub partition: PartitionId,
+    pub vote: Vote,
+}
+
+/// The id at which the log on `node` continues: at least one whole step after its `last` entry and its `term`. The
+/// id and the vote after it are its own: another replica that heard of a vote for itself would act on it.
+pub fn skip_from(last: u64, term: u64, node: NodeId) -> LogId {
+    let leader = CommittedLeaderId { term: term + TERM_STEP, node_id: node.0 };
+    LogId::new(leader, (last / INDEX_STEP + 2) * INDEX_STEP)
+}
+
+/// Whether a log that ends here has just skipped.
+pub fn has_skipped(last: LogId) -> bool {
+    last.index > 0 && last.index.is_multiple_of(INDEX_STEP)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_skip_leaves_a_whole_step_unused() {
+        for last in [0, 1, INDEX_STEP - 1, INDEX_STEP, INDEX_STEP + 1] {
+            let next = skip_from(last, 9, NodeId(1));
+            assert!(next.index - last > INDEX_STEP && next.leader_id.term > 9 && has_skipped(next), "{last}");
+            assert!(!has_skipped(LogId { index: next.index + 1, ..next }));
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Refuses Raft calls between two brokers while one has returned with less than the other has seen, and those of a
+//! second process with a member's id. See [`crate::watermarks`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evenkeel_protocol::NodeId;
+use evenkeel_transport::Connection;
+use parking_lot::Mutex;
+use tonic::{Request, Status};
+
+use crate::replication::peers::Peers;
+use crate::watermarks::{Caller, Watermarks};
+
+/// A few refusals prove nothing: a broker may just have restarted, or be about to recover.
+const REFUSALS_BEFORE_ERROR: u32 = 16;
+/// A few minutes' worth.
+const REFUSALS_BETWEEN_ERRORS: u32 = 1_024;
+
+/// An interceptor. Cheap handle.
+#[derive(Clone)]
+pub struct CallerCheck {
+    watermarks: Watermarks,
+    peers: Peers,
+    lease: Duration,
+    /// For each peer, the process that was last refused, and how often in a row.
+    refusals: Arc<Mutex<HashMap<NodeId, (u32, u32)>>>,
+}
+
+impl CallerCheck {
+    pub fn new(watermarks: Watermarks, peers: Peers, lease: Duration) -> Self {
+        Self { watermarks, peers, lease, refusals: Arc::default() }
+    }
+
+    pub fn check(&self, request: Request<()>) -> Result<Request<()>, Status> {
+        let Some(caller) = Caller::of(&request)? else { return Ok(request) };
+        if !self.watermarks.check_own(&caller) {
+            return Err(Status::aborted(
+                "this broker has returned with an old copy, and is about to recover",
+            ));
+        }
+        let (node, Some(peer)) = (caller.node, self.peers.get(caller.node)) else { return Ok(request) };
+        let reason = match peer.responding_process(self.lease) {
+            Some(process) if process != caller.process => Status::already_exists(format!(
+                "two processes run as broker {node}, and only the one at {} takes part: stop the other, or correct \
+                 its cluster.node_id",
+                peer.address
+            )),
+            None if !self.watermarks.is_complete(&caller) => {
+                // Our call tells it.
+                peer.retry_now();
+                Status::unavailable(format!(
+                    "broker {node} runs on an old copy of its data directory: if it has been replaced, stop it; \
+                     otherwise make it reachable at {}, and it recovers",
+                    peer.address
+                ))
+            }
+            // The process that responds has checked our watermark of it, which a call in flight may trail.
+            _ => {
+                let mut refusals = self.refusals.lock();
+                if refusals.get(&node).is_some_and(|(process, _)| *process == caller.process) {
+                    refusals.remove(&node);
+                }
+                return Ok(request);
+            }
+        };
+        let connection = request.extensions().get::<Arc<Connection>>();
+        let from = connection.and_then(|connection| connection.source).map(|source| source.ip().to_string());
+        Err(self.refuse(&caller, from, reason))
+    }
+
+    /// Both sides log a refusal that lasts.
+    fn refuse(&self, caller: &Caller, from: Option<String>, reason: Status) -> Status {
+        let mut refusals = self.refusals.lock();
+        let (process, count) = refusals.entry(caller.node).or_default();
+        *count = if std::mem::replace(process, caller.process) == caller.process {
+            count.saturating_add(1)
+        } else {
+            1
+        };
+        if *count % REFUSALS_BETWEEN_ERRORS == REFUSALS_BEFORE_ERROR {
+            tracing::error!(from, "{}", reason.message());
+        }
+        if *count < REFUSALS_BEFORE_ERROR { Status::aborted(reason.message()) } else { reason }
+    }
+}
