@@ -20,6 +20,7 @@ pub mod caller;
 pub mod changes;
 pub mod health;
 pub mod load;
+pub mod misplaced;
 mod open;
 pub mod ownership;
 pub mod partitions;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Open;
+use crate::misplaced::MisplacedRecords;
 
 /// One line of the response.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
@@ -34,6 +35,9 @@ pub struct VerifyProgress {
     pub partition_id: u32,
     pub records_hashed: u64,
     pub records_total: u64,
+    /// Records read in search of misplaced ones, which follows the hashing.
+    #[serde(default)]
+    pub records_scanned: u64,
 }
 
 /// Marks a progress line.
@@ -62,6 +66,8 @@ pub struct VerifyResult {
     pub groups: Vec<Vec<u64>>,
     /// Brokers whose replicas this request took out of service.
     pub quarantined: Vec<u64>,
+    /// Null if the partition was not searched for them.
+    pub misplaced: Option<MisplacedRecords>,
     /// For people, each with its remedy.
     pub problems: Vec<String>,
 }
@@ -80,13 +86,15 @@ pub enum ResultTag {
 pub enum Verdict {
     /// Every replica was hashed, and all agree.
     Consistent,
-    /// The hashed replicas agree, but some were not hashed.
+    /// The hashed replicas agree, but some were not hashed, or the search for misplaced records failed.
     #[default]
     Incomplete,
     /// A majority of the replica set agrees, and some replicas differ from it.
     Diverged,
     /// Replicas differ, and no majority agrees.
     Disputed,
+    /// All replicas agree, and hold records that belong to other partitions.
+    Misplaced,
 }
 
 /// The hash of one replica, or why there is none.

@@ -102,7 +102,7 @@ enum Command {
     Check(check::CheckArgs),
     /// Diagnose problems, and write a support bundle
     Doctor(doctor::DoctorArgs),
-    /// Hash the records on every replica and compare them; exits 10 unless all were hashed and agree
+    /// Hash the records on every replica and compare them; exits 10 unless all agree and none is misplaced
     Verify(verify::VerifyArgs),
     /// Print and check the settings of brokers and gateways
     Config(Box<configuration::ConfigArgs>),

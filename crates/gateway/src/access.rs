@@ -198,6 +198,8 @@ mod tests {
             (&delete, "/v2/records/k", WRITE),
             (&get, "/v2/records/k", READ),
             (&post, "/cluster/v2/partitions/1/verify", OPERATE),
+            (&post, "/cluster/v2/partitions/1/misplaced/move", OPERATE),
+            (&post, "/cluster/v2/partitions/1/misplaced/drop", OPERATE),
             (&get, "/v1/pools/p/members/m", READ),
             (&post, "/v1/pools/p/members/m/heartbeat", WRITE),
             (&put, "/v1/fence", WRITE),

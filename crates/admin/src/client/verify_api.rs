@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
+use evenkeel_api::misplaced::{
+    DropMisplacedRequest, DroppedMisplaced, MisplacedVersion, MoveMisplacedRequest, MovedMisplaced,
+};
 use evenkeel_api::partitions::PartitionList;
 use evenkeel_api::problem::{Problem, Reason};
+use evenkeel_api::records::Record;
 use evenkeel_api::verify::{VerifyLine, VerifyProgress, VerifyResult};
 use futures::StreamExt;
 use futures::future::select_ok;
 use http::{Method, StatusCode};
 use serde::Deserialize;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use crate::client::cluster_api::PARTITIONS_PATH;
 use crate::client::http::{Http, HttpResponse, join};
@@ -17,8 +22,10 @@ use crate::failure::{EXIT_AUTH, Failure};
 
 /// The gateway reports progress once a second, except while it quarantines replicas.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// A result takes a few hundred bytes for each replica.
-const LINE_BYTES_MAX: usize = 1 << 20;
+/// A result takes a few hundred bytes for each replica, and has five keys at most.
+const LINE_BYTES_MAX: usize = 2 << 20;
+/// A step of a repair searches, copies and deletes, and each may wait for a leader.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A gateway that has discovered its cluster.
 pub struct VerifyApi {
@@ -91,6 +98,49 @@ impl VerifyApi {
             }
         }
         Err(no_result(&"a line of the response is too long"))
+    }
+
+    /// Moves the next misplaced records of a partition to their own partitions.
+    pub async fn move_misplaced(
+        &self,
+        partition: u32,
+        page_token: Option<String>,
+    ) -> Result<MovedMisplaced, Failure> {
+        self.repair(partition, "move", json!(MoveMisplacedRequest { page_token })).await
+    }
+
+    /// Deletes the superseded records of one such step.
+    pub async fn drop_misplaced(
+        &self,
+        partition: u32,
+        records: Vec<Record>,
+    ) -> Result<DroppedMisplaced, Failure> {
+        let named = |Record { key, key_base64, version, .. }| MisplacedVersion { key, key_base64, version };
+        let request = DropMisplacedRequest { records: records.into_iter().map(named).collect() };
+        self.repair(partition, "drop", json!(request)).await
+    }
+
+    async fn repair<T: DeserializeOwned>(
+        &self,
+        partition: u32,
+        step: &str,
+        body: Value,
+    ) -> Result<T, Failure> {
+        let url = join(&self.base, &format!("{PARTITIONS_PATH}/{partition}/misplaced/{step}"));
+        let response = self.http.with_timeout(STEP_TIMEOUT).send(&Method::POST, &url, Some(&body)).await?;
+        if response.status == StatusCode::NOT_FOUND && !is_unknown_partition(&response) {
+            return Err(self.too_old_to_repair());
+        }
+        let parsed = serde_json::from_slice(&response.body).ok().filter(|_| response.status.is_success());
+        parsed.ok_or_else(|| refusal(&url, &response))
+    }
+
+    /// The refusal for a gateway that does not know misplaced records.
+    pub fn too_old_to_repair(&self) -> Failure {
+        Failure::refused(format!(
+            "the gateway at {} neither finds nor repairs misplaced records; upgrade it to 0.5",
+            self.base
+        ))
     }
 }
 

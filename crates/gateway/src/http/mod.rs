@@ -27,6 +27,7 @@ mod exporting;
 mod grpc_problem;
 mod health;
 mod map_json;
+mod misplaced;
 mod openapi;
 mod openapi_page;
 mod operation;

@@ -22,7 +22,8 @@ use super::rules::{Action, Rules, first_parameter};
 use super::state::HttpState;
 use super::{
     activity, actuator, audit, brokers, caller, changes, console, esc, event_streams, exporting, health,
-    openapi_page, partitions, pools, rebalance, records, restart_risk, topology, verify, zeebe_cluster,
+    misplaced, openapi_page, partitions, pools, rebalance, records, restart_risk, topology, verify,
+    zeebe_cluster,
 };
 
 const INTENT_POLICY: IntentPolicy =
@@ -61,6 +62,7 @@ fn sections() -> Vec<Section> {
                 partitions::operations,
                 activity::operations,
                 verify::operations,
+                misplaced::operations,
                 audit::operations,
                 caller::operations,
             ],

@@ -1,5 +1,5 @@
-//! `POST /cluster/v2/partitions/{id}/verify`: compares the replicas of a partition, and streams the progress
-//! and the result as JSON lines.
+//! `POST /cluster/v2/partitions/{id}/verify`: compares the replicas of a partition, searches it for misplaced
+//! records, and streams the progress and the result as JSON lines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,20 +10,26 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{Extensions, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use evenkeel_api::misplaced::MisplacedRecords;
 use evenkeel_api::problem::Reason;
-use evenkeel_api::verify::{self as api, VerifiedReplica, VerifyEvent, VerifyProgress, VerifyResult};
+use evenkeel_api::verify::{
+    self as api, Verdict, VerifiedReplica, VerifyEvent, VerifyProgress, VerifyResult,
+};
 use evenkeel_controller::audit::{Entry, STORED_WAIT};
 use evenkeel_protocol::{NodeId, PartitionId};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Interval;
 
 use super::audit::StartedOnly;
 use super::errors::{BAD_REQUEST, NOT_FOUND, UNAVAILABLE, problem_with};
 use super::event_streams::UNBUFFERED;
 use super::operation::{Operation, integer_from, post};
 use super::query::Parameters;
+use super::records_json::deleted_json;
 use super::rules::Rules;
 use super::state::{SharedState, VERIFICATIONS_MAX};
 use super::{grpc_problem, partitions};
+use crate::records::misplaced::{self, Summary};
 use crate::refusals::Refusal;
 use crate::verify::hashing::{Progress, hash_replicas, quarantine};
 use crate::verify::verdict::{Comparison, NotVerified, compare};
@@ -34,7 +40,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         post("/cluster/v2/partitions/{id}/verify", verify, Rules::audited("verify").of("partition "))
             .named("verifyPartition", "Hashes the records of every replica and compares them")
-            .description("Quarantines a replica that differs from a majority. Closing the connection cancels the hashing.")
+            .description("Quarantines a replica that differs from a majority, and counts misplaced records. Closing the connection cancels the work.")
             .path_parameter("id", integer_from(0), "The partition's id; 0 for the system group")
             .typed::<VerifyEvent>(200, "application/x-ndjson", "JSON lines: progress once a second, then the result")
             .problem(429, "This gateway is already verifying four partitions")
@@ -93,28 +99,47 @@ struct Verification {
 }
 
 impl Verification {
-    /// Ends without a result if the client disconnects or the gateway stops while the replicas hash.
+    /// Ends without a result if the client disconnects or the gateway stops while it reads records.
     async fn run(self, lines: mpsc::Sender<VerifyEvent>) {
         // The result has a slot of its own. Progress is dropped while the client does not read.
         let Ok(last_line) = lines.reserve().await else { return };
-        let progress = watch::Sender::new(Progress::new());
-        let mut hashing =
-            Box::pin(hash_replicas(&self.state.router, self.partition, &self.replicas, &progress));
+        let (hashed, scanned) = (watch::Sender::new(Progress::new()), watch::Sender::new(0));
+        let progress = || progress_json(self.partition, &hashed.borrow(), *scanned.borrow());
         let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
-        let hashes = loop {
-            tokio::select! {
-                hashes = &mut hashing => break hashes,
-                _ = tick.tick() => drop(lines.try_send(progress_json(self.partition, &progress.borrow()))),
-                () = lines.closed() => return,
-                () = self.state.stopping.cancelled() => return,
-            }
-        };
+        let hashing = Box::pin(hash_replicas(&self.state.router, self.partition, &self.replicas, &hashed));
+        let Some(hashes) = self.reporting(hashing, &mut tick, &lines, progress).await else { return };
         let comparison = compare(self.partition, hashes);
         let mut quarantines = BTreeMap::new();
         for node in comparison.outvoted() {
             quarantines.insert(node, self.quarantine(node, comparison.position.unwrap_or_default()).await);
         }
-        last_line.send(result_json(&comparison, &quarantines));
+        let mut result = result_json(&comparison, &quarantines);
+        // The search reads the leader, which says nothing about replicas that differ from it.
+        if comparison.groups.len() == 1 {
+            let on_progress = |records| _ = scanned.send_replace(records);
+            let search = Box::pin(misplaced::summarize(&self.state.colocations, self.partition, on_progress));
+            let Some(found) = self.reporting(search, &mut tick, &lines, progress).await else { return };
+            add_misplaced(&mut result, found);
+        }
+        last_line.send(VerifyEvent::Result(result));
+    }
+
+    /// Sends progress until `work` is done. `None` if the client disconnects or the gateway stops.
+    async fn reporting<T>(
+        &self,
+        mut work: impl Future<Output = T> + Unpin,
+        tick: &mut Interval,
+        lines: &mpsc::Sender<VerifyEvent>,
+        progress: impl Fn() -> VerifyEvent,
+    ) -> Option<T> {
+        loop {
+            tokio::select! {
+                done = &mut work => return Some(done),
+                _ = tick.tick() => drop(lines.try_send(progress())),
+                () = lines.closed() => return None,
+                () = self.state.stopping.cancelled() => return None,
+            }
+        }
     }
 
     async fn quarantine(&self, node: NodeId, position: u64) -> Result<(), String> {
@@ -131,16 +156,17 @@ impl Verification {
     }
 }
 
-fn progress_json(partition: PartitionId, progress: &Progress) -> VerifyEvent {
+fn progress_json(partition: PartitionId, progress: &Progress, records_scanned: u64) -> VerifyEvent {
     VerifyEvent::Progress(VerifyProgress {
         partition_id: partition.0,
         records_hashed: progress.values().map(|(hashed, _)| hashed).sum(),
         records_total: progress.values().map(|(_, total)| total).sum(),
+        records_scanned,
         ..VerifyProgress::default()
     })
 }
 
-fn result_json(comparison: &Comparison, quarantines: &BTreeMap<NodeId, Result<(), String>>) -> VerifyEvent {
+fn result_json(comparison: &Comparison, quarantines: &BTreeMap<NodeId, Result<(), String>>) -> VerifyResult {
     let replicas = comparison.replicas.iter().map(|(node, replica)| {
         let hashed = replica.as_ref().ok();
         VerifiedReplica {
@@ -159,7 +185,7 @@ fn result_json(comparison: &Comparison, quarantines: &BTreeMap<NodeId, Result<()
                 .push(format!("broker {node} may still serve its replica ({why}); stop that broker now")),
         }
     }
-    VerifyEvent::Result(VerifyResult {
+    VerifyResult {
         partition_id: comparison.partition.0,
         verdict: comparison.verdict.into(),
         position: comparison.position,
@@ -168,7 +194,35 @@ fn result_json(comparison: &Comparison, quarantines: &BTreeMap<NodeId, Result<()
         quarantined,
         problems,
         ..VerifyResult::default()
-    })
+    }
+}
+
+/// A verdict other than `Consistent` stays.
+fn add_misplaced(result: &mut VerifyResult, found: Result<Summary, Refusal>) {
+    let verdict = match found {
+        Ok(Summary { count, examples }) => {
+            result.misplaced =
+                Some(MisplacedRecords { count, examples: examples.iter().map(deleted_json).collect() });
+            if count == 0 {
+                return;
+            }
+            result.problems.push(format!(
+                "records that belong to other partitions cannot be read, and it has {count}; run \
+                 `evenkeel verify --repair --partition {}`",
+                result.partition_id
+            ));
+            Verdict::Misplaced
+        }
+        Err(refusal) => {
+            result.problems.push(format!(
+                "it was not searched for misplaced records ({refusal}); follow `evenkeel health`, and verify again"
+            ));
+            Verdict::Incomplete
+        }
+    };
+    if result.verdict == Verdict::Consistent {
+        result.verdict = verdict.into();
+    }
 }
 
 fn not_verified(why: &NotVerified) -> api::NotVerified {

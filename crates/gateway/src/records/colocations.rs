@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::cluster_identity::wait_for_new_cluster;
 use super::list::read_part;
 use super::router::{KnownRules, Router};
-use super::routing_source;
+use super::{exemptions, routing_source};
 use crate::refusals::Refusal;
 
 const KEY: &str = "colocations";
@@ -125,16 +125,55 @@ impl Colocations {
 
     /// Learns the rules, and gives them to the partitions that have begun again. Other groups may still be lost.
     async fn restore(&self) -> Result<(), Refusal> {
-        self.router.learn(self.surviving_rules().await?);
+        let routing = self.newest_rules().await?;
         let partitions_count = self.check_version().await?;
-        let routing = match self.router.rules() {
-            KnownRules::Declared(routing) => Routing::clone(&routing),
-            KnownRules::NoneDeclared => Routing { partitions_count, ..Routing::default() },
-            KnownRules::Unknown => return Err(Refusal::RoutingUnknown),
-        };
         let refounded = (1..=partitions_count).filter(|id| self.is_refounded(PartitionId(*id)) == Some(true));
         self.send_to(refounded.collect(), Command { routing: Some(Box::new(routing)), ..Command::default() })
             .await
+    }
+
+    /// The rules of a group that has kept them, unless this gateway knows newer ones.
+    pub(super) async fn newest_rules(&self) -> Result<Routing, Refusal> {
+        self.router.learn(self.surviving_rules().await?);
+        let partitions_count = self.check_version().await?;
+        match self.router.rules() {
+            KnownRules::Declared(routing) => Ok(Routing::clone(&routing)),
+            KnownRules::NoneDeclared => Ok(Routing { partitions_count, ..Routing::default() }),
+            KnownRules::Unknown => Err(Refusal::RoutingUnknown),
+        }
+    }
+
+    /// The rules, once every group has them.
+    pub(super) async fn agreed_rules(&self) -> Result<Routing, Refusal> {
+        self.check_version().await?;
+        self.repair(&self.survey("", false).await?).await?;
+        self.settle().await
+    }
+
+    /// Sends a command to a partition that would refuse its keys, with [`exemptions`] for them. Fails with
+    /// [`Refusal::Misrouted`] if a later version of the rules came first.
+    ///
+    /// The version that ends the exemptions is stored first, as pending. So any gateway ends them if this one dies,
+    /// and a command that arrives later than that version grants none.
+    pub(super) async fn send_exempt(&self, partition: PartitionId, command: Command) -> Result<(), Refusal> {
+        let routing = self.settle().await?;
+        let keys = command.operations.iter().filter_map(|operation| Some(&operation.key()?[..]));
+        let Some(exempting) = exemptions::grant(&routing, partition, keys) else {
+            return self.send_to(vec![partition.0], command).await;
+        };
+        let next = exemptions::revoke(exempting.clone());
+        let reserved = self.store.change(KEY, |stored: Option<&Stored>| {
+            (stored?.routing == routing).then(|| Stored { routing: next.clone(), pending: true })
+        });
+        if reserved.await.map_err(unavailable)?.is_none_or(|stored| stored.routing != next) {
+            return Err(Refusal::Misrouted);
+        }
+        let sent =
+            self.send_to(vec![partition.0], Command { routing: Some(Box::new(exempting)), ..command }).await;
+        self.send_to(vec![partition.0], Command { routing: Some(Box::new(next)), ..Command::default() })
+            .await?;
+        self.settle().await?;
+        sent
     }
 
     /// The rules of any group that has kept them. There are none once all groups have lost them.
@@ -154,7 +193,7 @@ impl Colocations {
     }
 
     /// `None` while this gateway has no map.
-    fn is_refounded(&self, group: PartitionId) -> Option<bool> {
+    pub(super) fn is_refounded(&self, group: PartitionId) -> Option<bool> {
         Some(self.router.topology.borrow().map.as_ref()?.group(group)?.refounding.is_some())
     }
 
@@ -274,7 +313,8 @@ impl Colocations {
         while let Some(page) = pages.try_next().await? {
             let routing = page.routing.unwrap_or_default();
             survey.oldest_version = Some(survey.oldest_version.unwrap_or(u64::MAX).min(routing.version));
-            survey.newest = std::cmp::max_by_key(survey.newest, routing, |routing| routing.version);
+            survey.newest =
+                std::cmp::max_by_key(survey.newest, exemptions::revoke(routing), |routing| routing.version);
             survey.last_token = survey.last_token.max(page.last_token);
             survey.key = survey.key.or(page.records.into_iter().next().map(|record| record.key));
         }

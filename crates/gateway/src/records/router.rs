@@ -14,6 +14,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::exemptions;
 use super::replay::{Replay, RetryReason};
 use super::request_ids::Lanes;
 use crate::admission::budget::{Budget, Permit};
@@ -131,7 +132,7 @@ impl Router {
 
     /// Adopts rules unless newer ones are known.
     pub(crate) fn learn(&self, routing: Routing) {
-        let cluster = self.cluster_uuid();
+        let (cluster, routing) = (self.cluster_uuid(), exemptions::revoke(routing));
         let mut known = self.routing.write();
         if known.as_ref().is_none_or(|(of, known)| *of != cluster || known.version < routing.version) {
             *known = Some((cluster, Arc::new(routing)));

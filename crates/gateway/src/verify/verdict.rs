@@ -78,7 +78,7 @@ impl Comparison {
     pub(crate) fn outvoted(&self) -> Vec<NodeId> {
         match self.verdict {
             Verdict::Diverged => self.groups[1..].concat(),
-            Verdict::Consistent | Verdict::Incomplete | Verdict::Disputed => Vec::new(),
+            Verdict::Consistent | Verdict::Incomplete | Verdict::Disputed | Verdict::Misplaced => Vec::new(),
         }
     }
 

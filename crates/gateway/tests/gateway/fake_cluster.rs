@@ -2,6 +2,8 @@
 
 #[path = "fake_map.rs"]
 mod fake_map;
+#[path = "fake_routing.rs"]
+mod fake_routing;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -10,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::internal::v1::broker_server::{Broker, BrokerServer};
 use evenkeel_protocol::internal::v1::integrity_server::{Integrity, IntegrityServer};
 use evenkeel_protocol::internal::v1::membership_server::MembershipServer;
@@ -25,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 pub use self::fake_map::{NOT_READY, Release};
+pub use self::fake_routing::Mishap;
 use crate::network::Network;
 
 pub const BROKERS: u64 = 3;
@@ -64,6 +68,8 @@ struct Partition {
     refuses_step_down: Option<step_down_response::Result>,
     /// The position of each marker.
     markers: HashMap<u64, u64>,
+    routing: Option<pb::Routing>,
+    mishap: Option<Mishap>,
 }
 
 struct Node {
@@ -85,6 +91,8 @@ struct State {
     priority_election: bool,
     cluster_size: u32,
     release: Release,
+    /// Of the current release.
+    cluster_version: u32,
     /// Every write received: broker, request id.
     received: Vec<(u64, v1::RequestId)>,
     /// How many gets each broker has answered.
@@ -158,6 +166,7 @@ impl FakeCluster {
             priority_election: true,
             cluster_size: BROKERS as u32,
             release: Release::default(),
+            cluster_version: 3,
             received: Vec::new(),
             gets: [0; BROKERS as usize],
             looked_up: HashMap::new(),
@@ -523,7 +532,9 @@ impl FakeCluster {
         if command.verify_marker != 0 {
             return Some(self.write_marker(write.partition_id, command.verify_marker));
         }
-        let id = command.request_id.unwrap();
+        // Rules are safe to repeat.
+        let once = || v1::RequestId { client_id: rand::random(), sequence: 1 };
+        let id = command.request_id.or_else(|| command.routing.as_ref().map(|_| once())).unwrap();
         let manner = {
             let mut state = self.state.lock();
             state.received.push((node, id));
@@ -571,7 +582,9 @@ impl FakeCluster {
                     outcome::Outcome::Superseded(outcome::Superseded { last_sequence: *sequence })
                 }
                 _ => {
-                    let outcome = apply(partition, write.partition_id, &command.operations);
+                    let refusal = partition.route(write.partition_id, &command);
+                    let outcome =
+                        refusal.unwrap_or_else(|| apply(partition, write.partition_id, &command.operations));
                     partition.sessions.insert(id.client_id, (id.sequence, outcome.clone()));
                     outcome
                 }
@@ -658,6 +671,7 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v2::BatchOperation]) 
                     version: existing + 1,
                     position,
                     partition_id: id,
+                    ttl_ms: put.ttl_ms.unwrap_or_default(),
                     ..Default::default()
                 };
                 results.push(v1::BatchResult { version: existing + 1, existed: existing > 0 });
@@ -771,14 +785,21 @@ impl Broker for FakeBroker {
             return Ok(Response::new(pb::BrokerListResponse { result }));
         }
         let mut state = self.cluster.state.lock();
-        let records = &state.partitions[request.partition_id as usize].records;
+        let Partition { records, routing, position, .. } = &state.partitions[request.partition_id as usize];
         let mut rest = records
             .range::<Bytes, _>((Bound::Excluded(&request.after_key), Bound::Unbounded))
             .take_while(|(key, _)| request.before_key.is_empty() || **key < request.before_key)
             .filter(|(key, _)| key.starts_with(&request.prefix))
             .map(|(_, record)| record.clone());
         let page: Vec<v2::Record> = rest.by_ref().take(request.limit as usize).collect();
-        let page = pb::Page { records: page, more: rest.next().is_some(), ..Default::default() };
+        let page = pb::Page {
+            records: page,
+            more: rest.next().is_some(),
+            routing: routing.clone(),
+            // Otherwise left out, as by release 0.1.0.
+            position: Some(*position).filter(|position| *position >= Refounding::INDEX_STEP),
+            ..Default::default()
+        };
         state.listed += page.records.len() as u64;
         let result = Some(pb::broker_list_response::Result::Page(page));
         Ok(Response::new(pb::BrokerListResponse { result }))

@@ -71,7 +71,8 @@ impl State {
     /// Adds what release 0.3.0 reports.
     pub(super) fn with_map(&self, mut status: pb::BrokerStatus) -> pb::BrokerStatus {
         if matches!(self.release, Release::Current(_)) {
-            (status.cluster_version, status.cluster_version_max) = (3, 3);
+            (status.cluster_version, status.cluster_version_max) =
+                (self.cluster_version, self.cluster_version);
             status.cluster_uuid = CLUSTER_UUID.into();
             status.map_version = self.map().map_or(0, |map| map.head.version);
             let members = pb::GroupMembers {

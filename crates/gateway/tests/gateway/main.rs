@@ -20,6 +20,7 @@ mod harness;
 mod http_ports;
 mod network;
 mod reading;
+mod repairing;
 mod rights;
 mod run_ownership;
 mod run_requests;

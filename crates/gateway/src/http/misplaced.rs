@@ -1,0 +1,152 @@
+//! `POST /cluster/v2/partitions/{id}/misplaced/…`: repairs the records that a verification finds in the wrong partition.
+
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::http::Uri;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use evenkeel_api::misplaced::{
+    DropMisplacedRequest, DroppedMisplaced, MisplacedVersion, MoveMisplacedRequest, MovedMisplaced,
+};
+use evenkeel_protocol::PartitionId;
+use evenkeel_server::http::RouteInput;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::audit::Subject;
+use super::errors::{
+    BAD_GATEWAY, BAD_REQUEST, CONFLICT, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE,
+};
+use super::operation::{Operation, integer_from, post};
+use super::query::Parameters;
+use super::records_json::{deleted_json, page_token, record_json, token_text};
+use super::rules::Rules;
+use super::state::SharedState;
+use super::{grpc_problem, partitions};
+use crate::json_body;
+use crate::records::misplaced::MISPLACED_PER_PAGE_MAX;
+use crate::records::repair::{self, KeyVersion};
+use crate::refusals::Refusal;
+
+pub(super) fn operations() -> Vec<Operation> {
+    let rules = |name| Rules::audited(name).of("partition ").input(RouteInput::Checked);
+    let of_partition = |operation: Operation| {
+        operation
+            .path_parameter("id", integer_from(1), "The partition that holds the records")
+            .problem(501, "The cluster version is below 0.4")
+            .problem(504, "A partition did not respond in time; repeat the request")
+            .errors(&[
+                BAD_REQUEST,
+                NOT_FOUND,
+                CONFLICT,
+                TOO_LARGE,
+                OVERLOADED,
+                BAD_GATEWAY,
+                UNAVAILABLE,
+                DISK_FULL,
+            ])
+    };
+    vec![
+        of_partition(post("/cluster/v2/partitions/{id}/misplaced/move", move_next, rules("move-misplaced")))
+            .named("moveMisplaced", "Moves the next misplaced records to their own partitions")
+            .description("Replaces no record, and is safe to repeat. Every partition needs a leader.")
+            .json_body::<MoveMisplacedRequest>("Where to continue")
+            .json::<MovedMisplaced>(200, "What was moved, and what was not"),
+        of_partition(post(
+            "/cluster/v2/partitions/{id}/misplaced/drop",
+            drop_records,
+            rules("drop-misplaced"),
+        ))
+        .named("dropMisplaced", "Deletes misplaced records")
+        .json_body::<DropMisplacedRequest>("The records")
+        .json::<DroppedMisplaced>(200, "They are gone"),
+    ]
+}
+
+async fn move_next(
+    State(state): State<SharedState>,
+    Path(id): Path<String>,
+    uri: Uri,
+    body: Bytes,
+) -> Response {
+    let Some(partition) = partition(&state, &id) else { return unknown(&state, &uri, &id) };
+    let moved = async {
+        let request: MoveMisplacedRequest = parse(&uri, &body)?;
+        let after_key = page_token(request.page_token.unwrap_or_default().as_bytes())?;
+        let step = Box::pin(repair::move_next(&state.colocations, partition, after_key)).await?;
+        let moved = MovedMisplaced {
+            moved: step.moved.iter().map(deleted_json).collect(),
+            superseded: step.superseded.iter().map(record_json).collect(),
+            next_page_token: step.resume_after.and_then(|key| token_text(&key)),
+        };
+        Ok((format!("{} moved", moved.moved.len()), moved))
+    };
+    respond(&uri, partition, moved.await)
+}
+
+async fn drop_records(
+    State(state): State<SharedState>,
+    Path(id): Path<String>,
+    uri: Uri,
+    body: Bytes,
+) -> Response {
+    let Some(partition) = partition(&state, &id) else { return unknown(&state, &uri, &id) };
+    let dropped = async {
+        let records = key_versions(parse(&uri, &body)?)?;
+        let dropped = Box::pin(repair::drop_records(&state.colocations, partition, records)).await? as u64;
+        Ok((format!("{dropped} dropped"), DroppedMisplaced { dropped }))
+    };
+    respond(&uri, partition, dropped.await)
+}
+
+fn partition(state: &SharedState, id: &str) -> Option<PartitionId> {
+    let count = state.topology.borrow().partitions_count;
+    id.parse().ok().filter(|id| (1..=count).contains(id)).map(PartitionId)
+}
+
+fn unknown(state: &SharedState, uri: &Uri, id: &str) -> Response {
+    partitions::unknown(uri, id, state.topology.borrow().partitions_count)
+}
+
+fn parse<T: DeserializeOwned + Default>(uri: &Uri, body: &[u8]) -> Result<T, Refusal> {
+    Parameters::of(uri, &[])?;
+    let parsed = json_body::object(body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))?;
+    Ok(parsed.unwrap_or_default())
+}
+
+fn key_versions(DropMisplacedRequest { records }: DropMisplacedRequest) -> Result<Vec<KeyVersion>, Refusal> {
+    let invalid = |problem: String| Refusal::invalid("BAD_BODY", "records", problem);
+    if !(1..=MISPLACED_PER_PAGE_MAX).contains(&records.len()) {
+        return Err(invalid(format!(
+            "records: there are {}; name 1 to {MISPLACED_PER_PAGE_MAX}",
+            records.len()
+        )));
+    }
+    let key_version = |(at, MisplacedVersion { key, key_base64, version })| {
+        let key = match (key, key_base64) {
+            (Some(text), None) => Some(String::into_bytes(text)),
+            (None, Some(encoded)) => STANDARD.decode::<String>(encoded).ok(),
+            _ => None,
+        };
+        let key = key.filter(|key| !key.is_empty() && version > 0).ok_or_else(|| {
+            invalid(format!(
+                "records[{at}]: give the key or keyBase64, and the version, of a superseded record"
+            ))
+        })?;
+        Ok(KeyVersion { key: key.into(), version })
+    };
+    records.into_iter().enumerate().map(key_version).collect()
+}
+
+/// A success comes with its summary for the audit log.
+fn respond(uri: &Uri, partition: PartitionId, result: Result<(String, impl Serialize), Refusal>) -> Response {
+    match result {
+        Ok((detail, body)) => {
+            let target = Some(format!("partition {partition}"));
+            (Extension(Subject { target, detail }), Json(body)).into_response()
+        }
+        Err(refusal) => grpc_problem::response(&refusal.into(), uri),
+    }
+}
