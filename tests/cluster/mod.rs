@@ -52,6 +52,7 @@ mod rebuilding;
 mod recipes;
 mod record_commands;
 mod recovery;
+mod repairing;
 mod request_ids;
 mod restart_risk;
 mod revisions;

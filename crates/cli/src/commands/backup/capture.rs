@@ -13,17 +13,23 @@
 //! batch, which a watch delivers as a whole.
 //!
 //! Changes are kept only for a while. A partition whose changes are lost is started over.
+//!
+//! A misplaced record, whose key a rule of co-location routes to another partition, is saved only if that partition
+//! lacks the key. Its delete is left out, which would otherwise count for the record there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, ListQuery, Watch, WatchQuery};
 use evenkeel_protocol::ClusterVersion;
-use evenkeel_protocol::v2::{Keyspace, ListResponse, WatchResponse};
+use evenkeel_protocol::internal::v1::Routing;
+use evenkeel_protocol::v1::Consistency;
+use evenkeel_protocol::v2::{Keyspace, ListResponse, Record, WatchResponse};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use indicatif::ProgressBar;
@@ -44,6 +50,8 @@ const HELD_MESSAGES_MAX: usize = 32;
 const RESTARTS_MAX: u32 = 5;
 /// Partitions report their position every few seconds, so one that is silent for this long has no leader.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
+/// Most gets in flight for the keys of misplaced records.
+const GETS_IN_FLIGHT_MAX: usize = 16;
 /// Bytes in one write to the file.
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -70,6 +78,8 @@ pub async fn capture(
     let mut backup = Backup {
         client,
         cluster,
+        routing: Routing { partitions_count: count, rules: header.colocations.clone(), ..Routing::default() },
+        misplaced: 0,
         partitions: (1..=count).map(|id| (id, Partition::default())).collect(),
         changes: stream::pending().boxed(),
         file: BackupWriter::begin(out, &header).map_err(unwritable)?,
@@ -83,6 +93,13 @@ pub async fn capture(
         return Err(Failure::new(1, "a prefix was co-located during the backup; take it again"));
     }
     backup.file.end().map_err(unwritable)?;
+    if backup.misplaced > 0 {
+        note(format_args!(
+            "warning: misplaced records: {}. The backup lacks those whose keys exist in their own partitions too; run \
+             `evenkeel verify --repair`",
+            backup.misplaced
+        ));
+    }
     Ok(Summary { header, counts: backup.counts })
 }
 
@@ -124,6 +141,9 @@ struct Backup<'a, W: Write> {
     client: &'a Client,
     /// Its watches fail if another cluster responds, so that the file never mixes two.
     cluster: Option<ClusterUuid>,
+    routing: Routing,
+    /// How many misplaced records were listed.
+    misplaced: u64,
     partitions: BTreeMap<u32, Partition>,
     /// Changes of all partitions, until it yields an error.
     changes: BoxStream<'static, Changes>,
@@ -164,19 +184,27 @@ impl<W: Write> Backup<'_, W> {
             page_token,
             ..ListQuery::default()
         };
-        let mut page = pin!(list(self.client, query));
+        let (client, routing) = (self.client, self.routing.clone());
+        let mut page = pin!(async {
+            let page = list(client, query).await?;
+            let is_misplaced = |record: &&Record| routing.refuses(partition, &record.key).is_some();
+            let misplaced: Vec<Bytes> =
+                page.records.iter().filter(is_misplaced).map(|record| record.key.clone()).collect();
+            Ok::<_, ClientError>((page, misplaced.len(), existing(client, misplaced).await?))
+        });
         let mut held: Vec<Changes> = Vec::new();
-        let page = loop {
+        let (page, misplaced, superseded) = loop {
             let goes_on = held.len() < HELD_MESSAGES_MAX && held.last().is_none_or(Result::is_ok);
             tokio::select! {
                 page = &mut page => break page?,
                 Some(changes) = self.changes.next(), if goes_on => held.push(changes),
             }
         };
-        for record in &page.records {
+        self.misplaced += misplaced as u64;
+        for record in page.records.iter().filter(|record| !superseded.contains(&record.key)) {
             self.file.record(record).map_err(self.unwritable)?;
         }
-        self.counts.listed += page.records.len() as u64;
+        self.counts.listed += (page.records.len() - superseded.len()) as u64;
         self.bar.inc(page.records.len() as u64);
         if let Some(known) = self.partitions.get_mut(&partition) {
             known.listed = match page.records.last() {
@@ -224,7 +252,10 @@ impl<W: Write> Backup<'_, W> {
         let Some(known) = self.partitions.get_mut(&changes.partition_id) else { return Ok(()) };
         known.position = known.position.max(Some(changes.position));
         for event in &changes.events {
-            if let Some(record) = event.record.as_ref().filter(|record| known.listed.has(&record.key)) {
+            if let Some(record) = &event.record
+                && known.listed.has(&record.key)
+                && self.routing.refuses(changes.partition_id, &record.key).is_none()
+            {
                 self.file.change(event.kind(), record).map_err(self.unwritable)?;
                 self.counts.changes += 1;
             }
@@ -300,6 +331,17 @@ fn undescribed(error: ClientError) -> Failure {
 
 fn leaderless(partition: u32) -> Failure {
     Failure::unreachable(format!("partition {partition} has no leader; see `evenkeel status`"))
+}
+
+/// Those of the keys that a get finds.
+async fn existing(client: &Client, keys: Vec<Bytes>) -> Result<BTreeSet<Bytes>, ClientError> {
+    let gets = stream::iter(keys).map(|key| client.get(key, Consistency::Linearizable));
+    let mut gets = pin!(gets.buffer_unordered(GETS_IN_FLIGHT_MAX));
+    let mut found = BTreeSet::new();
+    while let Some(record) = gets.next().await {
+        found.extend(record?.map(|record| record.key));
+    }
+    Ok(found)
 }
 
 /// Fetches a page, and waits for it as long as a watch would.
