@@ -417,6 +417,16 @@ def existing(chart, pods, volumes=3, kind="formed", values=SECURED):
     }
 
 
+def without_kubernetes(folder):
+    """The chart, with the value `global.existing` in place of what it looks up."""
+    return edited(
+        folder,
+        "templates/_checks.tpl",
+        'include "evenkeel.existing" . | fromJson',
+        ".Values.global.existing",
+    )
+
+
 def refusal(chart, found, flags):
     """What an upgrade to the seventh revision with these `--set` flags is refused with; empty if it is not."""
     values = {"security": dict(SECURED["security"]), "global": {"existing": found}}
@@ -500,13 +510,7 @@ def check_upgrades(folder, chart):
         (existing(chart, "", 0, kind="none"), "broker.replicas=5", ""),
         (existing(chart, "", 5, kind="none"), "", "broker.replicas=5"),
     ]
-    # There is no Kubernetes to look anything up in.
-    with edited(
-        folder,
-        "templates/_checks.tpl",
-        'include "evenkeel.existing" . | fromJson',
-        ".Values.global.existing",
-    ) as stubbed:
+    with without_kubernetes(folder) as stubbed:
         for row, (found, flags, expected) in enumerate(table):
             refused = refusal(stubbed, found, flags)
             advice = re.search(r"add --set ([^ ]*[^ ,])", refused)
@@ -515,6 +519,40 @@ def check_upgrades(folder, chart):
             )
             refused = refusal(stubbed, found, f"{flags},{expected}")
             assert not refused, f"row {row}, after {expected}: {refused}"
+
+
+def check_pinning(folder, chart):
+    """Brokers with new volumes never bootstrap a cluster beside one that has data, and a restore still gets a new one."""
+    name = "test-evenkeel-broker"
+    [broker] = pods(chart, SECURED)["StatefulSet"]["spec"]["containers"]
+    # What the scale Job records, and what a reinstall does.
+    assert broker["envFrom"] == [{"configMapRef": {"name": f"{name}-state", "optional": True}}]
+    source = {"configMapKeyRef": {"name": name, "key": "join", "optional": True}}
+    assert {"name": "EVENKEEL_CLUSTER_JOIN", "valueFrom": source} in broker["env"]
+
+    def reinstall(*claims, **metadata):
+        found = [{"metadata": {"name": f"data-{name}-{node}", **metadata}} for node in claims]
+        return existing(chart, "", kind="none") | {"claims": found}
+
+    def upgrade(**config):
+        found = existing(chart, "", kind="new")
+        return found | {"config": found["config"] | config}
+
+    table = [
+        ("a first install, or a restore", reinstall(), False),
+        ("a restore while a claim is being deleted", reinstall(2, deletionTimestamp="2026-01-01T00:00:00Z"), False),
+        ("all claims", reinstall(0, 1, 2), False),
+        ("too few new volumes to bootstrap", reinstall(0, 2), False),
+        ("most claims are lost", reinstall(2), True),
+        ("an upgrade before the Job has ended", upgrade(lostClaims="true", join="a:1"), True),
+        ("an upgrade after it", upgrade(lostClaims="true"), False),
+    ]
+    seeds = ",".join(f"{name}-{node}.{name}.store.svc.cluster.local:26501" for node in range(3))
+    with without_kubernetes(folder) as stubbed:
+        for case, found, joins in table:
+            made = render(stubbed, {**SECURED, "global": {"existing": found}})
+            [config] = [each for _, each in made if (each["kind"], each["metadata"]["name"]) == ("ConfigMap", name)]
+            assert config["data"].get("join") == (seeds if joins else None), f"{case}: {config['data']}"
 
 
 def check_dependency(folder):
@@ -575,6 +613,7 @@ def main():
             check_names(chart)
             check_earlier_values(folder, chart)
             check_upgrades(folder, chart)
+            check_pinning(folder, chart)
             check_dependency(folder)
         json.dump(
             {

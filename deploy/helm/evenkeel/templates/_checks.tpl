@@ -39,6 +39,21 @@
   | toJson }}
 {{- end }}
 
+{{/* Not empty if a new release finds some claims of an earlier one, but not most. `helm uninstall` has deleted
+     NAME-broker-state, so the brokers with new volumes would bootstrap another cluster unless they are told to join. */}}
+{{- define "evenkeel.hasLostClaims" -}}
+{{- $existing := include "evenkeel.existing" . | fromJson }}
+{{- $config := $existing.config | default dict }}
+{{- $wanted := int .Values.broker.replicas }}
+{{- $kept := 0 }}
+{{- range $existing.claims }}
+{{- if and (regexMatch (printf "^data-%s-broker-[0-9]+$" (include "evenkeel.name" $)) .metadata.name) (not .metadata.deletionTimestamp) }}
+{{- if lt (regexFind "[0-9]+$" .metadata.name | int) $wanted }}{{ $kept = add1 $kept | int }}{{ end }}
+{{- end }}
+{{- end }}
+{{- if or (and (not $config) $kept (lt (mul 2 $kept) $wanted)) (and $config.lostClaims $config.join) }}true{{ end }}
+{{- end }}
+
 {{/* Refuses an install or upgrade that would stop brokers which the others need, or that the data does not fit.
      Each refusal names a way on. */}}
 {{- define "evenkeel.checkUpgrade" -}}

@@ -101,7 +101,7 @@ spec:
             # By reference, so that scaling restarts no broker.
             - name: EVENKEEL_CLUSTER_BROKERS
               valueFrom: { configMapKeyRef: { name: {{ $name }}, key: brokers } }
-            # Where release 0.3.0 keeps it, until the scale Job has moved it.
+            # Where release 0.3.0 and a reinstall with lost claims keep it, until the scale Job has moved it.
             - name: EVENKEEL_CLUSTER_JOIN
               valueFrom: { configMapKeyRef: { name: {{ $name }}, key: join, optional: true } }
             # For commands in this pod, including the preStop hook: the broker itself if no gateway responds.

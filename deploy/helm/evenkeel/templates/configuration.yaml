@@ -23,3 +23,8 @@ data:
   replicationFactor: {{ int .Values.broker.replicationFactor | quote }}
   revision: {{ quote .Release.Revision }}
   security: {{ include "evenkeel.security" . }}
+  {{- if include "evenkeel.hasLostClaims" . }}
+  # Until the scale Job has moved it to NAME-broker-state.
+  join: {{ regexReplaceAll "[0-9]+=" (include "evenkeel.brokerList" .) "" | quote }}
+  lostClaims: "true"
+  {{- end }}
