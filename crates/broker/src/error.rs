@@ -55,14 +55,15 @@ pub enum BrokerError {
     )]
     Rebuilding { directory: String, source: std::io::Error },
     #[error(
-        "broker {node} at {address} refuses this one, which may be new: {reason}. Correct that, then empty data.directory: \
-         nothing has been stored there yet"
+        "broker {node} at {address} refuses this one, which may be new: {reason}. Correct that, then move data.directory \
+         aside, and start the broker again"
     )]
     RefusedByPeer { node: NodeId, address: String, reason: String },
     #[error(
         "data.directory: this directory {}, but most brokers belong to cluster {theirs}; give this broker its own volume, or \
-         move the directory aside so that it fetches the cluster's records. If this directory is the right one, keep it, and \
-         correct cluster.brokers or the other brokers' volumes",
+         move the directory aside so that it fetches the cluster's records. Do not delete it: if the others have lost their \
+         disks, it may be the only copy. If `evenkeel list` lacks your records, keep it in place, and correct cluster.brokers \
+         or the others' volumes, or see `Recover from an accidental bootstrap` in docs/operations/disaster-recovery.md",
         belongs_to(*.ours)
     )]
     OtherCluster { ours: Option<ClusterUuid>, theirs: ClusterUuid },
@@ -74,7 +75,7 @@ pub enum BrokerError {
     Claimed { ours: ClusterUuid, theirs: ClusterUuid },
     #[error(
         "cluster.uuid = \"{pinned}\": data.directory belongs to cluster {ours}; correct the setting, or give this broker its \
-         own volume or an empty directory"
+         own volume, or move the directory aside. Do not delete it: it may be that cluster's only copy"
     )]
     NotPinned { ours: ClusterUuid, pinned: ClusterUuid },
     #[error("cluster.pin_file = {file}: {source}; copy it from another broker, or set cluster.uuid")]
@@ -209,6 +210,24 @@ mod tests {
                 BrokerError::Listen { key: "network.port", address: "a:1".into(), source: kind.into() };
             assert_eq!(error.is_configuration(), expected, "{kind}");
             assert!(error.to_string().contains(remedy), "{error}");
+        }
+    }
+
+    #[test]
+    fn no_remedy_discards_the_directory_of_another_cluster() {
+        let (ours, theirs) = (ClusterUuid::random(), ClusterUuid::random());
+        for error in [
+            BrokerError::OtherCluster { ours: Some(ours), theirs },
+            BrokerError::Claimed { ours, theirs },
+            BrokerError::NotPinned { ours, pinned: theirs },
+            BrokerError::RefusedByPeer {
+                node: NodeId(1),
+                address: "b:1".into(),
+                reason: "it differs".into(),
+            },
+        ] {
+            let text = error.to_string();
+            assert!(text.contains(" aside") && !text.contains("empty"), "{text}");
         }
     }
 

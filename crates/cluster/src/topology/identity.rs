@@ -91,7 +91,8 @@ impl ForeignBroker {
                 "keep its data until the others have a UUID, or correct its address in cluster.brokers"
             }
             _ => {
-                "correct its address in cluster.brokers, or give it its own volume or an empty data.directory"
+                "correct its address in cluster.brokers, or give it its own volume. Before you move its data.directory \
+                 aside, check that `evenkeel list` shows your records: if not, it may have their only copy"
             }
         }
     }
@@ -306,9 +307,12 @@ mod tests {
 
     #[test]
     fn the_only_broker_with_data_is_not_told_to_empty_it() {
-        let refusal =
-            ForeignBroker { node: NodeId(2), theirs: Claim::Legacy, ours: Claim::NoUuidYet, is_rival: false }
-                .to_string();
-        assert!(refusal.contains("keep its data") && !refusal.contains("empty"), "{refusal}");
+        for (theirs, ours, remedy) in [
+            (Claim::Legacy, Claim::NoUuidYet, "keep its data"),
+            (Claim::NoUuidYet, Claim::Legacy, "it may have their only copy"),
+        ] {
+            let refusal = ForeignBroker { node: NodeId(2), theirs, ours, is_rival: false }.to_string();
+            assert!(refusal.contains(remedy) && !refusal.contains("empty"), "{refusal}");
+        }
     }
 }

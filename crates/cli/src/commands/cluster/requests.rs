@@ -142,8 +142,8 @@ impl Request {
             }
             Self::Replace { broker, with, .. } if broker == with => {
                 return Err(Failure::usage(format!(
-                    "broker {broker} cannot replace itself; to keep its id, start it with an empty data \
-                     directory, and it rebuilds its replicas"
+                    "broker {broker} cannot replace itself; to keep its id, move its data directory aside and \
+                     start it, and it rebuilds the replicas that other brokers have"
                 )));
             }
             Self::Replace { broker, with, how } => {
