@@ -137,7 +137,7 @@ async fn a_gateway_does_not_route_to_a_foreign_broker() {
     cluster.restart(1);
     let (code, text) =
         until_printed(&cluster, "health", &format!("broker 1 belongs to cluster {theirs}")).await;
-    assert!(code == 10 && text.contains(&ours) && text.contains("empty data.directory"), "{text}");
+    assert!(code == 10 && text.contains(&ours) && text.contains("move its data.directory aside"), "{text}");
     let topology = cluster.topology().await;
     assert_eq!((topology.cluster_uuid, topology.partitions[1].leader), (ours, None));
 }
