@@ -499,6 +499,11 @@ async fn health_follows_the_brokers() {
     let gateway = Gateway::bind(options).await.unwrap();
     let at = gateway.addresses().monitoring;
     let running = tokio::spawn(gateway.serve(std::future::pending()));
+    // HTTP has a runtime of its own, and may respond before the first topology is published.
+    until("the first topology", async || {
+        http("GET", at, "/actuator/health").await.json()["components"]["brokers"]["details"]["known"] == 1
+    })
+    .await;
     for (endpoint, status) in endpoints.into_iter().zip([503, 200, 503, 200]) {
         let response = http("GET", at, &format!("/actuator/health{endpoint}")).await;
         assert_eq!(response.status, status, "{endpoint}");
