@@ -1,39 +1,56 @@
-//! Fault injection on real processes, with virtual networks and disks.
+//! Fault injection on an installed cluster of real processes, with virtual networks and disks.
 //!
-//! Five brokers and two gateways run on their own hosts ([`network`]). Clients read and write all the time
-//! ([`load`]) and record everything. The nemesis kills, pauses, cuts links, fills disks and flips bits
-//! ([`nemesis`], [`faults`]), while an operator rebalances and drains ([`round`]), and the cluster grows
-//! and shrinks ([`scaling`]). At the end the recorded history is checked for linearizability. Other rounds cut
-//! the power of all brokers ([`power`]).
+//! A seed picks the cluster's [`shape`]. All [`workloads`] run at once, and the [`operator`] acts, while the
+//! [`nemesis`] injects [`faults`]. A [`round`] ends with [`checks`] and one of the [`disasters`]. Other rounds cut
+//! the [`power`] of all brokers. A workload, an action, a fault or a disaster is one entry in its module's table.
 //!
 //! ```sh
 //! cargo full --test e2e chaos:: -- --include-ignored --nocapture                    # a short round of each kind
 //! CHAOS_MINUTES=480 cargo full --test e2e chaos:: -- --include-ignored --nocapture  # rounds of 90 s, for a night
 //! CHAOS_SEED=7 cargo full --test e2e chaos:: -- --include-ignored --nocapture       # a round's schedule again
+//! CHAOS_FAULTS=disk cargo full --test e2e chaos:: -- --include-ignored --nocapture  # only faults with this word
 //! ```
 //!
 //! The tests need root, iproute2, nftables and xfsprogs, so they run only with `--include-ignored`.
 
+mod caller;
+mod checks;
 mod cluster;
+mod delay_line;
+mod disasters;
+mod disk;
 mod faults;
+mod findings;
+mod installation;
 mod load;
 mod nemesis;
 mod network;
+mod operator;
 mod power;
+mod remedies;
 mod round;
-mod scaling;
+mod shape;
+mod site;
+mod threads;
+mod workloads;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_harness::whole_machine;
+use tokio::runtime::Runtime;
 
-use self::cluster::{Cluster, Disks};
-use self::round::Findings;
+use self::cluster::Cluster;
+use self::disk::FileSystem;
+use self::findings::Findings;
+use self::network::Network;
+use self::shape::Shape;
 
 /// The rounds of a run by hand. `.ci/run` asks for longer ones.
 const SHORT: Duration = Duration::from_secs(25);
 /// Length of one round, if there is time for several.
 const ROUND: Duration = Duration::from_secs(90);
+const PREREQUISITES: &str = "run as root, with Debian's packages `iproute2`, `nftables` and `xfsprogs`";
 
 fn setting<T: std::str::FromStr>(name: &str) -> Option<T> {
     let text = std::env::var(name).ok()?;
@@ -45,41 +62,63 @@ fn length() -> Duration {
     minutes.map_or(SHORT, |minutes| Duration::from_secs_f64(minutes * 60.0))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, iproute2, nftables and xfsprogs"]
-async fn under_random_faults_nothing_acknowledged_is_lost() {
-    rounds("chaos", Disks::Tmpfs, length(), round::run).await;
+/// A run that has no time for a whole round gets a small cluster.
+fn random_seed() -> u64 {
+    let mut seeds = std::iter::repeat_with(|| u64::from(rand::random::<u32>()));
+    seeds.find(|seed| length() >= ROUND || Shape::of(*seed).is_small()).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test]
 #[ignore = "needs root, iproute2, nftables and xfsprogs"]
-async fn after_power_losses_nothing_acknowledged_is_lost() {
-    rounds("power losses", Disks::Ext4, length() / 2, power::run).await;
+fn under_random_faults_nothing_acknowledged_is_lost() {
+    rounds("chaos", FileSystem::Tmpfs, Shape::of, length(), round::run);
+}
+
+#[test]
+#[ignore = "needs root, iproute2, nftables and xfsprogs"]
+fn after_power_losses_nothing_acknowledged_is_lost() {
+    let shape = |seed| Shape { snapshot_after: Some(power::SNAPSHOT_AFTER_ENTRIES), ..Shape::of(seed) };
+    rounds("power losses", FileSystem::Ext4, shape, length() / 2, power::run);
 }
 
 /// Runs rounds, each on its own cluster, until the time is up.
-async fn rounds(
+fn rounds(
     kind: &str,
-    disks: Disks,
+    file_system: FileSystem,
+    shape_of: fn(u64) -> Shape,
     length: Duration,
-    run: impl AsyncFn(Cluster, u64, Duration) -> Findings,
+    run: impl AsyncFn(Cluster, u64, Duration) -> Findings + Sync,
 ) {
-    let _machine = whole_machine().await;
-    let first_seed = setting("CHAOS_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let _machine = Runtime::new().unwrap().block_on(whole_machine());
+    let first_seed = setting("CHAOS_SEED").unwrap_or_else(random_seed);
     let began = Instant::now();
     let mut all = Findings::default();
     let mut rounds = 0;
     while rounds == 0 || began.elapsed() + ROUND / 2 < length {
         let seed = first_seed + rounds;
-        let cluster = Cluster::start(disks).unwrap_or_else(|why| {
-            panic!("{why}; run as root, with Debian's packages `iproute2`, `nftables` and `xfsprogs`")
+        let shape = shape_of(seed);
+        println!("\nround with CHAOS_SEED={seed}: {shape:?}");
+        let network = Arc::new(Network::make(&shape).unwrap_or_else(|why| panic!("{why}; {PREREQUISITES}")));
+        let findings = among_clients(&network, async || {
+            let cluster = Cluster::start(shape, file_system, network.clone()).await;
+            run(cluster.unwrap_or_else(|why| panic!("{why}; {PREREQUISITES}")), seed, length.min(ROUND)).await
         });
-        println!("\nround with CHAOS_SEED={seed}");
-        let findings = Box::pin(run(cluster, seed, length.min(ROUND))).await;
         findings.print(&format!("CHAOS_SEED={seed}"));
         all.add(findings);
         rounds += 1;
     }
     let minutes = began.elapsed().as_secs_f64() / 60.0;
     all.print(&format!("in all, {rounds} rounds of {kind} in {minutes:.1} minutes"));
+}
+
+/// Runs a round on a runtime of its own, at the clients' end of the network. No task of a client outlives it.
+fn among_clients(network: &Network, round: impl AsyncFnOnce() -> Findings + Send) -> Findings {
+    let ended = std::thread::scope(|scope| {
+        let run = || {
+            network.enter();
+            Runtime::new().unwrap().block_on(Box::pin(round()))
+        };
+        std::thread::Builder::new().name("round".to_owned()).spawn_scoped(scope, run).unwrap().join()
+    });
+    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -1,47 +1,63 @@
-//! A network of namespaces on this machine. Each process runs in its own namespace, all of them are on one
-//! bridge, and each direction between two of them can be cut separately.
+//! A network of namespaces on this machine. Each machine has its own namespace, all of them are on one bridge, and
+//! each filters the packets that it receives. What nftables drops leaves no trace, as on a real network.
 //!
 //! ```text
-//!   this process, 10.x.y.1 ── bridge ──┬── broker 0, 10.x.y.10      a cut is a packet filter (nftables) in a namespace:
-//!                                      ├── broker 1, 10.x.y.11      what it drops leaves no trace, as on a real network
-//!                                      └── gateway 0, …
+//!   clients and CLI, 10.77.0.1 ── bridge ──┬── machine 0, 10.77.0.10
+//!                                          ├── machine 1, 10.77.0.11
+//!                                          └── delay line ── a distant machine
 //! ```
 //!
-//! The bridge has its own namespace too, so that this machine's own filters do not apply there.
+//! The bridge and the clients have namespaces too, so that no packet has a route to anywhere else.
 //!
 //! This needs root, iproute2 and nftables. The next run removes whatever a killed one has left behind.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use super::delay_line::DelayLine;
+use super::shape::Shape;
+
 /// Prefix of the names of namespaces. The id of the process that made them follows.
 const NAME: &str = "evenkeel-";
-const FIRST_HOST: u8 = 10;
-const SUBNET_ATTEMPTS_MAX: usize = 20;
-/// The filter in each namespace: it drops whatever comes from, or goes to, these addresses.
-const FILTER: &str = "table ip chaos {
-    set from { type ipv4_addr; }
-    set to { type ipv4_addr; }
-    chain in { type filter hook input priority 0; ip saddr @from drop; }
-    chain out { type filter hook output priority 0; ip daddr @to drop; }
-}";
+const FIRST_MACHINE: u8 = 10;
+const FILTER: &str = "table ip chaos { chain in { type filter hook input priority 0; }; }";
 
 /// One end of the network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// This process and its clients.
-    Here,
-    /// By number.
-    Host(usize),
+    /// The workloads and the operator.
+    Clients,
+    Machine(usize),
+}
+
+impl End {
+    pub fn address(self) -> Ipv4Addr {
+        let last = match self {
+            Self::Clients => 1,
+            Self::Machine(machine) => FIRST_MACHINE + u8::try_from(machine).unwrap(),
+        };
+        Ipv4Addr::new(10, 77, 0, last)
+    }
+
+    /// Also the name of its port at the bridge.
+    fn name(self) -> String {
+        match self {
+            Self::Clients => "clients".to_owned(),
+            Self::Machine(machine) => format!("machine{machine}"),
+        }
+    }
 }
 
 /// Removes itself when dropped.
 pub struct Network {
-    id: u32,
-    subnet: [u8; 2],
-    hosts: usize,
+    machines: usize,
+    delay_line: Option<DelayLine>,
 }
 
 /// Runs a command to completion. An error names the command and says what is wrong.
@@ -65,114 +81,88 @@ fn run_with_input(words: &[&str], input: &str) -> Result<(), String> {
     Err(failed(&String::from_utf8_lossy(&output.stderr).trim()))
 }
 
+fn namespace(name: &str) -> String {
+    format!("{NAME}{}-{name}", std::process::id())
+}
+
+fn file_of(namespace: &str) -> String {
+    format!("/var/run/netns/{namespace}")
+}
+
+fn ip(namespace: &str, line: &str) -> Result<(), String> {
+    run(&["ip", "-n", namespace].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+}
+
+fn nft(at: End, script: &str) -> Result<(), String> {
+    run_with_input(&["ip", "netns", "exec", &namespace(&at.name()), "nft", "-f", "-"], script)
+}
+
 impl Network {
-    /// Makes a network with this many hosts. An error says why this machine cannot have one.
-    pub fn make(hosts: usize) -> Result<Self, String> {
+    /// An error says why this machine cannot have such a network.
+    pub fn make(shape: &Shape) -> Result<Self, String> {
         remove_left_behind();
-        let id = std::process::id();
-        let mut last = String::new();
-        for _ in 0..SUBNET_ATTEMPTS_MAX {
-            let network =
-                Self { id, subnet: [rand::random_range(64..250), rand::random_range(0..250)], hosts };
-            match network.set_up() {
-                Ok(()) => return Ok(network),
-                // Dropping the network undoes it. The subnet may already be in use by somebody else.
-                Err(error) => last = error,
-            }
-            if !last.contains("File exists") {
-                break;
-            }
-        }
-        Err(last)
-    }
-
-    fn set_up(&self) -> Result<(), String> {
-        let (switch, own, here) =
-            (self.switch(), self.own_device(), format!("{}/24", self.address(End::Here)));
-        let at_switch = |words: &[&str]| run(&[&["ip", "-n", &switch], words].concat());
+        let mut network = Self { machines: shape.machines(), delay_line: None };
+        let switch = namespace("switch");
         run(&["ip", "netns", "add", &switch])?;
-        at_switch(&["link", "add", "bridge0", "type", "bridge"])?;
-        at_switch(&["link", "set", "bridge0", "up"])?;
-        run(&["ip", "link", "add", &own, "type", "veth", "peer", "name", "here", "netns", &switch])?;
-        run(&["ip", "address", "add", &here, "dev", &own])?;
-        run(&["ip", "link", "set", &own, "up"])?;
-        at_switch(&["link", "set", "here", "master", "bridge0", "up"])?;
-        for host in 0..self.hosts {
-            let (namespace, port) = (self.namespace(host), format!("host{host}"));
-            let address = format!("{}/24", self.address(End::Host(host)));
-            let inside = |words: &[&str]| run(&[&["ip", "-n", &namespace], words].concat());
-            run(&["ip", "netns", "add", &namespace])?;
-            at_switch(&["link", "add", &port, "type", "veth", "peer", "name", "net0", "netns", &namespace])?;
-            at_switch(&["link", "set", &port, "master", "bridge0", "up"])?;
-            inside(&["link", "set", "lo", "up"])?;
-            inside(&["address", "add", &address, "dev", "net0"])?;
-            inside(&["link", "set", "net0", "up"])?;
-            run_with_input(&["ip", "netns", "exec", &namespace, "nft", "-f", "-"], FILTER)?;
+        ip(&switch, "link add bridge0 up type bridge")?;
+        for end in network.ends() {
+            let (port, own) = (end.name(), namespace(&end.name()));
+            run(&["ip", "netns", "add", &own])?;
+            match shape.distant.filter(|(broker, _)| end == End::Machine(*broker)) {
+                Some((_, round_trip)) => {
+                    network.delay_line = Some(DelayLine::start(&switch, [&port, "net0"], round_trip / 2)?);
+                    ip(&switch, &format!("link set net0 netns {own}"))?;
+                }
+                None => {
+                    ip(&switch, &format!("link add {port} type veth peer name net0 netns {own}"))?;
+                    // Filters must see packets of the size that a wire carries.
+                    ip(&own, "link set net0 gso_max_segs 1")?;
+                }
+            }
+            ip(&switch, &format!("link set {port} master bridge0 up"))?;
+            ip(&own, "link set lo up")?;
+            ip(&own, &format!("address add {}/24 dev net0", end.address()))?;
+            ip(&own, "link set net0 up")?;
+            nft(end, FILTER)?;
         }
-        Ok(())
+        Ok(network)
     }
 
-    fn switch(&self) -> String {
-        format!("{NAME}{}-switch", self.id)
+    pub fn ends(&self) -> impl Iterator<Item = End> + use<> {
+        (0..self.machines).map(End::Machine).chain([End::Clients])
     }
 
-    /// The device at this process's end.
-    fn own_device(&self) -> String {
-        format!("ek{}", self.id)
+    /// Moves this thread to the clients' end for good, with the threads and processes that it starts from now on.
+    pub fn enter(&self) {
+        let file = File::open(file_of(&namespace(&End::Clients.name()))).unwrap();
+        move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
     }
 
-    fn namespace(&self, host: usize) -> String {
-        format!("{NAME}{}-{host}", self.id)
-    }
-
-    pub fn address(&self, end: End) -> Ipv4Addr {
-        let [a, b] = self.subnet;
-        let last = match end {
-            End::Here => 1,
-            End::Host(host) => FIRST_HOST + u8::try_from(host).unwrap(),
-        };
-        Ipv4Addr::new(10, a, b, last)
-    }
-
-    /// What must precede a command to run it on this host. `ip netns exec` would also give it mounts of its
+    /// What must precede a command to run it on this machine. `ip netns exec` would also give it mounts of its
     /// own: a disk unmounted here would stay mounted there.
-    pub fn on_host(&self, host: usize) -> Vec<OsString> {
-        let namespace = format!("--net=/var/run/netns/{}", self.namespace(host));
-        vec!["nsenter".into(), namespace.into()]
+    pub fn on_machine(&self, machine: usize) -> Vec<OsString> {
+        let file = file_of(&namespace(&End::Machine(machine).name()));
+        vec!["nsenter".into(), format!("--net={file}").into()]
     }
 
-    /// From now on nothing gets from one end to the other. The opposite direction is not affected.
-    pub fn cut(&self, from: End, to: End) {
-        // Filtered at the receiver, except that this process's own namespace is left alone.
-        let (at, set, address) = match (from, to) {
-            (_, End::Host(host)) => (host, "from", self.address(from)),
-            (End::Host(host), End::Here) => (host, "to", self.address(to)),
-            (End::Here, End::Here) => return,
-        };
-        self.filter(at, &format!("add element ip chaos {set} {{ {address} }}"));
+    /// Drops the packets from one end to the other that match an nftables expression, or all if it is empty. The
+    /// opposite direction is not affected.
+    pub fn drop_packets(&self, from: End, to: End, matching: &str) {
+        nft(to, &format!("add rule ip chaos in ip saddr {} {matching} drop", from.address())).unwrap();
     }
 
-    /// Opens every direction again.
+    /// Lets every packet pass again.
     pub fn heal(&self) {
-        for host in 0..self.hosts {
-            self.filter(host, "flush set ip chaos from; flush set ip chaos to");
-        }
-    }
-
-    fn filter(&self, host: usize, command: &str) {
-        run(&["ip", "netns", "exec", &self.namespace(host), "nft", command]).unwrap();
+        self.ends().for_each(|end| nft(end, "flush chain ip chaos in").unwrap());
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for host in 0..self.hosts {
-            let _ = run(&["ip", "netns", "delete", &self.namespace(host)]);
+        drop(self.delay_line.take());
+        for name in self.ends().map(End::name).chain(["switch".to_owned()]) {
+            let _ = run(&["ip", "netns", "delete", &namespace(&name)]);
         }
-        // Deleting one device of a pair deletes the other too. This does not wait for the namespaces, which
-        // outlive their names for a moment.
-        let _ = run(&["ip", "link", "delete", &self.own_device()]);
-        let _ = run(&["ip", "netns", "delete", &self.switch()]);
     }
 }
 
@@ -180,9 +170,8 @@ impl Drop for Network {
 fn remove_left_behind() {
     let Ok(output) = Command::new("ip").args(["netns", "list"]).output() else { return };
     for name in String::from_utf8_lossy(&output.stdout).split_whitespace() {
-        if let Some(id) = dead_owner(name, NAME) {
+        if dead_owner(name, NAME).is_some() {
             let _ = run(&["ip", "netns", "delete", name]);
-            let _ = run(&["ip", "link", "delete", &format!("ek{id}")]);
         }
     }
 }

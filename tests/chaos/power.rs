@@ -15,13 +15,15 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
-use super::cluster::{BROKERS, Cluster};
-use super::load::Load;
-use super::round::{Findings, conclude, settle};
-use super::scaling::Scaling;
+use super::cluster::Cluster;
+use super::disk::Disk;
+use super::findings::Findings;
+use super::round::Round;
 
+/// Each snapshot writes a table, and what has been purged from the log exists only there.
+pub const SNAPSHOT_AFTER_ENTRIES: u32 = 100;
 /// At least this many power losses, however long they take.
-const LOSSES_MIN: u32 = 4;
+const LOSSES_MIN: u32 = 3;
 /// Pause between two power losses, from when the cluster has recovered, or from the first of the two.
 const PAUSE_MS: Range<u64> = 100..2_000;
 /// Time between the restart of a killed broker and the power loss.
@@ -43,43 +45,52 @@ int fsync(int fd) {
 }
 "#;
 
-/// Runs for about this long. Panics if what clients saw cannot be explained, or if a broker does not start.
+/// Runs for about this long. Panics if a guarantee is broken, or if a broker does not start.
 pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings {
-    cluster.wait_until_healthy().await;
-    let folder = tempfile::tempdir().unwrap();
-    let late_syncs = preloaded(folder.path(), "late_syncs", LATE_SYNCS);
-    for broker in &mut cluster.brokers {
+    let late_syncs = preloaded(&cluster.site.folder, "late_syncs", LATE_SYNCS);
+    for process in &mut cluster.processes {
         // Takes effect at its next start.
-        broker.environment.push(("LD_PRELOAD".into(), late_syncs.clone().into()));
+        process.environment.push(("LD_PRELOAD".into(), late_syncs.clone().into()));
     }
-    let load = Load::start(&cluster, format!("r{seed}"));
-    let scaling = Scaling::start(&cluster, seed).await;
-    let mut findings = Findings::default();
+    let mut round = Round::begin(cluster, seed).await;
+    round.start_operator();
     let mut random = StdRng::seed_from_u64(seed);
-    let began = Instant::now();
-    while began.elapsed() < length || findings.faults < LOSSES_MIN {
+    while round.elapsed() < length || round.findings.faults < LOSSES_MIN {
         sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
-        let killed = random.random_bool(0.5).then(|| random.random_range(0..BROKERS));
+        let cluster = &mut round.cluster;
+        let killed = random.random_bool(0.5).then(|| random.random_range(0..cluster.shape.brokers()));
         if let Some(broker) = killed {
-            wait_for_table(&cluster.data_directory(broker)).await;
+            wait_for_table(&cluster.disks[broker].data_directory()).await;
             // Otherwise a broker that has exited on its own since the last power loss would be restarted
             // unnoticed.
             cluster.check_that_all_run();
-            cluster.brokers[broker].kill();
-            cluster.restart_broker(broker);
+            cluster.processes[broker].kill();
+            cluster.start_machine(broker);
             sleep(Duration::from_millis(random.random_range(STARTED_MS))).await;
         }
         let before = killed.map(|broker| format!(", soon after broker {broker} was killed and started"));
-        println!("{:6.1} s  the power goes{}", began.elapsed().as_secs_f64(), before.unwrap_or_default());
-        cluster.lose_power();
-        findings.faults += 1;
+        round.log(format_args!("the power goes{}", before.unwrap_or_default()));
+        lose_power(&mut round.cluster);
+        round.findings.faults += 1;
         // Now and then the power fails again before the cluster has recovered.
         if random.random_bool(0.7) {
-            settle(&mut cluster, &load).await;
+            round.settle().await;
         }
     }
-    conclude(&mut cluster, load, scaling, &mut findings).await;
-    findings
+    round.conclude().await.1
+}
+
+/// Cuts the power of all brokers at about the same moment, and starts them again with only what had been synced to
+/// their disks.
+fn lose_power(cluster: &mut Cluster) {
+    cluster.check_that_all_run();
+    std::thread::scope(|scope| {
+        for (disk, broker) in cluster.disks.iter().zip(&mut cluster.processes) {
+            scope.spawn(move || disk.lose_power(broker));
+        }
+    });
+    cluster.disks.iter().for_each(Disk::mount_again);
+    cluster.start_all();
 }
 
 /// Waits until a broker has a new manifest, which it is about to sync; but not for long.

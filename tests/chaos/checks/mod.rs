@@ -1,0 +1,5 @@
+//! Checks of the cluster as a whole. Workloads check their own guarantees.
+
+pub mod balance;
+pub mod planned_work;
+pub mod replicas;

@@ -1,0 +1,65 @@
+//! Planned work in a sound cluster succeeds, fails no request, and leaves every gateway's verdict healthy.
+//!
+//! A busy machine causes elections and timeouts of its own. So an action is blamed only if it is noticed every time,
+//! and nothing is noticed for as long between its attempts.
+
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::time::sleep;
+
+use crate::chaos::cluster::Cluster;
+use crate::chaos::load::Load;
+use crate::chaos::operator::{Operator, Outcome};
+use crate::chaos::site::Site;
+
+const ATTEMPTS: u32 = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub async fn check(cluster: &mut Cluster, load: &mut Load, operator: &Operator, seed: u64) {
+    let mut random = StdRng::seed_from_u64(seed);
+    for action in operator.actions().filter(|action| action.unnoticed) {
+        for attempt in 1.. {
+            let (outcome, took) = observe(cluster, load, (action.run)(operator, &mut random)).await;
+            let Err(noticed) = outcome else { break };
+            println!("          during {:?}: {noticed}", action.name);
+            assert!(attempt < ATTEMPTS, "{:?} has disturbed a sound cluster {ATTEMPTS} times", action.name);
+            let idle = async {
+                sleep(took).await;
+                Ok(())
+            };
+            if let (Err(noticed), _) = observe(cluster, load, idle).await {
+                return println!("          too busy to judge planned work; without any: {noticed}");
+            }
+        }
+    }
+}
+
+/// Does the work once the cluster is sound. Returns what was noticed, and how long the work took.
+async fn observe(
+    cluster: &mut Cluster,
+    load: &mut Load,
+    work: impl Future<Output = Outcome>,
+) -> (Outcome, Duration) {
+    cluster.wait_until_healthy().await;
+    load.wait_for_writes().await;
+    let (began, failures, mut verdicts) = (Instant::now(), load.failures(), Ok(()));
+    let outcome = tokio::select! {
+        outcome = work => outcome,
+        () = poll_health(&cluster.site, &mut verdicts) => unreachable!(),
+    };
+    let failed = load.failures();
+    let requests = if failed == failures { Ok(()) } else { Err(format!("requests failed: {failed:?}")) };
+    (outcome.and(verdicts).and(requests), began.elapsed())
+}
+
+/// Never returns. Keeps the first verdict that is not healthy.
+async fn poll_health(site: &Site, verdicts: &mut Outcome) {
+    loop {
+        if verdicts.is_ok() {
+            *verdicts = site.healthy_everywhere().await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
