@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::Draw;
 use crate::chaos::cluster::Cluster;
 use crate::chaos::installation::config_file;
+use crate::chaos::network::run;
 use crate::chaos::remedies::{self, Losses, command_in};
 
 /// Bytes at the start of a segment that are left alone: they say which file it is, not what it holds.
@@ -42,6 +43,21 @@ pub async fn empty(cluster: &mut Cluster, draw: Draw) {
     cluster.disks[draw.broker].empty();
     sleep(draw.lasts).await;
     remedies::follow(cluster, Losses::Refused).await;
+}
+
+/// The broker works on for a while after the copy is made, so that it forgets what it has acknowledged.
+pub async fn revert(cluster: &mut Cluster, Draw { broker, lasts, .. }: Draw) {
+    let (data, copy) = (cluster.disks[broker].data_directory(), cluster.site.folder.join("old-copy"));
+    let [data, copy] = [data, copy].map(|path| path.display().to_string());
+    cluster.stop_machine(broker).await;
+    run(&["cp", "--archive", &data, &copy]).unwrap();
+    cluster.start_machine(broker);
+    cluster.wait_until_healthy().await;
+    sleep(lasts).await;
+    cluster.processes[broker].kill();
+    cluster.disks[broker].empty();
+    run(&["mv", &copy, &data]).unwrap();
+    cluster.start_machine(broker);
 }
 
 /// The WAL's segments, the active one last.

@@ -209,4 +209,11 @@ pub static FAULTS: &[Fault] = &[
         category: Some(Category::BrokerKilled),
         inject: |cluster, draw| Box::pin(disks::empty(cluster, draw)),
     },
+    Fault {
+        name: "broker BROKER is put back to an old copy of its data",
+        suits: Shape::is_redundant,
+        lasts_ms: BRIEF,
+        category: None,
+        inject: |cluster, draw| Box::pin(disks::revert(cluster, draw)),
+    },
 ];
