@@ -266,6 +266,9 @@ fn fields(text: &str) -> BTreeSet<String> {
 async fn tutorial_output_matches() {
     require("curl", "curl");
     run_scenario(async |cluster| {
+        // On a busy machine a broker may start late, and others then win its first elections.
+        let balance = "evenkeel status | grep '^balanced' || { evenkeel rebalance; false; }";
+        wait_until("balanced leaders", async || cluster.prepare(balance).await).await;
         let mut run = 0;
         for shown in &shown_in("docs/tutorial.md") {
             match shown.command.as_str() {
