@@ -54,7 +54,7 @@ pub static ACTIONS: &[Action] = &[
         name: "grow or shrink",
         suits: |_| true,
         pause_ms: 500..4_000,
-        unnoticed: false,
+        unnoticed: true,
         run: |operator, random| Box::pin(scaling::change(&operator.site, &operator.scaling, random)),
     },
     Action {

@@ -79,6 +79,10 @@ pub(super) fn assemble(
         let status = broker.replica(id);
         let reachable = broker.is_reachable(now);
         let learner = !leads && voter.is_none() && (entry.is_some() || status.is_some_and(|s| s.learner));
+        // The leader counts a caught-up learner as a voter before that one reports the new membership.
+        let is_promoted = voter.is_some()
+            && entry.is_some_and(|entry| entry.on(node).is_some())
+            && status.is_some_and(|status| status.learner && !status.recovering && !status.quarantined);
         let lag = leader.and_then(|(_, status)| status.followers.iter().find(|lag| lag.node_id == node.0));
         let cut_off = reachable && lag.is_some_and(|lag| lag.unreachable);
         // The leader's figure is stale.
@@ -87,6 +91,8 @@ pub(super) fn assemble(
             partition: view.id,
             role: if leads {
                 Role::Leader
+            } else if reachable && is_promoted {
+                Role::Follower
             } else {
                 role_of_non_leader(status.filter(|_| reachable && !learner))
             },

@@ -170,6 +170,19 @@ fn only_voters_count_at_each_step_of_a_move() {
 }
 
 #[test]
+fn a_promoted_learner_is_active_before_it_reports_so() {
+    let (old, new, led) = (&[0, 1, 2], &[3, 1, 2], (1, 5));
+    let mut gateway = Gateway::with(map(2, "aaaa", old, Some(new)));
+    gateway.hears((0..3).map(|node| holds(node, led, old, new)));
+    for (recovering, inactive) in [(false, &[][..]), (true, &[3])] {
+        let mut learner = holds(3, led, old, &[]);
+        let replica = &mut learner.replicas[0];
+        (replica.role, replica.learner, replica.recovering) = (Role::Inactive.into(), true, recovering);
+        assert_eq!(gateway.hears([learner]).replicas(|replica| replica.role == Role::Inactive), inactive);
+    }
+}
+
+#[test]
 fn copies_that_were_left_behind_lead_nothing() {
     for (states, term) in [("xa", 2), ("xa", 9), ("aa", 2)] {
         let mut gateway = Gateway::with(map(3, states, &[1], None));
