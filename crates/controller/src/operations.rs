@@ -58,36 +58,53 @@ impl OperationsReader {
         found
     }
 
-    async fn read_into(&self, found: &mut Operations, topology: &Topology) -> Option<()> {
-        found.intent.paused = self.store.ownership().await.ok()?.paused;
-        found.intent.unknown = None;
-        if topology.cluster_version >= ClusterVersion::V0_3 {
+    /// The reads run side by side, so that one to a distant leader leaves time for the others.
+    async fn read_into(&self, found: &mut Operations, topology: &Topology) {
+        let has_changes = topology.cluster_version >= ClusterVersion::V0_3;
+        let ownership = async {
+            found.intent.paused = self.store.ownership().await.ok()?.paused;
+            found.intent.unknown = None;
+            Some(())
+        };
+        let backup = async {
+            has_changes.then_some(())?;
             let last_backup = backups::last_begun_at(&self.store).await.ok()?;
             found.no_backup_since = last_backup.or(found.no_backup_since).or_else(|| Some(SystemTime::now()));
+            Some(())
+        };
+        let change = async {
+            has_changes.then_some(())?;
             found.stalled_change = match self.changes.active_id().await.ok()? {
                 Some(id) => self.changes.get(id).await.ok()?.stalled.map(|why| (id, why)),
                 None => None,
             };
-            found.unowned_pools = self.pools.with_unowned_shards().await.ok()?;
-        }
-        // A run has an entry for each partition, so none is read without a reason.
-        let is_misplaced = topology.partitions.iter().any(|view| topology.lead(view) == Lead::NotPrimary);
-        let (running, last) = if is_misplaced || self.rebalancer.is_running().await.ok()? {
-            let balance = self.rebalancer.balance(None).await.ok()?;
-            (
-                balance.running_rebalance.filter(|run| run.finished_at.is_none()),
-                balance.last_completed_rebalance,
-            )
-        } else {
-            (None, None)
+            Some(())
         };
-        found.intent.running = running.as_ref().map(|run| run.rebalance_id);
-        found.run_idle_for = running.as_ref().map_or(Duration::ZERO, |run| self.idle_for(run));
-        let partitions = last.iter().filter(|_| running.is_none()).flat_map(|run| &run.partitions);
-        let skipped =
-            partitions.filter(|partition| partition.result == Some(PartitionResult::LagTooHigh.into()));
-        found.skipped_for_lag = skipped.map(|partition| PartitionId(partition.partition_id)).collect();
-        Some(())
+        let runs = async {
+            let (running, last) = self.runs(topology).await?;
+            found.intent.running = running.as_ref().map(|run| run.rebalance_id);
+            found.run_idle_for = running.as_ref().map_or(Duration::ZERO, |run| self.idle_for(run));
+            let partitions = last.iter().filter(|_| running.is_none()).flat_map(|run| &run.partitions);
+            let skipped =
+                partitions.filter(|partition| partition.result == Some(PartitionResult::LagTooHigh.into()));
+            found.skipped_for_lag = skipped.map(|partition| PartitionId(partition.partition_id)).collect();
+            Some(())
+        };
+        found.unowned_pools = self.pools.with_unowned_shards();
+        tokio::join!(ownership, backup, change, runs);
+    }
+
+    /// The running rebalance and the last one. A run has an entry for each partition, so none is read without a reason.
+    async fn runs(&self, topology: &Topology) -> Option<(Option<Run>, Option<Run>)> {
+        let is_misplaced = topology.partitions.iter().any(|view| topology.lead(view) == Lead::NotPrimary);
+        if !is_misplaced && !self.rebalancer.is_running().await.ok()? {
+            return Some((None, None));
+        }
+        let balance = self.rebalancer.balance(None).await.ok()?;
+        Some((
+            balance.running_rebalance.filter(|run| run.finished_at.is_none()),
+            balance.last_completed_rebalance,
+        ))
     }
 
     fn idle_for(&self, run: &Run) -> Duration {

@@ -204,15 +204,15 @@ impl Pools {
         check(&*self.current().await?)
     }
 
-    /// The names of the pools whose work is not being done.
-    pub(crate) async fn with_unowned_shards(&self) -> Result<Vec<String>, Refused> {
-        let state = self.committer.current().await?;
-        Ok(state
+    /// The names of the pools whose work is not being done. It reads the copy that the sweeper keeps current, so that health does not queue behind commits.
+    pub(crate) fn with_unowned_shards(&self) -> Vec<String> {
+        let state = self.committer.cached();
+        state
             .pools
             .iter()
             .filter(|(_, pool)| !pool.head.idle && pool.vacant() > 0)
             .map(|(name, _)| name.to_string())
-            .collect())
+            .collect()
     }
 
     pub(super) async fn current(&self) -> Result<Arc<State>, Refused> {
