@@ -131,6 +131,21 @@ async fn emptied_machines_wait_for_the_one_with_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pinned_machine_serves_no_other_cluster() {
+    let _slot = slot().await;
+    let mut site = Site::new();
+    site.follow(&shell_commands("deploy/README.md")[..5]).await;
+    site.until("test -s machine-2/etc/evenkeel/cluster.pin && evenkeel put greeting hello").await;
+    site.brokers[2].kill();
+    let other = evenkeel_protocol::ClusterUuid::random();
+    site.run(&format!("rm -r machine-2/var && echo {other} > machine-2/etc/evenkeel/cluster.pin"))
+        .await
+        .unwrap();
+    site.brokers[2].restart();
+    site.until(&format!("evenkeel health --gateway c.example.net 2>&1 | grep {other}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_overwritten() {
     let site = Site::new();
     let install = "evenkeel install --root 'a b' one/broker-0.tar";

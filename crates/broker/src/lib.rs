@@ -43,6 +43,7 @@ mod watermarks;
 
 pub use broker::{Surroundings, run, run_on};
 pub use config::{Options, OptionsError, PARTITIONS_MAX, Validated};
+pub use disk::pin_file::recorded_cluster;
 pub use error::BrokerError;
 pub use evenkeel_raft_storage::{Affected, Wiped};
 pub use membership::keep_copy::keep_copy;

@@ -16,14 +16,21 @@ use crate::error::BrokerError;
 
 const BYTES_MAX: u64 = 4_096;
 
+/// The cluster that `cluster.pin_file` names, whatever the data directory holds.
+///
+/// # Errors
+/// If the file exists and cannot be read.
+pub fn recorded_cluster(options: &Options) -> Result<Option<ClusterUuid>, BrokerError> {
+    let file = &options.cluster.pin_file;
+    read(&options.cluster).map_err(|source| BrokerError::PinFile { file: file.clone(), source })
+}
+
 /// The cluster to which the file pins this start.
 pub fn pinned(options: &Options) -> Result<Option<ClusterUuid>, BrokerError> {
     if Path::new(&options.data.directory).join(MAP_FILE).exists() {
         return Ok(None);
     }
-    let file = &options.cluster.pin_file;
-    let found =
-        read(&options.cluster).map_err(|source| BrokerError::PinFile { file: file.clone(), source })?;
+    let (file, found) = (&options.cluster.pin_file, recorded_cluster(options)?);
     if let Some(uuid) = found {
         tracing::warn!(
             "the data directory has no map, and {file} pins this broker to cluster {uuid}: waiting for its members. Empty \

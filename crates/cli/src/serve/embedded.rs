@@ -24,9 +24,15 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let failed = |error: BrokerError| failure(error.is_configuration(), error.to_string());
     let (broker, _, gateway) = settings.validate()?;
-    let Some(gateway) = gateway else {
+    let Some(mut gateway) = gateway else {
         return evenkeel_broker::run(broker, None, progress, shutdown).await.map_err(failed);
     };
+    // A damaged file is the broker's to report, if it needs the file.
+    if gateway.cluster.uuid.is_empty()
+        && let Ok(Some(pinned)) = evenkeel_broker::recorded_cluster(&broker)
+    {
+        gateway.cluster.uuid = pinned.to_string();
+    }
     let instance = broker.cluster.node_id.to_string();
     let service = traces::Service { name: "evenkeel-broker", version: env!("CARGO_PKG_VERSION"), instance };
     traces::start(&broker.traces, gateway.traces.sample_ratio, service)

@@ -38,7 +38,7 @@ pub enum StatusRefused {
     ForeignBroker(#[from] ForeignBroker),
     /// The gateway's `cluster.uuid` names another cluster.
     #[error(
-        "broker {0} does not belong to cluster {1}; correct the gateway's cluster.uuid, or the broker's address or volume"
+        "broker {0} does not belong to cluster {1}; correct the gateway's cluster.uuid or cluster.pin_file, or the broker's address or volume"
     )]
     NotPinned(NodeId, ClusterUuid),
     /// The broker runs, and reports why it has not entered a cluster.
