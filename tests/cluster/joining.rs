@@ -116,7 +116,7 @@ async fn a_bad_joiner_is_refused_at_once_and_changes_nothing() {
         (
             "data.directory",
             foreign.display().to_string().into(),
-            &["belongs to cluster", "an empty data.directory"],
+            &["belongs to cluster", "move data.directory aside"],
         ),
     ];
     for (key, value, expected) in cases {

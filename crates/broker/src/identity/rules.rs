@@ -205,7 +205,7 @@ pub fn admit(me: &Member, caller: Caller) -> Result<(), Status> {
 pub fn other_cluster(node: NodeId, ours: ClusterUuid, theirs: ClusterUuid) -> String {
     format!(
         "broker {node} belongs to cluster {ours}, the caller to cluster {theirs}; correct the address in cluster.brokers, \
-         or give the broker with the wrong volume its own or an empty data.directory"
+         or give the broker with the wrong volume its own. Keep the wrong one: it may be another cluster's only copy"
     )
 }
 

@@ -295,7 +295,7 @@ impl Handshake {
             }
             (None, Some(theirs)) if !self.registry.is_blank() => tracing::error!(
                 "broker {} belongs to cluster {theirs} and has never met this data directory, which has data but no cluster \
-                 UUID; unless another broker knows the directory, give this broker its own volume or an empty data.directory",
+                 UUID; unless another broker knows the directory, give this broker its own volume, or move data.directory aside and keep it",
                 other.node
             ),
             // A new directory, which is about to join.

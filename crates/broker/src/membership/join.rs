@@ -352,6 +352,7 @@ fn check_directory(data: &DataDirectory, map: &ClusterMap) -> Result<(), BrokerE
         _ => return Ok(()),
     };
     Err(BrokerError::JoinMismatch(format!(
-        "data.directory = {path}: {problem}, which is not the cluster at cluster.join; give this broker an empty directory"
+        "data.directory = {path}: {problem}, which is not the cluster at cluster.join; correct cluster.join, or move \
+         the directory aside and keep it"
     )))
 }

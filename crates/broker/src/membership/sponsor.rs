@@ -81,8 +81,8 @@ fn check(request: &JoinRequest, me: &Member, map_version: u64, held_by: &[NodeId
         && ours != theirs
     {
         return Err(Status::failed_precondition(format!(
-            "it belongs to cluster {ours}, and this broker's data directory to cluster {theirs}; correct cluster.join, or give \
-             this broker an empty data.directory"
+            "it belongs to cluster {ours}, and this broker's data directory to cluster {theirs}; correct cluster.join, or move \
+             data.directory aside and keep it"
         )));
     }
     if NodeId(request.node_id) == me.node && request.broker_uuid != me.folder.to_string() {
@@ -141,7 +141,7 @@ mod tests {
             (
                 |c| c.request.cluster_uuid = Uuid::from_u128(9).to_string(),
                 Code::FailedPrecondition,
-                "empty data.directory",
+                "move data.directory aside",
             ),
             (
                 |c| (c.me.cluster.version, c.held_by) = (ClusterVersion::V0_1, vec![NodeId(2)]),

@@ -90,7 +90,13 @@ pub fn quarantined(topology: &TopologyResponse, situation: &Situation) -> impl I
                 "broker {node} has diverged from the majority in partition {}",
                 shortened(partitions, PARTITIONS_NAMED_MAX)
             ),
-            fix: advice.to_string(),
+            fix: match advice.rebuild {
+                Some(_) => format!(
+                    "{advice}; copy its data.directory before the rebuild, since it may have writes that the \
+                     majority has lost"
+                ),
+                None => advice.to_string(),
+            },
         }
     })
 }
@@ -137,6 +143,7 @@ mod tests {
             quarantined(view, &Situation::of(view, &Default::default())).next().unwrap().fix
         };
         assert!(fix(&view).contains("rebuild --config FILE --partition 1 --partition 3`"), "{}", fix(&view));
+        assert!(fix(&view).contains("copy its data.directory before the rebuild"), "{}", fix(&view));
         view.brokers[1].reachable = false;
         assert_eq!(fix(&view), "start broker 1");
     }

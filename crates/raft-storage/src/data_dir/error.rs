@@ -43,7 +43,7 @@ pub enum DataDirectoryError {
     RebuildUnfinished { path: PathBuf },
     #[error(
         "data directory {path}: {IDENTITY_FILE} cannot be read ({source}); restore it from a copy, or correct it \
-         and remove its field `checksum`. If other brokers have all its partitions, an empty directory does too"
+         and remove its field `checksum`. If other brokers have all its partitions, you can move the directory aside instead"
     )]
     IdentityDamaged { path: PathBuf, source: serde_json::Error },
     #[error("data directory {path}: {source}; {}", remedy(.source))]
