@@ -8,6 +8,7 @@ mod compression;
 mod directory;
 mod format;
 mod partial_file;
+mod preflight;
 mod record;
 pub mod restore;
 mod save;

@@ -1,34 +1,36 @@
 //! `evenkeel restore`: writes the records of a backup into a cluster, whatever its partitions.
 //!
 //! The file is read twice: the first pass verifies it and finds the current lines, and the second writes
-//! them. A pipe is copied to a temporary file during the first pass.
+//! them. In between, [`super::preflight`] checks the cluster and the caller's rights. A pipe is copied to a
+//! temporary file during the first pass.
 //! [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
+use evenkeel_admin::import::item::Item;
 use evenkeel_admin::import::writers::{Existing, IN_FLIGHT_MAX, Tally, TooLarge, Writers, lines_bar};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_client::{Client, ListQuery};
 use evenkeel_input::{Stream, escape};
+use evenkeel_protocol::partition_under;
 use evenkeel_protocol::v2::Colocation;
-use evenkeel_protocol::{ClusterVersion, partition_under};
 use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::format::Checked;
+use super::preflight::Plan;
 use super::source::{Source, check, unusable};
-use crate::commands::polling::poll_until;
 use crate::partition_range::partitions;
 
 #[derive(Args, Debug)]
@@ -46,6 +48,12 @@ pub struct RestoreArgs {
     /// 1-3,7
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
     partition: Vec<RangeInclusive<u32>>,
+    /// Check the file, the cluster and the caller's rights, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// With --dry-run, check for the empty cluster that will replace this one, with the same tokens
+    #[arg(long, requires = "dry_run", conflicts_with = "partition")]
+    as_if_empty: bool,
     /// Most writes in flight; they never exceed 4 MiB together
     #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
     in_flight: u16,
@@ -55,10 +63,12 @@ pub struct RestoreArgs {
 }
 
 pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failure> {
+    if args.as_if_empty {
+        return dry_run_as_if_empty(&args, connection).await;
+    }
     let client = connection.client_for(usize::from(args.in_flight)).await?;
     let tally = Arc::<Tally>::default();
     let restore = Restore {
-        file: &args.file,
         existing: match (args.overwrite, args.keep_existing) {
             (true, _) => Existing::Replace,
             (_, true) => Existing::Keep,
@@ -68,7 +78,10 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         writers: usize::from(args.in_flight),
         tally: &tally,
     };
-    restore.run(&client).await?;
+    if args.dry_run {
+        return restore.dry_run(&client, &args.file, args.output).await;
+    }
+    restore.run(&client, &args.file).await?;
     let [written, there, updated, ..] = tally.counts();
     args.output
         .show(|| tally.summary(), || json!({"written": written, "alreadyThere": there, "updated": updated}))
@@ -105,7 +118,6 @@ impl Only {
 }
 
 struct Restore<'a> {
-    file: &'a Path,
     existing: Existing,
     only: Option<Only>,
     writers: usize,
@@ -113,28 +125,28 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let Source { name, file } = Source::open(self.file)?;
-        let (first_pass, mut file) =
-            for_two_passes(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+    async fn run(&self, client: &Client, file: &Path) -> Result<(), Failure> {
+        let unchecked = Unchecked::open(file)?;
         self.refuse_records(client).await?;
-        let checked = check(&name, first_pass)?;
-        note(format_args!(
-            "restoring {} lines from {name}, the backup of {}, begun at {}{}",
-            checked.lines,
-            escape(&checked.summary.header.brokers.join(", ")),
-            escape(&checked.summary.header.begun_at),
-            if self.existing == Existing::Replace {
-                "; records with the same keys are replaced, others stay"
-            } else {
-                ""
-            }
-        ));
-        let rules = prepare(client, &checked, self.only.is_some()).await?;
-        file.rewind()?;
+        let backup = unchecked.check()?;
+        let plan = self.plan(client, &backup).await?;
+        let replaced = match self.existing {
+            Existing::Replace => "; records with the same keys are replaced, others stay",
+            Existing::Keep | Existing::Fail => "",
+        };
+        note(format_args!("restoring {}{replaced}", backup.description()));
+        for rule in &plan.missing {
+            client.colocate(&rule.prefix, rule.segments).await?;
+        }
+        if let Some(floor) = plan.token_floor {
+            client.raise_tokens(floor).await?;
+        }
         let bar = lines_bar();
-        bar.set_length(checked.lines);
-        let written = self.write(client, Source { name, file }, checked, rules, &bar).await;
+        bar.set_length(backup.checked.lines);
+        let lines = backup.records(self.only.as_ref(), &plan, &bar)?;
+        let (count, existing, tally) = (self.writers, self.existing, Arc::clone(self.tally));
+        let writers = Writers { count, existing, too_large: TooLarge::Fail, bar: bar.clone(), tally };
+        let written = writers.write(client, lines).await;
         bar.finish_and_clear();
         written.map_err(|failure| {
             let (said, so_far) = (&failure.message, self.tally.summary());
@@ -144,6 +156,20 @@ impl Restore<'_> {
             );
             Failure::new(failure.code, message)
         })
+    }
+
+    /// Makes the checks of [`Self::run`].
+    async fn dry_run(&self, client: &Client, file: &Path, output: Output) -> Result<(), Failure> {
+        let unchecked = Unchecked::open(file)?;
+        self.refuse_records(client).await?;
+        let backup = unchecked.check()?;
+        show_dry_run(&backup, self.only.as_ref(), &self.plan(client, &backup).await?, output)
+    }
+
+    async fn plan(&self, client: &Client, backup: &Backup) -> Result<Plan, Failure> {
+        let plan = Plan::for_cluster(client, &backup.checked, self.only.is_some()).await?;
+        plan.check_rights(client, backup.records(self.only.as_ref(), &plan, &ProgressBar::hidden())?).await?;
+        Ok(plan)
     }
 
     /// Refuses partitions that have records, unless the operator has said what happens to those.
@@ -167,70 +193,111 @@ impl Restore<'_> {
         }
         Ok(())
     }
+}
 
-    async fn write(
+/// The file comes first, since the cluster that is about to be replaced may not respond.
+async fn dry_run_as_if_empty(args: &RestoreArgs, connection: &Connection) -> Result<(), Failure> {
+    let backup = Unchecked::open(&args.file)?.check()?;
+    note(format_args!("{} is intact; checking the rights", backup.name));
+    let plan = Plan::for_empty_cluster(&backup.checked);
+    plan.check_rights(&connection.client().await?, backup.records(None, &plan, &ProgressBar::hidden())?)
+        .await?;
+    show_dry_run(&backup, None, &plan, args.output)
+}
+
+fn show_dry_run(backup: &Backup, only: Option<&Only>, plan: &Plan, output: Output) -> Result<(), Failure> {
+    let mut records = backup.records(only, plan, &ProgressBar::hidden())?;
+    let records = records.try_fold(0_u64, |count, record| record.map(|_| count + 1))?;
+    output.show(
+        || {
+            format!(
+                "dry run: would restore {records} records and declare {} co-located prefixes; nothing was changed\n{}",
+                plan.missing.len(),
+                backup.description()
+            )
+        },
+        || json!({"dryRun": true, "file": backup.name, "records": records, "colocations": plan.missing}),
+    )
+}
+
+/// A backup before the first pass.
+struct Unchecked {
+    name: String,
+    first_pass: Box<dyn Read + Send>,
+    file: File,
+}
+
+impl Unchecked {
+    fn open(path: &Path) -> Result<Self, Failure> {
+        let Source { name, file } = Source::open(path)?;
+        let (first_pass, file) =
+            for_two_passes(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+        Ok(Self { name, first_pass, file })
+    }
+
+    fn check(self) -> Result<Backup, Failure> {
+        Ok(Backup { checked: check(&self.name, self.first_pass)?, name: self.name, file: self.file })
+    }
+}
+
+/// An intact backup.
+struct Backup {
+    name: String,
+    file: File,
+    checked: Checked,
+}
+
+impl Backup {
+    fn description(&self) -> String {
+        let header = &self.checked.summary.header;
+        format!(
+            "{} lines from {}, the backup of {}, begun at {}",
+            self.checked.lines,
+            self.name,
+            escape(&header.brokers.join(", ")),
+            escape(&header.begun_at),
+        )
+    }
+
+    /// Begins another pass, which yields the records to restore. The bar counts the other lines.
+    fn records(
         &self,
-        client: &Client,
-        Source { name, file }: Source,
-        checked: Checked,
-        rules: Vec<Colocation>,
+        only: Option<&Only>,
+        plan: &Plan,
         bar: &ProgressBar,
-    ) -> Result<(), Failure> {
-        let other = bar.clone();
-        let input = Stream::new(file).map_err(|error| unusable(&name, &error.into()))?;
-        let records = checked.records(input, move || other.inc(1));
-        let (only, skipped) = (self.only.clone(), bar.clone());
-        let records = records.filter(move |line| {
+    ) -> Result<impl Iterator<Item = Result<Item, Failure>> + Send + use<>, Failure> {
+        let (name, other, skipped) = (self.name.clone(), bar.clone(), bar.clone());
+        let (only, rules) = (only.cloned(), [&plan.declared[..], &plan.missing[..]].concat());
+        let pass = Pass { file: self.file.try_clone()?, offset: 0 };
+        let input = Stream::new(pass).map_err(|error| unusable(&name, &error.into()))?;
+        let records = self.checked.clone().records(input, move || other.inc(1)).filter(move |line| {
             let is_wanted =
                 only.as_ref().zip(line.as_ref().ok()).is_none_or(|(only, item)| only.has(&rules, &item.key));
             skipped.inc(u64::from(!is_wanted));
             is_wanted
         });
-        let lines = records.map(move |line| line.map_err(|error| unusable(&name, &error)));
-        let (bar, tally) = (bar.clone(), Arc::clone(self.tally));
-        let (count, existing) = (self.writers, self.existing);
-        Writers { count, existing, too_large: TooLarge::Fail, bar, tally }.write(client, lines).await
+        Ok(records.map(move |line| line.map_err(|error| unusable(&name, &error))))
     }
 }
 
-/// Declares the backup's rules, and raises the tokens. Returns the cluster's rules, if they are needed.
-async fn prepare(client: &Client, checked: &Checked, needs_rules: bool) -> Result<Vec<Colocation>, Failure> {
-    let header = &checked.summary.header;
-    if !needs_rules && !checked.has_ttls && header.colocations.is_empty() && header.token_floor.is_none() {
-        return Ok(Vec::new());
+/// Reads a file from its start. Clones of a `File` share their offset, and so would disturb each other.
+struct Pass {
+    file: File,
+    offset: u64,
+}
+
+impl Read for Pass {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read_at(buffer, self.offset)?;
+        self.offset += length as u64;
+        Ok(length)
     }
-    let version =
-        async || Ok::<_, Failure>(client.found_topology().await?.cluster_version.parse().unwrap_or_default());
-    // A new cluster takes a moment to leave the first version.
-    let is_new = |version: &ClusterVersion| {
-        (*version == ClusterVersion::V0_1).then(|| "the cluster has no version yet".to_owned())
-    };
-    if poll_until(Some(Duration::from_secs(3)), version, is_new).await? < ClusterVersion::V0_4 {
-        if checked.has_ttls || !header.colocations.is_empty() {
-            return Err(Failure::refused(
-                "the backup has TTLs or co-located prefixes, which need cluster version 0.4; upgrade every broker",
-            ));
-        }
-        if header.token_floor.is_some() {
-            note("warning: below cluster version 0.4, tokens may repeat those from before the backup");
-        }
-        return Ok(Vec::new());
-    }
-    let mut rules = client.keyspace().await?.colocations;
-    for rule in &header.colocations {
-        if !rules.contains(rule) {
-            rules = client.colocate(&rule.prefix, rule.segments).await?;
-        }
-    }
-    client.raise_tokens(header.token_floor.unwrap_or(0)).await?;
-    Ok(rules)
 }
 
 /// The input of the first pass, and a file that has the same content once that is read.
-fn for_two_passes(mut file: File) -> io::Result<(Box<dyn Read + Send>, File)> {
+fn for_two_passes(file: File) -> io::Result<(Box<dyn Read + Send>, File)> {
     if file.metadata()?.is_file() {
-        file.rewind()?;
-        return Ok((Box::new(file.try_clone()?), file));
+        return Ok((Box::new(Pass { file: file.try_clone()?, offset: 0 }), file));
     }
     let copy = tempfile::tempfile().map_err(uncopyable)?;
     Ok((Box::new(Copying { pipe: file, copy: copy.try_clone()? }), copy))
@@ -291,8 +358,8 @@ mod tests {
     async fn restore(gateway: &FakeGateway, file: &NamedTempFile, overwrite: bool) -> (String, [u64; 3]) {
         let tally = Arc::<Tally>::default();
         let existing = if overwrite { Existing::Replace } else { Existing::Fail };
-        let restore = Restore { file: file.path(), existing, only: None, writers: 4, tally: &tally };
-        let result = restore.run(&gateway.client().await).await;
+        let restore = Restore { existing, only: None, writers: 4, tally: &tally };
+        let result = restore.run(&gateway.client().await, file.path()).await;
         let [written, there, updated, ..] = tally.counts();
         (result.err().map(|failure| failure.message).unwrap_or_default(), [written, there, updated])
     }

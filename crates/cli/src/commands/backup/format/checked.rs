@@ -11,7 +11,7 @@ use super::entries::{Entries, Entry};
 use super::{BackupError, Counts, Summary};
 
 /// A verified backup, and which of its lines are current.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Checked {
     pub summary: Summary,
     /// How many lines there are, without the first and the last.

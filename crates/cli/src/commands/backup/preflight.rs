@@ -1,0 +1,138 @@
+//! What a restore asks of a cluster before it changes anything. No call here changes a record or a rule.
+
+use std::time::Duration;
+
+use evenkeel_admin::failure::{EXIT_AUTH, Failure};
+use evenkeel_admin::import::item::Item;
+use evenkeel_admin::output::note;
+use evenkeel_admin::output::records::readable;
+use evenkeel_client::{Client, ClientError, Condition, ListQuery};
+use evenkeel_protocol::ClusterVersion;
+use evenkeel_protocol::v2::Colocation;
+use futures::{TryStreamExt, stream};
+use tonic::Code;
+
+use super::format::Checked;
+use crate::commands::polling::poll_until;
+
+/// A condition that holds for no record.
+const NEVER: Condition = Condition::VersionEquals(i64::MAX.unsigned_abs());
+const PROBES_IN_FLIGHT_MAX: usize = 64;
+
+/// What precedes the records.
+#[derive(Default)]
+pub struct Plan {
+    /// The cluster's rules of co-location, if they matter.
+    pub declared: Vec<Colocation>,
+    /// The backup's rules that the cluster lacks.
+    pub missing: Vec<Colocation>,
+    /// The backup's highest fencing token.
+    pub token_floor: Option<u64>,
+}
+
+impl Plan {
+    pub fn for_empty_cluster(checked: &Checked) -> Self {
+        let header = &checked.summary.header;
+        Self { declared: Vec::new(), missing: header.colocations.clone(), token_floor: header.token_floor }
+    }
+
+    /// Fails if the cluster cannot take the backup's TTLs or rules.
+    pub async fn for_cluster(client: &Client, checked: &Checked, needs_rules: bool) -> Result<Self, Failure> {
+        let mut plan = Self::for_empty_cluster(checked);
+        let needs_0_4 = checked.has_ttls || !plan.missing.is_empty();
+        if !needs_rules && !needs_0_4 && plan.token_floor.is_none() {
+            return Ok(plan);
+        }
+        if cluster_version(client).await? < ClusterVersion::V0_4 {
+            if needs_0_4 {
+                return Err(Failure::refused(
+                    "the backup has TTLs or co-located prefixes, which need cluster version 0.4; upgrade every broker",
+                ));
+            }
+            if plan.token_floor.is_some() {
+                note("warning: below cluster version 0.4, tokens may repeat those from before the backup");
+            }
+            return Ok(Self::default());
+        }
+        plan.declared = client.keyspace().await?.colocations;
+        plan.missing.retain(|rule| !plan.declared.contains(rule));
+        for rule in &plan.missing {
+            check_rule(client, rule, &plan.declared).await?;
+        }
+        Ok(plan)
+    }
+
+    /// Fails unless the caller may carry out the plan, and write these records.
+    pub async fn check_rights(
+        &self,
+        client: &Client,
+        records: impl Iterator<Item = Result<Item, Failure>>,
+    ) -> Result<(), Failure> {
+        if let Some(rule) = self.missing.first() {
+            // A gateway checks the role first, and then refuses the empty prefix.
+            match client.colocate("", 0).await {
+                Err(error) if error.code() != Some(Code::InvalidArgument) => {
+                    let need =
+                        format!("the co-located prefix {:?} needs the roles write and operate", rule.prefix);
+                    return Err(denied(error, &need));
+                }
+                _ => {}
+            }
+        }
+        // This raises nothing, and needs the right to write every key.
+        let probes = match client.raise_tokens(0).await {
+            Ok(()) => 0,
+            // An old gateway knows no prefixes, so one key stands for all.
+            Err(error) if error.code() == Some(Code::Unimplemented) => 1,
+            Err(error) if error.code() == Some(Code::PermissionDenied) && self.token_floor.is_none() => {
+                usize::MAX
+            }
+            Err(error) => return Err(denied(error, "this backup needs the role write, without prefixes")),
+        };
+        let probe = |item: Item| async move {
+            match client.put(item.key, "", Some(NEVER)).await {
+                Err(error) if !error.is_precondition_failed() => {
+                    Err(denied(error, "a restore needs the role write for every key"))
+                }
+                _ => Ok(()),
+            }
+        };
+        stream::iter(records.take(probes)).try_for_each_concurrent(PROBES_IN_FLIGHT_MAX, probe).await
+    }
+}
+
+async fn cluster_version(client: &Client) -> Result<ClusterVersion, Failure> {
+    let version =
+        async || Ok::<_, Failure>(client.found_topology().await?.cluster_version.parse().unwrap_or_default());
+    // A new cluster takes a moment to leave the first version.
+    let is_new = |version: &ClusterVersion| {
+        (*version == ClusterVersion::V0_1).then(|| "the cluster has no version yet".to_owned())
+    };
+    poll_until(Some(Duration::from_secs(3)), version, is_new).await
+}
+
+/// A declared rule stays for good, so none is declared if a later one would be refused.
+async fn check_rule(client: &Client, rule: &Colocation, declared: &[Colocation]) -> Result<(), Failure> {
+    let prefix = &rule.prefix;
+    let overlaps =
+        |other: &&Colocation| other.prefix.starts_with(prefix) || prefix.starts_with(&other.prefix);
+    let query = ListQuery { prefix: prefix.clone().into(), page_size: 1, ..ListQuery::default() };
+    let obstacle = if let Some(other) = declared.iter().find(overlaps) {
+        format!("declares {:?} with {} segments", other.prefix, other.segments)
+    } else if let Some(record) = client.list(query).await?.records.first() {
+        format!("has the record {:?} without that rule", readable(&record.key))
+    } else {
+        return Ok(());
+    };
+    let problem = format!("the backup co-locates {prefix:?} with {} segments", rule.segments);
+    Err(Failure::new(1, format!("{problem}, and the cluster {obstacle}; restore into a new cluster")))
+}
+
+fn denied(error: ClientError, need: &str) -> Failure {
+    match Failure::from(error) {
+        Failure { code: EXIT_AUTH, message } => {
+            Failure::new(EXIT_AUTH, format!("{need}, so nothing was changed: {message}"))
+        }
+        other => other,
+    }
+}
