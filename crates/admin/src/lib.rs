@@ -16,4 +16,4 @@ pub mod status_table;
 pub mod testing;
 
 /// The gateway that is used if none is named.
-const GATEWAY_DEFAULT: &str = "127.0.0.1:26500";
+pub const GATEWAY_DEFAULT: &str = "127.0.0.1:26500";

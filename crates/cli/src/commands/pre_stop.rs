@@ -6,17 +6,21 @@
 //! timeout. If no gateway reports the risk, it asks the broker.
 
 use std::cell::Cell;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
 use clap::builder::ArgPredicate;
+use clap::{ArgMatches, Args};
+use evenkeel_admin::GATEWAY_DEFAULT;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_api::restart_risk::{RestartRisk, RiskReason};
+use evenkeel_settings::environment;
 use tokio::time::Instant;
 
+use crate::broker_settings::BrokerSettings;
 use crate::commands::kubernetes::removal;
 use crate::commands::polling::{parse_timeout, poll_until};
 
@@ -28,8 +32,16 @@ const RISK_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Args, Debug)]
 pub struct PreStopArgs {
     /// Node id of the broker that will be stopped
-    #[arg(long, env = "EVENKEEL_CLUSTER_NODE_ID", value_name = "NODE_ID")]
-    broker: u64,
+    #[arg(
+        long,
+        env = "EVENKEEL_CLUSTER_NODE_ID",
+        value_name = "NODE_ID",
+        required_unless_present = "config"
+    )]
+    broker: Option<u64>,
+    /// That broker's settings, which then supply its node id, its CA, its monitoring port and its embedded gateway
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// Timeout of the wait for a safe restart, such as 60s
     #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = parse_timeout)]
     for_at_most: Duration,
@@ -50,25 +62,56 @@ pub struct PreStopArgs {
     decommission_for_at_most: Duration,
 }
 
+/// The broker that will be stopped, and where to ask about it.
+struct Target {
+    node: u64,
+    monitoring: String,
+    connection: Connection,
+}
+
+impl Target {
+    fn of(args: &PreStopArgs, connection: &Connection) -> Result<Self, Failure> {
+        let mut connection = connection.clone();
+        let Some(file) = &args.config else {
+            let node =
+                args.broker.ok_or_else(|| Failure::usage("name the broker with --broker or --config"))?;
+            return Ok(Self { node, monitoring: args.broker_monitoring.clone(), connection });
+        };
+        let settings: BrokerSettings =
+            evenkeel_settings::load(Some(file), environment(), &ArgMatches::default())
+                .map_err(|error| Failure::usage(error.to_string()))?;
+        let (options, validated, gateway) = settings.validate()?;
+        let own_ca = Some(options.tls.ca_file).filter(|file| !file.is_empty());
+        let (scheme, host) = (if own_ca.is_some() { "https" } else { "http" }, validated.address.host);
+        connection.ca = connection.ca.or(own_ca.map(PathBuf::from));
+        if connection.api.is_none() && connection.gateway == [GATEWAY_DEFAULT] {
+            connection.api = gateway.map(|gateway| format!("{scheme}://{host}:{}", gateway.network.api_port));
+        }
+        let monitoring = format!("{scheme}://{host}:{}", options.network.monitoring_port);
+        Ok(Self { node: args.broker.unwrap_or(validated.node.0), monitoring, connection })
+    }
+}
+
 pub async fn run(args: PreStopArgs, connection: &Connection) -> Result<(), Failure> {
-    match &args.stateful_set {
-        None => wait_for_safety(&args, connection).await,
-        Some(set) => Box::pin(wait_in_pod(&args, set, connection)).await,
+    match (Target::of(&args, connection), &args.stateful_set) {
+        (Err(failure), _) => note(format_args!("{failure}; the broker may be stopped anyway")),
+        (Ok(target), None) => wait_for_safety(&args, &target).await,
+        (Ok(target), Some(set)) => Box::pin(wait_in_pod(&args, set, &target)).await,
     }
     Ok(())
 }
 
-async fn wait_in_pod(args: &PreStopArgs, set: &str, connection: &Connection) {
-    if removal::is_restart(set, args.broker, args.decommission_for_at_most, connection).await {
+async fn wait_in_pod(args: &PreStopArgs, set: &str, target: &Target) {
+    if removal::is_restart(set, target.node, args.decommission_for_at_most, &target.connection).await {
         tokio::select! {
-            () = wait_for_safety(args, connection) => {}
-            () = removal::all_stop(set, args.broker) => note("all brokers are being stopped"),
+            () = wait_for_safety(args, target) => {}
+            () = removal::all_stop(set, target.node) => note("all brokers are being stopped"),
         }
     }
 }
 
-async fn wait_for_safety(args: &PreStopArgs, connection: &Connection) {
-    let asked = async { until_safe(args, &connection.cluster_api()?).await };
+async fn wait_for_safety(args: &PreStopArgs, target: &Target) {
+    let asked = async { until_safe(target, args.for_at_most, &target.connection.cluster_api()?).await };
     let problem = match tokio::time::timeout(args.for_at_most, asked).await {
         Ok(Ok(risk)) if risk.safe => return note(risk.verdict),
         Ok(Ok(risk)) => risk.verdict,
@@ -79,10 +122,10 @@ async fn wait_for_safety(args: &PreStopArgs, connection: &Connection) {
 }
 
 /// Polls until a restart costs neither availability nor durability, or waiting cannot help.
-async fn until_safe(args: &PreStopArgs, api: &ClusterApi) -> Result<RestartRisk, Failure> {
+async fn until_safe(target: &Target, timeout: Duration, api: &ClusterApi) -> Result<RestartRisk, Failure> {
     let responded = Cell::new(Instant::now());
     let ask = async || {
-        let response = ask_for_risk(args, api).await;
+        let response = ask_for_risk(target, api).await;
         if response.is_ok() {
             responded.set(Instant::now());
         }
@@ -92,19 +135,19 @@ async fn until_safe(args: &PreStopArgs, api: &ClusterApi) -> Result<RestartRisk,
     };
     let awaited =
         |risk: &RestartRisk| (!risk.safe && !is_permanently_unsafe(risk)).then(|| risk.verdict.clone());
-    poll_until(Some(args.for_at_most), ask, awaited).await
+    poll_until(Some(timeout), ask, awaited).await
 }
 
 /// Asks a gateway, which may reach brokers that this one cannot. Falls back to the broker itself.
-async fn ask_for_risk(args: &PreStopArgs, api: &ClusterApi) -> Result<RestartRisk, Failure> {
-    let failure = match tokio::time::timeout(RISK_TIMEOUT, api.reserve_restart(args.broker)).await {
+async fn ask_for_risk(target: &Target, api: &ClusterApi) -> Result<RestartRisk, Failure> {
+    let failure = match tokio::time::timeout(RISK_TIMEOUT, api.reserve_restart(target.node)).await {
         Ok(Ok((risk, _))) => return Ok(risk),
         Ok(Err(failure)) => failure,
         Err(_) => Failure::unreachable(format!("the gateway does not respond within {RISK_TIMEOUT:?}")),
     };
-    match api.restart_risk_of_broker_at(&args.broker_monitoring).await {
+    match api.restart_risk_of_broker_at(&target.monitoring).await {
         // Another broker may be listening on that port.
-        Ok(risk) if risk.node_id == args.broker => Ok(risk),
+        Ok(risk) if risk.node_id == target.node => Ok(risk),
         _ => Err(failure),
     }
 }
@@ -138,12 +181,36 @@ mod tests {
         // A port where nothing listens.
         let broker_monitoring = format!("http://127.0.0.1:{}", free_ports(1).unwrap()[0]);
         PreStopArgs {
-            broker: 1,
+            broker: Some(1),
+            config: None,
             for_at_most,
             broker_monitoring,
             stateful_set: None,
             decommission_for_at_most: LONG,
         }
+    }
+
+    #[test]
+    fn a_brokers_settings_say_whom_to_ask() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let settings = r#"
+            cluster = { node_id = 1, brokers = ["0=a.example.net:26501", "1=b.example.net:26501"], replication_factor = 2 }
+            network = { host = "0.0.0.0", monitoring_port = 9601 }
+            gateway = { enable = true, api_port = 8081 }
+            tls = { certificate_file = "broker.crt", key_file = "broker.key", ca_file = "ca.crt" }
+            auth = { tokens_file = "tokens" }"#;
+        std::fs::write(&file, settings).unwrap();
+        let args = PreStopArgs { broker: None, config: Some(file.path().to_owned()), ..args(LONG) };
+        let by_default =
+            Connection { api: None, gateway: vec![GATEWAY_DEFAULT.into()], ..Connection::to_api("") };
+        let Target { node, monitoring, connection } = Target::of(&args, &by_default).unwrap();
+        assert_eq!((node, monitoring.as_str()), (1, "https://b.example.net:9601"));
+        assert_eq!(
+            (connection.api(), connection.ca),
+            ("https://b.example.net:8081".into(), Some("ca.crt".into()))
+        );
+        let named = Connection { gateway: vec!["g.example.net:26500".into()], ..by_default };
+        assert_eq!(Target::of(&args, &named).unwrap().connection.api(), "https://g.example.net:8080");
     }
 
     #[tokio::test(start_paused = true)]
@@ -215,7 +282,7 @@ mod tests {
             };
             let broker = serve_http(Router::new().route("/actuator/restart-risk", get(respond))).await;
             let args = PreStopArgs { broker_monitoring: broker, ..args(LONG) };
-            let risk = ask_for_risk(&args, &gone.cluster_api().unwrap()).await;
+            let risk = ask_for_risk(&Target::of(&args, &gone).unwrap(), &gone.cluster_api().unwrap()).await;
             assert_eq!(risk.is_ok(), known, "{risk:?}");
         }
     }
