@@ -18,13 +18,20 @@ fullnameOverride: ""
 # Stops all brokers and gateways. Their volumes are kept.
 stopped: false
 
-# By default, a Job puts a new CA, certificates and tokens into the Secret NAME-security.
+# By default, a Job puts a new CA, certificates and tokens into the Secret NAME-security, and a CronJob renews the
+# certificates.
 security:
   # Further names and addresses for the gateways' generated certificate, such as a load balancer's.
   extraHosts: []
+  # If the cluster has data and that Secret has lost its CA, none is created. To allow it, set this to the revision
+  # that the refusal names, or to 1 for `helm template`.
+  newCaInRevision: 0
+  # Renders that Secret, empty, where pruning would delete it or Helm 3 needs it to roll back to 0.3.0. Turn this off
+  # if your tool replaces objects instead of patching them, or if you have written to it with `kubectl apply`.
+  renderSecret: true
   # Your own Secret instead, with ca.crt, broker.crt, broker.key, gateway.crt, gateway.key, tokens and
-  # operator.token. serviceMonitor also needs prometheus.token, and a restore app.token. Processes pick up changed
-  # files by themselves.
+  # operator.token. serviceMonitor also needs prometheus.token, and a restore restore.tokenKey. Processes pick up
+  # changed files by themselves.
   existingSecret: ""
   # No TLS and no authentication. Only for namespaces in which everybody is trusted.
   insecure: false
@@ -137,7 +144,7 @@ jobs:
     requests: { cpu: 50m, memory: 64Mi }
     limits: { memory: 1Gi }
 
-# The CronJobs NAME-backup and NAME-restore. The second is suspended, and only a template for a Job.
+# The CronJob NAME-backup. NAME-restore and NAME-dry-run are suspended, and only templates for Jobs.
 backup:
   enabled: false
   schedule: "0 2 * * *"
@@ -155,6 +162,9 @@ restore:
   file: ""
   # Restores into a cluster that has records, or resumes an interrupted restore.
   overwrite: false
+  # The Secret's key with the token. Co-located prefixes need the roles write and operate. Defaults to
+  # restore_job.token, or to app.token in your own Secret.
+  tokenKey: ""
 
 # Who may connect. Brokers can only be reached by gateways and by each other.
 networkPolicy:

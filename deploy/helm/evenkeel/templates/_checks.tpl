@@ -28,8 +28,13 @@
 {{- $space := .Release.Namespace }}
 {{- $config := lookup "v1" "ConfigMap" $space (printf "%s-broker" $name) }}
 {{- $applied := dig "data" "revision" (sub .Release.Revision 1) $config | int }}
+{{- $sets := lookup "apps/v1" "StatefulSet" $space "" }}
+{{- $secret := lookup "v1" "Secret" $space (printf "%s-security" $name) }}
 {{- dict
-    "sets" (lookup "apps/v1" "StatefulSet" $space "").items
+    "hasAccess" (not (empty $sets))
+    "hasCa" (dig "data" "ca.crt" "" $secret | empty | not)
+    "helmOwnsSecret" (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $secret | eq .Release.Name)
+    "sets" $sets.items
     "pods" (lookup "v1" "Pod" $space "").items
     "claims" (lookup "v1" "PersistentVolumeClaim" $space "").items
     "config" $config.data
@@ -39,8 +44,16 @@
   | toJson }}
 {{- end }}
 
-{{/* Not empty if a new release finds some claims of an earlier one, but not most. `helm uninstall` has deleted
-     NAME-broker-state, so the brokers with new volumes would bootstrap another cluster unless they are told to join. */}}
+{{/* Not empty if the user asks for a new CA, or for the generated Secret in place of other security. */}}
+{{- define "evenkeel.permitsNewCa" -}}
+{{- $existing := include "evenkeel.existing" . | fromJson }}
+{{- /* The chart of 0.1.0 generated nothing, and did not record that. */}}
+{{- $before := ($existing.config | default dict).security | default (ternary "generated" "other" (empty $existing.settings)) }}
+{{- if or (ne $before "generated") (eq (int .Values.security.newCaInRevision) (int .Release.Revision)) }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if a new release finds some claims of an earlier one, but not most. Charts before 0.5.0 lose
+     NAME-broker-state in an uninstall, so the brokers with new volumes would bootstrap another cluster unless they are told to join. */}}
 {{- define "evenkeel.hasLostClaims" -}}
 {{- $existing := include "evenkeel.existing" . | fromJson }}
 {{- $config := $existing.config | default dict }}
@@ -98,6 +111,10 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{- if and (eq (include "evenkeel.security" .) "generated") (not $existing.hasCa) (or $formed $ready (and $volumes (not $config))) (not (include "evenkeel.permitsNewCa" .)) }}
+{{- fail (printf "the Secret %s has no ca.crt, and a new CA would lock out the clients of the existing data; restore the Secret from a copy. If there is none, add --set security.newCaInRevision=%d%s" (include "evenkeel.secretName" .) .Release.Revision (ternary ",stopped=true, and then upgrade again with stopped=false" "" $running)) }}
 {{- end }}
 
 {{- /* Values with which no broker has ever started may be corrected. */}}

@@ -91,7 +91,7 @@ httpGet:
 {{- end }}
 
 {{/* A pod that runs one command. Takes a dict with root, component and args, and optionally:
-     account, to use the Kubernetes API; token, to use the cluster; tokenIsOptional; claim, for /backup. */}}
+     account, to use the Kubernetes API; token, to use the cluster; tokenIsOptional; claim, for /backup; env. */}}
 {{- define "evenkeel.task" -}}
 {{- $pod := include "evenkeel.podValues" (list .root "jobs") | fromYaml }}
 {{- $secured := and .token (not .root.Values.security.insecure) -}}
@@ -108,9 +108,12 @@ spec:
       {{- include "evenkeel.container" (list .root $pod .root.Values.jobs.resources) | nindent 6 }}
       args: {{ toJson .args }}
       terminationMessagePolicy: FallbackToLogsOnError
-      {{- if or .token $pod.extraEnv }}
+      {{- if or .token .env $pod.extraEnv }}
       env:
         {{- if .token }}{{ include "evenkeel.clientEnv" (list .root .token) | nindent 8 }}{{ end }}
+        {{- range $name, $value := .env }}
+        - { name: {{ $name }}, value: {{ quote $value }} }
+        {{- end }}
         {{- with $pod.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
       {{- end }}
       volumeMounts:
@@ -154,6 +157,24 @@ spec:
   template: {{- $template | nindent 4 }}
 {{- end }}
 
+{{/* A CronJob that never runs by itself: `kubectl create job --from` runs its pod. Takes (list name task). */}}
+{{- define "evenkeel.manualJob" -}}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ first . }}
+  labels: {{- include "evenkeel.labels" (last .).root | nindent 4 }}
+spec:
+  # The 31st of February.
+  schedule: "0 0 31 2 *"
+  suspend: true
+  jobTemplate:
+    spec:
+      # A second attempt at a restore would only be refused, because the first has written records.
+      backoffLimit: 0
+      template: {{- include "evenkeel.task" (last .) | nindent 8 }}
+{{- end }}
+
 {{/* A Role and its binding to a service account. Takes a dict with root, name, account and rules, and optionally
      createsAccount and annotations. */}}
 {{- define "evenkeel.role" -}}
@@ -172,7 +193,7 @@ rules:
   {{- range .rules }}
   - apiGroups: [{{ ternary "apps" "" (eq .resource "statefulsets") | quote }}]
     resources: [{{ .resource }}]
-    resourceNames: [{{ .name }}]
+    resourceNames: {{ .names | default (list .name) | toJson }}
     verbs: {{ toJson .verbs }}
   {{- end }}
 ---

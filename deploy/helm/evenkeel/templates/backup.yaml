@@ -20,22 +20,16 @@ spec:
       {{- $args := list "backup" "--directory=/backup" (printf "--keep=%d" (int $backup.keep)) }}
       template: {{- include "evenkeel.task" (dict "root" . "component" "backup" "args" $args "token" "operator.token" "claim" $claim) | nindent 8 }}
 ---
-# Never scheduled: `kubectl create job --from` runs it. A Job in the release would run again with later upgrades.
-apiVersion: batch/v1
-kind: CronJob
-metadata:
-  name: {{ $name }}-restore
-  labels: {{- include "evenkeel.labels" . | nindent 4 }}
-spec:
-  # The 31st of February.
-  schedule: "0 0 31 2 *"
-  suspend: true
-  jobTemplate:
-    spec:
-      # A second attempt would only be refused, because the first has written records.
-      backoffLimit: 0
-      {{- $args = list "restore" (print "/backup/" .Values.restore.file) (ternary "--overwrite" "" .Values.restore.overwrite) | compact }}
-      template: {{- include "evenkeel.task" (dict "root" . "component" "restore" "args" $args "token" "app.token" "claim" $claim) | nindent 8 }}
+{{- $task := dict "root" . "component" "restore" "token" "restore_job.token" "claim" $claim }}
+{{- if or .Values.restore.tokenKey .Values.security.existingSecret (include "evenkeel.hasOldImage" .) }}
+{{- $_ := set $task "token" (.Values.restore.tokenKey | default "app.token") }}
+{{- end }}
+{{- $restore := list "restore" (print "/backup/" .Values.restore.file) }}
+# A Job in the release would run again with later upgrades.
+{{ include "evenkeel.manualJob" (list (print $name "-restore") (set $task "args" (ternary (append $restore "--overwrite") $restore .Values.restore.overwrite))) }}
+---
+# Checks the same file and token while the cluster that is to be replaced still has its data.
+{{ include "evenkeel.manualJob" (list (print $name "-dry-run") (set $task "args" (concat $restore (list "--dry-run" "--as-if-empty")))) }}
 {{- if not $backup.existingClaim }}
 ---
 apiVersion: v1

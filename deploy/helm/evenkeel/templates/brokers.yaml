@@ -173,7 +173,7 @@ spec:
         - { name: zoned, emptyDir: { medium: Memory } }
         {{- end }}
         {{- if not .Values.security.insecure }}
-        {{- include "evenkeel.secretVolume" (list . (list "ca.crt" "broker.crt" "broker.key" "tokens" "operator.token") (list "app.token")) | nindent 8 }}
+        {{- include "evenkeel.secretVolume" (list . (list "ca.crt" "broker.crt" "broker.key" "tokens" "operator.token") (list "app.token" "restore_job.token")) | nindent 8 }}
         {{- end }}
         {{- with $broker.exportersCa }}
         - name: exporters

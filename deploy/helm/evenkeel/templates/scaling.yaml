@@ -31,7 +31,11 @@ spec:
 {{- $account = include "evenkeel.jobAccount" (list . "scale") }}
 {{- if .Values.rbac.create }}
 ---
-{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get" "update")) (dict "resource" "configmaps" "name" (print $name "-state") "verbs" (list "get" "create" "patch" "update")) }}
+{{- $rules := list $readSet (dict "resource" "configmaps" "name" $name "verbs" (list "get" "update")) (dict "resource" "configmaps" "name" (print $name "-state") "verbs" (list "get" "create" "patch" "update" "delete")) }}
+{{- /* To make the claims owners of NAME-state. Some clusters allow that only to those who may delete it. */}}
+{{- $claims := list }}
+{{- range until (int $broker.replicas) }}{{ $claims = append $claims (printf "data-%s-%d" $name .) }}{{ end }}
+{{- $rules = append $rules (dict "resource" "persistentvolumeclaims" "names" $claims "verbs" (list "get")) }}
 {{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules) }}
 {{- end }}
 ---

@@ -1,8 +1,17 @@
 {{- include "evenkeel.defaults" . }}
 {{- if eq (include "evenkeel.security" .) "generated" }}
 {{- $secret := include "evenkeel.secretName" . }}
-{{- /* The Job below creates the Secret, so Helm neither stores nor replaces a key. That of 0.3 only fills it. */}}
-{{- if regexMatch "^v?0\\.3\\." (toString .Values.image.tag) }}
+{{- $set := printf "%s-broker" (include "evenkeel.name" .) }}
+{{- $existing := include "evenkeel.existing" . | fromJson }}
+{{- /* The Job below creates the Secret, so Helm neither stores nor replaces a key. It is rendered, empty, for the Job
+       of 0.3, which only fills it, and without access to Kubernetes: the chart of 0.3.0 has rendered it, and pruning
+       deletes what is rendered no more. */}}
+{{- $forOldJob := regexMatch "^v?0\\.3\\." (toString .Values.image.tag) }}
+{{- /* Helm 3 rolls back to the chart of 0.3.0 only from a revision that has the Secret too. */}}
+{{- $held := dig "settings" "cluster" "version_max" "" .Values.broker | toString | regexMatch "^0\\.[123]([^0-9]|$)" }}
+{{- $mayRollBack := and $existing.helmOwnsSecret (or $held (not ($existing.config | default dict).revision)) }}
+{{- $forRollback := and $mayRollBack (hasPrefix "v3." .Capabilities.HelmVersion.Version) }}
+{{- if or $forOldJob (and .Values.security.renderSecret (or $forRollback (not $existing.hasAccess))) }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -11,11 +20,21 @@ metadata:
   annotations:
     # Like the volumes, so that clients' tokens still work after a reinstall.
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
+{{- if and $forRollback .Values.security.renderSecret }}
+# Never `data`: a rollback would remove all of that.
+stringData:
+  # A patch takes this for the removal of a key. A replacement would delete the CA, and is refused for this name.
+  "with --force, also set security.renderSecret=false": null
+{{- end }}
 {{- end }}
 {{- $account := include "evenkeel.jobAccount" (list . "secret") }}
 {{- if .Values.rbac.create }}
 ---
 {{- $rules := list (dict "resource" "secrets" "name" $secret "verbs" (list "get" "create" "patch" "update")) }}
+{{- $rules = append $rules (dict "resource" "configmaps" "names" (list $set (print $set "-state")) "verbs" (list "get")) }}
+{{- $rules = append $rules (dict "resource" "statefulsets" "name" $set "verbs" (list "get")) }}
 {{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules) }}
 {{- end }}
 ---
@@ -28,5 +47,27 @@ metadata:
 {{- $gateways := concat (list (include "evenkeel.gatewayHost" .) (print $spaced ".svc") $spaced $service $monitoring) $local .Values.security.extraHosts | uniq }}
 {{- if .Values.gateway.embedded }}{{ $brokers = concat $brokers $gateways | uniq }}{{ end }}
 {{- $args := list "kubernetes" "secret" $secret (join "," $brokers | print "--broker-hosts=") (join "," $gateways | print "--gateway-hosts=") }}
-{{ include "evenkeel.job" (dict "root" . "component" "secret" "args" $args "account" $account "runsFor" .Release.Revision) }}
+{{- /* As variables, which earlier images ignore. Apple's systems refuse certificates of more than 825 days. */}}
+{{- $env := dict "EVENKEEL_CLI_KUBERNETES_SECRET_VALID_FOR" "730d" "EVENKEEL_CLI_KUBERNETES_SECRET_STATEFUL_SET" $set }}
+{{- $first := ternary (dict "EVENKEEL_CLI_KUBERNETES_SECRET_NEW_CA" "true") dict (not (empty (include "evenkeel.permitsNewCa" .))) }}
+{{- /* A rendered manifest is always of revision 1. */}}
+{{- $runsFor := ternary (toString .Release.Revision) (toJson .Values) (not (empty $existing.hasAccess)) }}
+{{ include "evenkeel.job" (dict "root" . "component" "secret" "args" $args "env" (merge $first $env) "account" $account "runsFor" $runsFor) }}
+{{- if not (include "evenkeel.hasOldImage" .) }}
+---
+# Renews the certificates after half of their time, also while the cluster is stopped.
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ include "evenkeel.name" . }}-renew
+  labels: {{- include "evenkeel.labels" . | nindent 4 }}
+spec:
+  schedule: "17 3 * * *"
+  concurrencyPolicy: Replace
+  successfulJobsHistoryLimit: 1
+  jobTemplate:
+    spec:
+      backoffLimit: 3
+      template: {{- include "evenkeel.task" (dict "root" . "component" "renew" "args" (append $args "--renew-only") "env" $env "account" $account) | nindent 8 }}
+{{- end }}
 {{- end }}

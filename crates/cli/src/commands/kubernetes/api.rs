@@ -19,6 +19,7 @@ pub const RETRY_FOR: Duration = Duration::from_secs(60);
 /// An object by kind and name. All but nodes are in the pod's namespace.
 #[derive(Clone, Copy, Debug)]
 pub enum Object<'a> {
+    Claim(&'a str),
     ConfigMap(&'a str),
     Node(&'a str),
     Secret(&'a str),
@@ -82,7 +83,7 @@ impl Kubernetes {
         let (kind, name) = match object {
             Object::ConfigMap(name) => ("ConfigMap", name),
             Object::Secret(name) => ("Secret", name),
-            Object::Node(_) | Object::StatefulSet(_) => return self.get(object).await,
+            Object::Claim(_) | Object::Node(_) | Object::StatefulSet(_) => return self.get(object).await,
         };
         if let Some(found) = self.find(object).await? {
             return Ok(found);
@@ -106,6 +107,9 @@ impl Kubernetes {
     ) -> Result<HttpResponse, Failure> {
         let Self { url, namespace, tls } = self;
         let url = match object {
+            Object::Claim(name) => {
+                format!("{url}/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")
+            }
             Object::ConfigMap(name) => format!("{url}/api/v1/namespaces/{namespace}/configmaps/{name}"),
             Object::Node(name) => format!("{url}/api/v1/nodes/{name}"),
             Object::Secret(name) => format!("{url}/api/v1/namespaces/{namespace}/secrets/{name}"),

@@ -5,6 +5,7 @@ mod plan;
 pub mod removal;
 mod scale;
 mod secret;
+mod state;
 mod zone;
 
 use clap::{Args, Subcommand};
@@ -21,7 +22,7 @@ pub struct KubernetesArgs {
 
 #[derive(Debug, Subcommand)]
 enum Step {
-    /// Add the certificates and tokens that a Secret lacks
+    /// Add the certificates and tokens that a Secret lacks, and renew its certificates
     Secret(secret::SecretArgs),
     /// Copy a broker's settings, and add its zone
     Zone(zone::ZoneArgs),

@@ -1,11 +1,6 @@
 //! `evenkeel kubernetes shrink` and `scale`: make the cluster's members follow the chart's values.
 //!
-//! Helm writes the wanted size to a ConfigMap with the StatefulSet's name. Helm may replace that, so `scale`
-//! keeps two keys in another, `NAME-state`, which is deleted with the first:
-//!
-//! - `EVENKEEL_CLUSTER_JOIN`, once the cluster has a map. From then on a broker with an empty
-//!   volume joins, and never founds another cluster.
-//! - `zones`, the zones over which the replicas were last spread.
+//! Helm writes the wanted size to a ConfigMap with the StatefulSet's name. What `scale` learns is in [`state`].
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -17,16 +12,16 @@ use evenkeel_admin::changes::progress::Progress;
 use evenkeel_admin::changes::report::progress_sentence;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_TRANSFERS_FAILED, Failure};
+use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::note;
 use evenkeel_api::changes::{ChangeRequest, ChangeStatus, Map};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::plan::{self, Next, Size};
+use super::state::{self, JOIN};
 use crate::commands::polling::{poll_until, with_timeout};
 
-const JOIN: &str = "EVENKEEL_CLUSTER_JOIN";
 /// The longest wait for a change, or for pods.
 const WAIT_MAX: Duration = Duration::from_secs(86_400);
 /// More changes in a row mean that something else keeps undoing them.
@@ -90,11 +85,7 @@ async fn present_brokers(kubernetes: &Kubernetes, name: &str, size: Size) -> Res
     let config = kubernetes.find(Object::ConfigMap(name)).await?.unwrap_or_default();
     let set = kubernetes.find(Object::StatefulSet(name)).await?.unwrap_or_default();
     let present = number(&config, "replicas").unwrap_or(0).max(set["spec"]["replicas"].as_u64().unwrap_or(0));
-    if present == 0
-        || present == size.brokers
-        || config["data"]["join"].is_string()
-        || state(kubernetes, name).await?[JOIN].is_string()
-    {
+    if present == 0 || present == size.brokers || state::has_formed(kubernetes, name, &config).await? {
         return Ok(present);
     }
     Err(Failure::unreachable(format!(
@@ -110,21 +101,45 @@ pub async fn scale(
     connection: &Connection,
 ) -> Result<(), Failure> {
     let (name, api) = (args.name.as_str(), connection.cluster_api()?);
+    // Before any long change, and again for the claims of new brokers.
+    pin(kubernetes, &api, name).await?;
     converge(&api, WAIT_MAX, async || resize(kubernetes, &api, name).await).await?;
+    pin(kubernetes, &api, name).await?;
     converge(&api, WAIT_MAX, async || spread_over_zones(kubernetes, &api, name).await).await?;
     note("the cluster's members are the StatefulSet's pods");
     Ok(())
 }
 
+/// Keeps brokers from bootstrapping another cluster for as long as one of the claims exists.
+async fn pin(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result<(), Failure> {
+    let (_, size) =
+        poll_until(Some(WAIT_MAX), async || record_join(kubernetes, api, name).await, |_| None).await?;
+    let tie = async || state::tie_to_claims(kubernetes, name, size.brokers).await;
+    match poll_until(Some(RETRY_FOR), tie, |()| None).await {
+        // Earlier charts do not grant this.
+        Err(failure) if failure.code == EXIT_AUTH => {
+            note(format_args!("warning: an uninstall will forget that the cluster exists: {failure}"));
+            Ok(())
+        }
+        tied => tied,
+    }
+}
+
 /// Reads the size anew each time, so the Job of an earlier revision cannot work against a later one.
 async fn resize(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result<Option<Awaited>, Failure> {
+    let (map, size) = record_join(kubernetes, api, name).await?;
+    next_change(api, &map, size, name).await
+}
+
+/// Returns the cluster's map, and the wanted size.
+async fn record_join(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result<(Map, Size), Failure> {
     // Gateways of an uninstalled release may still answer with their cached map, and the new brokers would wait
     // for ever to join its cluster. Listing changes needs a live system group.
     api.changes().await?;
     let map = stored_map(api).await?;
-    let config = record(kubernetes, name, JOIN, &plan::seeds(&map)).await?;
+    let config = state::record(kubernetes, name, JOIN, &plan::seeds(&map)).await?;
     let (brokers, replication_factor) = (number(&config, "replicas")?, number(&config, "replicationFactor")?);
-    next_change(api, &map, Size { brokers, replication_factor }, name).await
+    Ok((map, Size { brokers, replication_factor }))
 }
 
 /// Waits for the changes that `step` returns, until it returns none. Retries it for `timeout`.
@@ -190,11 +205,11 @@ async fn spread_over_zones(
     }
     let map = stored_map(api).await?;
     let zones = plan::zones(&map);
-    if zones.is_empty() || state(kubernetes, name).await?["zones"] == zones {
+    if zones.is_empty() || state::read(kubernetes, name).await?["zones"] == zones {
         return Ok(None);
     }
     let awaited = begin(api, &ChangeRequest { even_out: true, ..ChangeRequest::default() }).await?;
-    record(kubernetes, name, "zones", &zones).await?;
+    state::record(kubernetes, name, "zones", &zones).await?;
     Ok(awaited)
 }
 
@@ -207,33 +222,6 @@ fn is_rolled_out(set: &Value) -> bool {
 async fn stored_map(api: &ClusterApi) -> Result<Map, Failure> {
     let map = api.map().await?;
     if map.version == 0 { Err(Failure::unreachable("the cluster has no map yet")) } else { Ok(map) }
-}
-
-/// The keys of `NAME-state`.
-async fn state(kubernetes: &Kubernetes, name: &str) -> Result<Value, Failure> {
-    Ok(kubernetes.find(Object::ConfigMap(&format!("{name}-state"))).await?.unwrap_or_default()["data"].take())
-}
-
-/// Sets one of them, and returns Helm's ConfigMap.
-async fn record(kubernetes: &Kubernetes, name: &str, key: &str, value: &str) -> Result<Value, Failure> {
-    let (config, state_name) = (kubernetes.get(Object::ConfigMap(name)).await?, format!("{name}-state"));
-    let owner =
-        json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": config["metadata"]["uid"]}]);
-    let state = kubernetes.get_or_create(Object::ConfigMap(&state_name), owner).await?;
-    let (mut next_state, mut next_config) = (state.clone(), config.clone());
-    // Release 0.3.0 keeps both in Helm's.
-    for (old, new) in [("join", JOIN), ("zones", "zones")] {
-        if let Some(kept) = next_config["data"].as_object_mut().and_then(|data| data.remove(old)) {
-            next_state["data"][new] = kept;
-        }
-    }
-    next_state["data"][key] = value.into();
-    for (name, before, next) in [(state_name.as_str(), &state, next_state), (name, &config, next_config)] {
-        if next != *before {
-            kubernetes.replace(Object::ConfigMap(name), &next).await?;
-        }
-    }
-    Ok(config)
 }
 
 fn number<T: FromStr>(config: &Value, key: &str) -> Result<T, Failure> {
@@ -253,6 +241,7 @@ mod tests {
     use axum::{Json, Router};
     use evenkeel_admin::client::http::Http;
     use evenkeel_admin::testing::serve_http;
+    use serde_json::json;
 
     use super::*;
 

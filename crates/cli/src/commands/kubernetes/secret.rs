@@ -1,27 +1,34 @@
-//! `evenkeel kubernetes secret`: fills the chart's Secret with a CA, certificates and tokens.
+//! `evenkeel kubernetes secret`: fills the chart's Secret with a CA, certificates and tokens, and renews the
+//! certificates.
 //!
 //! Helm cannot put a role into a certificate, and would make new keys for every `helm template`. What the
-//! Secret has is kept, so removing a key renews just that.
+//! Secret has is kept, so removing a key replaces just that.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::Value;
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
+use super::state;
 use crate::commands::ca::{Ca, CertificateSpec};
 use crate::commands::polling::poll_until;
-use crate::commands::token;
+use crate::commands::{tls, token};
 
-/// As long as the CA, because nothing runs between upgrades that could renew them.
-const VALID_FOR: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Each token's name and role.
-const TOKENS: [(&str, &str); 3] = [("operator", "operate"), ("app", "write"), ("prometheus", "read")];
+/// Each token's name and roles.
+const TOKENS: [(&str, &str); 4] =
+    [("operator", "operate"), ("app", "write"), ("prometheus", "read"), ("restore_job", "write,operate")];
+/// `kubectl apply --prune` deletes only objects with this annotation.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// More than a certificate is backdated.
+const VALIDITY_SLACK: Duration = Duration::from_secs(3_600);
 
 #[derive(Args, Debug)]
 pub struct SecretArgs {
@@ -33,24 +40,26 @@ pub struct SecretArgs {
     /// Names and addresses of the gateways, comma-separated
     #[arg(long, required = true, value_name = "HOST", value_delimiter = ',')]
     gateway_hosts: Vec<String>,
+    /// Validity of the certificates. One is replaced if it has less than half of this left, or more than this
+    // The default is for charts that run nothing between upgrades.
+    #[arg(long, default_value = "3650d", value_name = "DURATION", value_parser = tls::duration)]
+    valid_for: Duration,
+    /// The brokers' StatefulSet. If their cluster has data and the Secret no CA, fail instead of creating one
+    #[arg(long, value_name = "NAME")]
+    stateful_set: Option<String>,
+    /// Create a missing CA although the cluster has data
+    #[arg(long)]
+    new_ca: bool,
+    /// Create no Secret, CA or token
+    #[arg(long)]
+    renew_only: bool,
 }
 
 /// A Secret's contents by key.
 type Files = BTreeMap<String, Vec<u8>>;
 
 pub async fn run(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<(), Failure> {
-    let object = Object::Secret(&args.name);
-    let update = async || {
-        let mut secret = kubernetes.get_or_create(object, Value::Array(Vec::new())).await?;
-        let added = missing(&decoded(&secret["data"])?, args)?;
-        for (key, content) in &added {
-            secret["data"][key] = BASE64_STANDARD.encode(content).into();
-        }
-        if !added.is_empty() {
-            kubernetes.replace(object, &secret).await?;
-        }
-        Ok(added.into_keys().collect::<Vec<_>>().join(", "))
-    };
+    let update = async || update(args, kubernetes).await;
     let written = poll_until(Some(RETRY_FOR), update, |_: &String| None).await?;
     note(format_args!(
         "Secret {}: wrote {}",
@@ -58,6 +67,56 @@ pub async fn run(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<(), Failu
         if written.is_empty() { "nothing" } else { &written }
     ));
     Ok(())
+}
+
+/// Returns the keys that it wrote.
+async fn update(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<String, Failure> {
+    let object = Object::Secret(&args.name);
+    let mut found = kubernetes.find(object).await?.unwrap_or_default();
+    if found["data"]["ca.crt"].is_null() {
+        permit_new_ca(args, kubernetes).await?;
+    }
+    if found.is_null() {
+        found = kubernetes.get_or_create(object, Value::Array(Vec::new())).await?;
+    }
+    let added = missing(&decoded(&found["data"])?, args, SystemTime::now())?;
+    let mut secret = found.clone();
+    for (key, content) in &added {
+        secret["data"][key] = BASE64_STANDARD.encode(content).into();
+    }
+    // The chart of 0.4.0 does not render the Secret, so a rollback would prune it.
+    if let Some(Value::Object(annotations)) = secret.pointer_mut("/metadata/annotations") {
+        annotations.remove(LAST_APPLIED);
+    }
+    if secret != found {
+        kubernetes.replace(object, &secret).await?;
+    }
+    Ok(added.into_keys().collect::<Vec<_>>().join(", "))
+}
+
+/// A new CA would lock out every client of an existing cluster.
+async fn permit_new_ca(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<(), Failure> {
+    let is_refused = match &args.stateful_set {
+        _ if args.renew_only => true,
+        Some(set) if !args.new_ca => has_data(kubernetes, set).await?,
+        _ => false,
+    };
+    if !is_refused {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "Secret {}: has no ca.crt, and a new CA would lock out the cluster's clients. Restore the Secret from a copy, \
+         and restart no pod until then. If there is none, set the chart's security.newCaInRevision; see `Recover a \
+         lost Secret` in docs/operations/kubernetes.md",
+        args.name
+    )))
+}
+
+async fn has_data(kubernetes: &Kubernetes, name: &str) -> Result<bool, Failure> {
+    let config = kubernetes.find(Object::ConfigMap(name)).await?.unwrap_or_default();
+    let set = kubernetes.find(Object::StatefulSet(name)).await?.unwrap_or_default();
+    let is_serving = set["status"]["readyReplicas"].as_u64().is_some_and(|ready| ready > 0);
+    Ok(is_serving || state::has_formed(kubernetes, name, &config).await?)
 }
 
 fn decoded(data: &Value) -> Result<Files, Failure> {
@@ -70,13 +129,15 @@ fn decoded(data: &Value) -> Result<Files, Failure> {
 }
 
 /// The files to add or replace.
-fn missing(present: &Files, args: &SecretArgs) -> Result<Files, Failure> {
-    let mut files = missing_certificates(present, args)?;
-    files.append(&mut missing_tokens(present)?);
+fn missing(present: &Files, args: &SecretArgs, now: SystemTime) -> Result<Files, Failure> {
+    let mut files = missing_certificates(present, args, now)?;
+    if !args.renew_only {
+        files.append(&mut missing_tokens(present)?);
+    }
     Ok(files)
 }
 
-fn missing_certificates(present: &Files, args: &SecretArgs) -> Result<Files, Failure> {
+fn missing_certificates(present: &Files, args: &SecretArgs, now: SystemTime) -> Result<Files, Failure> {
     let directory = tempfile::tempdir()?;
     let mut written = Vec::new();
     let ca = if present.contains_key("ca.crt") {
@@ -90,18 +151,42 @@ fn missing_certificates(present: &Files, args: &SecretArgs) -> Result<Files, Fai
         written.push("ca");
         Ca::create(directory.path(), &args.name)?
     };
+    let certificate = |name: &str| first_certificate(&directory.path().join(format!("{name}.crt")));
+    let issuer = certificate("ca").filter(|_| present.contains_key("ca.key")).map(|ca| ca.subject);
     for (role, wanted) in [("broker", &args.broker_hosts), ("gateway", &args.gateway_hosts)] {
         let mut hosts = ca.hosts(role);
         let lacking: Vec<String> = wanted.iter().filter(|host| !hosts.contains(host)).cloned().collect();
         if lacking.is_empty() && present.contains_key(&format!("{role}.key")) {
-            continue;
+            let Some(due) = certificate(role).filter(|own| is_due(own, args.valid_for, now)) else {
+                continue;
+            };
+            if issuer.as_ref() != Some(&due.issuer) {
+                note(format_args!(
+                    "warning: the Secret lacks the key of the CA of {role}.crt; renew that yourself"
+                ));
+                continue;
+            }
         }
         hosts.extend(lacking);
-        ca.issue(&CertificateSpec { name: role, hosts: &hosts, roles: &[role], valid_for: VALID_FOR }, true)?;
+        ca.issue(
+            &CertificateSpec { name: role, hosts: &hosts, roles: &[role], valid_for: args.valid_for },
+            true,
+        )?;
         written.push(role);
     }
     let keys = written.into_iter().flat_map(|name| [format!("{name}.crt"), format!("{name}.key")]);
     keys.map(|key| Ok((key.clone(), std::fs::read(directory.path().join(key))?))).collect()
+}
+
+fn first_certificate(file: &Path) -> Option<Certificate> {
+    let chain = CertificateChain::from_file(file).ok()?;
+    Certificate::parse(chain.certificates().next()?).ok()
+}
+
+/// Whether it expires soon, or was issued for longer than clients accept.
+fn is_due(certificate: &Certificate, valid_for: Duration, now: SystemTime) -> bool {
+    certificate.not_after < now + valid_for / 2
+        || certificate.not_after > certificate.not_before + valid_for + VALIDITY_SLACK
 }
 
 /// A new token revokes earlier ones of its name. Other lines of `tokens` stay.
@@ -113,7 +198,10 @@ fn missing_tokens(present: &Files) -> Result<Files, Failure> {
         let key = format!("{name}.token");
         if listed.is_none() || !present.contains_key(&key) {
             let (token, line) = token::generate(name, role)?;
-            lines.retain(|line| line.split_whitespace().next() != Some(name));
+            // Servers refuse a token whose line is commented out, even those with an old file.
+            for earlier in lines.iter_mut().filter(|line| line.split_whitespace().next() == Some(name)) {
+                earlier.insert_str(0, "# ");
+            }
             lines.push(line);
             files.insert(key, token.into_bytes());
         }
@@ -126,37 +214,100 @@ fn missing_tokens(present: &Files) -> Result<Files, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use clap::Parser;
+    use evenkeel_admin::testing::serve_http;
     use evenkeel_transport::Tokens;
+    use serde_json::json;
 
     use super::*;
 
-    fn args(gateway_host: &str) -> SecretArgs {
-        let broker_hosts = vec!["*.broker.store.svc".to_owned()];
-        let gateway_hosts = vec![gateway_host.to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
-        SecretArgs { name: "security".to_owned(), broker_hosts, gateway_hosts }
+    const DAY: Duration = Duration::from_secs(86_400);
+    const CERTIFICATES: [&str; 4] = ["broker.crt", "broker.key", "gateway.crt", "gateway.key"];
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: SecretArgs,
+    }
+
+    fn args(flags: &str) -> SecretArgs {
+        let words =
+            "secret security --broker-hosts *.broker.store.svc --gateway-hosts localhost,127.0.0.1,::1";
+        Cli::parse_from(words.split(' ').chain(flags.split_whitespace())).args
+    }
+
+    fn written(present: &Files, flags: &str, after_days: u32) -> Vec<String> {
+        missing(present, &args(flags), SystemTime::now() + DAY * after_days).unwrap().into_keys().collect()
+    }
+
+    fn filled(flags: &str) -> Files {
+        missing(&Files::new(), &args(flags), SystemTime::now()).unwrap()
     }
 
     #[test]
     fn only_what_is_missing_is_written() {
-        let all = missing(&Files::new(), &args("localhost")).unwrap();
-        assert_eq!(all.len(), 10, "{:?}", all.keys());
-        let table: [(&str, &str, &[&str]); 6] = [
-            ("", "localhost", &[]),
-            ("ca.key", "localhost", &[]),
-            ("", "store.example.net", &["gateway.crt", "gateway.key"]),
-            ("broker.key", "localhost", &["broker.crt", "broker.key"]),
-            ("app.token", "localhost", &["app.token", "tokens"]),
-            (
-                "ca.crt",
-                "localhost",
-                &["broker.crt", "broker.key", "ca.crt", "ca.key", "gateway.crt", "gateway.key"],
-            ),
+        let all = filled("");
+        assert_eq!(all.len(), 11, "{:?}", all.keys());
+        let table: [(&str, &str, &[&str]); 7] = [
+            ("", "", &[]),
+            ("ca.key", "", &[]),
+            ("", "--gateway-hosts store.example.net", &["gateway.crt", "gateway.key"]),
+            ("broker.key", "", &["broker.crt", "broker.key"]),
+            ("app.token", "", &["app.token", "tokens"]),
+            ("app.token", "--renew-only", &[]),
+            ("ca.crt", "", &["broker.crt", "broker.key", "ca.crt", "ca.key", "gateway.crt", "gateway.key"]),
         ];
-        for (removed, host, expected) in table {
+        for (removed, flags, expected) in table {
             let mut present = all.clone();
             present.remove(removed);
-            let written: Vec<String> = missing(&present, &args(host)).unwrap().into_keys().collect();
-            assert_eq!(written, expected, "without {removed:?}, for {host}");
+            assert_eq!(written(&present, flags, 0), expected, "without {removed:?}, with {flags:?}");
+        }
+    }
+
+    #[test]
+    fn certificates_are_renewed_at_half_time_and_shortened() {
+        let (short, renew) = (filled("--valid-for 730d"), "--valid-for 730d --renew-only");
+        assert_eq!(written(&short, renew, 364), [""; 0]);
+        assert_eq!(written(&short, renew, 366), CERTIFICATES);
+        assert_eq!(written(&short, renew, 1_000), CERTIFICATES);
+        let mut long = filled("");
+        assert_eq!(written(&long, renew, 0), CERTIFICATES);
+        long.remove("ca.key");
+        assert_eq!(written(&long, renew, 0), [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_cluster_with_data_gets_a_new_ca_only_on_request() {
+        let (state, config) =
+            ("/api/v1/namespaces/store/configmaps/b-state", "/api/v1/namespaces/store/configmaps/b");
+        let set = "/apis/apps/v1/namespaces/store/statefulsets/b";
+        let table = [
+            (set, json!({"status": {"replicas": 3}}), "", true),
+            (set, json!({"status": {"replicas": 3}}), "--renew-only", false),
+            (set, json!({"status": {"readyReplicas": 1}}), "", false),
+            (config, json!({"data": {"join": "b0:1"}}), "", false),
+            (state, json!({"data": {state::JOIN: "b0:1"}}), "", false),
+            (state, json!({"data": {state::JOIN: "b0:1"}}), "--new-ca", true),
+        ];
+        for (path, object, flags, is_created) in table {
+            let case = format!("{object} with {flags:?}");
+            let (sender, replaced) = std::sync::mpsc::channel();
+            let replace = move |Json(secret): Json<Value>| {
+                sender.send(secret.clone()).unwrap();
+                std::future::ready(Json(secret))
+            };
+            let empty =
+                || async { Json(json!({"metadata": {"annotations": {LAST_APPLIED: "{}", "a": "b"}}})) };
+            let routes = Router::new()
+                .route(path, get(move || std::future::ready(Json(object.clone()))))
+                .route("/api/v1/namespaces/store/secrets/security", get(empty).put(replace));
+            let kubernetes = Kubernetes::at(serve_http(routes).await);
+            let result = update(&args(&format!("--stateful-set b {flags}")), &kubernetes).await;
+            let secret = replaced.try_recv().unwrap_or_default();
+            assert_eq!([result.is_ok(), secret["data"]["ca.key"].is_string()], [is_created; 2], "{case}");
+            assert!(!is_created || secret["metadata"]["annotations"] == json!({"a": "b"}), "{case}");
         }
     }
 
