@@ -64,6 +64,17 @@ install_helm() {
     helm version --short
 }
 
+# Helm 3, and the API server on which tests/deployment upgrades the chart.
+install_api_server() {
+    local helm_3
+    install_from_conda_forge kube-apiserver 'kubernetes-server=1.34' 'kubernetes-client=1.34' etcd
+    command -v openssl || install_packages openssl
+    helm_3="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/tools/helm-3")"
+    [ -x "$helm_3/bin/helm" ] || micromamba create --quiet --yes --prefix "$helm_3" --channel conda-forge 'kubernetes-helm=3'
+    export EVENKEEL_HELM_3="$helm_3/bin/helm"
+    "$EVENKEEL_HELM_3" version --short
+}
+
 # The tools with which tests/deployment runs the image and the compose files without an engine.
 install_container_tools() {
     local packages=() compose=(docker compose)

@@ -127,6 +127,7 @@ EVERYTHING = {
 VALUES = pathlib.Path(sys.argv[1], "values.yaml").read_text()
 CASES = {
     "defaults": {},
+    "backups": {"backup": {"enabled": True}},
     "insecure": {
         "security": {"insecure": True},
         "backup": {"enabled": True, "existingClaim": "mine"},

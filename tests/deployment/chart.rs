@@ -10,6 +10,8 @@ use super::tools::{answers, at_root, command, run};
 
 /// Names a Python with `helm-python-sdk` and `kubernetes-validate`.
 const PYTHON: &str = "EVENKEEL_HELM_PYTHON";
+/// Names Helm 3. `helm` is Helm 4.
+const HELM_3: &str = "EVENKEEL_HELM_3";
 /// The oldest version that the chart supports, and the newest.
 const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.34"];
 /// How long a process takes at most to end once it is asked to stop.
@@ -32,6 +34,15 @@ fn rendered(versions: &[&str]) -> Objects {
     cases
 }
 
+#[test]
+#[ignore = "needs root, git, openssl, Helm 3 and 4, and conda-forge's etcd, kubernetes-server and kubernetes-client"]
+fn upgrades_and_rollbacks_keep_the_ca_and_the_cluster() {
+    let helm_3 =
+        std::env::var(HELM_3).unwrap_or_else(|_| panic!("this test needs Helm 3: name it in {HELM_3}"));
+    let script = at_root("tests/deployment/chart_releases.py");
+    run(command("python3", ["-B"]).arg(script).args([env!("CARGO_BIN_EXE_evenkeel"), &helm_3, "helm"]));
+}
+
 fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
     let mut found = objects.iter().filter(|o| o["kind"] == kind && o["metadata"]["name"] == name);
     match (found.next(), found.next()) {
@@ -49,7 +60,7 @@ fn settings(objects: &[Value]) -> &Value {
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_chart_is_valid_for_supported_kubernetes_versions() {
     let cases = rendered(&KUBERNETES_VERSIONS);
-    assert_eq!(cases.len(), 5);
+    assert_eq!(cases.len(), 6);
     assert!(cases["everything"].len() > 10, "{}", cases["everything"].len());
 }
 
@@ -220,7 +231,10 @@ fn values_for_all_pods_reach_each_of_them() {
         components.push(component);
     }
     components.sort_unstable();
-    assert_eq!(components, ["backup", "bind", "broker", "gateway", "restore", "scale", "shrink", "test"]);
+    assert_eq!(
+        components,
+        ["backup", "bind", "broker", "gateway", "restore", "restore", "scale", "shrink", "test"]
+    );
 }
 
 #[test]
@@ -230,9 +244,27 @@ fn roles_are_limited_to_the_releases_objects() {
     let roles: Vec<&Value> = cases["defaults"].iter().filter(|object| object["kind"] == "Role").collect();
     assert_eq!(roles.len(), 4);
     for rule in roles.iter().flat_map(|role| role["rules"].as_array().unwrap()) {
-        assert!(rule["resourceNames"][0].as_str().unwrap().starts_with("test-evenkeel-"), "{rule}");
+        let names = rule["resourceNames"].as_array().unwrap();
+        assert!(
+            !names.is_empty() && names.iter().all(|name| name.as_str().unwrap().contains("test-evenkeel-")),
+            "{rule}"
+        );
     }
     assert!(!cases["defaults"].iter().any(|object| object["kind"] == "ClusterRole"));
+}
+
+/// Co-located prefixes need more than `app.token` may do, but your own Secret need not have more.
+#[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
+fn the_dry_run_has_the_file_and_token_of_the_restore() {
+    let cases = rendered(&[]);
+    for (case, token) in [("backups", "restore_job.token"), ("everything", "app.token")] {
+        let [restore, dry_run] = ["test-evenkeel-restore", "test-evenkeel-dry-run"]
+            .map(|name| container(&find(&cases[case], "CronJob", name)["spec"]["jobTemplate"]));
+        assert!(restore["env"].to_string().contains(&format!("/security/{token}")), "{restore}");
+        assert_eq!((&dry_run["env"], &dry_run["args"][1]), (&restore["env"], &restore["args"][1]));
+        assert_eq!(dry_run["args"][2], "--dry-run");
+    }
 }
 
 /// Every broker leads every partition at some time, and keeps what it exported then.

@@ -1,0 +1,207 @@
+"""Upgrades, rolls back and reinstalls the chart on a real API server. Usage: chart_releases.py BINARY HELM_3 HELM_4
+
+No pod runs, so hooks are left out. Today's binary runs the Jobs of every chart, with their roles.
+"""
+
+import contextlib
+import datetime
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from api_server import ApiServer, Namespace, output, run, wait_for
+
+ROOT = Path(__file__).resolve().parents[2]
+CHART = "deploy/helm/evenkeel"
+RELEASES = {"0.1.0": "fc40081f", "0.3.0": "b9dc7f99", "0.4.0": "698922fa"}
+SECRET = "evenkeel-security"
+STATE = "evenkeel-broker-state"
+BINARY, HELM_3, HELM_4 = sys.argv[1:]
+TOOLS = {"helm-3": HELM_3, "helm-4": HELM_4, "rendered": None}
+
+
+class Release(Namespace):
+    def __init__(self, server, name, tool):
+        super().__init__(server, f"{name}-{tool}".replace(".", "-"), BINARY)
+        self.helm = TOOLS[tool]
+
+    def try_apply(self, chart, *flags):
+        if self.helm:
+            return self.call(
+                self.helm, "upgrade", "evenkeel", chart, "--install", "--no-hooks", "--reuse-values", *flags
+            )
+        rendered = output(self.call(HELM_4, "template", "evenkeel", chart, "--no-hooks", *flags))
+        # As the manuals of 0.3.0 and 0.4.0 say, this prunes every kind.
+        self.kubectl(
+            "apply", "--prune", "--selector=app.kubernetes.io/instance=evenkeel", "--filename=-", input=rendered
+        )
+        return None
+
+    def apply(self, chart, *flags):
+        if done := self.try_apply(chart, *flags):
+            output(done)
+        self.run_jobs()
+
+    def run_jobs(self):
+        for pod in self.new_jobs("secret"):
+            output(self.run_pod(pod))
+
+    def add_claims(self):
+        """As the StatefulSet's controller would."""
+        [template] = self.get("statefulset", "evenkeel-broker")["spec"]["volumeClaimTemplates"]
+        names = [{**template["metadata"], "name": f"data-evenkeel-broker-{node}"} for node in range(3)]
+        self.create(*({**template, "metadata": metadata} for metadata in names))
+
+    def assert_runs(self, version):
+        """Brokers and gateways have that image, and every file that they need."""
+        for each in self.get("statefulsets,deployments")["items"]:
+            pod = each["spec"]["template"]["spec"]
+            assert pod["containers"][0]["image"] == f"evenkeel:{version}", pod["containers"][0]["image"]
+            sources = [source for volume in pod["volumes"] for source in volume.get("projected", {}).get("sources", [])]
+            for source in (source["secret"] for source in sources if not source["secret"].get("optional")):
+                assert {item["key"] for item in source["items"]} <= set(self.secret(source["name"])), source
+
+    def identity(self):
+        """What clients depend on."""
+        files = self.secret(SECRET)
+        return [files.get(key) for key in ("ca.crt", "ca.key", "app.token", "operator.token", "prometheus.token")]
+
+    def days_valid(self, key):
+        dates = output(run("openssl", "x509", "-noout", "-dates", input=self.secret(SECRET)[key]))
+        start, end = (
+            datetime.datetime.strptime(f"{at} +0000", "%b %d %H:%M:%S %Y %z") for at in re.findall("=(.*) GMT", dates)
+        )
+        return (end - start).days
+
+
+def upgrade_and_roll_back(server, version, tool):
+    release, old, flags = Release(server, "from-" + version, tool), server.folder / version / CHART, []
+    if version == "0.1.0":
+        flags = ["--set", f"security.existingSecret={SECRET}"]
+        keys = ["ca.crt", "broker.crt", "broker.key", "gateway.crt", "gateway.key", "tokens", "operator.token"]
+        release.kubectl("create", "secret", "generic", SECRET, *(f"--from-literal={key}=own" for key in keys))
+    release.apply(old, *flags)
+    release.add_claims()
+    identity = release.identity()
+    assert identity[0], "there is no CA"
+
+    release.apply(ROOT / CHART, *flags)
+    release.assert_runs(CURRENT)
+    assert release.identity() == identity, "the upgrade has changed the CA or a token"
+    if version != "0.1.0":
+        assert max(release.days_valid("broker.crt"), release.days_valid("gateway.crt")) <= 825
+
+    if release.helm:
+        output(release.call(release.helm, "rollback", "evenkeel", "1", "--no-hooks"))
+        release.run_jobs()
+    else:
+        release.apply(old, *flags)
+    release.assert_runs(version)
+    assert release.identity() == identity, "the rollback has changed the CA or a token"
+
+    if (version, tool) == ("0.3.0", "helm-3"):
+        # Only here is the Secret in Helm's manifest.
+        refused = release.try_apply(ROOT / CHART, "--force")
+        assert refused.returncode and "security.renderSecret=false" in refused.stderr, refused
+        release.apply(ROOT / CHART, "--force", "--set", "security.renderSecret=false")
+        assert release.identity() == identity, "--force has changed the CA or a token"
+
+
+def lose_the_secret(server, tool, gateway):
+    """The cluster outlives its release and its Secret. Then it is given up."""
+    release = Release(server, "lost", tool)
+
+    def uninstall():
+        if release.helm:
+            output(release.call(release.helm, "uninstall", "evenkeel", "--no-hooks"))
+        else:
+            release.kubectl("delete", "statefulsets,configmaps,jobs", "--selector=app.kubernetes.io/instance=evenkeel")
+
+    def owners():
+        return [each["kind"] for each in release.get("configmap", STATE).get("metadata", {}).get("ownerReferences", [])]
+
+    release.apply(ROOT / CHART)
+    release.add_claims()
+    status = {"observedGeneration": 1, "replicas": 3, "updatedReplicas": 3, "readyReplicas": 3}
+    release.kubectl(
+        "patch", "statefulset/evenkeel-broker", "--subresource=status", "--patch", json.dumps({"status": status})
+    )
+    [scale] = release.new_jobs("scale")
+    output(release.run_pod(scale, *gateway))
+    identity, certificate = release.identity(), release.secret(SECRET)["gateway.crt"]
+    renew = release.get("cronjob", "evenkeel-renew")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    assert "wrote nothing" in release.run_pod(renew).stderr
+    # Less than half of that is left.
+    output(release.run_pod(renew, "--valid-for=1500d"))
+    assert release.identity() == identity and release.secret(SECRET)["gateway.crt"] != certificate
+
+    release.kubectl("delete", "secret", SECRET)
+    assert "has no ca.crt" in release.run_pod(renew).stderr
+    uninstall()
+    wait_for("the release to give up the state", lambda: "ConfigMap" not in owners())
+    assert release.get("configmap", STATE)["data"]["EVENKEEL_CLUSTER_JOIN"], "empty brokers would bootstrap"
+    refused = release.try_apply(ROOT / CHART) or release.run_pod(*release.new_jobs("secret"))
+    assert refused.returncode and "security.newCaInRevision" in refused.stderr, refused
+    assert not release.secret(SECRET)
+    release.apply(ROOT / CHART, "--set", "security.newCaInRevision=1")
+    assert release.identity()[0] not in (None, identity[0])
+
+    uninstall()
+    release.kubectl("delete", "persistentvolumeclaims", "--selector=app.kubernetes.io/instance=evenkeel")
+    wait_for("the state to go with the claims", lambda: not owners())
+
+
+def dev_cluster(folder, stack):
+    """Starts three brokers for the scale Job, and returns the flags that name them."""
+    command = [BINARY, "dev", "--ports=auto", "--partitions=1", "--output=json", f"--data-dir={folder}/dev"]
+    process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={"HOME": folder}))
+    stack.callback(process.terminate)
+    text = ""
+    for line in process.stdout:
+        text += line
+        with contextlib.suppress(json.JSONDecodeError):
+            gateway = json.loads(text)["gateway"]
+            return ["--gateway", gateway["grpc"], "--api", gateway["api"]]
+    raise AssertionError(f"dev has ended: {text}")
+
+
+def main():
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        for version, commit in RELEASES.items():
+            archive = folder / f"{version}.tar"
+            output(
+                run(
+                    "git",
+                    "-C",
+                    ROOT,
+                    "archive",
+                    f"--prefix={version}/",
+                    f"--output={archive}",
+                    commit,
+                    CHART,
+                    "dashboards",
+                )
+            )
+            output(run("tar", "--extract", f"--file={archive}", cwd=folder))
+        server, gateway = ApiServer(folder, stack), dev_cluster(folder, stack)
+        with ThreadPoolExecutor(3) as pool:
+            runs = {
+                f"{version}, {tool}": pool.submit(upgrade_and_roll_back, server, version, tool)
+                for version in RELEASES
+                for tool in TOOLS
+            }
+            runs |= {
+                f"lost Secret, {tool}": pool.submit(lose_the_secret, server, tool, gateway)
+                for tool in ("helm-4", "rendered")
+            }
+        failures = [f"{name}: {done.exception()!r}" for name, done in runs.items() if done.exception()]
+        sys.exit("\n".join(failures) or None)
+
+
+CURRENT = re.search(r'appVersion: "(.*)"', (ROOT / CHART / "Chart.yaml").read_text())[1]
+main()
