@@ -41,6 +41,13 @@ pub fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
     code.map(|block| block.trim().to_owned()).collect()
 }
 
+/// The steps that recover from a backup, once a cluster has been started over by hand.
+pub fn recovery_steps() -> [String; 5] {
+    let steps = blocks("disaster-recovery.md", "Recover from a backup", "sh");
+    let [check, _deploy, restore, compare, back_up, wait] = steps.try_into().expect("other steps");
+    [check, wait, restore, compare, back_up]
+}
+
 /// A shell in a directory, which stands for `/` in `/backup`.
 pub struct Terminal<'a> {
     directory: &'a Path,
@@ -146,8 +153,7 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     wait_for_metric(&old, 0, LAST_RECORDS, |records| records == 301.0).await;
     wait_for_metric(&old, 0, LAST_SUCCESS, |at| at > 0.0).await;
 
-    let steps = blocks("disaster-recovery.md", "Recover from a backup", "sh");
-    let [check, wait, restore, compare, back_up] = &steps[..] else { panic!("other steps: {steps:?}") };
+    let [check, wait, restore, compare, back_up] = &recovery_steps();
     // Kills every process, and deletes every disk.
     drop(old);
     let checked = terminal.succeeds(check).await;
@@ -173,6 +179,58 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     assert!(write_fenced(&new.client()).await > old_token, "tokens rise across a restore");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_checks_all_its_rights_first() {
+    let (folder, secured) = (tempfile::tempdir().unwrap(), Secured::new().await);
+    for (name, roles) in [
+        ("operator", "operate"),
+        ("half", "write --prefix a --prefix z"),
+        ("all", "write --prefix a --prefix m --prefix z"),
+    ] {
+        secured.add_token(name, roles).await;
+    }
+    let spec = || Spec::new(1, 2).secured(&secured);
+    let (old, new) = tokio::join!(Cluster::start(spec()), Cluster::start(spec()));
+    tokio::join!(old.wait_for_version("0.4"), new.wait_for_version("0.4"));
+    let on_old = |token| Terminal::new(folder.path(), &old, token);
+    let on_new = |token| Terminal::new(folder.path(), &new, token);
+    on_old(ADMIN).succeeds("for key in a m z; do evenkeel put $key 1; done; evenkeel backup plain").await;
+    on_old(ADMIN)
+        .succeeds("evenkeel colocate add orders/ && evenkeel put orders/1/total 4 && evenkeel backup rules")
+        .await;
+
+    let needs_both = "needs the roles write and operate";
+    for (token, file, expected) in [
+        (WRITER, "rules", needs_both),
+        ("operator", "rules", "needs the role write"),
+        (READER, "plain", "needs the role write"),
+        ("half", "plain", "needs the role write for every key"),
+    ] {
+        for flags in ["--overwrite", "--overwrite --dry-run"] {
+            let refused = on_new(token).fails(&format!("evenkeel restore {file} {flags}")).await;
+            assert!(refused.contains(expected), "{token}, {file} {flags}: {refused}");
+        }
+    }
+    // The old cluster has the rule, which its successor will lack.
+    on_old(WRITER).succeeds("evenkeel restore rules --dry-run --overwrite").await;
+    let ahead = "evenkeel restore rules --dry-run --as-if-empty";
+    assert!(on_old(WRITER).fails(ahead).await.contains(needs_both));
+    on_old(ADMIN).succeeds(ahead).await;
+    on_new("all").succeeds("evenkeel restore plain --dry-run --overwrite").await;
+    let planned = on_new(ADMIN).succeeds("evenkeel restore rules --dry-run").await;
+    assert!(planned.contains("would restore 4 records and declare 1 "), "{planned}");
+    let client = new.client();
+    assert!(records(&client).await.is_empty() && client.keyspace().await.unwrap().colocations.is_empty());
+
+    client.put("orders/2", "", None).await.unwrap();
+    let refused = on_new(ADMIN).fails("evenkeel restore rules --dry-run --overwrite").await;
+    assert!(refused.contains(r#"has the record "orders/2" without that rule"#), "{refused}");
+    client.delete("orders/2", None).await.unwrap();
+    on_new("all").succeeds("evenkeel restore plain --overwrite").await;
+    on_new(ADMIN).succeeds("evenkeel restore rules --overwrite").await;
+    assert!(records(&client).await == records(&old.client()).await);
+}
+
 on_every_shape!(pipelines_fail_with_their_backup_and_keep_the_previous_one);
 async fn pipelines_fail_with_their_backup_and_keep_the_previous_one(Shaped { mut cluster, .. }: Shaped) {
     let folder = tempfile::tempdir().unwrap();
@@ -180,7 +238,7 @@ async fn pipelines_fail_with_their_backup_and_keep_the_previous_one(Shaped { mut
     let (client, terminal) = (cluster.client(), Terminal::new(folder.path(), &cluster, READER));
     let script = |carry: &str, block: &str| {
         // This cluster has no tokens.
-        let block = block.replace("--token-file /etc/evenkeel/security/app.token", "");
+        let block = block.replace("--token-file /etc/evenkeel/security/restore_job.token", "");
         format!("{STAND_INS}\n{carry}\n{block}")
     };
     let pipelines = blocks("backup.md", "Pipes", "sh");

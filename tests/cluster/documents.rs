@@ -416,7 +416,7 @@ async fn http_api_output_matches() {
 }
 
 /// Commands in runbooks that are meant for the operator's machines, by their beginning.
-const HOST_COMMANDS: [&str; 10] = [
+const HOST_COMMANDS: [&str; 13] = [
     "systemctl ",
     "journalctl ",
     "iostat ",
@@ -429,7 +429,11 @@ const HOST_COMMANDS: [&str; 10] = [
     "evenkeel context ",
     // tests/cluster/security.rs has certificates to inspect.
     "evenkeel tls inspect /etc/",
-    "evenkeel tls inspect broker-",
+    "evenkeel tls inspect a.example.net",
+    "evenkeel tls inspect c.example.net",
+    // These need the folder of an installed cluster.
+    "evenkeel tls renew prod",
+    "evenkeel deploy prod",
 ];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -453,6 +457,20 @@ async fn runbook_commands_succeed() {
         }
     }
     assert!(run > 15, "only {run} commands were run");
+}
+
+/// An installed broker has its gateway inside, whose sections have other names there.
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_in_the_operations_pages_fit_a_broker() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for page in ["rebalancing.md", "exporters-and-traces.md"] {
+        let text = page_text(format!("docs/operations/{page}"));
+        let block = parts(&text).find_map(|(is_code, part)| part.strip_prefix("toml\n").filter(|_| is_code));
+        std::fs::write(&file, block.unwrap()).unwrap();
+        let command = format!("evenkeel config print broker --config {}", file.path().display());
+        let output = shell(&command).output().await.unwrap();
+        assert!(output.status.success(), "{page}: {output:?}");
+    }
 }
 
 /// The CLI refuses to send a token to another machine without TLS.

@@ -4,7 +4,7 @@ use evenkeel_harness::{READER, evenkeel, holders, reserve_ports, until_printed, 
 use serde_json::json;
 
 use super::advice::follow_health;
-use super::backup_pages::{Terminal, blocks};
+use super::backup_pages::{Terminal, blocks, recovery_steps};
 use super::identity::copy_over;
 use super::shapes::{
     Shape, Shaped, addresses, bootstrap_anew, on_every_shape, restart_gateway, until_succeeds,
@@ -136,7 +136,7 @@ async fn recover_from_a_backup(mut shaped: Shaped) {
     }
     cluster.gateways[0].set("cluster.brokers", all);
     restart_gateway(cluster);
-    for step in blocks(PAGE, "Recover from a backup", "sh") {
+    for step in recovery_steps() {
         terminal.succeeds(&step).await;
     }
     shaped.until_recovered().await;

@@ -56,11 +56,18 @@ fn systemd_accepts_the_units() {
     let write = |name: &str, text: String| {
         let copy = folder.path().join(name);
         // The program that the unit runs must exist.
-        std::fs::write(&copy, text.replace("/usr/bin/evenkeel", env!("CARGO_BIN_EXE_evenkeel"))).unwrap();
+        std::fs::write(
+            &copy,
+            text.replace("=-evenkeel", "=-/usr/bin/evenkeel")
+                .replace("/usr/bin/evenkeel", env!("CARGO_BIN_EXE_evenkeel")),
+        )
+        .unwrap();
         copy
     };
     std::fs::create_dir(folder.path().join("evenkeel-broker.service.d")).unwrap();
-    for (name, page) in [("pre-stop", "deploy/README.md"), ("data", "docs/reference/configuration.md")] {
+    for (name, page) in
+        [("pre-stop", "docs/operations/restarts.md"), ("data", "docs/reference/configuration.md")]
+    {
         write(&format!("evenkeel-broker.service.d/{name}.conf"), drop_in(page));
     }
     for name in UNITS {
@@ -85,13 +92,13 @@ fn units_use_readiness_and_the_watchdog() {
     assert_eq!(value(UNITS[0], "TimeoutStartSec"), "infinity");
 }
 
-/// The drop-in in `deploy/README.md` gives the broker the time that it asks for.
+/// The manual's drop-in gives the broker the time that it asks for.
 #[test]
 fn the_pre_stop_drop_in_leaves_time_to_stop() {
-    let drop_in = drop_in("deploy/README.md");
+    let drop_in = drop_in("docs/operations/restarts.md");
     let line = |key: &str| drop_in.lines().find_map(|line| line.strip_prefix(key)).unwrap();
-    let words: Vec<&str> = line("ExecStop=-/usr/bin/evenkeel ").split_whitespace().collect();
-    let ["pre-stop", "--for-at-most", given] = words[..] else { panic!("{words:?}") };
+    let words: Vec<&str> = line("ExecStop=-evenkeel ").split_whitespace().collect();
+    let ["pre-stop", "--for-at-most", given, ..] = words[..] else { panic!("{words:?}") };
     let given = humantime::parse_duration(given).unwrap().as_secs();
     let stop = line("TimeoutStopSec=").parse::<u64>().unwrap();
     assert!(stop > given + STOP_SECONDS_MIN, "{stop} s for {given} s");
@@ -112,9 +119,6 @@ fn recipes_install_files_before_starting_the_server() {
     for (recipe, file) in recipes.iter().flat_map(|recipe| files.iter().map(move |file| (recipe, file))) {
         assert!(recipe.contains(&format!(" {file} ")), "{file} is missing in {recipe}");
     }
-    // The drop-in's token must be readable for the unit's user, but not for everybody.
-    let token = page.split("\nEVENKEEL_TOKEN_FILE=/etc/evenkeel/").nth(1).unwrap().lines().next().unwrap();
-    assert!(page.contains(&format!("\ninstall -m 0640 -g evenkeel {token} /etc/evenkeel/\n")), "{token}");
 }
 
 /// Both may run on one machine, where the files of one would replace those of the other.

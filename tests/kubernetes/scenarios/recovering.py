@@ -52,7 +52,7 @@ def lost_volume(release):
         eventually(lambda: release.evenkeel("probe restart 1"))
         release.terminal.follow("probe restart 1", "--recovered")
     assert release.volumes()[claim] not in (lost, None)
-    eventually(lambda: equal(folder_of(lost).exists(), False))
+    assert_kept(release, lost)
     release.assert_brokers(3)
     release.assert_no_crashes()
     release.assert_intact()
@@ -102,6 +102,12 @@ def folder_of(volume):
     return Path(os.environ["EVENKEEL_NODE"], "volumes", volume)
 
 
+def assert_kept(release, volume):
+    """The volume has lost its claim, and still has its data."""
+    eventually(lambda: equal(release.terminal.json(f"kubectl get pv {volume}")["status"]["phase"], "Released"))
+    assert (folder_of(volume) / "broker/identity.json").exists()
+
+
 def last_backup(release):
     metrics = release.gateway("prometheus", port=9600).call("GET", "/metrics")
     found = re.search(r"^evenkeel_backup_last_success_timestamp_seconds\S* (\S+)$", metrics, re.MULTILINE)
@@ -109,9 +115,10 @@ def last_backup(release):
 
 
 def backup(release):
-    """Backs up one broker by CronJob, deletes it with its volume, and restores into three."""
+    """Backs up one broker by CronJob, gives it up, and restores into three."""
     terminal = release.terminal
     release.install("--set broker.replicas=1,broker.replicationFactor=1,broker.partitions=2")
+    release.evenkeel("colocate add orders/")
     release.write_records()
     terminal.follow("--set backup.enabled=true")
     terminal.follow("create job backup-now", "wait job/backup-now")
@@ -127,7 +134,11 @@ def backup(release):
 
     records = release.gateway().records()
     lost = release.gateway().get("/cluster/v2/brokers")["clusterUuid"]
+    volume = release.volumes()["data-evenkeel-broker-0"]
+    terminal.follow("create job dry-run", "wait job/dry-run")
     terminal.follow("helm uninstall", "wait job/restore")
+    assert_kept(release, volume)
+    assert "orders/" in release.evenkeel("colocate list")
     assert release.gateway().get("/cluster/v2/brokers")["clusterUuid"] != lost
     release.assert_brokers(3)
     equal(release.gateway().records(), records)
