@@ -8,7 +8,7 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement
 use utoipa::openapi::tag::TagBuilder;
 use utoipa::openapi::{
     Components, HttpMethod, InfoBuilder, LicenseBuilder, OpenApi, OpenApiBuilder, PathItem, Paths, Ref,
-    Response, ResponseBuilder, Server, ServerBuilder, path,
+    Response, ResponseBuilder, Server, ServerBuilder, ServerVariableBuilder, path,
 };
 
 use super::errors::{FORBIDDEN, UNAUTHENTICATED};
@@ -105,13 +105,23 @@ fn security_schemes() -> Components {
     components
 }
 
+/// No URL names a host: a client would send its token and its writes there, whoever has served the document.
 fn server(port: &Port) -> Server {
-    let (number, description) = match port {
-        Port::Api => (8080, "API port of the gateway"),
-        Port::GatewayMonitoring => (9600, "monitoring port of the gateway"),
-        Port::BrokerMonitoring => (9610, "monitoring port of a broker"),
+    let (variable, description) = match port {
+        Port::Api => {
+            return ServerBuilder::new().url("/").description(Some("API port of the gateway")).build();
+        }
+        Port::GatewayMonitoring => ("gatewayMonitoring", "monitoring port of the gateway"),
+        Port::BrokerMonitoring => ("brokerMonitoring", "monitoring port of a broker"),
     };
-    ServerBuilder::new().url(format!("http://localhost:{number}")).description(Some(description)).build()
+    let url = ServerVariableBuilder::new()
+        .default_value("/")
+        .description(Some("Set it to the URL of that port, such as https://HOST:9600"));
+    ServerBuilder::new()
+        .url(format!("{{{variable}}}"))
+        .description(Some(description))
+        .parameter(variable, url)
+        .build()
 }
 
 fn extension(name: &str, value: &str) -> Extensions {

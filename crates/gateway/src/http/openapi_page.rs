@@ -52,11 +52,10 @@ fn show(page: &mut String, document: &Value, method: &str, path: &str, item: &Va
     if operation["description"].is_string() {
         let _ = write!(page, "<p>{}</p>", text(&operation["description"]));
     }
-    let servers: Vec<String> = elements(&item["servers"])
-        .map(|server| format!("<code>{}</code> {}", text(&server["url"]), text(&server["description"])))
-        .collect();
+    let servers: Vec<String> =
+        elements(&item["servers"]).map(|server| text(&server["description"])).collect();
     if !servers.is_empty() {
-        let _ = write!(page, "<p>At {}</p>", servers.join(", "));
+        let _ = write!(page, "<p>On the {}</p>", servers.join(" and the "));
     }
     let parameters: Vec<&Value> = elements(&item["parameters"])
         .chain(elements(&operation["parameters"]))

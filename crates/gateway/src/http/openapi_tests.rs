@@ -66,9 +66,24 @@ fn the_document_states_everything_that_release_0_1_0_did() {
     let (released, generated) = (facts(RELEASED), facts(&DOCUMENT));
     assert!(released.len() > 5_000, "only {} facts were found", released.len());
     // The default of `maxConcurrent` depends on the number of partitions, so only its description gives it.
-    let may_change = |fact: &str| fact.starts_with(" info version") || fact.contains("maxConcurrent default");
+    let may_change = |fact: &str| {
+        fact.starts_with(" info version")
+            || fact.contains("maxConcurrent default")
+            || fact.contains("servers url = ")
+    };
     let lost: Vec<_> = released.difference(&generated).filter(|fact| !may_change(fact)).collect();
     assert!(lost.is_empty(), "{lost:#?}");
+}
+
+#[test]
+fn no_server_is_at_another_address() {
+    let facts = facts(&DOCUMENT);
+    let addresses: BTreeSet<&str> = facts
+        .iter()
+        .filter(|fact| fact.contains(" servers "))
+        .filter_map(|fact| Some(fact.split_once(" = ")?.1))
+        .collect();
+    assert_eq!(Vec::from_iter(addresses), ["\"/\"", "\"{brokerMonitoring}\"", "\"{gatewayMonitoring}\""]);
 }
 
 #[test]
