@@ -93,6 +93,19 @@ async fn from_three_to_six_brokers_and_back_no_client_notices() {
         assert_eq!(state_of(&map, node as u64).unwrap().0, MapBrokerState::Left);
         cluster.kill(node);
     }
+    let of_brokers = cluster.ports.brokers[..3].iter().map(|(_, port)| format!("http://127.0.0.1:{port}"));
+    for base in of_brokers.chain([cluster.monitoring("")]) {
+        wait_until("the series of the removed brokers to end", async || {
+            let metrics = http(Method::GET, &format!("{base}/actuator/prometheus")).await?.text();
+            let names_one = |line: &&str| {
+                let mut labels = ["broker", "follower", "peer", "to"].iter();
+                labels.any(|label| (3..6).any(|node| line.contains(&format!("{label}=\"{node}\""))))
+            };
+            assert!(metrics.contains("partition=\"1\""), "{metrics}");
+            metrics.lines().find(names_one).map_or(Ok(()), |line| Err(line.to_owned()))
+        })
+        .await;
+    }
     load.progress(100).await;
     let ledger = load.stop().await;
     ledger.assert_no_failures();

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use evenkeel_cluster::map::MemberState;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Health, Role};
 
@@ -12,6 +13,8 @@ use crate::metric_definitions::{self as metric, ReplicaGauges};
 use crate::replica::Replica;
 
 const LAG_GAUGES: [&str; 2] = [metric::NON_REPLICATED_ENTRIES, metric::NON_REPLICATED_BYTES];
+/// The labels whose value is another broker.
+const BROKER_LABELS: [&str; 3] = ["peer", "follower", "to"];
 
 impl StatusHub {
     /// Updates the gauges. Called for each scrape.
@@ -55,35 +58,43 @@ impl StatusHub {
         }
     }
 
-    /// Removes the series of replicas that this broker no longer has, and the lag of followers that have left
-    /// their groups. The recorder itself keeps every series for good.
+    /// Removes the series of replicas that this broker no longer has, the lag of followers that have left
+    /// their groups, and everything about brokers that have left the cluster. The recorder itself keeps every series for good.
     pub fn without_removed(&self, metrics: String) -> String {
         // Nothing moves before the second version.
-        if self.map().head.version < 2 {
+        let map = self.map();
+        if map.head.version < 2 {
             return metrics;
         }
         let followers = |replica: Arc<Replica>| (replica.partition().0, replica.others().collect());
-        let is_peer =
-            |line: &&str| label(line, "peer=\"").is_none_or(|node| self.0.peers.get(NodeId(node)).is_some());
-        let metrics: String = metrics.split_inclusive('\n').filter(is_peer).collect();
-        retain_series(&metrics, &self.0.registry.iter().map(followers).collect())
+        let is_present =
+            |node| map.brokers.get(&node).is_some_and(|broker| broker.state != MemberState::Left);
+        retain_series(&metrics, &self.0.registry.iter().map(followers).collect(), is_present)
     }
 }
 
 /// `followers` has the other brokers of each replica that exists.
-fn retain_series(metrics: &str, followers: &HashMap<u32, Vec<NodeId>>) -> String {
+fn retain_series(
+    metrics: &str,
+    followers: &HashMap<u32, Vec<NodeId>>,
+    is_present: impl Fn(NodeId) -> bool,
+) -> String {
     let is_lag = |line: &str| LAG_GAUGES.iter().any(|name| line.starts_with(name));
     let exists = |line: &&str| {
-        let Some(partition) = label(line, "partition=\"") else { return true };
+        if !BROKER_LABELS.iter().filter_map(|name| label(line, name)).map(NodeId).all(&is_present) {
+            return false;
+        }
+        let Some(partition) = label(line, "partition") else { return true };
         followers.get(&partition).is_some_and(|followers| {
-            !is_lag(line) || label(line, "follower=\"").is_some_and(|node| followers.contains(&NodeId(node)))
+            !is_lag(line) || label(line, "follower").is_some_and(|node| followers.contains(&NodeId(node)))
         })
     };
     metrics.split_inclusive('\n').filter(exists).collect()
 }
 
-fn label<T: FromStr>(line: &str, opening: &str) -> Option<T> {
-    line.split_once(opening)?.1.split_once('"')?.0.parse().ok()
+fn label<T: FromStr>(line: &str, name: &str) -> Option<T> {
+    let mut pairs = line.split(['{', ',', '}']).skip(1);
+    pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\""))?.strip_suffix('"')?.parse().ok()
 }
 
 #[cfg(test)]
@@ -95,6 +106,10 @@ mod tests {
         let kept = "# TYPE atomix_role gauge\nevenkeel_cluster_version 3\natomix_role{partition=\"1\"} 3\n\
                     atomix_non_replicated_entries{partition=\"1\",follower=\"4\"} 0\n";
         let gone = "atomix_role{partition=\"12\"} 3\natomix_non_replicated_entries{partition=\"1\",follower=\"2\"} 9\n";
-        assert_eq!(retain_series(&format!("{kept}{gone}"), &[(1, vec![NodeId(4)])].into()), kept);
+        let left = "atomix_append_entries_latency_bucket{partition=\"1\",follower=\"3\",le=\"1\"} 9\n\
+                    atomix_raft_messages_send_total{partition=\"1\",to=\"3\",type=\"VoteRequest\"} 1\n\
+                    evenkeel_follower_log_reversions_total{follower=\"3\"} 1\n";
+        let followers = [(1, vec![NodeId(4)])].into();
+        assert_eq!(retain_series(&format!("{kept}{gone}{left}"), &followers, |node| node != NodeId(3)), kept);
     }
 }
