@@ -52,8 +52,10 @@ fn frame(
         _ => status_table(topology),
     };
     let label = cluster_label(health.cluster_name.as_deref(), connection);
+    // A token with prefixes cannot read the name, and the label then says where the cluster is.
+    let joint = if health.cluster_name.is_some() { ", name" } else { "," };
     let identity = findings::identity(topology)
-        .map(|line| format!("{line}{}\n", label.replacen("cluster", ", name", 1)))
+        .map(|line| format!("{line}{}\n", label.replacen("cluster", joint, 1)))
         .unwrap_or_default();
     // The table shows each replica's lag.
     let others =

@@ -27,14 +27,7 @@ impl PartialFile {
         remove_abandoned(directory, &prefix);
         let mut builder = tempfile::Builder::new();
         let file = builder.prefix(&prefix).rand_bytes(RANDOM_CHARS).suffix(SUFFIX).tempfile_in(directory);
-        let file = file.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => io::Error::other(format!(
-                "there is no directory {}; create it, then run `evenkeel backup` again",
-                directory.display()
-            )),
-            _ => error,
-        })?;
-        Ok(Self { file, directory: directory.to_owned() })
+        Ok(Self { file: file?, directory: directory.to_owned() })
     }
 
     pub fn as_file(&self) -> &File {

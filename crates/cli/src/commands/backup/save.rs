@@ -9,6 +9,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::Client;
+use evenkeel_input::shell_word;
 use indicatif::ProgressBar;
 use tokio::sync::oneshot;
 
@@ -48,7 +49,8 @@ impl Save {
         });
         let directory =
             path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let partial = PartialFile::create(directory, &stem.to_string_lossy()).map_err(unwritable(&name))?;
+        let partial = PartialFile::create(directory, &stem.to_string_lossy())
+            .map_err(not_created(directory, "", file))?;
         let summary = unless_stopped(&name, self.write(partial.as_file(), &name, compression)).await?;
         partial.persist(&path).map_err(unwritable(&name))?;
         Ok(summary)
@@ -57,7 +59,8 @@ impl Save {
     /// Adds a file to the directory. It is read back first, because older backups are deleted for it.
     pub async fn to_directory(&self, path: &Path) -> Result<(Name, Summary), Failure> {
         let (shown, compression) = (shown(path), self.compression.unwrap_or(Compression::Zstd));
-        let partial = PartialFile::create(path, directory::STEM).map_err(unwritable(&shown))?;
+        let partial =
+            PartialFile::create(path, directory::STEM).map_err(not_created(path, "--directory ", path))?;
         let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         if directory::list(path).map_err(unwritable(&shown))?.iter().any(|name| name.began_at(&now)) {
             // Names differ by the second.
@@ -115,6 +118,21 @@ async fn unless_stopped(
     tokio::select! {
         done = work => done,
         signal = stop => Err(Failure::new(1, format!("{name}: not written: ended by {signal}"))),
+    }
+}
+
+/// `flag` and `destination` are as on the command line.
+fn not_created(directory: &Path, flag: &str, destination: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| match error.kind() {
+        io::ErrorKind::NotFound => Failure::new(
+            1,
+            format!(
+                "there is no directory {}; create it, then run `evenkeel backup {flag}{}` again",
+                shown(directory),
+                shell_word(destination.as_os_str().as_encoded_bytes())
+            ),
+        ),
+        _ => unwritable(&shown(destination))(error),
     }
 }
 

@@ -39,16 +39,24 @@ pub async fn delete_prefix(
         }
     }
     let (stopped, mut deleted) = (stopped_early()?, 0);
-    let ended = tokio::select! {
-        ended = delete_pages(client, fence, pages(), &mut deleted) => ended,
-        failure = stopped => Err(failure),
+    let (failure, may_resume) = tokio::select! {
+        ended = delete_pages(client, fence, pages(), &mut deleted) => match ended {
+            Ok(()) => return Ok(deleted),
+            Err(failure) => {
+                let may_resume = failure.is_transient();
+                (failure, may_resume)
+            }
+        },
+        failure = stopped => (failure, true),
     };
-    ended.map(|()| deleted).map_err(|Failure { code, message }| {
-        Failure::new(
-            code,
-            format!("{message}; deleted at least {}; run it again for the rest", counted(deleted)),
-        )
-    })
+    let progress = format!("; deleted at least {}", counted(deleted));
+    let advice = match (may_resume, deleted) {
+        (true, _) => format!("{progress}; run it again for the rest"),
+        // Another run would be refused too.
+        (false, 0) => String::new(),
+        (false, _) => progress,
+    };
+    Err(Failure::new(failure.code, failure.message + &advice))
 }
 
 /// `1 record`, `2 records`.
