@@ -3,13 +3,14 @@ use std::path::PathBuf;
 
 use prost::Message;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/v1/pools.proto",
     "evenkeel/v2/pools.proto",
     "evenkeel/v2/records.proto",
     "evenkeel/internal/v1/command.proto",
+    "evenkeel/internal/v1/credentials.proto",
     "evenkeel/internal/v1/raft.proto",
     "evenkeel/internal/v1/broker.proto",
     "evenkeel/internal/v1/integrity.proto",

@@ -15,6 +15,7 @@ mod compatibility;
 mod config_mismatch;
 mod connections;
 mod connectivity;
+mod credentials;
 mod cursors;
 mod damaged_files;
 mod divergence;

@@ -2,13 +2,13 @@
 
 use evenkeel_client::v1::Consistency;
 use evenkeel_client::{Client, Expect, ListQuery, Operation, Options, WatchQuery};
-use evenkeel_harness::{Cluster, Secured, Spec, WAIT_TIMEOUT};
+use evenkeel_harness::{Cluster, Secured, Spec, WAIT_TIMEOUT, shell};
 use http::Method;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_reaches_only_its_prefixes_on_every_path() {
     let secured = Secured::new().await;
-    secured.add_token("shop", "write --prefix shop. --read-prefix config.").await;
+    secured.add_token("shop", "write --prefix shop. --prefix orders/ --read-prefix config.").await;
     let cluster = Cluster::start(Spec::new(1, 1).secured(&secured)).await;
     let mut options = Options::new([format!("127.0.0.1:{}", cluster.ports.gateways[0][0])]);
     (options.tls, options.token) = (Some(secured.tls(None)), Some(secured.token("shop")));
@@ -68,6 +68,29 @@ async fn a_token_reaches_only_its_prefixes_on_every_path() {
         "FORBIDDEN",
         "a backup begins with it"
     );
+
+    let (gateway, token) =
+        (format!("127.0.0.1:{}", cluster.ports.gateways[0][0]), secured.path("shop.token"));
+    let by_shop = async |line: &str| {
+        let mut command = shell(&format!("evenkeel {line} 2>&1"));
+        command.env("EVENKEEL_GATEWAY", &gateway).env("EVENKEEL_API", cluster.api(""));
+        command.env("EVENKEEL_CA", secured.path("ca.crt")).env("EVENKEEL_TOKEN_FILE", &token);
+        let output = command.output().await.unwrap();
+        (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+    };
+    cluster.client().put("config.a", "1", None).await.unwrap();
+    for (line, code, said, unsaid) in [
+        ("lock orders:nightly -- evenkeel put orders/1 fenced", 0, "", "error"),
+        ("pools show orders:nightly", 0, "orders:nightly", "error"),
+        ("lock orders/nightly -- true", 2, ": in place of /", "limited"),
+        ("lock nightly -- true", 4, ": stands for /", "again"),
+        ("put orders:1 v", 4, "limited", "pool"),
+        ("status", 0, ", at 127.0.0.1", "name at"),
+        ("delete --prefix config. --yes", 4, "limited", "again"),
+    ] {
+        let (ended, text) = by_shop(line).await;
+        assert!(ended == code && text.contains(said) && !text.contains(unsaid), "{line}: {ended} {text}");
+    }
 
     let mut open = watch("shop.").await.unwrap();
     secured.remove_token("shop");

@@ -10,4 +10,7 @@ pub struct Caller {
     pub name: String,
     /// Of `read`, `write` and `operate`. Without authentication, all three.
     pub roles: Vec<String>,
+    /// What a token is limited to, such as `write=orders/`, percent-encoded as in its line. Empty if it has no limit.
+    #[serde(default)]
+    pub prefixes: Vec<String>,
 }

@@ -70,6 +70,10 @@ pub enum FindingKind {
     Certificate,
     /// A changed certificate or token file cannot be loaded.
     UnusableFile,
+    /// Processes accept different tokens, or a file still lists a revoked one.
+    Tokens,
+    /// Processes trust different CAs.
+    Trust,
     SlowDisk,
     DiskFilling,
     /// Writes are slowed because compaction lags.

@@ -78,7 +78,10 @@ async fn bind_and_serve(
     if validated.pinned.is_none() {
         validated.pinned = pin_file::pinned(&options)?;
     }
-    let security = options.read_files(&validated)?;
+    let mut security = options.read_files(&validated)?;
+    if let Some(embedded) = &embedded {
+        security = security.sharing(embedded.token_history.clone());
+    }
     let advertised = &validated.address;
     if advertised.port != options.network.port {
         let key = if options.network.advertised_address.is_empty() {
@@ -120,6 +123,7 @@ async fn bind_and_serve(
         arrived = grpc::while_bootstrapping(&mut incoming, security.peer_guard(), &seeds.listener, arriving) => arrived?,
         () = &mut shutdown => return Ok(()),
     };
+    crate::disk::revoked_tokens::load(&data, security.token_history());
     // Probes are served while the WAL is replayed.
     let port = Port { listener, names: validated.names.clone(), security: security.clone(), embedded };
     let monitoring = MonitoringPort::serve(

@@ -22,6 +22,7 @@ use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
 use crate::advice::{Action, Advice, Brokers, Goal, advise};
 use crate::group_health::{GroupHealth, ReplicaHealth};
+use crate::health::credentials::{RestartConcern, restart_concern};
 use crate::health::why_unable_to_return;
 use crate::health_of_groups;
 use crate::quorum::Quorum;
@@ -56,7 +57,7 @@ pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
 }
 
 /// [`restart_risk`] from the statuses of the brokers that respond. A restart is not safe either if the broker could
-/// not return, or if it runs and cannot be seen.
+/// not return, if its clients would be refused elsewhere, or if it runs and cannot be seen.
 #[must_use]
 pub fn restart_risk_among(
     node: NodeId,
@@ -72,8 +73,13 @@ pub fn restart_risk_among(
             .any(|peer| peer.node_id == node.0)
             .then(|| "it does not answer, although other brokers reach it: see `evenkeel health`".to_owned()),
     };
-    if let Some(why) = objection.filter(|_| risk.safe) {
-        (risk.safe, risk.verdict) = (false, format!("broker {node} is not safe to restart: {why}"));
+    let concern = objection.map(RestartConcern::Objection).or_else(|| restart_concern(node, statuses));
+    match concern.filter(|_| risk.safe) {
+        Some(RestartConcern::Objection(why)) => {
+            (risk.safe, risk.verdict) = (false, format!("broker {node} is not safe to restart: {why}"));
+        }
+        Some(RestartConcern::Remark(what)) => risk.verdict.push_str(&format!("; note that {what}")),
+        None => {}
     }
     risk
 }

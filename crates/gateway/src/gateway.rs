@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tonic_health::server::HealthReporter;
 
 use crate::control_plane::ControlPlane;
+use crate::credentials::{Exchange, own_address};
 use crate::grpc_server;
 use crate::health::report_health;
 use crate::http::{HttpState, api_routes, monitoring_routes};
@@ -174,7 +175,10 @@ impl Gateway {
 
     async fn bind_as(options: Options, embedded: Option<EmbeddedGateway>) -> Result<Self, GatewayError> {
         options.validate()?;
-        let security = options.read_files()?;
+        let mut security = options.read_files()?;
+        if let Some(embedded) = &embedded {
+            security = security.sharing(embedded.token_history.clone());
+        }
         if let Some(unused) = options.without_effect() {
             tracing::warn!("{unused}");
         }
@@ -210,7 +214,7 @@ impl Gateway {
     /// # Errors
     /// If metrics or reflection cannot be set up, or the gRPC server fails.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result<(), GatewayError> {
-        let Self { options, security, grpc, api, monitoring, progress, .. } = self;
+        let Self { options, security, grpc, api, monitoring, progress, addresses } = self;
         let names = options.network.names()?;
         let prometheus = install_recorder()?;
         let stopping = CancellationToken::new();
@@ -234,6 +238,19 @@ impl Gateway {
         wired.background.spawn_on(reporter, &control);
         wired.background.spawn_on(security.clone().watch_files(), &control);
         wired.background.spawn_on(run_upkeep(prometheus), &control);
+        let exchange = Exchange {
+            security: security.clone(),
+            authentication: wired.records.authentication.clone(),
+            topology: wired.router.topology.clone(),
+            links: wired.router.links.clone(),
+            address: match monitoring {
+                Monitoring::Own(_) => own_address(addresses.grpc.port()),
+                Monitoring::OfBroker(_) => String::new(),
+            },
+        };
+        // Clients' connections wait in the backlog until then. Probes do not.
+        let may_serve = stopping.child_token();
+        wired.background.spawn_on(exchange.task(may_serve.clone()), &control);
 
         let routes = grpc_server::routes(&wired, &health, options.message_bytes_max(), &stopping)?;
         let connections =
@@ -252,8 +269,9 @@ impl Gateway {
             )
         };
         let mut serving = JoinSet::new();
-        serving.spawn(grpc);
-        serving.spawn_on(http(api, api_routes(wired.http.clone()), &stopping).map(Ok), &control);
+        let api = http(api, api_routes(wired.http.clone()), &stopping).map(Ok);
+        serving.spawn(may_serve.clone().cancelled_owned().then(|()| grpc));
+        serving.spawn_on(may_serve.cancelled_owned().then(|()| api), &control);
         let stop_monitoring = CancellationToken::new();
         let monitoring = match monitoring {
             Monitoring::Own(listener) => {

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `in_process`, `gateway`, `grpc_server`, `wiring` | Listeners, start and stop |
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
+//! | `credentials` | Exchanges revoked tokens with the brokers |
 //! | `activity` | The last hour, for the console |
 //! | `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
@@ -22,6 +23,7 @@ pub mod batch_json;
 mod clock;
 mod control_plane;
 mod controller_adapter;
+mod credentials;
 pub mod fuzz;
 mod gateway;
 mod grpc_server;

@@ -45,7 +45,7 @@ impl PoolsService {
         rights: &Rights,
         request: Request<JoinRequest>,
     ) -> Result<Response<Assignment>, Status> {
-        rights.check(Role::Write, &request.get_ref().pool)?;
+        rights.check_pool(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let confirms_offers = request.metadata().get(CONFIRMS_OFFERS).is_some_and(|value| value == "true");
         self.charged(
@@ -59,7 +59,7 @@ impl PoolsService {
         rights: &Rights,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<Assignment>, Status> {
-        rights.check(Role::Write, &request.get_ref().pool)?;
+        rights.check_pool(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let renewed = or_refusal(self.pools.heartbeat(request.into_inner()));
         self.charged(observe(&self.heartbeat, renewed).await?, connection)
@@ -71,7 +71,7 @@ impl PoolsService {
         rights: &Rights,
         request: Request<AwaitAssignmentRequest>,
     ) -> Result<Response<Assignment>, Status> {
-        rights.check(Role::Read, &request.get_ref().pool)?;
+        rights.check_pool(Role::Read, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let assignment = or_refusal(self.pools.await_assignment(request.into_inner())).await?;
         self.charged(Response::new(assignment), connection)
@@ -98,7 +98,7 @@ impl PoolsService {
     ) -> Result<Response<BoxStream<'static, Result<api::Pool, Status>>>, Status> {
         let (connection, responses) = (connection_of(&request), self.records.responses.clone());
         observe(&self.watch, async {
-            rights.check(Role::Read, &request.get_ref().pool)?;
+            rights.check_pool(Role::Read, &request.get_ref().pool)?;
             let watcher = self.watchers.admit()?;
             let changes = self.pools.watch(&request.get_ref().pool).await?;
             // A message is charged until the connection asks for the next one.
@@ -108,7 +108,7 @@ impl PoolsService {
                 let mut rights = rights.clone();
                 async move {
                     let pool = or_refusal(changes.next()).await?;
-                    rights.recheck(&pool.name)?;
+                    rights.recheck_pool(&pool.name)?;
                     let unsent = responses.try_acquire(to_v1(pool.clone()).encoded_len(), connection)?;
                     Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
                 }
@@ -198,7 +198,7 @@ impl v2::pools_server::Pools for PoolsService {
         &self,
         request: Request<v2::FailureReport>,
     ) -> Result<Response<v2::FailureReported>, Status> {
-        self.records.rights(&request)?.check(Role::Write, &request.get_ref().pool)?;
+        self.records.rights(&request)?.check_pool(Role::Write, &request.get_ref().pool)?;
         or_refusal(self.pools.report_failure(request.into_inner())).await?;
         Ok(Response::new(v2::FailureReported {}))
     }

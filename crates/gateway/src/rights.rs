@@ -1,10 +1,11 @@
-//! Checks keys against the prefixes of a caller's token. The names of pools count as keys.
+//! Checks keys and the names of pools against the prefixes of a caller's token.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use evenkeel_protocol::v2::BatchOperation;
 use evenkeel_protocol::v2::batch_operation::Operation;
-use evenkeel_transport::{Admission, Caller, Denied, Role, Security};
+use evenkeel_transport::{Admission, Caller, Denied, Prefixes, Role, Security};
 use tonic::Extensions;
 
 use crate::refusals::Refusal;
@@ -16,22 +17,35 @@ const SHOWN_BYTES_MAX: usize = 100;
 const NO_CALLER: Denied = Denied::NoCredentials { accepts_certificates: true };
 
 /// Whether a gateway identifies its callers. Its settings decide that, never a request.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) enum Authentication {
     Off,
-    On,
+    On {
+        /// No broker has said yet which tokens are revoked. A request must not wait for a leader meanwhile,
+        /// because it would not be checked again.
+        awaits_revocations: Arc<AtomicBool>,
+    },
 }
 
 impl Authentication {
     pub(crate) fn of(security: &Security) -> Self {
-        if security.guard().is_some() { Self::On } else { Self::Off }
+        if security.guard().is_some() { Self::On { awaits_revocations: Arc::default() } } else { Self::Off }
+    }
+
+    pub(crate) fn set_awaits_revocations(&self, awaits: bool) {
+        if let Self::On { awaits_revocations } = self {
+            awaits_revocations.store(awaits, Ordering::Release);
+        }
     }
 
     /// The rights of the caller that the guard has put among a request's extensions.
-    pub(crate) fn rights(self, extensions: &Extensions) -> Result<Rights, Denied> {
+    pub(crate) fn rights(&self, extensions: &Extensions) -> Result<Rights, Denied> {
         Ok(Rights(match self {
             Self::Off => Principal::AuthenticationOff,
-            Self::On => Principal::Known {
+            Self::On { awaits_revocations } => Principal::Known {
+                unconfirmed: awaits_revocations
+                    .load(Ordering::Acquire)
+                    .then(|| Arc::clone(awaits_revocations)),
                 caller: extensions.get().cloned().ok_or(NO_CALLER)?,
                 admission: extensions.get().cloned(),
             },
@@ -50,6 +64,8 @@ enum Principal {
     Known {
         caller: Arc<Caller>,
         admission: Option<Admission>,
+        /// The gateway's `awaits_revocations`, if it was set when the caller was last admitted.
+        unconfirmed: Option<Arc<AtomicBool>>,
     },
 }
 
@@ -68,7 +84,8 @@ impl Rights {
 
     /// For a call that stays open: its token may have been revoked or changed.
     pub(crate) fn refresh(&mut self) -> Result<(), Denied> {
-        if let Principal::Known { caller, admission: Some(admission) } = &mut self.0 {
+        if let Principal::Known { caller, admission: Some(admission), unconfirmed } = &mut self.0 {
+            unconfirmed.take_if(|awaits| !awaits.load(Ordering::Acquire));
             *caller = admission.check()?.ok_or(NO_CALLER)?;
         }
         Ok(())
@@ -77,22 +94,53 @@ impl Rights {
     /// Checks a key, or a prefix with all of its keys.
     pub(crate) fn check(&self, needs: Role, key: impl AsRef<[u8]>) -> Result<(), Refusal> {
         let key = key.as_ref();
+        self.require(|prefixes| prefixes.allow(needs, key), || format!("{needs} \"{}\"", shown(key)))
+    }
+
+    /// Checks the name of a pool or a lock.
+    pub(crate) fn check_pool(&self, needs: Role, name: &str) -> Result<(), Refusal> {
+        self.require(
+            |prefixes| prefixes.allow_pool(needs, name),
+            || format!("{needs} the pool \"{}\" (in a pool's name, : stands for /)", shown(name.as_bytes())),
+        )
+    }
+
+    fn require(&self, allow: impl Fn(&Prefixes) -> bool, what: impl Fn() -> String) -> Result<(), Refusal> {
         match &self.0 {
             Principal::AuthenticationOff => Ok(()),
-            Principal::Known { caller, .. } if caller.prefixes.allow(needs, key) => Ok(()),
-            Principal::Known { caller, .. } => {
-                let shown = key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii();
-                Err(caller.beyond_prefixes(format!("{needs} \"{shown}\"")).into())
+            Principal::Known { caller, .. } if !allow(&caller.prefixes) => {
+                Err(caller.beyond_prefixes(what()).into())
             }
+            Principal::Known { unconfirmed: Some(_), .. } => Err(Refusal::NoTopology),
+            Principal::Known { .. } => Ok(()),
+        }
+    }
+
+    /// As in the token's line.
+    pub(crate) fn prefixes(&self) -> Vec<String> {
+        match &self.0 {
+            Principal::AuthenticationOff => Vec::new(),
+            Principal::Known { caller, .. } => caller.prefixes.words(),
         }
     }
 
     /// For each message of a watch.
     pub(crate) fn recheck(&mut self, prefix: impl AsRef<[u8]>) -> Result<(), Refusal> {
+        self.refresh_token()?;
+        self.check(Role::Read, prefix)
+    }
+
+    /// The same for a watch of a pool.
+    pub(crate) fn recheck_pool(&mut self, name: &str) -> Result<(), Refusal> {
+        self.refresh_token()?;
+        self.check_pool(Role::Read, name)
+    }
+
+    fn refresh_token(&mut self) -> Result<(), Denied> {
         match self.refresh() {
             // Only tokens can be revoked.
-            Ok(()) | Err(Denied::CertificateExpired { .. }) => self.check(Role::Read, prefix),
-            Err(denied) => Err(denied.into()),
+            Err(Denied::CertificateExpired { .. }) => Ok(()),
+            refreshed => refreshed,
         }
     }
 
@@ -106,4 +154,8 @@ impl Rights {
             operation.key().map_or(Ok(()), |key| self.check(needs, key))
         })
     }
+}
+
+fn shown(key: &[u8]) -> impl std::fmt::Display {
+    key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii()
 }

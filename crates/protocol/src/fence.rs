@@ -31,6 +31,13 @@ pub fn is_pool_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte))
 }
 
+/// Whether a pool belongs to a prefix of keys. A name cannot contain `/`, so `:` stands for it.
+#[must_use]
+pub fn is_pool_under(prefix: &[u8], name: &str) -> bool {
+    let matches = |(wanted, given): (&u8, u8)| *wanted == given || (*wanted, given) == (b'/', b':');
+    prefix.len() <= name.len() && prefix.iter().zip(name.bytes()).all(matches)
+}
+
 /// A fence that no grant can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a fence; give the pool, shard and token of a grant as POOL/SHARD/TOKEN, such as jobs/0/17")]

@@ -29,7 +29,7 @@ pub use cursor::{Cursor, NotACursor};
 pub use dialer::{Dialer, NotServed, could_not_connect, is_not_listening, is_refusal};
 pub use fence::{
     CONFIRMS_OFFERS, NotAFence, POOL_NAME_BYTES_MAX, POOL_SHARDS_MAX, TOKEN_FLOOR_MAX, is_pool_name,
-    token_floor,
+    is_pool_under, token_floor,
 };
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
 pub use operations::TTL_MS;

@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
+use evenkeel_transport::TokenHistory;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
 
@@ -30,22 +31,26 @@ pub struct Offer {
 
 /// Shared by the broker and its gateway.
 #[derive(Clone, Default)]
-pub struct EmbeddedGateway(Arc<OnceLock<Offer>>);
+pub struct EmbeddedGateway {
+    offer: Arc<OnceLock<Offer>>,
+    /// Both refuse the same revoked tokens, and the broker reports which tokens clients use.
+    pub token_history: Arc<TokenHistory>,
+}
 
 impl EmbeddedGateway {
     /// The gateway has started.
     pub fn offer(&self, offer: Offer) {
-        self.0.get_or_init(|| offer);
+        self.offer.get_or_init(|| offer);
     }
 
     /// Its part of a scrape.
     pub fn metrics(&self) -> String {
-        self.0.get().map(|offer| (offer.metrics)()).unwrap_or_default()
+        self.offer.get().map(|offer| (offer.metrics)()).unwrap_or_default()
     }
 
     /// Whether it has started, and can forward requests.
     pub fn is_ready(&self) -> bool {
-        self.0.get().is_some_and(|offer| (offer.is_ready)())
+        self.offer.get().is_some_and(|offer| (offer.is_ready)())
     }
 
     /// Puts [`ENDPOINTS`] in front of the broker's routes.
@@ -60,7 +65,7 @@ async fn dispatch(State(embedded): State<EmbeddedGateway>, request: Request, nex
     if !ENDPOINTS.iter().any(|endpoint| below.starts_with(endpoint)) {
         return next.run(request).await;
     }
-    if let Some(offer) = embedded.0.get()
+    if let Some(offer) = embedded.offer.get()
         && let Ok(Ok(response)) = offer.runtime.spawn(offer.routes.clone().oneshot(request)).await
     {
         return response;

@@ -1,4 +1,4 @@
-//! TLS forevery listener, mutual TLS inside the cluster, and authentication of callers.
+//! TLS for every listener, mutual TLS inside the cluster, and authentication of callers.
 //!
 //! [`Security`] is created once from a process's options and shared by its listeners and connections. It
 //! reloads certificates and tokens when their files change, and ignores a changed file that is invalid.
@@ -10,8 +10,8 @@
 //! Dialer ──► Link, to a server with a certificate from the cluster's CA
 //! ```
 //!
-//! The layers, top down: `security`; `accept` and `dial`; `link`; `auth`; `tls`; `options`, `files` and
-//! `roles`. Without TLS and authentication, links are plain sockets and there is no guard. In either case a
+//! The layers, top down: `security`; `accept` and `dial`; `link`; `auth`; `tls`; `options`, `files`, `roles` and
+//! `short_hash`. Without TLS and authentication, links are plain sockets and there is no guard. In either case a
 //! [`WriteCoalescer`] batches what gRPC writes to a link.
 
 mod accept;
@@ -23,13 +23,14 @@ mod metric_definitions;
 mod options;
 mod roles;
 mod security;
+mod short_hash;
 mod tls;
 mod write_coalescing;
 
 pub use accept::{AcceptError, Acceptor};
 pub use auth::{
     ANONYMOUS_REQUESTS_MAX, Admission, Caller, Connection, Denied, GrpcGuard, Guard, Need, Prefixes,
-    TOKEN_BYTES_MIN, Token, Tokens, TokensError, hashed,
+    TOKEN_BYTES_MIN, Token, TokenHistory, Tokens, TokensError, hashed,
 };
 pub use dial::{Dialer, UNSENT_BYTES_MAX};
 pub use files::{UnreadableFile, read_secret};

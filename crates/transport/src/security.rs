@@ -4,10 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use evenkeel_protocol::internal::v1::CredentialsSummary;
 use parking_lot::Mutex;
 
 use crate::accept::{Acceptor, Audience};
-use crate::auth::{Guard, Tokens};
+use crate::auth::{Guard, TokenHistory, Tokens};
 use crate::dial::Dialer;
 use crate::files::{Fingerprint, read_public};
 use crate::metric_definitions;
@@ -17,6 +18,8 @@ use crate::tls::{Material, ReloadableMaterial};
 
 /// How often to check whether the files have changed. A check takes a few system calls.
 const POLL_INTERVAL_MS: u64 = 1_000;
+/// A certificate and its key are replaced one after the other, within this time.
+const REPLACEMENT_TIME: Duration = Duration::from_millis(250);
 
 /// Created once, then cloned to everything that listens or connects.
 #[derive(Clone, Default)]
@@ -24,6 +27,7 @@ pub struct Security {
     tls: Option<Arc<ReloadableMaterial>>,
     guard: Option<Arc<Guard>>,
     peer_guard: Option<Arc<Guard>>,
+    history: Arc<TokenHistory>,
     options: Checked,
     role: Option<ClusterRole>,
     watched: Arc<Mutex<Watched>>,
@@ -94,7 +98,11 @@ impl Security {
             None => None,
             Some(files) => {
                 watched.tls = Files::known(Fingerprint::of(files.paths()));
-                let material = Material::load(files, role, &options)?;
+                let material = Material::load(files, role, &options).or_else(|error| {
+                    std::thread::sleep(REPLACEMENT_TIME);
+                    let has_changed = Fingerprint::of(files.paths()) != watched.tls.read;
+                    if has_changed { Material::load(files, role, &options) } else { Err(error) }
+                })?;
                 Some(Arc::new(ReloadableMaterial::new(material)))
             }
         };
@@ -111,6 +119,7 @@ impl Security {
         let peer_guard = tls.is_some().then(Arc::default);
         Ok(Self {
             tls,
+            history: guard.as_ref().map(|guard| Arc::clone(guard.history())).unwrap_or_default(),
             guard,
             peer_guard,
             options,
@@ -118,6 +127,37 @@ impl Security {
             unusable: Arc::default(),
             watched: Arc::new(Mutex::new(watched)),
         })
+    }
+
+    /// Continues a history that another server of this process has too. Call it before making clones.
+    #[must_use]
+    pub fn sharing(self, history: Arc<TokenHistory>) -> Self {
+        let guard = self.guard.as_ref().map(|guard| Arc::new(guard.with_history(Arc::clone(&history))));
+        Self { guard, history, ..self }
+    }
+
+    /// The revoked tokens. A process without tokens also passes them on.
+    #[must_use]
+    pub fn token_history(&self) -> &Arc<TokenHistory> {
+        &self.history
+    }
+
+    /// Whether it has a file of tokens.
+    #[must_use]
+    pub fn has_tokens(&self) -> bool {
+        self.options.tokens.is_some()
+    }
+
+    /// What it presents and accepts now, for comparison with other processes.
+    #[must_use]
+    pub fn summary(&self) -> CredentialsSummary {
+        let trust = self.tls.as_ref().map(|tls| tls.material().trust.clone()).unwrap_or_default();
+        CredentialsSummary {
+            issuers: trust.issuers,
+            trusted: trust.trusted,
+            revoked_digest: self.history.digest(),
+            ..self.guard.as_ref().map(|guard| guard.summary()).unwrap_or_default()
+        }
     }
 
     fn acceptor(&self, audience: Audience) -> Acceptor {

@@ -16,7 +16,7 @@ use crate::disk::free_space::Headroom;
 use crate::disk::inventory::Inventory;
 use crate::disk::layout::LayoutFingerprint;
 use crate::disk::pin_file;
-use crate::disk::{open, vanished};
+use crate::disk::{open, revoked_tokens, vanished};
 use crate::election::elector::Impediment;
 use crate::election::ticker::Ticker;
 use crate::error::BrokerError;
@@ -28,6 +28,7 @@ use crate::replica::proposal_permits::ProposalPermits;
 use crate::retention::Retention;
 use crate::service::admission::InFlightLimits;
 use crate::service::broker::BrokerService;
+use crate::service::credentials::CredentialsService;
 use crate::service::grpc::Services;
 use crate::service::integrity::IntegrityService;
 use crate::service::membership::MembershipService;
@@ -99,6 +100,8 @@ impl Broker {
         tasks.spawn(parts.gossip.clone().run());
         tasks.spawn(claims::run(parts.handshake.clone(), parts.peering.clone()));
         tasks.spawn_to_end(parts.security.clone().watch_files());
+        let history = parts.security.token_history().clone();
+        tasks.spawn(revoked_tokens::persist(parts.storage.data.clone(), parts.storage.offload, history));
         tasks.spawn(pin_file::record(options.cluster.clone(), parts.gossip.maps.clone()));
         tasks.spawn(parts.manage_free_space());
         tasks.spawn(parts.watermark_file.clone().save_periodically());
@@ -169,6 +172,10 @@ impl Broker {
         Services {
             raft,
             broker,
+            credentials: CredentialsService {
+                history: parts.security.token_history().clone(),
+                status: parts.status.clone(),
+            },
             handshake: parts.handshake.clone(),
             integrity: IntegrityService::new(parts.quarantine.clone()),
             membership: MembershipService {

@@ -11,5 +11,6 @@ pub mod map_cache;
 pub mod marks;
 pub mod open;
 pub mod pin_file;
+pub mod revoked_tokens;
 pub mod shares;
 pub mod vanished;

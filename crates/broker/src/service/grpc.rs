@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1::broker_server::BrokerServer;
+use evenkeel_protocol::internal::v1::credentials_server::CredentialsServer;
 use evenkeel_protocol::internal::v1::handshake_server::HandshakeServer;
 use evenkeel_protocol::internal::v1::integrity_server::IntegrityServer;
 use evenkeel_protocol::internal::v1::joining_server::JoiningServer;
@@ -22,6 +23,7 @@ use tower::util::MapResponseLayer;
 
 use super::broker::BrokerService;
 use super::callers::CallerCheck;
+use super::credentials::CredentialsService;
 use super::integrity::IntegrityService;
 use super::membership::MembershipService;
 use crate::disk::layout::LayoutFingerprint;
@@ -54,7 +56,7 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Gateways may call these services. Everything else is for brokers only.
 fn need(path: &str) -> Need {
     let service = path.strip_prefix("/evenkeel.internal.v1.").and_then(|call| call.split_once('/'));
-    if matches!(service, Some(("Broker" | "Membership" | "Integrity", _))) {
+    if matches!(service, Some(("Broker" | "Membership" | "Integrity" | "Credentials", _))) {
         Need::Nothing
     } else {
         Need::Broker
@@ -109,6 +111,7 @@ where
 pub struct Services {
     pub raft: RaftService,
     pub broker: BrokerService,
+    pub credentials: CredentialsService,
     pub handshake: Arc<Handshake>,
     pub integrity: IntegrityService,
     pub membership: MembershipService,
@@ -120,7 +123,7 @@ pub async fn serve<I, C, E>(
     incoming: I,
     guard: Option<Arc<Guard>>,
     layout: LayoutFingerprint,
-    Services { raft, broker, handshake, integrity, membership, sponsor, relay }: Services,
+    Services { raft, broker, credentials, handshake, integrity, membership, sponsor, relay }: Services,
     mut stop: Stop,
 ) -> Result<(), tonic::transport::Error>
 where
@@ -154,6 +157,9 @@ where
         }))
         .add_service(relay.before(InterceptedService::new(broker, of_cluster.clone())))
         .add_service(relay.before(InterceptedService::new(membership, of_cluster.clone())))
+        .add_service(
+            relay.before(InterceptedService::new(CredentialsServer::new(credentials), of_cluster.clone())),
+        )
         .add_service(relay.before(InterceptedService::new(IntegrityServer::new(integrity), of_cluster)))
         .add_service(InterceptedService::new(handshake, of_any_cluster))
         .add_service(InterceptedService::new(JoiningServer::new(sponsor), of_any_cluster))

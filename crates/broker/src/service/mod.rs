@@ -9,6 +9,7 @@ mod append_budget;
 mod appends;
 pub mod broker;
 mod callers;
+pub mod credentials;
 mod exporting;
 mod get_responses;
 mod gets;

@@ -6,6 +6,7 @@
 //! A change refreshes and sends only the affected replicas. The others are shared with the previous status,
 //! in chunks of [`CHUNK_REPLICAS`]. Once a second all replicas are refreshed, and those that differ are sent.
 
+mod gateways;
 mod gauges;
 mod joiners;
 mod published;
@@ -25,6 +26,7 @@ use evenkeel_transport::Security;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use self::gateways::Gateways;
 pub use self::joiners::{Joiners, is_listed};
 use self::published::Chunk;
 pub use self::published::Published;
@@ -103,6 +105,7 @@ struct Inner {
     /// The map that the replicas and peers follow.
     map: Mutex<Arc<ClusterMap>>,
     joiners: Joiners,
+    gateways: Gateways,
     changed: Notify,
     /// For changes that can wait for others.
     follower_changed: Notify,
@@ -125,6 +128,7 @@ impl StatusHub {
             identity,
             map: Mutex::new(map),
             joiners: Joiners::default(),
+            gateways: Gateways::default(),
             vitals: Mutex::default(),
             changed,
             follower_changed,
@@ -152,6 +156,10 @@ impl StatusHub {
 
     pub fn joiners(&self) -> &Joiners {
         &self.0.joiners
+    }
+
+    pub fn gateways(&self) -> &Gateways {
+        &self.0.gateways
     }
 
     /// Reports a broker to the gateways until the map shows it.
@@ -327,7 +335,10 @@ impl StatusHub {
         let lease = self.0.registry.lease();
         let peers =
             self.0.peers.iter().filter(|peer| peer.responded_within(clock::now(), lease * CUT_OFF_LEASES));
+        let credentials = security.summary();
         let vitals = pb::Vitals {
+            differing_gateways: self.0.gateways.differing_from(&credentials, clock::now()),
+            credentials: Some(credentials),
             peers: peers
                 .map(|peer| pb::PeerLink {
                     node_id: peer.node.0,

@@ -2,6 +2,7 @@
 //! result. Pure.
 
 pub mod assessment;
+pub mod credentials;
 #[doc(hidden)]
 pub mod example;
 pub mod findings;
@@ -70,6 +71,7 @@ fn judge_instant(
     };
     let mut others = processes::findings(topology, &gateway.vitals, now);
     others.extend(links::cut(topology, &gateway.trends.cut_links).into_iter().chain(links::slow(topology)));
+    others.extend(credentials::findings(topology));
     others.extend(outcomes::finding(&gateway.failing));
     others.extend(operations.findings(topology, now));
     let mut found = assessment::assess_with(&to_v1(topology), &intent, others);

@@ -19,7 +19,7 @@ pub(super) fn check_pool(pool: &str) -> Result<(), Refused> {
     }
     let problem = format!(
         "a pool's name has 1 to {POOL_NAME_BYTES_MAX} letters, digits, `-`, `_`, `.` or `:`, and begins with a letter \
-         or a digit; choose another"
+         or a digit; choose another, with `:` in place of `/`"
     );
     Err(Refused::invalid("BAD_POOL_NAME", "pool", problem))
 }

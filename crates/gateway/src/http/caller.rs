@@ -27,7 +27,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/cluster/v2/caller", show)
             .keyed()
-            .named("caller", "The name and the roles of whoever asks")
+            .named("caller", "The name, roles and prefixes of whoever asks")
             .json::<api::Caller>(200, "The caller"),
     ]
 }
@@ -35,5 +35,6 @@ pub(super) fn operations() -> Vec<Operation> {
 async fn show(rights: Rights, request: Request) -> Json<api::Caller> {
     let roles = [Role::Read, Role::Write, Role::Operate].into_iter().filter(|role| rights.has_role(*role));
     let (name, _) = sender(request.extensions());
-    Json(api::Caller { name, roles: roles.map(|role| role.name().to_owned()).collect() })
+    let roles = roles.map(|role| role.name().to_owned()).collect();
+    Json(api::Caller { name, roles, prefixes: rights.prefixes() })
 }

@@ -221,7 +221,7 @@ async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, header
     }
     let found = async {
         let (pool, _) = names_only(&uri)?;
-        rights.check(Role::Read, &pool)?;
+        rights.check_pool(Role::Read, &pool)?;
         Ok(state.pools.pools.get(&pool).await.map_err(Refusal::from)?)
     };
     respond(&state, &uri, found).await
@@ -340,7 +340,7 @@ async fn raise(
 async fn report_failure(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> Response {
     let reported = async {
         let (pool, member_id) = names_only(&uri)?;
-        rights.check(Role::Write, &pool)?;
+        rights.check_pool(Role::Write, &pool)?;
         let FailureReport { grant, error } = required(&body, "grant and error")?;
         let grant = Some(v1::Grant { shard: grant.shard, token: grant.token });
         Ok(state.pools.pools.report_failure(v2::FailureReport { pool, member_id, grant, error }).await?)

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_cluster::topology::{Contact, Event, ReportedStatus, Route, STATUS_TIMEOUT};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
+use evenkeel_protocol::internal::v1::credentials_client::CredentialsClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::refused::Reason;
@@ -157,6 +158,10 @@ impl BrokerLink {
     /// A client for calls whose responses are read at once. Cheap.
     pub(crate) fn client(&self) -> BrokerClient<PrefixedChannel> {
         broker_client(self.channel.read().clone(), &self.prefix)
+    }
+
+    pub(crate) fn credentials_client(&self) -> CredentialsClient<PrefixedChannel> {
+        CredentialsClient::new(self.prefix.on(self.channel.read().clone()))
     }
 
     pub(crate) fn integrity_client(&self) -> IntegrityClient<PrefixedChannel> {

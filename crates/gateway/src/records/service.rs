@@ -162,7 +162,7 @@ impl RecordsService {
         deadline: Instant,
     ) -> Result<RaiseFenceResponse, Refusal> {
         let _permit = self.admit()?;
-        rights.check(Role::Write, &fence.pool)?;
+        rights.check_pool(Role::Write, &fence.pool)?;
         self.fences.check(&fence).await?;
         keys.iter().try_for_each(|key| self.limits.check_key(key, "keys"))?;
         fences::raise(&self.router, fence, partition_ids, keys, deadline).await
@@ -210,7 +210,7 @@ impl RecordsService {
         request: Request<WriteRequest>,
     ) -> Result<WriteResponse, Status> {
         if let Some(fence) = &request.get_ref().fence {
-            rights.check(Role::Write, &fence.pool)?;
+            rights.check_pool(Role::Write, &fence.pool)?;
             // Until the fence is checked the write waits here, so it counts as in flight.
             let _permit = self.admit()?;
             self.fences.check(fence).await?;

@@ -40,6 +40,11 @@ fn next_fetch(topology: &Topology) -> Option<Fetch> {
     })
 }
 
+/// Whether the topology lists all brokers that the reachable ones know.
+pub(crate) fn is_complete(topology: &Topology) -> bool {
+    next_fetch(topology).is_none()
+}
+
 /// Sends every map that it fetches to `events`, until the gateway stops.
 pub(crate) async fn run(
     mut topology: watch::Receiver<SharedTopology>,

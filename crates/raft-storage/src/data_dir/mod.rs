@@ -12,6 +12,7 @@
 //! | `exporting-soft-paused` | present while they export without reporting their progress |
 //! | `rebuilding.json` | groups whose replicas here are being rebuilt, may be new, or are quarantined |
 //! | `watermarks.json` | how far this directory and the peers' have come; kept by the broker |
+//! | `revoked-tokens.json` | hashes of the tokens that were ever revoked; kept by the broker |
 //! | `rebuild-unfinished` | present while replicas are being wiped: nothing else may use the directory |
 //! | `reserve` | no data: disk space that is released when the disk is full |
 //! | `lock` | locked for as long as a broker runs on the directory |

@@ -39,7 +39,7 @@ pub enum Denied {
         accepts_certificates: bool,
     },
     /// The token is unknown, or is not a token at all.
-    #[error("the token is not known here; get a valid one from the cluster's operator")]
+    #[error("the token is not known here, or was revoked; get a valid one from the cluster's operator")]
     UnknownToken,
     /// The certificate of the connection is no longer valid.
     #[error("the certificate of {name} has expired; connect again with a new one")]

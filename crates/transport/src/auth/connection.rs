@@ -43,6 +43,10 @@ pub(crate) struct CachedToken {
     pub(crate) header: HeaderValue,
     /// The tokens among which it was found. They are replaced when their file changes.
     pub(crate) among: Arc<Tokens>,
+    /// The digest of the revoked tokens at that time.
+    pub(crate) revoked: u64,
+    /// Whether its use has been noted.
+    pub(crate) is_noted: bool,
     pub(crate) caller: Arc<Caller>,
 }
 

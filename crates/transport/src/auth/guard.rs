@@ -3,17 +3,21 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use evenkeel_protocol::internal::v1::{CredentialsSummary, TokenSummary};
 use http::{HeaderMap, HeaderValue, header};
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq;
 
 use super::caller::{Caller, Denied};
 use super::connection::{CachedToken, Connection};
-use super::tokens::Tokens;
+use super::history::TokenHistory;
+use super::tokens::{Token, Tokens};
 use crate::metric_definitions;
 use crate::roles::{ClusterRole, Role, Roles};
 
 const SCHEME: &[u8] = b"bearer ";
+/// Every status of a broker lists this many at most. Its digest covers all.
+const TOKENS_SUMMARIZED_MAX: usize = 200;
 
 /// What a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +37,7 @@ pub enum Need {
 pub struct Guard {
     /// `None` if tokens are not accepted.
     tokens: Option<RwLock<Arc<Tokens>>>,
+    history: Arc<TokenHistory>,
     client_certificates: bool,
     certificate_roles: Vec<(String, Roles)>,
 }
@@ -43,13 +48,54 @@ impl Guard {
         client_certificates: bool,
         certificate_roles: Vec<(String, Roles)>,
     ) -> Self {
+        let history = Arc::new(TokenHistory::default());
+        history.revoke(tokens.iter().flat_map(|tokens| &tokens.revoked).copied());
         let tokens = tokens.map(|tokens| RwLock::new(Arc::new(tokens)));
-        Self { tokens, client_certificates, certificate_roles }
+        Self { tokens, history, client_certificates, certificate_roles }
+    }
+
+    pub(crate) fn history(&self) -> &Arc<TokenHistory> {
+        &self.history
+    }
+
+    /// A guard with the same credentials, which continues this history.
+    pub(crate) fn with_history(&self, history: Arc<TokenHistory>) -> Self {
+        history.merge(&self.history.revoked());
+        Self {
+            tokens: self.tokens.as_ref().map(|tokens| RwLock::new(Arc::clone(&tokens.read()))),
+            history,
+            client_certificates: self.client_certificates,
+            certificate_roles: self.certificate_roles.clone(),
+        }
+    }
+
+    /// The tokens that it accepts now. The other fields are empty.
+    pub(crate) fn summary(&self) -> CredentialsSummary {
+        let Some(tokens) = self.tokens.as_ref().map(|tokens| Arc::clone(&tokens.read())) else {
+            return CredentialsSummary::default();
+        };
+        let (revoked, accepted): (Vec<&Token>, Vec<&Token>) =
+            tokens.listed.iter().partition(|token| self.history.is_revoked(&token.hash));
+        let summary = |token: &&Token| TokenSummary {
+            id: token.id,
+            rights: token.rights,
+            name: token.caller.name.clone(),
+            in_use: self.history.is_in_use(&token.hash),
+        };
+        let revoked = revoked.iter().take(TOKENS_SUMMARIZED_MAX);
+        CredentialsSummary {
+            tokens_digest: Some(accepted.iter().fold(0, |digest, token| digest ^ token.rights)),
+            tokens: accepted.iter().take(TOKENS_SUMMARIZED_MAX).map(summary).collect(),
+            tokens_truncated: accepted.len() > TOKENS_SUMMARIZED_MAX,
+            revoked_but_listed: revoked.map(|token| token.caller.name.clone()).collect(),
+            ..CredentialsSummary::default()
+        }
     }
 
     /// Accepts these tokens from now on, and no others.
     pub(crate) fn replace_tokens(&self, tokens: Tokens) {
         if let Some(current) = &self.tokens {
+            self.history.revoke(tokens.revoked.iter().copied());
             *current.write() = Arc::new(tokens);
         }
     }
@@ -67,12 +113,14 @@ impl Guard {
         let decided = match need {
             Need::Nothing => Ok(None),
             Need::Broker => broker(connection).map(|()| None),
-            Need::Role(role) | Need::Keyed(role) => self.caller(headers, connection).and_then(|caller| {
-                if need == Need::Role(role) && !caller.prefixes.0.is_empty() {
-                    return Err(caller.beyond_prefixes("use the whole cluster".to_owned()));
-                }
-                allowed(caller, role)
-            }),
+            Need::Role(role) | Need::Keyed(role) => {
+                self.caller(need, headers, connection).and_then(|caller| {
+                    if need == Need::Role(role) && !caller.prefixes.0.is_empty() {
+                        return Err(caller.beyond_prefixes("use the whole cluster".to_owned()));
+                    }
+                    allowed(caller, role)
+                })
+            }
         };
         if let Err(denied) = &decided {
             metric_definitions::requests_denied(denied.reason()).increment(1);
@@ -80,10 +128,16 @@ impl Guard {
         decided
     }
 
-    fn caller(&self, headers: &HeaderMap, connection: Option<&Connection>) -> Result<Arc<Caller>, Denied> {
+    fn caller(
+        &self,
+        need: Need,
+        headers: &HeaderMap,
+        connection: Option<&Connection>,
+    ) -> Result<Arc<Caller>, Denied> {
         if let (Some(tokens), Some(header)) = (&self.tokens, headers.get(header::AUTHORIZATION)) {
             let tokens = Arc::clone(&tokens.read());
-            return bearer(&tokens, header, connection);
+            // Scrapes and operators' requests go to one machine. Only those for keys fail over to another.
+            return bearer(&tokens, &self.history, matches!(need, Need::Keyed(_)), header, connection);
         }
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
         let Some(certificate) = certificate.filter(|_| self.client_certificates) else {
@@ -103,12 +157,19 @@ impl Guard {
 /// Looks up the token's owner. Each connection caches its last token.
 fn bearer(
     tokens: &Arc<Tokens>,
+    history: &TokenHistory,
+    notes_use: bool,
     header: &HeaderValue,
     connection: Option<&Connection>,
 ) -> Result<Arc<Caller>, Denied> {
+    // Read first, so that a revocation during the lookup voids what is cached.
+    let revoked = history.digest();
+    let holds = |known: &&CachedToken| {
+        Arc::ptr_eq(&known.among, tokens) && known.revoked == revoked && (known.is_noted || !notes_use)
+    };
     if let Some(known) = connection.and_then(|connection| {
         let known = connection.known.lock();
-        let known = known.as_ref().filter(|known| Arc::ptr_eq(&known.among, tokens))?;
+        let known = known.as_ref().filter(holds)?;
         bool::from(known.header.as_bytes().ct_eq(header.as_bytes())).then(|| Arc::clone(&known.caller))
     }) {
         return Ok(known);
@@ -118,15 +179,21 @@ fn bearer(
         .split_at_checked(SCHEME.len())
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME))
         .map(|(_, token)| token.trim_ascii());
-    let found = token.and_then(|token| tokens.find(token)).ok_or(Denied::UnknownToken)?;
+    let found = token.and_then(|token| tokens.entry(token));
+    let found = found.filter(|found| !history.is_revoked(&found.hash)).ok_or(Denied::UnknownToken)?;
+    if notes_use {
+        history.note_use(found.hash);
+    }
     if let Some(connection) = connection {
         *connection.known.lock() = Some(CachedToken {
             header: header.clone(),
             among: Arc::clone(tokens),
-            caller: Arc::clone(found),
+            revoked,
+            is_noted: notes_use,
+            caller: Arc::clone(&found.caller),
         });
     }
-    Ok(Arc::clone(found))
+    Ok(Arc::clone(&found.caller))
 }
 
 fn allowed(caller: Arc<Caller>, role: Role) -> Result<Option<Arc<Caller>>, Denied> {
@@ -211,6 +278,34 @@ mod tests {
         guard.replace_tokens(Tokens::default());
         let denied = guard.admit(Need::Role(Role::Operate), &ops, Some(&connection)).unwrap_err();
         assert_eq!(denied, Denied::UnknownToken);
+    }
+
+    #[test]
+    fn a_revocation_outlasts_the_file_and_the_connection() {
+        let guard = Guard::new(Some(tokens()), false, Vec::new());
+        let connection = Connection::new(None, None);
+        let admits = |name: &str| {
+            let headers = headers(Some(&format!("Bearer token-of-{name}")));
+            guard.admit(Need::Role(Role::Read), &headers, Some(&connection)).is_ok()
+        };
+        assert!(admits("app"));
+        guard.history().merge(&[hashed("token-of-app")]);
+        assert!(!admits("app") && admits("ops"));
+        guard.replace_tokens(format!("# ops operate {}", hashed("token-of-ops")).parse().unwrap());
+        guard.replace_tokens(tokens());
+        assert_eq!(["ops", "app", "look"].map(admits), [false, false, true]);
+        assert_eq!(guard.summary().revoked_but_listed, ["ops", "app"]);
+    }
+
+    #[test]
+    fn only_a_request_for_keys_puts_a_token_in_use() {
+        let guard = Guard::new(Some(tokens()), false, Vec::new());
+        let (connection, app) = (Connection::new(None, None), headers(Some("Bearer token-of-app")));
+        for (need, expected) in [(Need::Role(Role::Read), None), (Need::Keyed(Role::Read), Some("app"))] {
+            guard.admit(need, &app, Some(&connection)).unwrap();
+            let in_use = guard.summary().tokens.into_iter().find(|token| token.in_use);
+            assert_eq!(in_use.map(|token| token.name).as_deref(), expected);
+        }
     }
 
     #[test]

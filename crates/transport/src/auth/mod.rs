@@ -4,6 +4,7 @@ mod caller;
 mod connection;
 mod grpc_guard;
 mod guard;
+mod history;
 mod prefixes;
 mod tokens;
 
@@ -11,5 +12,6 @@ pub use caller::{Caller, Denied};
 pub use connection::{ANONYMOUS_REQUESTS_MAX, Connection};
 pub use grpc_guard::{Admission, GrpcGuard};
 pub use guard::{Guard, Need};
+pub use history::TokenHistory;
 pub use prefixes::Prefixes;
 pub use tokens::{TOKEN_BYTES_MIN, Token, Tokens, TokensError, hashed};

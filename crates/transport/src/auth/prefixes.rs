@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use evenkeel_protocol::is_pool_under;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
 use crate::roles::Role;
@@ -38,21 +39,50 @@ impl Prefixes {
     /// Whether a key, and so every key that begins with it, may be used in this way. Writing includes reading.
     #[must_use]
     pub fn allow(&self, needs: Role, key: &[u8]) -> bool {
+        self.allow_if(needs, |prefix| key.starts_with(prefix))
+    }
+
+    /// The same for a pool or a lock. The prefix `orders/` covers `orders:nightly`.
+    #[must_use]
+    pub fn allow_pool(&self, needs: Role, name: &str) -> bool {
+        self.allow_if(needs, |prefix| is_pool_under(prefix, name))
+    }
+
+    fn allow_if(&self, needs: Role, covers: impl Fn(&[u8]) -> bool) -> bool {
         self.0.is_empty()
-            || self
-                .0
-                .iter()
-                .any(|(role, prefix)| (needs == Role::Read || *role == needs) && key.starts_with(prefix))
+            || self.0.iter().any(|(role, prefix)| (needs == Role::Read || *role == needs) && covers(prefix))
+    }
+
+    /// As in a token's line, such as `write=orders/`.
+    #[must_use]
+    pub fn words(&self) -> Vec<String> {
+        self.0.iter().map(|(role, prefix)| format!("{role}={}", percent_encode(prefix, ESCAPED))).collect()
     }
 }
 
 impl fmt::Display for Prefixes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words: Vec<_> = self
-            .0
-            .iter()
-            .map(|(role, prefix)| format!("{role}={}", percent_encode(prefix, ESCAPED)))
-            .collect();
-        f.write_str(&words.join(" "))
+        f.write_str(&self.words().join(" "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_colon_stands_for_a_slash_only_in_pools() {
+        let prefixes = Prefixes::parse(&["write=eu/orders/", "read=config."]).unwrap();
+        for (name, may_read, may_write) in [
+            ("eu:orders:nightly", true, true),
+            ("eu:orders", false, false),
+            ("eu:orders.nightly", false, false),
+            ("config.reload", true, false),
+            ("config:reload", false, false),
+        ] {
+            let allowed = [Role::Read, Role::Write].map(|role| prefixes.allow_pool(role, name));
+            assert_eq!(allowed, [may_read, may_write], "{name}");
+        }
+        assert!(!prefixes.allow(Role::Read, b"eu:orders:nightly"));
     }
 }

@@ -1,7 +1,9 @@
 //! Bearer tokens. A server stores only their hashes.
 //!
 //! Each line describes one token: a name, its roles, and `sha256:` with the token's SHA-256 in hexadecimal.
-//! [`Prefixes`] may follow. A word that begins with `#` starts a comment.
+//! [`Prefixes`] may follow. A word that begins with `#` starts a comment. A token's line that is commented out
+//! revokes the token, unless another line lists it.
+//!
 //! Tokens are long and random, so a plain hash is as good as a slow one. Every comparison takes the same
 //! time, whatever matches.
 
@@ -16,6 +18,7 @@ use subtle::{Choice, ConditionallySelectable, ConstantTimeEq};
 use super::caller::Caller;
 use super::prefixes::Prefixes;
 use crate::roles::{Role, Roles};
+use crate::short_hash::short_hash;
 
 /// Shorter tokens could be guessed.
 pub const TOKEN_BYTES_MIN: usize = 16;
@@ -26,20 +29,38 @@ const TOKENS_MAX: usize = 10_000;
 const HASH_PREFIX: &str = "sha256:";
 const NAME_BYTES_MAX: usize = 64;
 
+/// A token's SHA-256.
+pub(crate) type Hash = [u8; 32];
+
 /// What a server stores about a token.
 #[derive(Clone)]
 pub struct Token {
-    caller: Arc<Caller>,
-    hash: [u8; 32],
+    pub(crate) caller: Arc<Caller>,
+    pub(crate) hash: Hash,
+    /// Short hashes of `hash`, and of that with the roles and prefixes.
+    pub(crate) id: u64,
+    pub(crate) rights: u64,
+}
+
+impl Token {
+    fn new(caller: Caller, hash: Hash) -> Self {
+        let roles = [Role::Read, Role::Write, Role::Operate].map(|role| u8::from(caller.roles.include(role)));
+        let rights = short_hash([&hash[..], &roles[..], caller.prefixes.to_string().as_bytes()]);
+        Self { caller: Arc::new(caller), hash, id: short_hash([hash]), rights }
+    }
 }
 
 /// All known tokens.
 #[derive(Clone, Default)]
-pub struct Tokens(Vec<Token>);
+pub struct Tokens {
+    pub(crate) listed: Vec<Token>,
+    /// Those whose lines are commented out.
+    pub(crate) revoked: Vec<Hash>,
+}
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.iter().map(|token| &token.caller.name)).finish()
+        f.debug_list().entries(self.listed.iter().map(|token| &token.caller.name)).finish()
     }
 }
 
@@ -54,7 +75,7 @@ pub struct TokensError {
     pub problem: String,
 }
 
-fn hash(token: &[u8]) -> [u8; 32] {
+fn hash(token: &[u8]) -> Hash {
     let digest = digest::digest(&digest::SHA256, token);
     let mut hash = [0; 32];
     hash.copy_from_slice(digest.as_ref());
@@ -64,12 +85,16 @@ fn hash(token: &[u8]) -> [u8; 32] {
 /// A token as it appears in the server's file.
 #[must_use]
 pub fn hashed(token: &str) -> String {
-    let hex: String = hash(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+    format_hash(&hash(token.as_bytes()))
+}
+
+pub(crate) fn format_hash(hash: &Hash) -> String {
+    let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{HASH_PREFIX}{hex}")
 }
 
-fn unhex(text: &str) -> Option<[u8; 32]> {
-    let text = text.as_bytes();
+pub(crate) fn parse_hash(text: &str) -> Option<Hash> {
+    let text = text.strip_prefix(HASH_PREFIX)?.as_bytes();
     if text.len() != 64 {
         return None;
     }
@@ -80,15 +105,24 @@ fn unhex(text: &str) -> Option<[u8; 32]> {
     Some(hash)
 }
 
+/// The token of a line that is commented out. A remark that merely mentions a hash revokes nothing.
+fn commented_out(line: &str) -> Option<Hash> {
+    let mut words = line.trim_start_matches(|c: char| c == '#' || c.is_whitespace()).split_whitespace();
+    words.nth(1)?.parse::<Roles>().ok()?;
+    parse_hash(words.next()?)
+}
+
 impl FromStr for Tokens {
     type Err = TokensError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut tokens: Vec<Token> = Vec::new();
+        let mut revoked = Vec::new();
         for (index, line) in text.lines().enumerate() {
             let wrong = |problem: String| TokensError { line: index + 1, problem };
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
+                revoked.extend(commented_out(line));
                 continue;
             }
             if tokens.len() == TOKENS_MAX {
@@ -111,7 +145,7 @@ impl FromStr for Tokens {
                         .into(),
                 )
             })?;
-            let hash = hash.strip_prefix(HASH_PREFIX).and_then(unhex).ok_or_else(|| {
+            let hash = parse_hash(hash).ok_or_else(|| {
                 wrong(
                     "the third word is not sha256: and 64 hexadecimal digits; make one with `evenkeel token`"
                         .into(),
@@ -126,9 +160,11 @@ impl FromStr for Tokens {
             if prefixes.0.iter().any(|(role, _)| roles.include(Role::Operate) || !roles.include(*role)) {
                 return Err(wrong("a token with prefixes needs the role write to write, and cannot operate; change its roles".into()));
             }
-            tokens.push(Token { caller: Arc::new(Caller { prefixes, ..Caller::new(name, roles) }), hash });
+            tokens.push(Token::new(Caller { prefixes, ..Caller::new(name, roles) }, hash));
         }
-        Ok(Self(tokens))
+        // Whoever changes a token's roles may keep its old line as a comment.
+        revoked.retain(|hash| tokens.iter().all(|token| token.hash != *hash));
+        Ok(Self { listed: tokens, revoked })
     }
 }
 
@@ -136,28 +172,32 @@ impl Tokens {
     /// Finds whose token this is. It always compares all of them, so that the time reveals nothing.
     #[must_use]
     pub fn find(&self, token: &[u8]) -> Option<&Arc<Caller>> {
+        self.entry(token).map(|token| &token.caller)
+    }
+
+    pub(crate) fn entry(&self, token: &[u8]) -> Option<&Token> {
         if token.len() > TOKEN_BYTES_MAX {
             return None;
         }
         let given = hash(token);
         let mut found = 0u32;
-        for (number, token) in (1u32..).zip(&self.0) {
+        for (number, token) in (1u32..).zip(&self.listed) {
             let same: Choice = token.hash.ct_eq(&given);
             found.conditional_assign(&number, same);
         }
-        self.0.get((found as usize).checked_sub(1)?).map(|token| &token.caller)
+        self.listed.get((found as usize).checked_sub(1)?)
     }
 
     /// How many tokens there are.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.listed.len()
     }
 
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.listed.is_empty()
     }
 }
 
@@ -194,6 +234,22 @@ mod tests {
         for (token, role) in [(old, Role::Read), (new, Role::Write)] {
             let caller = tokens.find(token.as_bytes()).unwrap();
             assert!(caller.name == "app" && caller.roles.include(role), "{caller:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_line_that_is_commented_out_revokes() {
+        let (old, new) = (hashed("old"), hashed("new"));
+        for (file, revokes) in [
+            (format!("# app write {old}"), true),
+            (format!("  #app read,write {old} write=a/ # leaked"), true),
+            (format!("# # app write {old}"), true),
+            (format!("# the laptop has {old}\n# formerly it: {old}\n# {old}"), false),
+            (format!("app write {new} # app write {old}"), false),
+            (format!("# app write {old}\napp read {old}"), false),
+        ] {
+            let expected = Vec::from_iter(revokes.then(|| hash(b"old")));
+            assert_eq!(file.parse::<Tokens>().unwrap().revoked, expected, "{file}");
         }
     }
 

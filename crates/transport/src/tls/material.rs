@@ -16,6 +16,7 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::certificate::Certificate;
+use super::trust::Trust;
 use crate::files::{read_public, read_secret};
 use crate::options::{Checked, OptionsError, TlsFiles, refuse};
 use crate::roles::ClusterRole;
@@ -40,6 +41,7 @@ pub(crate) struct Material {
     /// For connections to brokers.
     pub(crate) dial: Arc<ClientConfig>,
     pub(crate) own: Certificate,
+    pub(crate) trust: Trust,
     /// When the first of the CA's certificates expires.
     pub(crate) ca_not_after: SystemTime,
 }
@@ -190,6 +192,7 @@ impl Material {
         };
         let expiries = ca.iter().filter_map(|der| Some(Certificate::parse(der).ok()?.not_after));
         Ok(Self {
+            trust: Trust::of(&chain, &ca, &provider()),
             grpc: server_config(clients_verifier.clone(), &chain, &key, ALPN_HTTP2).map_err(invalid)?,
             http: server_config(clients_verifier, &chain, &key, ALPN_HTTP1).map_err(invalid)?,
             peers: server_config(Some(peers_verifier), &chain, &key, ALPN_HTTP2).map_err(invalid)?,

@@ -7,6 +7,7 @@ mod material;
 mod problem;
 #[cfg(test)]
 pub(crate) mod testing;
+mod trust;
 
 pub use certificate::{Certificate, CertificateError, role_uri};
 pub use client::{ClientTls, ClientTlsError};

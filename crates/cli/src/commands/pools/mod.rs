@@ -65,7 +65,7 @@ fn pool_name(text: &str) -> Result<String, String> {
     match evenkeel_protocol::is_pool_name(text) {
         true => Ok(text.to_owned()),
         false => Err(format!(
-            "give 1 to {} ASCII letters, digits and characters of -_.: that begin with a letter or digit",
+            "give 1 to {} ASCII letters, digits and characters of -_.: that begin with a letter or digit; write : in place of /",
             evenkeel_protocol::POOL_NAME_BYTES_MAX
         )),
     }
