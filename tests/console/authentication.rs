@@ -16,6 +16,7 @@ async fn sign_in(page: &Page, token: &str) {
 #[ignore = "needs Chromium"]
 async fn a_token_is_kept_per_tab_and_sent_only_to_the_gateway() {
     let secured = Secured::new().await;
+    secured.add_token("shop", "write --prefix orders/ --read-prefix bücher/").await;
     let cluster = Cluster::start(Spec::new(1, 3).secured(&secured)).await;
     let page = Page::open().await;
     let origin = cluster.api("/");
@@ -52,6 +53,22 @@ async fn a_token_is_kept_per_tab_and_sent_only_to_the_gateway() {
     assert_eq!(page.value("drain.disabled || rebalance.disabled").await, false);
     let kept = page.value("[sessionStorage.length, localStorage.length, document.cookie]").await;
     assert_eq!(kept, serde_json::json!([1, 0, ""]));
+
+    // A token with prefixes opens on the first of them, and is offered no page that it cannot read.
+    for key in ["orders/1001", "orders/1002", "bücher/faust", "payroll/ann"] {
+        cluster.client().put(key, "{}", None).await.unwrap();
+    }
+    page.show("#/").await;
+    page.click("#sign-out").await;
+    sign_in(&page, &secured.token_text("shop")).await;
+    page.until_contains("#records", "orders/1002").await;
+    page.until_contains("#connection", "live").await;
+    let offered =
+        page.value("[...document.querySelectorAll('#pages a:not([hidden])')].map((a) => a.text)").await;
+    assert_eq!(offered, serde_json::json!(["Records"]));
+    page.picture("console-own-prefixes").await;
+    page.click("#own-prefixes button[aria-pressed=false]").await;
+    page.until_contains("#records", "bücher/faust").await;
     // Refusals are expected: this test is about them.
     assert_clean(&page, &origin, |url| url.starts_with(&origin));
     assert!(page.requests().iter().all(|url| !url.contains(&secured.token_text(ADMIN))));

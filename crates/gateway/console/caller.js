@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 
-/** @typedef {{name: string, roles: string[]}} Caller */
+/** @typedef {{name: string, roles: string[], prefixes?: string[]}} Caller */
 
 /** @type {Caller | null} */
 let caller = null;
@@ -10,6 +10,22 @@ let turn = 0;
 
 /** Everything is offered until the gateway says otherwise. */
 export const mayOperate = () => caller?.roles.includes("operate") ?? true;
+
+/**
+ * The prefixes that the caller is limited to, or null if there is no limit. Those that are no text cannot be browsed.
+ * @returns {string[] | null}
+ */
+export function ownPrefixes() {
+  if (!caller?.prefixes?.length) return null;
+  const decoded = (word) => {
+    try {
+      return [decodeURIComponent(word.slice(word.indexOf("=") + 1))];
+    } catch {
+      return [];
+    }
+  };
+  return [...new Set(caller.prefixes.flatMap(decoded))];
+}
 
 /**
  * The attributes of a button that needs the role operate.

@@ -1,6 +1,7 @@
 // The cluster as the gateway streams it, and what is being done to it; pages are told when either changes.
 
 import { get, stream } from "./api.js";
+import { ownPrefixes } from "./caller.js";
 
 const LOOK_MS = 2_000;
 // Changes of leadership that the page remembers.
@@ -43,7 +44,7 @@ export function start(state) {
     tell("live");
     state(text, error);
   }, () => (cluster.heardAt = new Date()));
-  look();
+  if (!ownPrefixes()) look();
 }
 
 export function stop() {

@@ -3,7 +3,7 @@
 import { onUnauthorized, token } from "./api.js";
 import * as audit from "./history.js";
 import * as broker from "./broker.js";
-import { identify, mayOperate, operating } from "./caller.js";
+import { identify, mayOperate, operating, ownPrefixes } from "./caller.js";
 import * as change from "./change.js";
 import { cluster, start, stop, subscribe } from "./cluster.js";
 import * as matrix from "./matrix.js";
@@ -17,9 +17,10 @@ import * as records from "./records.js";
 import * as run from "./run.js";
 import { signIn } from "./sign_in.js";
 
+const OVERVIEW = /^#?\/?$/;
 // A page is show(element, ...captured) → {title, update(what, partitions), close()}; the last two may be missing.
 const PAGES = [
-  [/^#?\/?$/, overview.show],
+  [OVERVIEW, overview.show],
   [/^#\/partitions(?:\?(.*))?$/, matrix.show],
   [/^#\/records(?:\?(.*))?$/, records.show],
   [/^#\/partitions\/(\d+)$/, partition.show],
@@ -39,7 +40,8 @@ const signOut = document.getElementById("sign-out");
 const rebalance = document.getElementById("rebalance");
 const who = document.getElementById("caller");
 let page = null;
-let offersActions = true;
+// The rights that the page was drawn for.
+let offered = JSON.stringify([true, null]);
 let signingIn = false;
 let spoken = null;
 
@@ -56,6 +58,8 @@ function leave() {
 }
 
 function navigate(byHand = true) {
+  // The overview needs the whole cluster.
+  if (ownPrefixes() && OVERVIEW.test(location.hash)) history.replaceState(null, "", "#/records");
   const hash = location.hash;
   // Whoever signs in is shown it then.
   if (hash === "#content" || signingIn) return;
@@ -91,17 +95,24 @@ function offer(caller) {
   if (signingIn) return;
   who.hidden = !caller || (caller.name === "anonymous" && mayOperate());
   if (caller) fill(who, h("bdi", null, caller.name), !mayOperate() && h("span", { class: "tag" }, "view only"));
-  if (offersActions === mayOperate()) return;
-  offersActions = mayOperate();
+  const isLimited = ownPrefixes() !== null;
   const { disabled, title } = operating();
-  Object.assign(rebalance, { disabled, title: title ?? "" });
-  document.querySelector("#pages a[href='#/audit']").hidden = !offersActions;
-  navigate(false);
+  Object.assign(rebalance, { disabled, title: title ?? "", hidden: isLimited });
+  for (const link of document.querySelectorAll("#pages a")) {
+    link.hidden = isLimited ? link.hash !== "#/records" : link.hash === "#/audit" && !mayOperate();
+  }
+  const rights = JSON.stringify([mayOperate(), ownPrefixes()]);
+  if (offered === rights) return;
+  offered = rights;
+  if (page) navigate(false);
 }
 
-function begin() {
+async function begin() {
   signOut.hidden = token.get() === null;
   rebalance.hidden = false;
+  // A token's prefixes decide which page comes first.
+  if (token.get() !== null) offer(await identify());
+  if (signingIn) return;
   start(connected);
   navigate(false);
 }

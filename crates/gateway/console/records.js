@@ -1,6 +1,7 @@
 // Lists records by prefix. Keys and values are other people's bytes, so they are only ever shown as text.
 
 import { get } from "./api.js";
+import { ownPrefixes } from "./caller.js";
 import { announce, fill, h, partitionLink, remember, table, trouble } from "./page.js";
 import { bytes, count, duration, plural } from "./words.js";
 
@@ -73,7 +74,7 @@ function recordsTable({ records }, none) {
     valueCell(record),
     bytes(size(record)),
     count(record.version),
-    partitionLink(record.partitionId),
+    ownPrefixes() ? `${record.partitionId}` : partitionLink(record.partitionId),
     record.ttlMs ? duration(record.ttlMs) : "–",
   ];
   return table("Records in key order", columns, records.map(row), none);
@@ -85,10 +86,13 @@ function recordsTable({ records }, none) {
  */
 export function show(content, query) {
   const given = new URLSearchParams(query);
+  const own = ownPrefixes() ?? [];
+  if (own.length > 0 && !given.has("prefix") && !own.includes("")) given.set("prefix", own[0]);
   const field = (id, attributes) => h("input", { id, value: given.get(id), autocomplete: "off", ...attributes });
   const prefix = field("prefix", { type: "search", spellcheck: "false", autocapitalize: "off" });
   const partition = field("partition", { type: "number", min: "1", placeholder: "all" });
   const results = h("div", { id: "records" });
+  const shortcuts = h("div", { id: "own-prefixes", class: "tools", hidden: own.length === 0 });
   let asked = { prefix: "", partition: "" };
   /** @type {string[]} The token of each page up to the one that is shown. The first page has none. */
   let tokens = [];
@@ -135,15 +139,25 @@ export function show(content, query) {
     draw(false);
     if (page) announce(`Page ${count(tokens.length + 1)}: ${plural(page.records.length, "record")}.`);
   };
+  const shortcut = (text) => {
+    const onclick = () => {
+      prefix.value = text;
+      search();
+    };
+    const attributes = { type: "button", "aria-pressed": `${text === asked.prefix}`, onclick };
+    return h("button", attributes, h("bdi", null, visible(text) || "All keys"));
+  };
   const search = (event) => {
     event?.preventDefault();
     asked = { prefix: prefix.value, partition: partition.value };
     [page, tokens] = [null, []];
     remember(asked);
+    fill(shortcuts, h("span", { class: "hint" }, "Your prefixes"), own.map(shortcut));
     load([]);
   };
   content.replaceChildren(
     h("h1", { tabindex: "-1" }, "Records"),
+    shortcuts,
     h(
       "form",
       { class: "tools", role: "search", onsubmit: search },
