@@ -14,7 +14,7 @@ pub const TENANT_WRITES: &str = "tenant/";
 pub const TENANT_READS: &str = "public/";
 /// Goes with frequent snapshots, so that segments are sealed and deleted.
 const SMALL_SEGMENT_BYTES: u32 = 1 << 20;
-const GATEWAY_CONFIG: &str = "gateway.toml";
+pub const GATEWAY_CONFIG: &str = "gateway.toml";
 
 /// Relative to the cluster's folder.
 pub fn config_file(broker: usize) -> String {

@@ -1,6 +1,7 @@
 //! The table of what the operator does through the CLI. Each action repeats on its own, whatever else happens.
 
 mod backups;
+mod credentials;
 mod leaders;
 mod records;
 mod scaling;
@@ -77,6 +78,20 @@ pub static ACTIONS: &[Action] = &[
         pause_ms: 6_000..15_000,
         unnoticed: false,
         run: |operator, random| Box::pin(records::colocate(&operator.site, random)),
+    },
+    Action {
+        name: "add and revoke a token",
+        suits: |_| true,
+        pause_ms: 2_000..8_000,
+        unnoticed: false,
+        run: |operator, random| Box::pin(credentials::rotate_token(&operator.site, random)),
+    },
+    Action {
+        name: "renew a certificate",
+        suits: |_| true,
+        pause_ms: 2_000..8_000,
+        unnoticed: false,
+        run: |operator, random| Box::pin(credentials::renew_certificate(&operator.site, random)),
     },
 ];
 
