@@ -30,7 +30,7 @@ use evenkeel_devtools::{bench, demo, dev};
 use crate::commands::backup::{self, restore};
 use crate::commands::pools::{self, guard, lock};
 use crate::commands::records::{colocate, delete, get, import, list, operations, put, watch};
-use crate::commands::setup::{init, install};
+use crate::commands::setup::{deploy, init, install, uninstall};
 use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, kubernetes,
     ownership, partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
@@ -60,10 +60,14 @@ enum Command {
     Dev(dev::DevArgs),
     /// Kill a broker under load, rebalance, grow the cluster, and check that nothing was lost
     Demo(demo::DemoArgs),
-    /// Create a secured cluster's CA, tokens and context, and a bundle for each machine
+    /// Describe a secured cluster in a directory, or change its machines
     Init(init::InitArgs),
-    /// Install a bundle on this machine, and start its broker with systemd
+    /// Bring all machines up to such a directory over ssh; restarts only what must, one broker at a time
+    Deploy(deploy::DeployArgs),
+    /// Bring this machine up to a bundle, and run its broker with systemd
     Install(install::InstallArgs),
+    /// Stop this machine's broker and remove its service; the data stays
+    Uninstall(uninstall::UninstallArgs),
     /// Run a broker; `broker rebuild` makes a stopped one recover damaged replicas from its peers
     Broker(Box<serve::BrokerArgs>),
     /// Run a gateway
@@ -120,9 +124,9 @@ enum Command {
     Completion(shell::CompletionArgs),
     /// Print manual pages
     Man(shell::ManArgs),
-    /// Create and inspect certificates
+    /// Create, renew and inspect certificates
     Tls(tls::TlsArgs),
-    /// Create a bearer token
+    /// Create, list and revoke bearer tokens
     Token(token::TokenArgs),
     /// Write a record
     Put(put::PutArgs),
@@ -237,7 +241,10 @@ fn main() -> ExitCode {
     if let Some(code) = guard::run() {
         return code;
     }
-    let matches = command_line().try_get_matches().unwrap_or_else(|error| refuse(as_typed(error)));
+    let matches = command_line()
+        .try_get_matches()
+        .or_else(|error| token::without_actions(command_line()).try_get_matches().map_err(|_| error))
+        .unwrap_or_else(|error| refuse(as_typed(error)));
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let serves = matches!(cli.command, Command::Broker(_) | Command::Gateway(_));
     let result = runtime::start(threads(&mut cli.command))
@@ -286,7 +293,9 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
     match command {
         Command::Dev(args) => dev::run(args, connection).await,
         Command::Demo(args) => demo::run(args).await,
-        Command::Init(args) => init::run(&args),
+        Command::Init(args) => Box::pin(init::run(&args)).await,
+        Command::Deploy(args) => Box::pin(deploy::run(&args)).await,
+        Command::Uninstall(args) => uninstall::run(&args),
         Command::Install(args) => install::run(&args),
         Command::Broker(args) => serve::broker(*args).await,
         Command::Gateway(args) => serve::gateway(*args).await,

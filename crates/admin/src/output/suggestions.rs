@@ -8,9 +8,11 @@ use std::sync::OnceLock;
 use evenkeel_input::shell_word;
 
 /// Commands that do not connect to a cluster, by their first words.
-const LOCAL_COMMANDS: [&str; 17] = [
+const LOCAL_COMMANDS: [&str; 20] = [
     "init",
+    "deploy",
     "install",
+    "uninstall",
     "dev",
     "demo",
     "broker",
@@ -26,6 +28,7 @@ const LOCAL_COMMANDS: [&str; 17] = [
     "version",
     "tls init",
     "tls issue",
+    "tls renew",
 ];
 const PROGRAM: &str = "evenkeel ";
 

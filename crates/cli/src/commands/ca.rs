@@ -173,6 +173,15 @@ impl<'a> Ca<'a> {
     }
 }
 
+/// Parses how long a certificate is to be valid.
+pub fn validity(text: &str) -> Result<Duration, String> {
+    let given = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
+    match (Duration::from_secs(1)..=CA_VALID_FOR).contains(&given) {
+        true => Ok(given),
+        false => Err("give a second to ten years, such as 90d".into()),
+    }
+}
+
 /// Writes a file that has these permissions from its first byte on. An existing one is replaced.
 pub fn write_new(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> std::io::Result<()> {
     let removed = std::fs::remove_file(path);

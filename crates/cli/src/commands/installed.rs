@@ -5,8 +5,8 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::write_out;
 
 const DASHBOARD: &str = include_str!("../../../../dashboards/evenkeel.json");
-const ALERTS: &str = include_str!("../../../../dashboards/rules/alerts.yml");
-const RECORDING: &str = include_str!("../../../../dashboards/rules/recording.yml");
+pub(super) const ALERTS: &str = include_str!("../../../../dashboards/rules/alerts.yml");
+pub(super) const RECORDING: &str = include_str!("../../../../dashboards/rules/recording.yml");
 pub(super) const BROKER_UNIT: &str = include_str!("../../../../deploy/evenkeel-broker.service");
 const GATEWAY_UNIT: &str = include_str!("../../../../deploy/evenkeel-gateway.service");
 

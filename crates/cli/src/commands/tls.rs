@@ -13,7 +13,9 @@ use evenkeel_transport::{Certificate, CertificateChain};
 use ring::digest;
 use serde_json::{Value, json};
 
-use crate::commands::ca::{Ca, CertificateSpec};
+use crate::commands::ca::{Ca, CertificateSpec, validity};
+use crate::commands::setup::certificates::{RenewArgs, renew};
+use crate::commands::setup::folder::{Folder, is_folder};
 
 /// Names under which this machine connects to itself.
 const LOCAL_HOSTS: &str = "localhost,127.0.0.1,::1";
@@ -31,6 +33,8 @@ enum TlsCommand {
     Init(InitArgs),
     /// Issue another certificate, or renew one with --replace
     Issue(IssueArgs),
+    /// Renew the brokers' certificates in a directory of `evenkeel init`, or replace its CA
+    Renew(RenewArgs),
     /// Show a certificate from a file or a server; exits 10 if it is not valid now, or not trusted by --ca
     Inspect(InspectArgs),
 }
@@ -47,7 +51,7 @@ struct InitArgs {
     #[arg(long = "gateway-host", value_name = "HOST,…", default_values = [LOCAL_HOSTS])]
     gateways: Vec<String>,
     /// Validity of the certificates, such as 90d; the CA is valid for ten years
-    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = validity)]
     valid_for: Duration,
     #[command(flatten)]
     shown: PrintArgs,
@@ -68,7 +72,7 @@ struct IssueArgs {
     #[arg(long = "host", value_delimiter = ',', value_name = "HOST")]
     hosts: Vec<String>,
     /// Validity, such as 90d
-    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = validity)]
     valid_for: Duration,
     /// Replace an existing certificate of this name; processes reload it automatically
     #[arg(long)]
@@ -102,23 +106,11 @@ enum CertificateRole {
     Operate,
 }
 
-/// Longest validity that can be requested.
-const VALID_FOR_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
-
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    let given = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
-    match given {
-        given if given < Duration::from_secs(1) || given > VALID_FOR_MAX => {
-            Err("give a second to ten years, such as 90d".into())
-        }
-        given => Ok(given),
-    }
-}
-
 pub async fn run(args: TlsArgs, connection: &Connection) -> Result<(), Failure> {
     match args.command {
         TlsCommand::Init(args) => init(&args),
         TlsCommand::Issue(args) => issue(&args),
+        TlsCommand::Renew(args) => renew(&args),
         TlsCommand::Inspect(args) => inspect(&args, connection).await,
     }
 }
@@ -170,7 +162,13 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
         )));
     }
     let spec = CertificateSpec { name: &args.name, hosts: &hosts, roles: &roles, valid_for: args.valid_for };
+    let is_bundled = args.name.starts_with("broker-") && is_folder(&args.directory);
+    let folder = is_bundled.then(|| Folder::open(&args.directory)).transpose()?;
     let made = [ca.issue(&spec, args.replace)?];
+    if let Some(mut folder) = folder {
+        folder.save()?;
+        note(format_args!("apply it with `evenkeel deploy {}`", folder.word()));
+    }
     args.shown.output.show(|| listed(&made), || json!({"files": made}))
 }
 

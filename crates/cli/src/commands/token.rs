@@ -1,25 +1,49 @@
-//! `evenkeel token`: writes a bearer token to a file, and prints the line with its hash for the servers.
+//! `evenkeel token`: adds, lists and revokes the tokens of a folder. For other clusters, it writes a token to a file
+//! and prints the line for the servers.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
-use evenkeel_input::{needs_escape, shell_word};
-use evenkeel_transport::{Prefixes, Role, Tokens, hashed};
-use ring::rand::{SecureRandom, SystemRandom};
+use evenkeel_admin::output::tables::table;
+use evenkeel_input::shell_word;
+use evenkeel_transport::{Prefixes, Role, Tokens};
 use serde_json::json;
 
 use crate::commands::ca::write_new;
+use crate::commands::setup::folder::{self, Folder};
+pub use crate::commands::setup::token_file::generate;
+use crate::commands::setup::token_file::{self, Entry};
 
-const TOKEN_BYTES: usize = 32;
+/// A token's id is the start of its hash.
+const ID_DIGITS: usize = 8;
 
 #[derive(Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
 pub struct TokenArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
     /// Name of the holder, as shown in the audit log
-    name: String,
+    #[arg(required = true)]
+    name: Option<String>,
+    #[command(flatten)]
+    rights: Rights,
+    /// File for the token, readable by its owner only; must not exist yet
+    #[arg(long, value_name = "FILE", required = true)]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    shown: PrintArgs,
+}
+
+#[derive(Args, Debug)]
+struct Rights {
     /// Roles of the holder; write and operate include read
     #[arg(long = "role", required = true, value_delimiter = ',', value_enum)]
     roles: Vec<TokenRole>,
@@ -29,11 +53,41 @@ pub struct TokenArgs {
     /// The same for keys that it may only read
     #[arg(long, value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
     read_prefix: Vec<String>,
-    /// File for the token, readable by its owner only; must not exist yet
-    #[arg(long, value_name = "FILE")]
-    out: PathBuf,
-    #[command(flatten)]
-    shown: PrintArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Add a token to a directory of `evenkeel init`, as NAME.token
+    Add {
+        /// Directory of `evenkeel init`
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+        /// Name of the holder, as shown in the audit log
+        name: String,
+        #[command(flatten)]
+        rights: Rights,
+        #[command(flatten)]
+        shown: PrintArgs,
+    },
+    /// List the tokens of such a directory
+    List {
+        /// Directory of `evenkeel init`
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+        #[command(flatten)]
+        shown: PrintArgs,
+    },
+    /// Revoke tokens for good; those of operator and backup are replaced
+    Revoke {
+        /// Directory of `evenkeel init`
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+        /// A holder, for all its tokens, or the id of one
+        #[arg(value_name = "NAME|ID")]
+        which: String,
+        #[command(flatten)]
+        shown: PrintArgs,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
@@ -47,21 +101,40 @@ enum TokenRole {
     Operate,
 }
 
+/// The command line of earlier releases, in which `add`, `list` and `revoke` are names of holders.
+pub fn without_actions(root: clap::Command) -> clap::Command {
+    root.mut_subcommand("token", |token| {
+        token.mut_subcommands(|action| {
+            let unreachable = format!("\0{}", action.get_name());
+            action.name(unreachable)
+        })
+    })
+}
+
 pub fn run(args: &TokenArgs) -> Result<(), Failure> {
-    let (token, line) = make(args)?;
-    let file = shell_word(args.out.as_os_str().as_encoded_bytes());
-    if args.out.exists() {
+    match (&args.action, &args.name, &args.out) {
+        (Some(Action::Add { directory, name, rights, shown }), ..) => add(directory, name, rights, *shown),
+        (Some(Action::List { directory, shown }), ..) => list(directory, *shown),
+        (Some(Action::Revoke { directory, which, shown }), ..) => revoke(directory, which, *shown),
+        (None, Some(name), Some(out)) => create(name, &args.rights, out, args.shown),
+        (None, ..) => Err(Failure::usage("give a name and --out")),
+    }
+}
+
+fn create(name: &str, rights: &Rights, out: &Path, shown: PrintArgs) -> Result<(), Failure> {
+    let (token, line) = make(name, rights)?;
+    let file = shell_word(out.as_os_str().as_encoded_bytes());
+    if out.exists() {
         return Err(Failure::usage(format!("--out {file}: already exists; name another file")));
     }
     // Without a newline: the Prometheus Operator uses a Secret's value as it is, and no header may contain
     // one.
-    write_new(&args.out, &token, 0o600)
+    write_new(out, &token, 0o600)
         .map_err(|error| Failure::usage(format!("--out {file}: {error}; name a file that can be written")))?;
-    let roles: Vec<&str> = args.roles.iter().map(Into::into).collect();
-    args.shown.output.show(
+    shown.output.show(
         // The comment remains when the last token is removed: servers reject an empty file.
-        || format!("# To revoke {}, put # before its line.\n{line}", args.name),
-        || json!({"name": args.name, "roles": roles, "line": line, "file": args.out}),
+        || format!("# To revoke {name}, put # before its line.\n{line}"),
+        || json!({"name": name, "roles": rights.role_names(), "line": line, "file": out}),
     )?;
     note(format_args!(
         "append this to auth.tokens_file of every gateway and broker; use the token with --token-file {file}"
@@ -69,9 +142,83 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn make(args: &TokenArgs) -> Result<(String, String), Failure> {
-    let (token, line) =
-        generate(&args.name, &args.roles.iter().map(Into::into).collect::<Vec<&str>>().join(","))?;
+fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Result<(), Failure> {
+    let (token, line) = make(name, rights)?;
+    if name.contains('/') {
+        return Err(Failure::usage(format!(
+            "{name:?}: is also the name of the token's file; leave out the /"
+        )));
+    }
+    let mut folder = Folder::open(directory)?;
+    let (file, word) = (folder.token_path(name), folder.word());
+    if std::fs::read_to_string(&file).is_ok_and(|known| token_file::accepts(&folder.tokens, &known)) {
+        return Err(Failure::usage(format!(
+            "{}: has a valid token; move that file away to have both for a while, or run `evenkeel token revoke {word} {}`",
+            file.display(),
+            shell_word(name)
+        )));
+    }
+    folder.add_token(name, token, &line);
+    folder.save()?;
+    shown.output.show(
+        || format!("the token is in {}; it works after `evenkeel deploy {word}`", file.display()),
+        || json!({"name": name, "roles": rights.role_names(), "line": line, "file": file.to_string_lossy()}),
+    )
+}
+
+fn id<'a>(entry: &Entry<'a>) -> &'a str {
+    entry.hash.trim_start_matches("sha256:").get(..ID_DIGITS).unwrap_or_default()
+}
+
+fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
+    let text = folder::read(directory, "tokens")?;
+    let (mut rows, mut data) = (table(["name", "id", "roles", "prefixes", "state"]), Vec::new());
+    for entry in token_file::entries(&text) {
+        let Entry { name, roles, prefixes, is_revoked, .. } = &entry;
+        rows.add_row([
+            *name,
+            id(&entry),
+            *roles,
+            &prefixes.join(" "),
+            if *is_revoked { "revoked" } else { "valid" },
+        ]);
+        let roles: Vec<&str> = roles.split(',').collect();
+        data.push(json!({"name": name, "id": id(&entry), "roles": roles, "prefixes": prefixes, "revoked": is_revoked}));
+    }
+    shown.output.show(|| rows, || json!(data))
+}
+
+fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure> {
+    let mut folder = Folder::open(directory)?;
+    let (word, is_chosen) = (folder.word(), |entry: &Entry<'_>| entry.name == which || id(entry) == which);
+    let ids: Vec<String> =
+        token_file::entries(&folder.tokens).filter(is_chosen).map(|entry| id(&entry).to_owned()).collect();
+    if ids.is_empty() {
+        return Err(Failure::not_found(format!(
+            "there is no token {which:?}; see `evenkeel token list {word}`"
+        )));
+    }
+    folder.tokens = token_file::revoke(&folder.tokens, is_chosen);
+    let replaced = folder.issue_own_tokens()?;
+    folder.save()?;
+    let news: String = replaced
+        .iter()
+        .map(|holder| format!("; {} has a new one", folder.token_path(holder).display()))
+        .collect();
+    shown.output.show(
+        || format!("the token of {which} works until you run `evenkeel deploy {word}`{news}"),
+        || json!({"revoked": ids, "replaced": replaced}),
+    )
+}
+
+impl Rights {
+    fn role_names(&self) -> Vec<&'static str> {
+        self.roles.iter().map(Into::into).collect()
+    }
+}
+
+fn make(name: &str, args: &Rights) -> Result<(String, String), Failure> {
+    let (token, line) = generate(name, &args.role_names().join(","))?;
     let role = if args.roles.contains(&TokenRole::Write) { Role::Write } else { Role::Read };
     let prefixes = args
         .prefix
@@ -84,43 +231,20 @@ fn make(args: &TokenArgs) -> Result<(String, String), Failure> {
     Ok((token, line))
 }
 
-/// A new token, and its line for the servers. `roles` are comma-separated.
-pub fn generate(name: &str, roles: &str) -> Result<(String, String), Failure> {
-    let mut bytes = [0; TOKEN_BYTES];
-    SystemRandom::new()
-        .fill(&mut bytes)
-        .map_err(|_| Failure::new(1, "the system's random number generator failed"))?;
-    let token: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    let line = format!("{name} {roles} {}", hashed(&token));
-    // A line that servers accept may still be a comment, or give the token another name.
-    let is_named = |tokens: Tokens| tokens.find(token.as_bytes()).is_some_and(|caller| caller.name == name);
-    if name.contains(needs_escape) || !line.parse().is_ok_and(is_named) {
-        return Err(Failure::usage(format!(
-            "{name:?}: not a name for a token; use one printable word of at most 64 bytes that does not begin with #"
-        )));
-    }
-    Ok((token, line))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::setup::token_file::TOKEN_BYTES;
+
+    fn rights(roles: &[TokenRole]) -> Rights {
+        Rights { roles: roles.to_vec(), prefix: Vec::new(), read_prefix: Vec::new() }
+    }
 
     #[test]
     fn file_holds_only_the_token() {
         let directory = tempfile::tempdir().unwrap();
         let out = directory.path().join("prometheus.token");
-        let roles = vec![TokenRole::Read];
-        let shown = PrintArgs::default();
-        run(&TokenArgs {
-            name: "prometheus".into(),
-            roles,
-            out: out.clone(),
-            shown,
-            prefix: Vec::new(),
-            read_prefix: Vec::new(),
-        })
-        .unwrap();
+        create("prometheus", &rights(&[TokenRole::Read]), &out, PrintArgs::default()).unwrap();
         let written = std::fs::read_to_string(out).unwrap();
         assert_eq!(written.len(), 2 * TOKEN_BYTES, "{written:?}");
         assert!(written.bytes().all(|byte| byte.is_ascii_hexdigit()), "{written:?}");
@@ -128,21 +252,14 @@ mod tests {
 
     #[test]
     fn line_is_readable_by_servers_and_holds_no_token() {
-        let args = |name: &str| TokenArgs {
-            prefix: Vec::new(),
-            read_prefix: Vec::new(),
-            name: name.to_owned(),
-            roles: vec![TokenRole::Write, TokenRole::Operate],
-            out: "x".into(),
-            shown: PrintArgs::default(),
-        };
-        let (token, line) = make(&args("ops")).unwrap();
+        let rights = rights(&[TokenRole::Write, TokenRole::Operate]);
+        let (token, line) = make("ops", &rights).unwrap();
         assert!(line.starts_with("ops write,operate sha256:") && !line.contains(&token));
         let tokens: Tokens = line.parse().unwrap();
         assert_eq!(tokens.find(token.as_bytes()).unwrap().name, "ops");
-        assert_ne!(make(&args("ops")).unwrap().0, token);
+        assert_ne!(make("ops", &rights).unwrap().0, token);
         for name in ["", "two words", " ops", "#ops", "a\u{1b}[2J", "a\nb", &"x".repeat(65)] {
-            assert_eq!(make(&args(name)).unwrap_err().code, 2, "{name:?}");
+            assert_eq!(make(name, &rights).unwrap_err().code, 2, "{name:?}");
         }
     }
 }

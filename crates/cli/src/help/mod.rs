@@ -19,7 +19,21 @@ const GROUPS: [(&str, &[&str]); 11] = [
     ("Grow and shrink", &["cluster"]),
     ("Run and restart servers", &["broker", "gateway", "config", "probe", "pre-stop"]),
     ("Connect and secure", &["context", "tls", "token"]),
-    ("Install", &["init", "install", "dashboards", "alerts", "systemd", "kubernetes", "completion", "man"]),
+    (
+        "Install",
+        &[
+            "init",
+            "deploy",
+            "install",
+            "uninstall",
+            "dashboards",
+            "alerts",
+            "systemd",
+            "kubernetes",
+            "completion",
+            "man",
+        ],
+    ),
     ("About this program", &["version"]),
 ];
 /// Pairs of lines: a comment and a command. A command's help shows those that run it.

@@ -1,23 +1,128 @@
-//! What one machine needs, as a tar archive. It never has the CA's key or a token itself.
+//! What one machine needs, as a tar archive. It never has the CA's key, and no token but that for backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 
+use serde::{Deserialize, Serialize};
+
+use super::files::{TEXT_BYTES_MAX, digest};
+
 pub const SETTINGS: &str = "broker.toml";
+pub const CERTIFICATE: &str = "broker.crt";
 pub const KEY: &str = "broker.key";
 pub const CA: &str = "ca.crt";
-pub const NAMES: [&str; 5] = [CA, "broker.crt", KEY, "tokens", SETTINGS];
+pub const TOKENS: &str = "tokens";
+pub const BACKUP_TOKEN: &str = "backup.token";
+const MANIFEST: &str = "manifest.json";
+/// A bundle of release 0.4.0 has only these.
+const REQUIRED: [&str; 5] = [CA, CERTIFICATE, KEY, TOKENS, SETTINGS];
 /// Where the settings expect the other files, and the data.
 pub const CONFIG_DIRECTORY: &str = "/etc/evenkeel";
 pub const DATA_DIRECTORY: &str = "/var/lib/evenkeel/broker";
-/// Beside the settings. The broker writes it.
+/// Beside the settings. The broker writes it too.
 pub const PIN: &str = "cluster.pin";
-const BYTES_MAX: u64 = 16 << 20;
 
-/// The text of each of [`NAMES`].
-pub type Bundle = BTreeMap<&'static str, String>;
+#[derive(Clone, Debug)]
+pub struct Bundle {
+    pub files: BTreeMap<&'static str, String>,
+    pub manifest: Manifest,
+}
 
-pub fn pack<'a>(files: impl IntoIterator<Item = (&'a str, String)>) -> io::Result<Vec<u8>> {
+/// What `install` needs besides the files, to tell what it may replace.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Manifest {
+    /// A digest of each state that the folder has had. A bundle is newer than another if it continues that one's.
+    pub history: Vec<String>,
+    pub host: String,
+    pub uuid: Option<String>,
+    /// Rises with each rolling restart.
+    pub restarts: u64,
+    /// The brokers that have left the cluster, and the ids that it had before it started over.
+    pub left: BTreeSet<u64>,
+    pub former_ids: Vec<String>,
+    /// Fingerprints of the CAs that were replaced.
+    pub former_cas: BTreeSet<String>,
+    /// The token file with which release 0.4.0 installed the machines.
+    pub first_tokens: String,
+    pub backup: Option<Backup>,
+}
+
+/// Scheduled backups.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Backup {
+    /// As systemd's `OnCalendar`.
+    pub schedule: String,
+    pub keep: u32,
+    pub directory: String,
+}
+
+impl Default for Backup {
+    fn default() -> Self {
+        Self { schedule: "daily".into(), keep: 7, directory: "/var/backups/evenkeel".into() }
+    }
+}
+
+impl Backup {
+    /// The values go into unit files, where other characters have meanings.
+    pub fn check(&self) -> Result<(), String> {
+        let has_only =
+            |text: &str, others: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c));
+        let Self { schedule, keep, directory } = self;
+        if schedule.trim().is_empty() || !has_only(schedule, " *-:,./~_+") {
+            return Err(format!(
+                "backup.schedule = {schedule:?}: write a calendar event of systemd, such as \"daily\""
+            ));
+        }
+        if !directory.starts_with('/') || !has_only(directory, "/-_.") {
+            return Err(format!(
+                "backup.directory = {directory:?}: write an absolute path of letters, digits, '-', '_' and '.'"
+            ));
+        }
+        if *keep == 0 { Err("backup.keep = 0: keep at least 1".into()) } else { Ok(()) }
+    }
+}
+
+impl Bundle {
+    pub fn pack(&self) -> io::Result<Vec<u8>> {
+        // First, so that a bundle which is cut short does not pass for one of release 0.4.0.
+        let manifest = serde_json::to_string_pretty(&self.manifest)?;
+        archive(
+            [(MANIFEST, &*manifest)]
+                .into_iter()
+                .chain(self.files.iter().map(|(name, text)| (*name, &**text))),
+        )
+    }
+
+    pub fn unpack(input: impl Read) -> io::Result<Self> {
+        let mut files = BTreeMap::new();
+        for entry in tar::Archive::new(input.take(TEXT_BYTES_MAX)).entries()? {
+            let entry = entry.map_err(|_| io::Error::other("it is no tar archive, or was cut short"))?;
+            let (path, size) = (entry.path()?.into_owned(), entry.size());
+            let mut names = REQUIRED.into_iter().chain([MANIFEST, BACKUP_TOKEN]);
+            let known = names.find(|name| path.as_os_str() == *name && entry.header().entry_type().is_file());
+            let name =
+                known.ok_or_else(|| io::Error::other(format!("{path:?} does not belong in a bundle")))?;
+            let text = io::read_to_string(entry)?;
+            if text.len() as u64 != size {
+                return Err(io::Error::other("it was cut short"));
+            }
+            files.insert(name, text);
+        }
+        if let Some(name) = REQUIRED.into_iter().find(|name| !files.contains_key(name)) {
+            return Err(io::Error::other(format!("it lacks {name}")));
+        }
+        let manifest: Manifest = match files.remove(MANIFEST) {
+            Some(text) => serde_json::from_str(&text)?,
+            None => Manifest { first_tokens: files[TOKENS].clone(), ..Manifest::default() },
+        };
+        manifest.backup.as_ref().map_or(Ok(()), Backup::check).map_err(io::Error::other)?;
+        Ok(Self { files, manifest })
+    }
+}
+
+fn archive<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in files {
         let mut header = tar::Header::new_ustar();
@@ -28,24 +133,12 @@ pub fn pack<'a>(files: impl IntoIterator<Item = (&'a str, String)>) -> io::Resul
     archive.into_inner()
 }
 
-pub fn unpack(input: impl Read) -> io::Result<Bundle> {
-    let mut files = Bundle::new();
-    for entry in tar::Archive::new(input.take(BYTES_MAX)).entries()? {
-        let entry = entry.map_err(|_| io::Error::other("it is no tar archive, or was cut short"))?;
-        let (path, size) = (entry.path()?.into_owned(), entry.size());
-        let known =
-            NAMES.into_iter().find(|name| path.as_os_str() == *name && entry.header().entry_type().is_file());
-        let name = known.ok_or_else(|| io::Error::other(format!("{path:?} does not belong in a bundle")))?;
-        let text = io::read_to_string(entry)?;
-        if text.len() as u64 != size {
-            return Err(io::Error::other("it was cut short"));
-        }
-        files.insert(name, text);
-    }
-    match NAMES.into_iter().find(|name| !files.contains_key(name)) {
-        Some(name) => Err(io::Error::other(format!("it lacks {name}"))),
-        None => Ok(files),
-    }
+/// Each certificate of a PEM file: its fingerprint, and its text.
+pub fn certificates(pem: &str) -> impl Iterator<Item = (String, String)> {
+    pem.split_inclusive("-----END CERTIFICATE-----").filter_map(|part| {
+        let text = &part[part.find("-----BEGIN CERTIFICATE-----")?..];
+        Some((digest(text.split_whitespace().collect::<String>()), format!("{text}\n")))
+    })
 }
 
 #[cfg(test)]
@@ -54,15 +147,15 @@ mod tests {
 
     #[test]
     fn only_a_whole_bundle_is_accepted() {
-        let of = |names: &[&str]| pack(names.iter().map(|name| (*name, "text".to_owned()))).unwrap();
-        assert_eq!(unpack(&of(&NAMES)[..]).unwrap()[KEY], "text");
+        let of = |names: &[&str]| archive(names.iter().map(|name| (*name, "text"))).unwrap();
+        assert_eq!(Bundle::unpack(&of(&REQUIRED)[..]).unwrap().files[KEY], "text");
         for (archive, expected) in [
-            (of(&NAMES[1..]), "lacks ca.crt"),
+            (of(&REQUIRED[1..]), "lacks ca.crt"),
             (of(&["etc/tokens"]), "does not belong"),
-            (of(&NAMES)[..9 * 512 + 2].to_vec(), "cut short"),
+            (of(&REQUIRED)[..9 * 512 + 2].to_vec(), "cut short"),
             (vec![b'x'; 600], "no tar archive"),
         ] {
-            let error = unpack(&archive[..]).unwrap_err().to_string();
+            let error = Bundle::unpack(&archive[..]).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -1,99 +1,123 @@
-//! `evenkeel init`: creates a cluster's CA, tokens and context, and a bundle for each machine.
+//! `evenkeel init`: creates a cluster's folder, and changes its machines.
 
-use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
-use evenkeel_admin::client::address::with_default_port;
-use evenkeel_admin::client::contexts::{self, Context, Contexts};
+use clap::{ArgGroup, Args};
+use evenkeel_admin::client::contexts::{self, Contexts};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
-use evenkeel_input::{read_text, shell_word};
-use evenkeel_settings::FILE_BYTES_MAX;
-use evenkeel_transport::is_loopback;
-use serde::{Deserialize, Serialize};
+use evenkeel_api::changes::MapBrokerState;
+use evenkeel_input::shell_word;
 use serde_json::json;
 
-use super::bundle::{self, CONFIG_DIRECTORY, DATA_DIRECTORY, PIN};
+use super::bundle::{self, Backup};
+use super::files::{self, Access};
+use super::folder::{Folder, INVENTORY};
+use super::inventory::{Inventory, host};
+use super::{certificates, token_file};
 use crate::broker_settings::BrokerSettings;
-use crate::commands::ca::{Ca, CertificateSpec, write_new};
-use crate::commands::{context, tls, token};
+use crate::commands::ca::{self, Ca};
+use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
 
-const INVENTORY: &str = "cluster.toml";
-const TOKENS: [(&str, &str); 3] = [("operator", "write,operate"), ("app", "write"), ("prometheus", "read")];
+/// The folder issues those that it needs itself.
+const TOKENS: [(&str, &str); 2] = [("app", "write"), ("prometheus", "read")];
 
 #[derive(Args, Debug)]
+#[command(group(ArgGroup::new("change").args(["add", "replace", "remove", "refresh"]).conflicts_with_all(["host", "partitions", "start_over"])))]
 pub struct InitArgs {
-    /// New directory for all files; its name is that of the cluster and of the context
+    /// Directory for all files; its name is that of the cluster and of the context
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Name or address of a machine; once for each, or comma-separated
-    #[arg(long, required_unless_present = "add", value_delimiter = ',', value_parser = host)]
+    #[arg(long, required_unless_present_any = ["change", "start_over"], value_delimiter = ',', value_parser = host)]
     host: Vec<String>,
-    /// Write a bundle for one more machine, which joins the cluster of this directory
-    #[arg(long, value_name = "HOST", conflicts_with_all = ["host", "partitions"], value_parser = host)]
+    /// Add a machine to the cluster of this directory
+    #[arg(long, value_name = "HOST", value_parser = host)]
     add: Option<String>,
+    /// Replace a machine, dead or alive, with that of --with
+    #[arg(long, value_name = "HOST", requires = "with", value_parser = host)]
+    replace: Option<String>,
+    /// The new machine for --replace
+    #[arg(long, value_name = "HOST", requires = "replace", conflicts_with_all = ["host", "add", "remove", "refresh", "start_over"], value_parser = host)]
+    with: Option<String>,
+    /// Remove a machine, dead or alive
+    #[arg(long, value_name = "HOST", value_parser = host)]
+    remove: Option<String>,
+    /// Only rewrite the bundles, after you have edited a file
+    #[arg(long)]
+    refresh: bool,
+    /// After the loss of all disks: describe a new, empty cluster with the same CA, tokens and settings, on the same
+    /// machines or those of --host
+    #[arg(long, conflicts_with = "partitions")]
+    start_over: bool,
     /// Number of partitions, which cannot change later
     #[arg(long, value_name = "N", default_value_t = BrokerSettings::default().cluster.partitions)]
     partitions: u32,
     /// Validity of the certificates, such as 90d
-    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = tls::duration)]
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = ca::validity)]
     valid_for: Duration,
     #[command(flatten)]
     shown: PrintArgs,
 }
 
-/// What `--add` needs to know later.
-#[derive(Serialize, Deserialize)]
-struct Inventory {
-    name: String,
-    /// By node id.
-    hosts: Vec<String>,
-}
-
-/// As it is written before a port.
-fn host(text: &str) -> Result<String, String> {
-    let text = text.trim().to_ascii_lowercase();
-    let is_name = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
-        Ok(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),
-        _ if is_name => Ok(text),
-        _ => Err("write a name or an address, without a user, a scheme or a port".into()),
+pub async fn run(args: &InitArgs) -> Result<(), Failure> {
+    let contexts = Contexts::read(&contexts::file()?)?;
+    let is_new = !args.host.is_empty() && !args.start_over;
+    if is_new {
+        create(args, &std::path::absolute(&args.directory)?, &contexts)?;
     }
-}
-
-pub fn run(args: &InitArgs) -> Result<(), Failure> {
-    let (directory, contexts_file) = (std::path::absolute(&args.directory)?, contexts::file()?);
-    let mut contexts = Contexts::read(&contexts_file)?;
-    let (inventory, first) = match &args.add {
-        Some(host) => add(args, &directory, host)?,
-        None => (found(args, &directory, &contexts)?, 0),
-    };
-    let Inventory { name, hosts } = &inventory;
-    let ca = Some(directory.join(bundle::CA));
-    let gateways = |from: usize| hosts[from..].iter().map(|host| with_default_port(host));
-    match contexts.contexts.get_mut(name) {
-        Some(known) if first > 0 => known.gateway.extend(gateways(first).filter(|_| known.ca == ca)),
-        _ => {
-            let token_file = Some(directory.join("operator.token"));
-            contexts.contexts.insert(
-                name.clone(),
-                Context { gateway: gateways(0).collect(), ca, token_file, ..Context::default() },
-            );
+    let mut folder = Folder::open(&args.directory)?;
+    let hosts_before = folder.inventory.hosts.clone();
+    let mut added = None;
+    let mut text = match (
+        args.add.as_ref().or(args.with.as_ref()),
+        args.remove.as_ref().or(args.replace.as_ref()),
+    ) {
+        _ if is_new => {
+            format!("keep {} off the servers: it has the CA's key and the tokens", args.directory.display())
         }
+        _ if args.start_over => start_over(args, &mut folder).await?,
+        (None, None) => "the bundles are up to date".to_owned(),
+        (Some(new), Some(old)) if new == old => {
+            return Err(Failure::usage(format!(
+                "{old} cannot replace itself; if it has lost its disk or its system, `evenkeel deploy {}` sets it up again",
+                folder.word()
+            )));
+        }
+        (new, old) => {
+            let mut changes = Vec::new();
+            if let Some(host) = new {
+                let node = add(&mut folder, host).await?;
+                added = Some(node);
+                changes.push(format!("{host} is to be broker {node}"));
+            }
+            if let Some(host) = old {
+                folder.inventory.remove(host)?;
+                changes.push(format!("{host} is to leave"));
+            }
+            folder.check_settings()?;
+            added.map_or(Ok(()), |node| certificates::issue(&folder, node, args.valid_for))?;
+            changes.join(", and ")
+        }
+    };
+    folder.save()?;
+    folder.save_context(&hosts_before)?;
+    text += &format!(". Next:\n  evenkeel deploy {}", folder.word());
+    let Inventory { name, .. } = &folder.inventory;
+    if args.start_over {
+        text += &format!("\n  evenkeel restore BACKUP --context {name}");
     }
-    if contexts.contexts.len() == 1 {
-        contexts.current = Some(name.clone());
-        context::warn_of_overrides();
-    }
-    contexts.write(&contexts_file)?;
-    report(args, &inventory, first)
+    let listed = folder.inventory.members().filter(|(node, _)| added.is_none_or(|added| added == *node));
+    let bundles: Vec<_> = listed
+        .map(|(node, host)| json!({"nodeId": node, "host": host, "file": folder.bundle_file(node).to_string_lossy()}))
+        .collect();
+    args.shown.output.show(|| text, || json!({"context": name, "bundles": bundles}))
 }
 
 /// The directory appears whole, or not at all.
-fn found(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<Inventory, Failure> {
+fn create(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<(), Failure> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
     if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::usage(format!(
@@ -107,6 +131,13 @@ fn found(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<Inven
             shell_word(&name)
         )));
     }
+    let mut inventory = Inventory {
+        name,
+        partitions: args.partitions,
+        backup: Some(Backup::default()),
+        ..Inventory::default()
+    };
+    inventory.found(&args.host)?;
     let unwritable = |error| {
         Failure::usage(format!("{}: {error}; name a directory that can be created", directory.display()))
     };
@@ -114,142 +145,82 @@ fn found(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<Inven
     std::fs::create_dir_all(parent).map_err(unwritable)?;
     let private = std::fs::Permissions::from_mode(0o700);
     let staged = tempfile::Builder::new().permissions(private).tempdir_in(parent).map_err(unwritable)?;
-    Ca::create(staged.path(), &name)?;
-    let mut lines = String::new();
+    Ca::create(staged.path(), &inventory.name)?;
+    let mut folder = Folder::new(staged.path(), inventory, String::new())?;
     for (holder, roles) in TOKENS {
-        let (token, line) = token::generate(holder, roles)?;
-        write_new(&staged.path().join(format!("{holder}.token")), token, 0o600)?;
-        lines += &format!("{line}\n");
+        let (token, line) = token_file::generate(holder, roles)?;
+        folder.add_token(holder, token, &line);
     }
-    write_new(&staged.path().join("tokens"), lines, 0o644)?;
-    let inventory = Inventory { name, hosts: args.host.clone() };
-    write_bundles(args, staged.path(), &inventory, 0)?;
+    certificates::issue_all(&folder, args.valid_for)?;
+    folder.save()?;
     std::fs::rename(staged.path(), directory).map_err(unwritable)?;
-    Ok(inventory)
+    // A deleted folder of this name may have left its context, with other machines.
+    let mut contexts = contexts.clone();
+    match contexts.contexts.remove(&folder.inventory.name) {
+        Some(_) => contexts.write(&contexts::file()?),
+        None => Ok(()),
+    }
 }
 
-/// Also returns the new node id.
-fn add(args: &InitArgs, directory: &Path, host: &str) -> Result<(Inventory, usize), Failure> {
-    let mut inventory: Inventory = toml::from_str(&read(directory, INVENTORY)?).map_err(|error| {
-        Failure::usage(format!("{}/{INVENTORY}: {}; correct it", directory.display(), error.message()))
-    })?;
-    let node = inventory.hosts.len();
-    inventory.hosts.push(host.to_owned());
-    write_bundles(args, directory, &inventory, node)?;
-    Ok((inventory, node))
-}
-
-fn read(directory: &Path, name: &str) -> Result<String, Failure> {
-    let path = directory.join(name);
-    read_text(&path, FILE_BYTES_MAX).map_err(|error| {
-        Failure::usage(format!("{}: {error}; name a directory that `evenkeel init` has made", path.display()))
-    })
-}
-
-/// For the nodes from `first` on, which join the earlier ones.
-fn write_bundles(
-    args: &InitArgs,
-    directory: &Path,
-    inventory: &Inventory,
-    first: usize,
-) -> Result<(), Failure> {
-    let hosts = &inventory.hosts;
-    for (node, host) in hosts.iter().enumerate().skip(first) {
-        if let Some(other) = hosts[..node].iter().position(|known| known == host) {
-            return Err(Failure::usage(format!("{host} is broker {other} already; name each machine once")));
-        }
-        if is_loopback(host) != is_loopback(&hosts[0]) {
-            return Err(Failure::usage(format!(
-                "{} and {host} cannot reach each other, since one is a loopback address; name each machine as the others reach it",
-                hosts[0]
-            )));
+/// The host is free if its broker has left, also through `evenkeel cluster` or by self-healing.
+async fn add(folder: &mut Folder, host: &str) -> Result<u64, Failure> {
+    if let Ok(node) = folder.inventory.node_at(host) {
+        let map =
+            with_timeout(EXTRAS_TIMEOUT, async { folder.connection()?.cluster_api()?.map().await }).await;
+        if map.is_ok_and(|map| {
+            map.brokers.iter().any(|found| found.node_id == node && found.state == MapBrokerState::Left)
+        }) {
+            folder.inventory.mark_left(node);
         }
     }
-    for (node, host) in hosts.iter().enumerate().skip(first) {
-        let settings = settings(inventory, node, first, args.partitions);
-        toml::from_str::<BrokerSettings>(&settings).map_err(std::io::Error::other)?.validate()?;
-        let (name, hosts) =
-            (format!("broker-{node}"), [host, "localhost", "127.0.0.1", "::1"].map(str::to_owned));
-        Ca::open(directory).issue(
-            &CertificateSpec { name: &name, hosts: &hosts, roles: &["broker"], valid_for: args.valid_for },
-            false,
-        )?;
-        let text = |file: &'static str| match file {
-            bundle::SETTINGS => Ok((file, settings.clone())),
-            _ => read(directory, &file.replace("broker", &name)).map(|text| (file, text)),
-        };
-        let files = bundle::NAMES.into_iter().map(text).collect::<Result<Vec<_>, _>>()?;
-        write_new(&directory.join(format!("{name}.tar")), bundle::pack(files)?, 0o600)?;
-    }
-    Ok(write_new(
-        &directory.join(INVENTORY),
-        toml::to_string(inventory).map_err(std::io::Error::other)?,
-        0o644,
-    )?)
+    folder.inventory.add(host)
 }
 
-/// One machine's `broker.toml`. Pure.
-fn settings(Inventory { name, hosts }: &Inventory, node: usize, first: usize, partitions: u32) -> String {
-    let BrokerSettings { cluster, network, .. } = BrokerSettings::default();
-    let addresses = hosts.iter().map(|host| format!("{host}:{}", network.port));
-    let members = if first > 0 {
-        format!("join = {:?}", addresses.take(first).collect::<Vec<_>>())
-    } else {
-        let brokers: Vec<String> =
-            addresses.enumerate().map(|(node, address)| format!("{node}={address}")).collect();
-        let factor = hosts.len().min(cluster.replication_factor as usize);
-        format!("brokers = {brokers:?}\npartitions = {partitions}\nreplication_factor = {factor}")
-    };
-    let (host, name) = (&hosts[node], toml::Value::from(name.as_str()));
-    let everywhere = if host.starts_with('[') { "::" } else { "0.0.0.0" };
-    let listener = if is_loopback(host) { host } else { everywhere };
-    format!(
-        r#"# `evenkeel broker --help` lists every key with its default.
-
-[cluster]
-id = {name}
-node_id = {node}
-pin_file = "{CONFIG_DIRECTORY}/{PIN}"
-{members}
-
-[network]
-host = "{listener}"
-advertised_address = "{host}"
-
-[gateway]
-enable = true
-
-[tls]
-certificate_file = "{CONFIG_DIRECTORY}/broker.crt"
-key_file = "{CONFIG_DIRECTORY}/broker.key"
-ca_file = "{CONFIG_DIRECTORY}/ca.crt"
-
-[auth]
-tokens_file = "{CONFIG_DIRECTORY}/tokens"
-
-[data]
-directory = "{DATA_DIRECTORY}"
-"#
-    )
-}
-
-fn report(args: &InitArgs, Inventory { name, hosts }: &Inventory, first: usize) -> Result<(), Failure> {
-    let bundles = (first..hosts.len())
-        .map(|node| (node, &hosts[node], args.directory.join(format!("broker-{node}.tar"))));
-    let mut text = format!(
-        "keep {} off the servers: it has the CA's key and the tokens. Next:",
-        args.directory.display()
-    );
-    for (_, host, file) in bundles.clone() {
-        let file = shell_word(file.as_os_str().as_encoded_bytes());
-        text += &format!("\n  ssh {} sudo evenkeel install - < {file}", host.trim_matches(['[', ']']));
+async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Failure> {
+    let health =
+        with_timeout(EXTRAS_TIMEOUT, async { folder.connection()?.cluster_api()?.health().await }).await;
+    if health.is_ok_and(|health| health.partitions > 0 && health.leaderless == 0) {
+        return Err(Failure::usage(format!(
+            "cluster {} serves all its partitions; to give it up anyway, run `evenkeel uninstall` on its machines first",
+            folder.inventory.name
+        )));
     }
-    let last = if first > 0 { format!("cluster add {first}") } else { "health --wait-healthy".to_owned() };
-    let bundles: Vec<_> = bundles
-        .map(|(node, host, file)| json!({"nodeId": node, "host": host, "file": file.to_string_lossy()}))
-        .collect();
-    args.shown.output.show(
-        || format!("{text}\n  evenkeel {last} --context {name}"),
-        || json!({"context": name, "bundles": bundles}),
-    )
+    let before = folder.inventory.clone();
+    let members: Vec<String> = before.members().map(|(_, host)| host.to_owned()).collect();
+    folder.inventory.found(if args.host.is_empty() { &members } else { &args.host })?;
+    folder.inventory.former_ids.push(before.cluster_id());
+    // Brokers are numbered anew, so each one's own settings follow its host.
+    let mut own_settings = Vec::new();
+    for (node, host) in folder.inventory.members() {
+        let Ok(earlier) = before.node_at(host) else { continue };
+        own_settings.extend(
+            files::read_if_present(&folder.path.join(format!("settings-{earlier}.toml")))?
+                .map(|text| (node, text)),
+        );
+    }
+    folder.check_settings()?;
+    // Fails now, and not after the certificates are gone.
+    folder.read("ca.key")?;
+    let kept = format!("before-{}", folder.inventory.cluster_id());
+    let of_node =
+        |node| [format!("broker-{node}.crt"), format!("broker-{node}.key"), format!("settings-{node}.toml")];
+    let names: Vec<String> = (0..before.hosts.len()).flat_map(of_node).collect();
+    for name in names.iter().map(String::as_str).chain([INVENTORY]) {
+        if let Some(text) = files::read_if_present(&folder.path.join(name))?
+            .filter(|_| !folder.path.join(&kept).join(name).exists())
+        {
+            folder.write(&format!("{kept}/{name}"), text, Access::PRIVATE)?;
+        }
+    }
+    let bundles = (0..before.hosts.len()).map(|node| format!("broker-{node}.tar"));
+    names.into_iter().chain(bundles).try_for_each(|name| files::remove(&folder.path.join(name)))?;
+    own_settings
+        .iter()
+        .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PUBLIC))?;
+    certificates::issue_all(folder, args.valid_for)?;
+    Ok(format!(
+        "{} now describes the empty cluster {}; to take that back before you deploy, copy the files of its {kept} into it",
+        args.directory.display(),
+        folder.inventory.cluster_id()
+    ))
 }

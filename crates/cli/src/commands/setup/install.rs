@@ -1,26 +1,24 @@
-//! `evenkeel install`: installs a bundle on this machine, and starts its broker with systemd.
+//! `evenkeel install`: brings this machine up to a bundle, and starts or restarts its broker with systemd.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use clap::Args;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
-use evenkeel_input::{read_text, shell_word};
-use evenkeel_settings::FILE_BYTES_MAX;
-use serde_json::{Value, json};
+use evenkeel_input::shell_word;
+use serde_json::json;
 
-use super::bundle::{self, Bundle, CONFIG_DIRECTORY, DATA_DIRECTORY, SETTINGS};
-use crate::broker_settings::BrokerSettings;
-use crate::commands::installed::BROKER_UNIT;
-
-const UNIT: &str = "evenkeel-broker.service";
-const USER: &str = "evenkeel";
-const PACKAGED_PROGRAM: &str = "/usr/bin/evenkeel";
+use super::bundle::{Bundle, SETTINGS};
+use super::folder::{Folder, is_folder};
+use super::machine::apply::apply;
+use super::machine::state::Machine;
+use super::machine::systemd::UNIT;
+use super::machine::update::{Report, Update};
+use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout};
 
 #[derive(Args, Debug)]
 pub struct InstallArgs {
@@ -29,181 +27,76 @@ pub struct InstallArgs {
     /// Only write the files, below this directory and with matching paths; needs neither root nor systemd
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
+    /// The program for the service [default: the one that it has, or else this one]
+    #[arg(long, value_name = "FILE", conflicts_with = "root")]
+    binary: Option<PathBuf>,
+    /// Only check the bundle against this machine, and show what would change
+    #[arg(long)]
+    dry_run: bool,
+    /// Change only what needs no start or restart, such as tokens and certificates
+    #[arg(long, conflicts_with = "root")]
+    no_restart: bool,
+    /// After `evenkeel init --start-over`: move the old cluster's data into a subdirectory
+    #[arg(long)]
+    move_data_aside: bool,
+    /// How long the broker may take to start, such as 90s or 10m
+    #[arg(long = "for", value_name = "DURATION", default_value = TIMEOUT_DEFAULT, value_parser = parse_timeout)]
+    timeout: Duration,
     #[command(flatten)]
     shown: PrintArgs,
 }
 
 pub fn run(args: &InstallArgs) -> Result<(), Failure> {
-    let read = if args.bundle.as_os_str() == "-" {
-        bundle::unpack(io::stdin())
-    } else {
-        File::open(&args.bundle).and_then(bundle::unpack)
-    };
-    let bundle = read.map_err(|error| {
-        Failure::usage(format!(
-            "{}: {error}; give a broker-N.tar from `evenkeel init`",
-            args.bundle.display()
-        ))
-    })?;
-    let trial = tempfile::tempdir()?;
-    let settings = load(&write_files(&bundle, trial.path())?)?;
-    let (name, node) = (settings.cluster.id.clone(), settings.cluster.node_id);
-    settings.check()?;
+    let bundle = read(&args.bundle, args.dry_run)?;
+    let mut machine = Machine::open(args.root.as_deref(), args.timeout)?;
+    let update = Update::new(&machine, bundle, args.binary.as_deref(), args.move_data_aside)?;
+    let is_complete = !args.dry_run && apply(&mut machine, &update, !args.no_restart, args.timeout)?;
 
-    let root = std::path::absolute(args.root.as_deref().unwrap_or(Path::new("/")))?;
-    if args.root.is_none() {
-        check_machine()?;
+    let (Report { cluster, node_id, kept, files, restart_for, .. }, config) =
+        (&update.report, machine.file(SETTINGS));
+    if !kept.is_empty() && args.shown.output.is_human_readable() {
+        note(format_args!("note: this machine keeps its own {}", kept.join(", ")));
     }
-    refuse_another_node(&bundle, &root, (&name, node))?;
-    let config = write_files(&bundle, &root)?;
-    let next = match args.root {
+    let listed = |words: &[String]| if words.is_empty() { "nothing".to_owned() } else { words.join(", ") };
+    let outcome = match &args.root {
+        _ if args.dry_run => format!("would get {}, and restart for {}", listed(files), listed(restart_for)),
+        _ if !is_complete => "is not up to the bundle yet; install it again without --no-restart".to_owned(),
         Some(_) => format!(
-            "start it with `evenkeel broker --config {}`",
+            "is installed; start it with `evenkeel broker --config {}`",
             shell_word(config.as_os_str().as_encoded_bytes())
         ),
-        None => {
-            start_service()?;
-            format!("it starts now and at every boot; `journalctl --unit {UNIT}` shows its log")
-        }
+        None => format!(
+            "is installed; it runs now and at every boot, and `journalctl --unit {UNIT}` shows its log"
+        ),
     };
-    args.shown.output.show(|| format!("broker {node} of cluster {name} is installed; {next}"), || json!({"cluster": name, "nodeId": node, "config": config.to_string_lossy(), "started": args.root.is_none()}))
+    let mut data = json!(update.report);
+    data["config"] = json!(config.to_string_lossy());
+    data["started"] = json!(is_complete && args.root.is_none());
+    args.shown.output.show(|| format!("broker {node_id} of cluster {cluster} {outcome}"), || data)
 }
 
-fn below(root: &Path, path: &str) -> PathBuf {
-    root.join(path.trim_start_matches('/'))
-}
-
-fn load(file: &Path) -> Result<BrokerSettings, Failure> {
-    evenkeel_settings::load(Some(file), [], &clap::ArgMatches::default())
-        .map_err(|error| Failure::usage(error.to_string()))
-}
-
-fn check_machine() -> Result<(), Failure> {
-    if !rustix::process::geteuid().is_root() {
-        return Err(Failure::usage(
-            "only root can install a service; use sudo, or write only the files with --root DIR",
-        ));
+/// A bundle that is still in its folder is derived anew, since files there may have been edited.
+fn read(path: &Path, is_dry_run: bool) -> Result<Bundle, Failure> {
+    let directory = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+    let node = path
+        .file_name()
+        .and_then(|name| name.to_str()?.strip_prefix("broker-")?.strip_suffix(".tar")?.parse::<u64>().ok());
+    let is_writable = rustix::fs::access(directory, rustix::fs::Access::WRITE_OK).is_ok();
+    if let Some(node) = node.filter(|_| is_folder(directory) && is_writable && path.exists()) {
+        let mut folder = Folder::open(directory)?;
+        if !is_dry_run {
+            folder.save()?;
+        }
+        if let Some(bundle) = folder.bundles()?.remove(&node) {
+            return Ok(bundle);
+        }
     }
-    if !Path::new("/run/systemd/system").exists() {
-        return Err(Failure::usage(
-            "systemd does not run here; write only the files with --root /, and start the broker yourself",
-        ));
-    }
-    Ok(())
-}
-
-fn refuse_another_node(bundle: &Bundle, root: &Path, own: (&str, u64)) -> Result<(), Failure> {
-    let (config, data) = (below(root, CONFIG_DIRECTORY), below(root, DATA_DIRECTORY));
-    let refuse = |path: &Path, whose: String| {
-        Err(Failure::usage(format!(
-            "{} belongs to {whose}, and nothing was changed; install that one's bundle here, or stop it and move {} and {} away",
-            path.display(),
-            config.display(),
-            data.display()
-        )))
+    let read = if path == Path::new("-") {
+        Bundle::unpack(io::stdin())
+    } else {
+        File::open(path).and_then(Bundle::unpack)
     };
-    let (settings, ca, identity) =
-        (config.join(SETTINGS), config.join(bundle::CA), data.join("identity.json"));
-    if settings.exists() {
-        let found = load(&settings)?.cluster;
-        if (found.id.as_str(), found.node_id) != own {
-            return refuse(&settings, format!("broker {} of cluster {:?}", found.node_id, found.id));
-        }
-    }
-    if ca.exists() && !read_text(&ca, FILE_BYTES_MAX).is_ok_and(|known| known.contains(&bundle[bundle::CA])) {
-        return refuse(&ca, "a cluster with another CA".into());
-    }
-    // The broker judges a file that cannot be read.
-    if let Some(found) = read_text(identity, FILE_BYTES_MAX).ok().and_then(|text| text.parse::<Value>().ok())
-        && (found["cluster_id"] != own.0 || found["node_id"] != own.1)
-    {
-        return refuse(&data, format!("broker {} of cluster {}", found["node_id"], found["cluster_id"]));
-    }
-    Ok(())
-}
-
-/// Returns the path of the settings.
-fn write_files(bundle: &Bundle, root: &Path) -> Result<PathBuf, Failure> {
-    let config = below(root, CONFIG_DIRECTORY);
-    for name in bundle::NAMES {
-        let mut text = bundle[name].clone();
-        for directory in [CONFIG_DIRECTORY, DATA_DIRECTORY].into_iter().filter(|_| name == SETTINGS) {
-            // JSON's escapes are TOML's too.
-            let moved = json!(below(root, directory).to_string_lossy()).to_string();
-            text = text.replace(&format!("\"{directory}"), moved.trim_end_matches('"'));
-        }
-        write_missing(&config.join(name), text.as_bytes(), if name == bundle::KEY { 0o600 } else { 0o644 })?;
-    }
-    let pin = config.join(bundle::PIN);
-    if !pin.exists() {
-        write_missing(&pin, b"", 0o644)?;
-    }
-    Ok(config.join(SETTINGS))
-}
-
-/// An existing file stays: it may hold edited settings, a renewed certificate or a revoked token.
-fn write_missing(path: &Path, content: &[u8], mode: u32) -> Result<(), Failure> {
-    if path.exists() {
-        if !evenkeel_input::read_bytes(File::open(path)?, content.len() as u64)
-            .is_ok_and(|found| found == content)
-        {
-            note(format_args!("note: {} exists with other content, and is kept", path.display()));
-        }
-        return Ok(());
-    }
-    let write = || -> io::Result<()> {
-        let directory = path.parent().unwrap_or(path);
-        fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(content)?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.as_file().sync_all()?;
-        Ok(file.persist(path).map(drop)?)
-    };
-    write().map_err(|error| {
-        Failure::new(1, format!("{}: {error}; correct that, and install again", path.display()))
+    read.map_err(|error| {
+        Failure::usage(format!("{}: {error}; give a broker-N.tar from `evenkeel init`", path.display()))
     })
-}
-
-fn start_service() -> Result<(), Failure> {
-    if execute("id", &[USER]).is_err() {
-        execute(
-            "useradd",
-            &["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin", USER],
-        )?;
-    }
-    let key = format!("{CONFIG_DIRECTORY}/{}", bundle::KEY);
-    execute("chgrp", &[USER, CONFIG_DIRECTORY, &key])?;
-    execute("chmod", &["g+rX", CONFIG_DIRECTORY, &key])?;
-    execute("chown", &[USER, &format!("{CONFIG_DIRECTORY}/{}", bundle::PIN)])?;
-    // The package's unit is kept up to date with the package.
-    if !Path::new("/usr/lib/systemd/system").join(UNIT).exists() {
-        let unit = BROKER_UNIT.replace(PACKAGED_PROGRAM, service_program()?);
-        write_missing(&Path::new("/etc/systemd/system").join(UNIT), unit.as_bytes(), 0o644)?;
-    }
-    execute("systemctl", &["daemon-reload"])?;
-    // A broker may wait for others, which are installed later.
-    execute("systemctl", &["enable", "--now", "--no-block", UNIT])
-}
-
-/// The service cannot see home or temporary directories, so a program that is elsewhere is copied.
-fn service_program() -> Result<&'static str, Failure> {
-    const LOCAL: &str = "/usr/local/bin/evenkeel";
-    let own = std::env::current_exe()?;
-    if own == Path::new(PACKAGED_PROGRAM) {
-        return Ok(PACKAGED_PROGRAM);
-    }
-    write_missing(Path::new(LOCAL), &fs::read(own)?, 0o755).map(|()| LOCAL)
-}
-
-fn execute(program: &str, arguments: &[&str]) -> Result<(), Failure> {
-    let problem = match Command::new(program).args(arguments).stdin(Stdio::null()).output() {
-        Ok(ended) if ended.status.success() => return Ok(()),
-        Ok(ended) => String::from_utf8_lossy(ended.stderr.trim_ascii()).into_owned(),
-        Err(error) => error.to_string(),
-    };
-    Err(Failure::new(
-        1,
-        format!("{program} {}: {problem}; correct that, and install again", arguments.join(" ")),
-    ))
 }

@@ -1,0 +1,159 @@
+//! Issues and renews the certificates of a folder's brokers, and replaces its CA.
+//!
+//! A new CA takes three rounds, and every machine must have one before the next begins: machines trust both CAs, they
+//! get certificates from the new one, and they trust only that. Each step can be repeated after an interruption.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::PrintArgs;
+use evenkeel_transport::{Certificate, CertificateChain};
+use serde_json::json;
+
+use super::bundle::{self, CA};
+use super::files::{self, Access};
+use super::folder::Folder;
+use super::inventory::NewCa;
+use crate::commands::ca::{self, Ca, CertificateSpec};
+
+const NEXT_CA: &str = "next-ca";
+
+#[derive(Args, Debug)]
+pub struct RenewArgs {
+    /// Directory of `evenkeel init`
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Replace the CA too
+    #[arg(long)]
+    new_ca: bool,
+    /// Without `evenkeel deploy`: begin the next round of --new-ca, once all machines have their bundles
+    #[arg(long = "continue", conflicts_with = "new_ca")]
+    next_round: bool,
+    /// Validity of the certificates, such as 90d
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = ca::validity)]
+    valid_for: Duration,
+    #[command(flatten)]
+    shown: PrintArgs,
+}
+
+pub fn renew(args: &RenewArgs) -> Result<(), Failure> {
+    let mut folder = Folder::open(&args.directory)?;
+    folder.check_settings()?;
+    let word = folder.word();
+    let text = match (args.new_ca, args.next_round, folder.inventory.new_ca) {
+        (_, true, None) => return Err(Failure::usage("the CA is not being replaced; begin with --new-ca")),
+        (_, true, Some(_)) => {
+            format!("in these bundles, {}; install them on all machines", next_round(&mut folder)?)
+        }
+        (true, _, Some(_)) => {
+            return Err(Failure::usage(format!(
+                "the CA is being replaced already; finish that with `evenkeel deploy {word}`"
+            )));
+        }
+        (true, _, None) => {
+            begin(&mut folder, args.valid_for)?;
+            format!(
+                "{} now has the old CA and a new one. Give it to all applications and separate gateways first: they need it \
+                 once you run `evenkeel deploy {word}`",
+                args.directory.join(CA).display()
+            )
+        }
+        (false, ..) => {
+            issue_all(&folder, args.valid_for)?;
+            folder.save()?;
+            format!("the brokers have new certificates; apply them with `evenkeel deploy {word}`")
+        }
+    };
+    let bundles: Vec<_> =
+        folder.inventory.members().map(|(node, _)| folder.bundle_file(node).display().to_string()).collect();
+    args.shown
+        .output
+        .show(|| text, || json!({"bundles": bundles, "replacingCa": folder.inventory.new_ca.is_some()}))
+}
+
+/// Keeps the names of an earlier certificate.
+pub(super) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(), Failure> {
+    let (ca, name) = (Ca::open(&folder.path), format!("broker-{node}"));
+    let mut hosts = ca.hosts(&name);
+    for host in
+        [folder.inventory.hosts[node as usize].trim_matches(['[', ']']), "localhost", "127.0.0.1", "::1"]
+    {
+        if !hosts.iter().any(|known| known == host) {
+            hosts.push(host.to_owned());
+        }
+    }
+    ca.issue(&CertificateSpec { name: &name, hosts: &hosts, roles: &["broker"], valid_for }, true).map(drop)
+}
+
+pub(super) fn issue_all(folder: &Folder, valid_for: Duration) -> Result<(), Failure> {
+    folder.inventory.present().try_for_each(|(node, _)| issue(folder, node, valid_for))
+}
+
+fn begin(folder: &mut Folder, valid_for: Duration) -> Result<(), Failure> {
+    let directory = folder.path.join(NEXT_CA);
+    if !directory.join(CA).exists() {
+        files::remove(&directory)?;
+        let now = humantime::format_rfc3339_millis(SystemTime::now());
+        Ca::create(&directory, &format!("{:.39} {now}", folder.inventory.name))?;
+    }
+    let (old, new) = cas(folder)?;
+    folder.write(CA, old + &new, Access::PUBLIC)?;
+    folder.inventory.new_ca = Some(NewCa { has_issued: false, valid_for_s: valid_for.as_secs() });
+    folder.save()
+}
+
+/// The old CAs and the new one, in PEM.
+fn cas(folder: &Folder) -> Result<(String, String), Failure> {
+    let new = folder.read(&format!("{NEXT_CA}/{CA}"))?;
+    let is_old = |(found, _): &(String, String)| bundle::certificates(&new).all(|(next, _)| next != *found);
+    let old = bundle::certificates(&folder.read(CA)?).filter(is_old).map(|(_, text)| text).collect();
+    Ok((old, new))
+}
+
+/// Saves the folder, and says what has changed.
+pub(super) fn next_round(folder: &mut Folder) -> Result<&'static str, Failure> {
+    let (old, new) = cas(folder)?;
+    if let Some(round @ NewCa { has_issued: false, .. }) = folder.inventory.new_ca {
+        // The first CA in the file issues.
+        folder.write("ca.key", folder.read(&format!("{NEXT_CA}/ca.key"))?, Access::PRIVATE)?;
+        folder.write(CA, new + &old, Access::PUBLIC)?;
+        issue_all(folder, Duration::from_secs(round.valid_for_s))?;
+        folder.inventory.former_cas.extend(bundle::certificates(&old).map(|(fingerprint, _)| fingerprint));
+        folder.inventory.new_ca = Some(NewCa { has_issued: true, ..round });
+        return folder.save().map(|()| "the certificates are from the new CA");
+    }
+    refuse_stranded(folder)?;
+    folder.write(CA, new, Access::PUBLIC)?;
+    folder.inventory.new_ca = None;
+    folder.save()?;
+    files::remove(&folder.path.join(NEXT_CA)).map(|()| "only the new CA is trusted")
+}
+
+/// Separate gateways and clients with a certificate of the old CA would be locked out.
+fn refuse_stranded(folder: &Folder) -> Result<(), Failure> {
+    let first =
+        |file: &Path| Certificate::parse(CertificateChain::from_file(file).ok()?.certificates().next()?).ok();
+    let new = first(&folder.path.join(CA)).map(|ca| ca.subject);
+    let has_left = |name: &str| folder.inventory.left.iter().any(|node| name == format!("broker-{node}"));
+    let paths = folder.path.read_dir()?.filter_map(|entry| Some(entry.ok()?.path()));
+    let stranded: Vec<String> = paths
+        .filter(|path| path.extension().is_some_and(|extension| extension == "crt"))
+        .filter_map(|path| first(&path))
+        .filter(|found| {
+            !found.is_ca && found.not_after > SystemTime::now() && Some(&found.issuer) != new.as_ref()
+        })
+        .map(|found| found.name)
+        .filter(|name| !has_left(name))
+        .collect();
+    if stranded.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "the old CA stays trusted, since it has issued the certificates of {}; delete their files, or renew each with \
+         `evenkeel tls issue {} NAME --role ROLE --replace` and hand it out. Then run this again",
+        stranded.join(", "),
+        folder.word()
+    )))
+}

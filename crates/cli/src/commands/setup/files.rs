@@ -1,0 +1,149 @@
+//! Reads, compares, locks and atomically replaces the files of a folder or a machine.
+
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_input::read_text;
+use ring::digest::{Context, SHA256};
+
+pub const TEXT_BYTES_MAX: u64 = 16 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A file's permissions. Without a user or a group, it gets the writer's.
+#[derive(Clone, Copy)]
+pub struct Access {
+    pub mode: u32,
+    pub user: Option<u32>,
+    pub group: Option<u32>,
+}
+
+impl Access {
+    pub const PUBLIC: Self = Self { mode: 0o644, user: None, group: None };
+    pub const PRIVATE: Self = Self { mode: 0o600, ..Self::PUBLIC };
+    pub const PROGRAM: Self = Self { mode: 0o755, ..Self::PUBLIC };
+
+    pub fn of(path: &Path) -> Option<Self> {
+        let found = path.metadata().ok()?;
+        Some(Self { mode: found.mode() & 0o777, user: Some(found.uid()), group: Some(found.gid()) })
+    }
+}
+
+pub fn failed(path: &Path, error: impl std::fmt::Display) -> Failure {
+    Failure::new(1, format!("{}: {error}; correct that, and run this again", path.display()))
+}
+
+/// `None` if there is no such file.
+pub fn read_if_present(path: &Path) -> Result<Option<String>, Failure> {
+    match path.try_exists().map_err(|error| failed(path, error))? {
+        true => read_text(path, TEXT_BYTES_MAX).map(Some).map_err(|error| failed(path, error)),
+        false => Ok(None),
+    }
+}
+
+pub fn has_content(path: &Path, content: &[u8]) -> bool {
+    File::open(path).and_then(|file| are_equal(file, content)).unwrap_or(false)
+}
+
+/// Leaves a file with this content alone.
+pub fn write(path: &Path, content: impl AsRef<[u8]>, access: Access) -> Result<(), Failure> {
+    if has_content(path, content.as_ref()) { Ok(()) } else { replace(path, content.as_ref(), access) }
+}
+
+pub fn copy(from: &Path, to: &Path, access: Access) -> Result<(), Failure> {
+    if are_same(from, to) {
+        return Ok(());
+    }
+    replace(to, File::open(from).map_err(|error| failed(from, error))?, access)
+}
+
+fn replace(path: &Path, mut content: impl Read, access: Access) -> Result<(), Failure> {
+    let mut attempt = || -> io::Result<()> {
+        let directory = path.parent().unwrap_or(path);
+        fs::create_dir_all(directory)?;
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
+        io::copy(&mut content, file.as_file_mut())?;
+        fchown(file.as_file(), access.user, access.group)?;
+        file.as_file().set_permissions(Permissions::from_mode(access.mode))?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(directory)?.sync_all()
+    };
+    attempt().map_err(|error| failed(path, error))
+}
+
+/// Removes a file or a whole directory, if it exists.
+pub fn remove(path: &Path) -> Result<(), Failure> {
+    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(path, error)),
+        _ => Ok(()),
+    }
+}
+
+/// Whether both files exist, with the same content.
+pub fn are_same(one: &Path, other: &Path) -> bool {
+    let compare = || -> io::Result<bool> {
+        let (a, b) = (fs::metadata(one)?, fs::metadata(other)?);
+        let is_one_file = (a.dev(), a.ino()) == (b.dev(), b.ino());
+        Ok(is_one_file || a.len() == b.len() && are_equal(File::open(one)?, File::open(other)?)?)
+    };
+    compare().unwrap_or(false)
+}
+
+fn are_equal(mut one: impl Read, mut other: impl Read) -> io::Result<bool> {
+    loop {
+        let (a, b) = (next_chunk(&mut one)?, next_chunk(&mut other)?);
+        if a != b || a.is_empty() {
+            return Ok(a == b);
+        }
+    }
+}
+
+fn next_chunk(input: impl Read) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES as usize);
+    input.take(CHUNK_BYTES).read_to_end(&mut chunk).map(|_| chunk)
+}
+
+/// SHA-256 in hexadecimal.
+pub fn digest(content: impl AsRef<[u8]>) -> String {
+    hex(ring::digest::digest(&SHA256, content.as_ref()).as_ref())
+}
+
+pub fn digest_of_file(path: &Path) -> io::Result<String> {
+    let (mut file, mut context) = (File::open(path)?, Context::new(&SHA256));
+    loop {
+        match next_chunk(&mut file)? {
+            chunk if chunk.is_empty() => return Ok(hex(context.finish().as_ref())),
+            chunk => context.update(&chunk),
+        }
+    }
+}
+
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Locks a file or directory until the result is dropped.
+pub fn lock(path: &Path, timeout: Duration) -> Result<File, Failure> {
+    let (file, began) = (File::open(path).map_err(|error| failed(path, error))?, Instant::now());
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => return Err(failed(path, error)),
+            Err(TryLockError::WouldBlock) if began.elapsed() < timeout => {
+                std::thread::sleep(LOCK_POLL_INTERVAL)
+            }
+            Err(TryLockError::WouldBlock) => {
+                let path = path.display();
+                return Err(Failure::new(
+                    1,
+                    format!("{path}: another command is using it; wait for that, or interrupt it"),
+                ));
+            }
+        }
+    }
+}

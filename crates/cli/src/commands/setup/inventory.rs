@@ -1,0 +1,216 @@
+//! A folder's `cluster.toml`: the machines, and the jobs that are in progress. Pure.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_transport::is_loopback;
+use serde::{Deserialize, Serialize};
+use toml::Value;
+
+use super::bundle::{self, Backup, CONFIG_DIRECTORY, DATA_DIRECTORY};
+use super::settings_file::Keys;
+use crate::broker_settings::BrokerSettings;
+
+/// Release 0.4.0 wrote only `name` and `hosts`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Inventory {
+    pub name: String,
+    /// By node id.
+    pub hosts: Vec<String>,
+    /// The first so many hosts bootstrap the cluster, with these partitions and replicas.
+    pub founders: usize,
+    pub partitions: u32,
+    pub replication_factor: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub leaving: BTreeSet<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub left: BTreeSet<u64>,
+    /// Known once `deploy` has seen the cluster.
+    pub uuid: Option<String>,
+    /// The `cluster.id` before each start over.
+    #[serde(skip_serializing_if = "is_default")]
+    pub former_ids: Vec<String>,
+    /// Holds the cluster version until an upgrade is finalised.
+    pub version_max: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub restarts: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_restarting: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub former_cas: BTreeSet<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub first_tokens: String,
+    pub new_ca: Option<NewCa>,
+    pub backup: Option<Backup>,
+}
+
+/// A replacement of the CA. Machines trust both CAs while it lasts.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct NewCa {
+    pub has_issued: bool,
+    pub valid_for_s: u64,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// As it is written before a port.
+pub fn host(text: &str) -> Result<String, String> {
+    let text = text.trim().to_ascii_lowercase();
+    let is_name = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),
+        _ if is_name && !text.starts_with('-') => Ok(text),
+        _ => Err("write a name or an address, without a user, a scheme or a port".into()),
+    }
+}
+
+impl Inventory {
+    pub fn check(&self) -> Result<(), String> {
+        if let Some(wrong) = self.hosts.iter().find(|text| host(text).as_ref() != Ok(*text)) {
+            return Err(format!("hosts: {wrong:?} is no host name or address in lower case"));
+        }
+        let count = self.hosts.len();
+        if !(1..=count).contains(&self.founders)
+            || self.leaving.union(&self.left).any(|node| *node >= count as u64)
+        {
+            return Err("founders, leaving and left must refer to hosts, and no host may be deleted".into());
+        }
+        self.backup.as_ref().map_or(Ok(()), Backup::check)
+    }
+
+    /// The brokers' `cluster.id`. A new one voids their pins, and keeps a broker of the old cluster out.
+    pub fn cluster_id(&self) -> String {
+        match self.former_ids.len() {
+            0 => self.name.clone(),
+            earlier => format!("{}-{}", self.name, earlier + 1),
+        }
+    }
+
+    /// The brokers that have not left.
+    pub fn present(&self) -> impl Iterator<Item = (u64, &str)> {
+        (0..).zip(self.hosts.iter().map(String::as_str)).filter(|(node, _)| !self.left.contains(node))
+    }
+
+    /// The brokers that the cluster should have.
+    pub fn members(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.present().filter(|(node, _)| !self.leaving.contains(node))
+    }
+
+    pub fn node_at(&self, host: &str) -> Result<u64, Failure> {
+        self.present().find(|(_, known)| *known == host).map(|(node, _)| node).ok_or_else(|| {
+            let known: Vec<&str> = self.present().map(|(_, host)| host).collect();
+            Failure::usage(format!("{host} is no machine of {}; name one of {}", self.name, known.join(", ")))
+        })
+    }
+
+    /// Makes these hosts the founders of a new cluster.
+    pub fn found(&mut self, hosts: &[String]) -> Result<(), Failure> {
+        (self.hosts, self.leaving, self.left) = Default::default();
+        (self.uuid, self.version_max, self.founders) = (None, None, hosts.len());
+        let usual = BrokerSettings::default().cluster.replication_factor;
+        self.replication_factor = self.replication_factor.max(usual).min(hosts.len() as u32);
+        hosts.iter().try_for_each(|host| self.add(host).map(drop))
+    }
+
+    /// Returns the node id. A machine that is still leaving stays instead.
+    pub fn add(&mut self, host: &str) -> Result<u64, Failure> {
+        if let Ok(node) = self.node_at(host) {
+            return match self.leaving.remove(&node) {
+                true => Ok(node),
+                false => {
+                    Err(Failure::usage(format!("{host} is broker {node} already; name each machine once")))
+                }
+            };
+        }
+        if let Some(first) = self.hosts.first().filter(|first| is_loopback(first) != is_loopback(host)) {
+            return Err(Failure::usage(format!(
+                "{first} and {host} cannot reach each other, since one is a loopback address; name each machine as the others reach it"
+            )));
+        }
+        self.hosts.push(host.to_owned());
+        Ok(self.hosts.len() as u64 - 1)
+    }
+
+    pub fn remove(&mut self, host: &str) -> Result<(), Failure> {
+        self.leaving.insert(self.node_at(host)?);
+        match self.members().next() {
+            Some(_) => Ok(()),
+            None => Err(Failure::usage(format!(
+                "{host} is the last machine; run `evenkeel uninstall` there instead"
+            ))),
+        }
+    }
+
+    pub fn mark_left(&mut self, node: u64) {
+        self.leaving.remove(&node);
+        self.left.insert(node);
+    }
+
+    /// A broker's settings, before the operator's.
+    pub fn settings(&self, node: u64) -> Keys {
+        let (host, port) = (&self.hosts[node as usize], BrokerSettings::default().network.port);
+        let everywhere = if host.starts_with('[') { "::" } else { "0.0.0.0" };
+        let file = |name: &str| Value::from(format!("{CONFIG_DIRECTORY}/{name}"));
+        let mut keys: Vec<(&str, Value)> = vec![
+            ("cluster.id", self.cluster_id().into()),
+            ("cluster.node_id", (node as i64).into()),
+            ("cluster.pin_file", file(bundle::PIN)),
+            ("network.host", if is_loopback(host) { host } else { everywhere }.into()),
+            ("network.advertised_address", host.as_str().into()),
+            ("gateway.enable", true.into()),
+            ("tls.certificate_file", file(bundle::CERTIFICATE)),
+            ("tls.key_file", file(bundle::KEY)),
+            ("tls.ca_file", file(bundle::CA)),
+            ("auth.tokens_file", file(bundle::TOKENS)),
+            ("data.directory", DATA_DIRECTORY.into()),
+        ];
+        if (node as usize) < self.founders {
+            let founders = self.hosts[..self.founders].iter().enumerate();
+            let brokers: Vec<String> = founders.map(|(node, host)| format!("{node}={host}:{port}")).collect();
+            keys.push(("cluster.brokers", brokers.into()));
+            keys.push(("cluster.partitions", self.partitions.into()));
+            keys.push(("cluster.replication_factor", self.replication_factor.into()));
+        } else {
+            // Later brokers may not run yet, but the earlier ones may all have left.
+            let contacts =
+                self.present().filter(|(other, _)| *other < node || *other > node && !self.left.is_empty());
+            let mut join: Vec<String> = contacts.map(|(_, host)| format!("{host}:{port}")).collect();
+            if join.is_empty() {
+                join.push(format!("{}:{port}", self.hosts[0]));
+            }
+            keys.push(("cluster.join", join.into()));
+        }
+        keys.extend(self.version_max.as_deref().map(|version| ("cluster.version_max", version.into())));
+        keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_free_once_its_broker_has_left() {
+        let mut inventory = Inventory::default();
+        inventory.found(&["a".into(), "b".into()]).unwrap();
+        inventory.remove("a").unwrap();
+        assert_eq!(inventory.add("a").unwrap(), 0, "the removal is taken back");
+        assert!(inventory.add("a").is_err());
+        inventory.mark_left(0);
+        assert_eq!(inventory.add("a").unwrap(), 2);
+        assert_eq!(inventory.settings(2)["cluster.join"], Value::from(vec!["b:26501"]));
+        inventory.remove("a").unwrap();
+        assert!(inventory.remove("b").unwrap_err().message.contains("last machine"));
+    }
+
+    #[test]
+    fn a_host_is_never_an_option_or_a_command() {
+        for text in ["-oproxycommand", "a;b", "$(a)", "me@a", "a:22", ""] {
+            assert!(host(text).is_err(), "{text}");
+        }
+    }
+}

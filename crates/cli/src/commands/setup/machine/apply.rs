@@ -1,0 +1,179 @@
+//! Carries out an update. After an interruption at any point, a new update does the rest.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::time::Duration;
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
+
+use super::state::{Data, Machine};
+use super::systemd::{self, Service, UNIT};
+use super::update::Update;
+use crate::commands::setup::bundle::{
+    BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS,
+};
+use crate::commands::setup::files::{self, Access};
+
+/// Without `may_restart`, settings and program that need a restart are not written either: after a crash, the broker
+/// would start with them out of turn. Returns whether the machine is up to the bundle.
+pub fn apply(
+    machine: &mut Machine,
+    update: &Update,
+    may_restart: bool,
+    timeout: Duration,
+) -> Result<bool, Failure> {
+    let report = &update.report;
+    if !may_restart && !report.is_installed {
+        return Ok(false);
+    }
+    let owner = machine.service.is_some().then(systemd::user).transpose()?;
+    let was_running = machine.service.as_ref().is_some_and(Service::is_running);
+    if report.replaces.is_some() {
+        if machine.service.as_ref().is_some_and(|service| service.program.is_some()) {
+            systemd::systemctl(&["stop", UNIT])?;
+        }
+        let directory = &update.data_directory;
+        if let Some(data) = Data::read(directory)
+            .filter(|data| (&data.cluster, data.node) != (&report.cluster, report.node_id))
+        {
+            let aside = Data::move_aside(directory)?;
+            note(format_args!(
+                "the data of broker {} of cluster {} is now in {}",
+                data.node,
+                data.cluster,
+                aside.display()
+            ));
+        }
+    }
+    write_credentials(machine, update, owner)?;
+    let needs_start = machine.service.is_some()
+        && (!was_running || report.replaces.is_some() || !report.restart_for.is_empty());
+    if needs_start && !may_restart {
+        return Ok(false);
+    }
+    if let Some(started) = machine.record.started.as_mut().filter(|_| needs_start) {
+        // If this start fails or is interrupted, the broker may run with the old settings or the new ones.
+        started.settings.clear();
+        machine.save_record()?;
+    }
+    write_settings(machine, update)?;
+    let Some(owner) = owner else { return Ok(true) };
+    write_service(machine, update, owner)?;
+    if needs_start && was_running {
+        systemd::systemctl(&["stop", UNIT])?;
+    }
+    if needs_start {
+        std::thread::sleep(update.pause);
+    }
+    if needs_start || may_restart {
+        start(update, timeout)?;
+        machine.record.started = Some(update.wanted.clone());
+        machine.save_record()?;
+    }
+    Ok(true)
+}
+
+fn write_credentials(
+    machine: &mut Machine,
+    update: &Update,
+    owner: Option<(u32, u32)>,
+) -> Result<(), Failure> {
+    let (user, group) = owner.unzip();
+    let directory = machine.below_root(CONFIG_DIRECTORY);
+    let prepare = || {
+        fs::create_dir_all(&directory)?;
+        if group.is_some() {
+            chown(&directory, None, group)?;
+            fs::set_permissions(
+                &directory,
+                Permissions::from_mode(directory.metadata()?.permissions().mode() | 0o050),
+            )?;
+        }
+        Ok::<_, std::io::Error>(())
+    };
+    prepare().map_err(|error| files::failed(&directory, error))?;
+    let secret = if group.is_some() { Access { mode: 0o640, user: None, group } } else { Access::PRIVATE };
+    // A broker that reloads between the key and the certificate keeps its old pair.
+    for (name, access) in [
+        (CA, Access::PUBLIC),
+        (KEY, secret),
+        (CERTIFICATE, Access::PUBLIC),
+        (TOKENS, Access::PUBLIC),
+        (BACKUP_TOKEN, secret),
+    ] {
+        if let Some(text) = update.credentials.get(name) {
+            files::write(&machine.file(name), text, access)?;
+            set_owner(machine, name, access)?;
+        }
+    }
+    let pin = Access { user, ..Access::PUBLIC };
+    update.pin.as_ref().map_or(Ok(()), |text| files::write(&machine.file(PIN), text, pin))?;
+    set_owner(machine, PIN, pin)?;
+    let (record, history) = (&mut machine.record, &update.manifest.history);
+    record.origin = history.first().cloned().unwrap_or_default();
+    (record.generation, record.state) = (history.len(), history.last().cloned().unwrap_or_default());
+    (record.tokens, record.started) = (Some(update.bundle_tokens.clone()), Some(update.started.clone()));
+    machine.save_record()
+}
+
+/// Also for a file that has not changed, as after `--root /`.
+fn set_owner(machine: &Machine, name: &str, Access { mode, user, group }: Access) -> Result<(), Failure> {
+    if user.or(group).is_none() {
+        return Ok(());
+    }
+    let path = machine.file(name);
+    let changed =
+        chown(&path, user, group).and_then(|()| fs::set_permissions(&path, Permissions::from_mode(mode)));
+    changed.map_err(|error| files::failed(&path, error))
+}
+
+fn write_settings(machine: &mut Machine, update: &Update) -> Result<(), Failure> {
+    let path = machine.file(SETTINGS);
+    // It may have secrets of exporters, and comments.
+    let access = Access::of(&path).unwrap_or(Access::PUBLIC);
+    if let Some(before) = machine
+        .read(SETTINGS)?
+        .filter(|before| *before != update.settings_text && *before != machine.record.settings)
+    {
+        files::write(&machine.file("broker.toml.previous"), before, access)?;
+    }
+    files::write(&path, &update.settings_text, access)?;
+    machine.record.settings.clone_from(&update.bundle_settings);
+    machine.save_record()
+}
+
+/// A changed unit takes effect at the broker's next start.
+fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> Result<(), Failure> {
+    let program = &update.program;
+    if program.is_managed {
+        files::copy(&program.source, &program.path, Access::PROGRAM)?;
+        if let Some(text) = systemd::unit(&program.path, &machine.record.unit)? {
+            files::write(&systemd::unit_path(UNIT), text, Access::PUBLIC)?;
+        }
+        machine.record.unit = systemd::own_unit(&program.path);
+        machine.save_record()?;
+    }
+    systemd::systemctl(&["daemon-reload"])?;
+    match (&update.backup_units, &update.manifest.backup) {
+        (Some(units), Some(backup)) => systemd::schedule_backups(backup, units, owner),
+        (Some(_), None) => systemd::remove_backup_timer(),
+        (None, _) => Ok(()),
+    }
+}
+
+fn start(update: &Update, timeout: Duration) -> Result<(), Failure> {
+    let network = &update.settings.network;
+    let waits_at = (!update.report.has_data).then_some((network.host.trim_matches(['[', ']']), network.port));
+    let (service, program) = (systemd::start(waits_at, timeout)?, &update.program);
+    if program.is_managed && !service.runs(&program.path) {
+        return Err(Failure::new(
+            1,
+            format!(
+                "the broker does not run {}; remove the ExecStart that overrides it",
+                program.path.display()
+            ),
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,92 @@
+//! Chooses the program that the service runs, and asks it what it accepts.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use evenkeel_admin::failure::Failure;
+
+use super::systemd::{LOCAL_PROGRAM, PACKAGED_PROGRAM, Service, UNIT};
+use crate::commands::setup::files;
+
+const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+pub struct Program {
+    /// Where the service finds it.
+    pub path: PathBuf,
+    /// Where it is now.
+    pub source: PathBuf,
+    pub version: String,
+    /// False if the operator's own `ExecStart` runs something else, such as a wrapper.
+    pub is_managed: bool,
+}
+
+impl Program {
+    pub fn own() -> Result<Self, Failure> {
+        let own = std::env::current_exe()?;
+        Ok(Self { path: own.clone(), source: own, version: OWN_VERSION.into(), is_managed: false })
+    }
+
+    /// The `given` one, or else the service's, or else this one. The service cannot see home or temporary directories,
+    /// so a program that is elsewhere is copied. The package's is never overwritten.
+    pub fn choose(service: &Service, given: Option<&Path>) -> Result<Self, Failure> {
+        let (own, usual) = (std::env::current_exe()?, [PACKAGED_PROGRAM, LOCAL_PROGRAM].map(Path::new));
+        let default = if own == usual[0] { usual[0] } else { usual[1] };
+        let current = service.program.as_deref().unwrap_or(default);
+        if !usual.contains(&current) {
+            let path = usual.into_iter().rfind(|path| path.exists()).map_or(own, Path::to_owned);
+            return match given {
+                None => Ok(Self { version: version(&path)?, source: path.clone(), path, is_managed: false }),
+                Some(_) => Err(Failure::usage(format!(
+                    "{UNIT} runs {}, which cannot be upgraded from here; set its ExecStart to {LOCAL_PROGRAM}",
+                    current.display()
+                ))),
+            };
+        }
+        let (path, source) = match given {
+            Some(given) if !files::are_same(given, current) => (usual[1], std::path::absolute(given)?),
+            _ if current.exists() => (current, current.to_owned()),
+            _ => (usual[1], own),
+        };
+        Ok(Self { path: path.into(), version: version(&source)?, source, is_managed: true })
+    }
+
+    /// Release 0.4.0 refuses `cluster.pin_file`.
+    pub fn can_pin(&self) -> bool {
+        !self.version.starts_with("0.4.")
+    }
+
+    /// Lets another release judge the settings too.
+    pub fn validate(&self, settings: &Path, variables: &[(String, String)]) -> Result<(), Failure> {
+        if self.version == OWN_VERSION {
+            return Ok(());
+        }
+        let mut command = Command::new(&self.source);
+        command
+            .args(["config", "validate", "broker", "--config"])
+            .arg(settings)
+            .env_clear()
+            .envs(variables.to_vec());
+        output(&mut command)
+            .map(drop)
+            .map_err(|problem| Failure::usage(format!("release {}: {problem}", self.version)))
+    }
+}
+
+fn version(program: &Path) -> Result<String, Failure> {
+    let printed = output(Command::new(program).arg("--version"));
+    let version = printed
+        .and_then(|text| Ok(text.trim().strip_prefix("evenkeel ").ok_or("it is not evenkeel")?.to_owned()));
+    version.map_err(|problem| {
+        Failure::usage(format!("{}: {problem}; give a binary of a release with --binary", program.display()))
+    })
+}
+
+fn output(command: &mut Command) -> Result<String, String> {
+    let ended = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
+    match ended.status.success() {
+        true => Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
+        false => {
+            Err(String::from_utf8_lossy(ended.stderr.trim_ascii()).trim_start_matches("error: ").to_owned())
+        }
+    }
+}

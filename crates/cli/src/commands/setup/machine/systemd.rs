@@ -1,0 +1,245 @@
+//! The broker's service, its user and the backup timer.
+
+use std::net::TcpStream;
+use std::os::unix::fs::chown;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use evenkeel_admin::failure::Failure;
+
+use crate::commands::installed::BROKER_UNIT;
+use crate::commands::setup::bundle::Backup;
+use crate::commands::setup::files::{self, Access};
+
+pub const UNIT: &str = "evenkeel-broker.service";
+pub const PACKAGED_PROGRAM: &str = "/usr/bin/evenkeel";
+pub const LOCAL_PROGRAM: &str = "/usr/local/bin/evenkeel";
+pub const BACKUP_TIMER: &str = "evenkeel-backup.timer";
+const BACKUP_SERVICE: &str = "evenkeel-backup.service";
+const USER: &str = "evenkeel";
+const UNITS: &str = "/etc/systemd/system";
+const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
+/// The unit of release 0.4.0 differs only by this line.
+const PIN_LINE: &str = "ReadWritePaths=-/etc/evenkeel/cluster.pin\n";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A broker that waits for its peers must have listened for this long. Another process may have the port.
+const LISTENS_FOR: Duration = Duration::from_secs(2);
+
+/// The broker's service, as systemd reports it.
+#[derive(Default)]
+pub struct Service {
+    active_state: String,
+    sub_state: String,
+    pid: u32,
+    /// Of `ExecStart`; `None` without a unit.
+    pub program: Option<PathBuf>,
+}
+
+impl Service {
+    pub fn query() -> Result<Self, Failure> {
+        let shown =
+            execute("systemctl", &["show", "--property=ActiveState,SubState,MainPID,ExecStart", UNIT])?;
+        let value = |key: &str| shown.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
+        Ok(Self {
+            active_state: value("ActiveState=").into(),
+            sub_state: value("SubState=").into(),
+            pid: value("MainPID=").parse().unwrap_or(0),
+            program: value("ExecStart={ path=").split_once(" ;").map(|(path, _)| path.into()),
+        })
+    }
+
+    pub fn is_serving(&self) -> bool {
+        self.active_state == "active"
+    }
+
+    /// Also while it replays its WAL or waits for its peers.
+    pub fn is_running(&self) -> bool {
+        self.is_serving() || self.sub_state == "start"
+    }
+
+    pub fn runs(&self, program: &Path) -> bool {
+        files::are_same(Path::new(&format!("/proc/{}/exe", self.pid)), program)
+    }
+}
+
+/// Fails unless this is root on a machine with systemd.
+pub fn check() -> Result<(), Failure> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Failure::usage(
+            "only root can change a service; use sudo, or change only files with --root DIR",
+        ));
+    }
+    if !Path::new("/run/systemd/system").exists() {
+        return Err(Failure::usage(
+            "systemd does not run here; change only the files with --root /, and run the broker yourself",
+        ));
+    }
+    Ok(())
+}
+
+/// Creates the service's user if it is missing. Returns the user and group ids.
+pub fn user() -> Result<(u32, u32), Failure> {
+    if execute("id", &[USER]).is_err() {
+        execute(
+            "useradd",
+            &["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin", USER],
+        )?;
+    }
+    let id = |database: &str| {
+        let entry = execute("getent", &[database, USER])?;
+        entry
+            .split(':')
+            .nth(2)
+            .and_then(|id| id.parse().ok())
+            .ok_or_else(|| Failure::new(1, format!("getent {database} {USER}: no id")))
+    };
+    Ok((id("passwd")?, id("group")?))
+}
+
+pub fn unit_path(name: &str) -> PathBuf {
+    Path::new(UNITS).join(name)
+}
+
+/// This release's unit.
+pub fn own_unit(program: &Path) -> String {
+    BROKER_UNIT.replace(PACKAGED_PROGRAM, &program.to_string_lossy())
+}
+
+/// The unit that belongs in `/etc`; `None` if the package's serves. One that the operator has edited since it was
+/// `written` only follows the program.
+pub fn unit(program: &Path, written: &str) -> Result<Option<String>, Failure> {
+    let is_own = |text: &str| {
+        let own = [PACKAGED_PROGRAM, LOCAL_PROGRAM].map(|program| own_unit(Path::new(program)));
+        text == written || own.iter().any(|own| text == own || text == own.replace(PIN_LINE, ""))
+    };
+    Ok(match files::read_if_present(&unit_path(UNIT))? {
+        Some(text) if !is_own(&text) => Some(text.replace(PACKAGED_PROGRAM, &program.to_string_lossy())),
+        None if program == Path::new(PACKAGED_PROGRAM) && Path::new(PACKAGED_UNITS).join(UNIT).exists() => {
+            None
+        }
+        _ => Some(own_unit(program)),
+    })
+}
+
+/// Names and texts; no text if there are no scheduled backups.
+pub type BackupUnits = [(&'static str, Option<String>); 2];
+
+pub fn backup_units(backup: Option<&Backup>, program: &Path, host: &str) -> BackupUnits {
+    let fill = |template: &str| {
+        backup.map(|Backup { schedule, keep, directory }| {
+            let text = template.replace(PACKAGED_PROGRAM, &program.to_string_lossy()).replace("@HOST@", host);
+            text.replace("@SCHEDULE@", schedule)
+                .replace("@KEEP@", &keep.to_string())
+                .replace("@DIRECTORY@", directory)
+        })
+    };
+    [
+        (BACKUP_SERVICE, fill(include_str!("../../../../../../deploy/evenkeel-backup.service"))),
+        (BACKUP_TIMER, fill(include_str!("../../../../../../deploy/evenkeel-backup.timer"))),
+    ]
+}
+
+/// Whether `install` has written this unit. Operators may have their own under the same name.
+pub fn is_generated(name: &str) -> bool {
+    files::read_if_present(&unit_path(name))
+        .is_ok_and(|text| text.is_some_and(|text| text.starts_with("# Written by `evenkeel install`")))
+}
+
+pub fn check_schedule(backup: &Backup) -> Result<(), Failure> {
+    execute("systemd-analyze", &["calendar", "--", &backup.schedule])
+        .map(drop)
+        .map_err(|failure| Failure::usage(format!("backup.schedule in cluster.toml: {}", failure.message)))
+}
+
+pub fn schedule_backups(
+    backup: &Backup,
+    units: &[(&str, Option<String>)],
+    (user, group): (u32, u32),
+) -> Result<(), Failure> {
+    let directory = Path::new(&backup.directory);
+    // One that is in use for something else keeps its owner.
+    let prepare = || {
+        std::fs::create_dir_all(directory)?;
+        let is_empty = directory.read_dir()?.flatten().all(|entry| entry.file_name() == "lost+found");
+        if is_empty { chown(directory, Some(user), Some(group)) } else { Ok(()) }
+    };
+    prepare().map_err(|error| files::failed(directory, error))?;
+    for (name, text) in units {
+        files::write(&unit_path(name), text.as_deref().unwrap_or_default(), Access::PUBLIC)?;
+    }
+    systemctl(&["enable", BACKUP_TIMER])?;
+    systemctl(&["restart", BACKUP_TIMER])
+}
+
+pub fn is_timer_active() -> bool {
+    systemctl(&["is-active", BACKUP_TIMER]).is_ok()
+}
+
+pub fn remove_backup_timer() -> Result<(), Failure> {
+    if is_generated(BACKUP_TIMER) {
+        systemctl(&["disable", "--now", BACKUP_TIMER])?;
+        [BACKUP_SERVICE, BACKUP_TIMER].iter().try_for_each(|name| files::remove(&unit_path(name)))?;
+        systemctl(&["daemon-reload"])?;
+    }
+    Ok(())
+}
+
+/// Starts the broker, and waits until it serves. One that `waits_at` an address need only listen there: without data
+/// it waits for peers, which may be installed later.
+pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service, Failure> {
+    systemctl(&["enable", UNIT])?;
+    if Service::query()?.sub_state == "auto-restart" {
+        systemctl(&["stop", UNIT])?;
+    }
+    systemctl(&["start", "--no-block", UNIT])?;
+    let (began, mut listens_since, mut first_pid) = (Instant::now(), None, 0);
+    let problem = loop {
+        let is_queued = !execute("systemctl", &["list-jobs", "--no-legend", UNIT])?.trim().is_empty();
+        let service = Service::query()?;
+        if first_pid == 0 {
+            first_pid = service.pid;
+        }
+        if service.pid != first_pid || !service.is_running() && !is_queued {
+            break "has exited".to_owned();
+        }
+        if service.is_running() && waits_at.is_some_and(|address| TcpStream::connect(address).is_ok()) {
+            listens_since.get_or_insert_with(Instant::now);
+        }
+        if service.is_serving() || listens_since.is_some_and(|since| since.elapsed() >= LISTENS_FOR) {
+            return Ok(service);
+        }
+        if began.elapsed() >= timeout {
+            break format!("is still starting after {}", humantime::format_duration(timeout));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    let log = execute("journalctl", &["--unit", UNIT, "--lines=8", "--output=cat", "--no-pager"])
+        .unwrap_or_default();
+    Err(Failure::new(
+        1,
+        format!("the broker {problem}; `journalctl --unit {UNIT}` ends with:\n{}", log.trim_end()),
+    ))
+}
+
+pub fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
+    execute("systemctl", arguments).map(drop)
+}
+
+fn execute(program: &str, arguments: &[&str]) -> Result<String, Failure> {
+    // sudo may pass on a user's PATH.
+    let path = format!(
+        "{}:/usr/sbin:/usr/bin:/sbin:/bin",
+        std::env::var("PATH").unwrap_or_else(|_| "/usr/bin".into())
+    );
+    let problem = match Command::new(program).args(arguments).env("PATH", path).stdin(Stdio::null()).output()
+    {
+        Ok(ended) if ended.status.success() => return Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
+        Ok(ended) => String::from_utf8_lossy(ended.stderr.trim_ascii()).into_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::new(
+        1,
+        format!("{program} {}: {problem}; correct that, and run this again", arguments.join(" ")),
+    ))
+}

@@ -1,0 +1,434 @@
+//! Works out what a bundle changes on this machine, and refuses one that does not belong here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_transport::Tokens;
+use serde::{Deserialize, Serialize};
+
+use super::program::Program;
+use super::state::{Data, Machine, RECORD, Started};
+use super::systemd::{self, BackupUnits, Service};
+use crate::broker_settings::BrokerSettings;
+use crate::commands::setup::bundle::{
+    self, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN, SETTINGS, TOKENS,
+};
+use crate::commands::setup::settings_file::{self, Keys, MEMBERSHIP};
+use crate::commands::setup::{files, token_file};
+
+/// A running broker has no use for these.
+const START_ONLY_KEYS: [&str; 2] = ["cluster.join", "cluster.pin_file"];
+
+/// What `install` finds and would do. `deploy` plans with it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Report {
+    pub cluster: String,
+    pub node_id: u64,
+    /// The release that the broker is to run.
+    pub version: String,
+    pub is_installed: bool,
+    /// Whether the record has this bundle already.
+    pub is_recorded: bool,
+    pub is_serving: bool,
+    pub has_data: bool,
+    pub uuid: Option<String>,
+    /// The files that change without a restart.
+    pub files: Vec<String>,
+    /// Why the broker must restart.
+    pub restart_for: Vec<String>,
+    pub changes_binary: bool,
+    /// Whether a token stops working.
+    pub revokes: bool,
+    /// Where the machine's own edits override the bundle.
+    pub kept: Vec<String>,
+    /// The earlier broker whose place this one takes.
+    pub replaces: Option<String>,
+    /// The bundle's token file with this machine's edits, if there are any.
+    pub edited_tokens: Option<String>,
+}
+
+pub struct Update {
+    pub report: Report,
+    pub manifest: Manifest,
+    /// Certificates, key and tokens, which a running broker reloads.
+    pub credentials: BTreeMap<&'static str, String>,
+    pub bundle_tokens: String,
+    pub bundle_settings: String,
+    /// With the machine's own keys.
+    pub settings_text: String,
+    pub settings: BrokerSettings,
+    pub pin: Option<String>,
+    pub program: Program,
+    pub data_directory: PathBuf,
+    pub backup_units: Option<BackupUnits>,
+    /// What the broker runs with, and what it should.
+    pub started: Started,
+    pub wanted: Started,
+    /// How long it must stay down in a restart.
+    pub pause: Duration,
+}
+
+impl Update {
+    pub fn new(
+        machine: &Machine,
+        bundle: Bundle,
+        binary: Option<&Path>,
+        may_move_data: bool,
+    ) -> Result<Self, Failure> {
+        let program =
+            machine.service.as_ref().map_or_else(Program::own, |service| Program::choose(service, binary))?;
+        let new = bundle_settings(machine, &bundle, &program)?;
+        let current = machine.settings()?;
+        // A bundle from before a new CA would otherwise look like another cluster's.
+        if bundle.manifest.history.first() == Some(&machine.record.origin) {
+            check_age(machine, &bundle.manifest)?;
+        }
+        let mut report = identify(machine, &bundle, &new, current.as_ref(), may_move_data)?;
+        report.version.clone_from(&program.version);
+        report.is_recorded = check_age(machine, &bundle.manifest)?;
+
+        let local_text = machine.read(SETTINGS)?;
+        let local = local_text
+            .as_ref()
+            .map(|text| settings_file::parse(text, &machine.file(SETTINGS)))
+            .transpose()?;
+        let merged = merged_settings(machine, local.as_ref(), &new, &mut report)?;
+        // An unchanged file keeps its comments.
+        let settings_text = local_text
+            .filter(|_| local.as_ref() == Some(&merged))
+            .unwrap_or_else(|| settings_file::render(&merged));
+        let credentials = credentials(machine, &bundle, &mut report)?;
+        let settings = validate(machine, &merged, &credentials, &program)?;
+        let data_directory = machine.data_directory(Some(&settings));
+        let pause = match &current {
+            Some(current) if report.replaces.is_none() => check_change(machine, current, &settings, &report)?,
+            _ => Duration::ZERO,
+        };
+        if (&settings.cluster.id, settings.cluster.node_id) != (&report.cluster, report.node_id) {
+            let file = machine.file("broker.env");
+            return Err(Failure::usage(format!(
+                "{}: sets another cluster.id or cluster.node_id; remove that",
+                file.display()
+            )));
+        }
+
+        let Bundle { mut files, manifest } = bundle;
+        let wanted = Started { settings: fingerprint(&merged, machine), restarts: manifest.restarts };
+        let adopted =
+            || Started { settings: fingerprint(local.as_ref().unwrap_or(&merged), machine), restarts: 0 };
+        let mut update = Self {
+            pin: pin(machine, &manifest, &report)?,
+            backup_units: backup_units(machine, &manifest, &program, &mut report)?,
+            bundle_tokens: files.remove(TOKENS).unwrap_or_default(),
+            bundle_settings: settings_file::render(&new),
+            started: machine.record.started.clone().unwrap_or_else(adopted),
+            report,
+            manifest,
+            credentials,
+            settings_text,
+            settings,
+            program,
+            data_directory,
+            wanted,
+            pause,
+        };
+        if let Some(service) = machine.service.as_ref().filter(|service| service.is_running()) {
+            update.find_restart_reasons(
+                service,
+                &settings_file::differences(local.as_ref().unwrap_or(&merged), &merged),
+            );
+        }
+        Ok(update)
+    }
+
+    fn find_restart_reasons(&mut self, service: &Service, changed: &BTreeSet<&str>) {
+        let Self { report, program, started, wanted, .. } = self;
+        report.is_serving = service.is_serving() && report.replaces.is_none();
+        report.changes_binary = program.is_managed && !service.runs(&program.source);
+        if report.changes_binary {
+            report.restart_for.push(format!("a binary of release {}", program.version));
+        }
+        if started.settings != wanted.settings {
+            let keys: Vec<&str> =
+                changed.iter().copied().filter(|key| !START_ONLY_KEYS.contains(key)).collect();
+            report.restart_for.push(if keys.is_empty() { "its settings".into() } else { keys.join(", ") });
+        }
+        if started.restarts != wanted.restarts {
+            report.restart_for.push("--restart".into());
+        }
+    }
+}
+
+/// With paths below the machine's root.
+fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Result<Keys, Failure> {
+    let mut keys = settings_file::parse(&bundle.files[SETTINGS], Path::new("the bundle's broker.toml"))?;
+    for value in keys.values_mut() {
+        if let Some(path) = value
+            .as_str()
+            .filter(|path| path.starts_with(CONFIG_DIRECTORY) || path.starts_with(DATA_DIRECTORY))
+        {
+            *value = machine.below_root(path).to_string_lossy().into_owned().into();
+        }
+    }
+    keys.retain(|key, _| key != "cluster.pin_file" || program.can_pin());
+    Ok(keys)
+}
+
+/// Finds out whose machine this is. It may be that of a broker which the folder has given up.
+fn identify(
+    machine: &Machine,
+    bundle: &Bundle,
+    new: &Keys,
+    current: Option<&BrokerSettings>,
+    may_move_data: bool,
+) -> Result<Report, Failure> {
+    let cluster = new.get("cluster.id").and_then(toml::Value::as_str).unwrap_or_default().to_owned();
+    let node_id = new.get("cluster.node_id").and_then(toml::Value::as_integer).unwrap_or_default() as u64;
+    let (manifest, directory) = (&bundle.manifest, machine.data_directory(current));
+    let refuse = |path: &Path, whose: &str| {
+        Err(Failure::usage(format!(
+            "{} belongs to {whose}, and nothing was changed; use that one's folder or bundle, or stop it and move {} and {} away",
+            path.display(),
+            machine.below_root(CONFIG_DIRECTORY).display(),
+            directory.display()
+        )))
+    };
+    let data = Data::read(&directory);
+    let configured = current.map(|found| (machine.file(SETTINGS), &found.cluster.id, found.cluster.node_id));
+    let mut replaces = None;
+    for (path, its_cluster, its_node) in
+        configured.into_iter().chain(data.iter().map(|data| (directory.clone(), &data.cluster, data.node)))
+    {
+        let whose = format!("broker {its_node} of cluster {its_cluster:?}");
+        match (*its_cluster == cluster, its_node == node_id) {
+            (true, true) => {}
+            (true, false) if manifest.left.contains(&its_node) => replaces = Some(whose),
+            (false, _) if manifest.former_ids.contains(its_cluster) => replaces = Some(whose),
+            _ => return refuse(&path, &whose),
+        }
+    }
+    let known = known_cas(bundle);
+    if machine
+        .read(CA)?
+        .is_some_and(|own| !bundle::certificates(&own).any(|(found, _)| known.contains(&found)))
+    {
+        return refuse(&machine.file(CA), "a cluster with another CA");
+    }
+    let data = data.filter(|data| data.has_map);
+    if let Some(data) = data.as_ref().filter(|data| data.cluster != cluster && !may_move_data) {
+        return Err(Failure::usage(format!(
+            "{} still has data of cluster {:?}, which may be newer than any backup; recover from it, or keep it in a \
+             subdirectory with --move-data-aside",
+            directory.display(),
+            data.cluster
+        )));
+    }
+    let data = data.filter(|data| (&data.cluster, data.node) == (&cluster, node_id));
+    let (is_installed, has_data) = (current.is_some() && replaces.is_none(), data.is_some());
+    Ok(Report {
+        cluster,
+        node_id,
+        is_installed,
+        has_data,
+        uuid: data.and_then(|data| data.uuid),
+        replaces,
+        ..Report::default()
+    })
+}
+
+fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
+    bundle::certificates(&bundle.files[CA])
+        .map(|(fingerprint, _)| fingerprint)
+        .chain(bundle.manifest.former_cas.clone())
+        .collect()
+}
+
+/// Refuses a bundle that does not continue the installed one. Returns whether it is that one.
+fn check_age(machine: &Machine, Manifest { history, .. }: &Manifest) -> Result<bool, Failure> {
+    let generation = machine.record.generation;
+    if generation == 0 || history.get(generation - 1) == Some(&machine.record.state) {
+        return Ok(history.len() == generation);
+    }
+    let problem =
+        if history.len() < generation { "is older than" } else { "is from another copy of the folder than" };
+    Err(Failure::usage(format!(
+        "this bundle {problem} the installed one, and could bring back revoked tokens or old certificates; use the folder \
+         that was deployed last. If that is lost, delete {}",
+        machine.file(RECORD).display()
+    )))
+}
+
+fn merged_settings(
+    machine: &Machine,
+    local: Option<&Keys>,
+    new: &Keys,
+    report: &mut Report,
+) -> Result<Keys, Failure> {
+    let Some(local) = local else { return Ok(new.clone()) };
+    let mut base = settings_file::parse(&machine.record.settings, &machine.file(RECORD))?;
+    // Whatever these are here, they do not count as the operator's.
+    let derived = if report.replaces.is_some() {
+        &MEMBERSHIP[..]
+    } else if base.is_empty() {
+        &START_ONLY_KEYS[..]
+    } else {
+        &[]
+    };
+    base.retain(|key, _| !derived.contains(&key.as_str()));
+    base.extend(local.clone().into_iter().filter(|(key, _)| derived.contains(&key.as_str())));
+    let merged = settings_file::merge(&base, local, new);
+    report.kept.extend(
+        new.iter().filter(|(key, value)| merged.get(*key) != Some(value)).map(|(key, _)| key.clone()),
+    );
+    Ok(merged)
+}
+
+fn credentials(
+    machine: &Machine,
+    bundle: &Bundle,
+    report: &mut Report,
+) -> Result<BTreeMap<&'static str, String>, Failure> {
+    let mut texts = bundle.files.clone();
+    texts.remove(SETTINGS);
+    let known = known_cas(bundle);
+    let trusted = machine.read(CA)?.unwrap_or_default();
+    let own_cas =
+        bundle::certificates(&trusted).filter(|(found, _)| !known.contains(found)).map(|(_, text)| text);
+    texts.insert(CA, bundle::certificates(&bundle.files[CA]).map(|(_, text)| text).chain(own_cas).collect());
+    // A bundle of release 0.4.0 may be older than a renewal.
+    for name in [CERTIFICATE, KEY].into_iter().filter(|_| bundle.manifest.history.is_empty()) {
+        texts.extend(machine.read(name)?.map(|text| (name, text)));
+    }
+    if let Some(local) =
+        machine.read(TOKENS)?.filter(|text| !text.trim().is_empty() && text.parse::<Tokens>().is_ok())
+    {
+        let (base, new) =
+            (machine.record.tokens.as_ref().unwrap_or(&bundle.manifest.first_tokens), &bundle.files[TOKENS]);
+        let merged = token_file::merge(base, &local, new);
+        let (text, deleted) = token_file::without_deleted(base, &local, &merged);
+        report.kept.extend(deleted.iter().map(|name| format!("tokens without {name}")));
+        report.revokes = token_file::revokes(&local, &text);
+        report.edited_tokens = (!token_file::are_equivalent(&merged, new)).then_some(merged);
+        texts.insert(
+            TOKENS,
+            if token_file::are_equivalent(&text, &local) {
+                local
+            } else {
+                format!("{text}# Written by `evenkeel install`.\n")
+            },
+        );
+    }
+    let changed =
+        texts.iter().filter(|(name, text)| !files::has_content(&machine.file(name), text.as_bytes()));
+    report.files.extend(changed.map(|(name, _)| (*name).to_owned()));
+    Ok(texts)
+}
+
+/// Tries the settings with the new credentials, as the broker would at its start.
+fn validate(
+    machine: &Machine,
+    settings: &Keys,
+    credentials: &BTreeMap<&str, String>,
+    program: &Program,
+) -> Result<BrokerSettings, Failure> {
+    let (trial, mut keys) = (tempfile::tempdir()?, settings.clone());
+    for (name, text) in credentials {
+        let (path, copy) = (machine.file(name), trial.path().join(name));
+        crate::commands::ca::write_new(&copy, text, 0o600)?;
+        for value in keys.values_mut().filter(|value| value.as_str() == path.to_str()) {
+            *value = copy.to_string_lossy().into_owned().into();
+        }
+    }
+    let file = trial.path().join(SETTINGS);
+    std::fs::write(&file, settings_file::render(&keys))?;
+    let checked = settings_file::load(&file, &machine.variables).and_then(|loaded| {
+        loaded.clone().check()?;
+        program.validate(&file, &machine.variables).map(|()| loaded)
+    });
+    let directory = machine.below_root(CONFIG_DIRECTORY);
+    checked.map_err(|failure| {
+        Failure::usage(
+            failure.message.replace(&*trial.path().to_string_lossy(), &directory.to_string_lossy()),
+        )
+    })
+}
+
+/// Refuses changes that a restart cannot make safely. Returns how long the broker must stay down.
+fn check_change(
+    machine: &Machine,
+    old: &BrokerSettings,
+    new: &BrokerSettings,
+    report: &Report,
+) -> Result<Duration, Failure> {
+    let (from, to) = (machine.data_directory(Some(old)), machine.data_directory(Some(new)));
+    if report.has_data && Data::read(&to).is_none() {
+        return Err(Failure::usage(format!(
+            "data.directory: {} has none of the data in {}; stop the broker and move that first",
+            to.display(),
+            from.display()
+        )));
+    }
+    if new.raft.lease >= old.raft.lease || !report.has_data {
+        return Ok(Duration::ZERO);
+    }
+    if old.raft.heartbeat_interval * 2 >= new.raft.lease {
+        return Err(Failure::usage(
+            "raft.lease: first deploy a raft.heartbeat_interval below half of the new lease",
+        ));
+    }
+    // A leader that misses the restart relies on the old lease.
+    Ok(old.raft.lease)
+}
+
+fn fingerprint(settings: &Keys, machine: &Machine) -> String {
+    let lines = settings
+        .iter()
+        .filter(|(key, _)| !START_ONLY_KEYS.contains(&key.as_str()))
+        .map(|(key, value)| format!("{key} = {value}\n"));
+    files::digest(
+        lines
+            .chain(machine.variables.iter().map(|(name, value)| format!("{name}={value}\n")))
+            .collect::<String>(),
+    )
+}
+
+/// A machine that has lost everything must not bootstrap, so it gets the pin from the folder.
+fn pin(machine: &Machine, manifest: &Manifest, report: &Report) -> Result<Option<String>, Failure> {
+    let line = manifest.uuid.as_ref().map(|uuid| format!("{uuid} {}\n", report.cluster));
+    Ok(match machine.read(PIN)? {
+        Some(text) if report.replaces.is_none() => line.filter(|_| text.trim().is_empty()),
+        _ => Some(line.unwrap_or_default()),
+    })
+}
+
+/// `None` if they stay as they are.
+fn backup_units(
+    machine: &Machine,
+    manifest: &Manifest,
+    program: &Program,
+    report: &mut Report,
+) -> Result<Option<BackupUnits>, Failure> {
+    if machine.service.is_none() {
+        return Ok(None);
+    }
+    let units = systemd::backup_units(manifest.backup.as_ref(), &program.path, &manifest.host);
+    let is_current = |(name, text): &(&str, Option<String>)| match text {
+        Some(text) => files::has_content(&systemd::unit_path(name), text.as_bytes()),
+        None => !systemd::is_generated(name),
+    };
+    if units.iter().all(is_current) && (manifest.backup.is_none() || systemd::is_timer_active()) {
+        return Ok(None);
+    }
+    if let Some((name, _)) =
+        units.iter().find(|(name, _)| systemd::unit_path(name).exists() && !systemd::is_generated(name))
+    {
+        report.kept.push((*name).to_owned());
+        return Ok(None);
+    }
+    manifest.backup.as_ref().map_or(Ok(()), systemd::check_schedule)?;
+    report.files.push(systemd::BACKUP_TIMER.into());
+    Ok(Some(units))
+}

@@ -1,0 +1,132 @@
+//! A broker's settings as a flat list of keys, which can be layered and merged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use evenkeel_admin::failure::Failure;
+use toml::{Table, Value};
+
+use crate::broker_settings::BrokerSettings;
+
+/// Values by their dotted keys. A list counts as one value.
+pub type Keys = BTreeMap<String, Value>;
+
+/// The keys that say which broker of which cluster this is.
+pub const MEMBERSHIP: [&str; 7] = [
+    "cluster.id",
+    "cluster.node_id",
+    "cluster.brokers",
+    "cluster.join",
+    "cluster.uuid",
+    "cluster.partitions",
+    "cluster.replication_factor",
+];
+const HEADER: &str = "# Written by `evenkeel install`, which keeps the keys that you change here.\n\
+                      # `evenkeel broker --help` lists every key with its default.\n\n";
+
+/// Reads a file as the broker does, with these variables.
+pub fn load(file: &Path, variables: &[(String, String)]) -> Result<BrokerSettings, Failure> {
+    evenkeel_settings::load(Some(file), variables.to_vec(), &clap::ArgMatches::default())
+        .map_err(|error| Failure::usage(error.to_string()))
+}
+
+/// `origin` is for the error.
+pub fn parse(text: &str, origin: &Path) -> Result<Keys, Failure> {
+    let table: Table = toml::from_str(text)
+        .map_err(|error| Failure::usage(format!("{}: {}; correct it", origin.display(), error.message())))?;
+    let mut keys = Keys::new();
+    flatten("", table, &mut keys);
+    Ok(keys)
+}
+
+fn flatten(prefix: &str, table: Table, keys: &mut Keys) {
+    for (key, value) in table {
+        match value {
+            Value::Table(section) => flatten(&format!("{prefix}{key}."), section, keys),
+            value => drop(keys.insert(format!("{prefix}{key}"), value)),
+        }
+    }
+}
+
+pub fn render(keys: &Keys) -> String {
+    let mut table = Table::new();
+    keys.iter().for_each(|(key, value)| insert(&mut table, key, value));
+    format!("{HEADER}{table}")
+}
+
+fn insert(table: &mut Table, key: &str, value: &Value) {
+    match key.split_once('.') {
+        None => drop(table.insert(key.to_owned(), value.clone())),
+        Some((section, rest)) => {
+            if let Value::Table(section) = table.entry(section).or_insert_with(|| Table::new().into()) {
+                insert(section, rest, value);
+            }
+        }
+    }
+}
+
+/// The keys that are in only one, or have different values.
+pub fn differences<'a>(one: &'a Keys, other: &'a Keys) -> BTreeSet<&'a str> {
+    one.keys()
+        .chain(other.keys())
+        .filter(|key| one.get(*key) != other.get(*key))
+        .map(String::as_str)
+        .collect()
+}
+
+/// `new`, with what was changed in `local` since both were `base`.
+pub fn merge(base: &Keys, local: &Keys, new: &Keys) -> Keys {
+    let mut merged = new.clone();
+    for key in differences(base, local) {
+        match local.get(key) {
+            Some(own) => merged.insert(key.to_owned(), own.clone()),
+            None => merged.remove(key),
+        };
+    }
+    merged
+}
+
+/// The variables of a systemd `EnvironmentFile`.
+pub fn variables(text: &str) -> Vec<(String, String)> {
+    let unquoted = |value: &str| {
+        let inner = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        inner.unwrap_or(value).to_owned()
+    };
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
+    lines
+        .filter_map(|line| line.split_once('='))
+        .map(|(name, value)| (name.trim().to_owned(), unquoted(value.trim())))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(text: &str) -> Keys {
+        parse(&text.replace(' ', "\n"), Path::new("test")).unwrap()
+    }
+
+    #[test]
+    fn merging_keeps_only_what_the_operator_changed() {
+        for (base, local, new, expected) in [
+            ("a.x=1", "a.x=1", "a.x=2 b.y=1", "a.x=2 b.y=1"),
+            ("a.x=1 a.y=1", "a.x=1 a.y=1", "a.x=1", "a.x=1"),
+            ("a.x=1", "a.x=3 a.own=1", "a.x=2", "a.x=3 a.own=1"),
+            ("a.x=1 a.y=1", "a.x=1", "a.x=2 a.y=1", "a.x=2"),
+            ("", "a.x=3", "a.x=1 a.y=1", "a.x=3 a.y=1"),
+        ] {
+            assert_eq!(
+                merge(&keys(base), &keys(local), &keys(new)),
+                keys(expected),
+                "{base}, {local}, {new}"
+            );
+        }
+    }
+
+    #[test]
+    fn rendered_keys_are_read_back() {
+        let written = keys("a.b.c=1 a.d='\"' exporters=[{name='x',headers={k='v'}}]");
+        assert_eq!(parse(&render(&written), Path::new("test")).unwrap(), written);
+    }
+}

@@ -1,0 +1,170 @@
+//! Makes tokens, and edits and merges the text of a token file. A revoked token's line is commented out, and stays.
+
+use std::collections::BTreeMap;
+
+use evenkeel_admin::failure::Failure;
+use evenkeel_input::needs_escape;
+use evenkeel_transport::{Tokens, hashed};
+use ring::rand::{SecureRandom, SystemRandom};
+
+use super::files::hex;
+
+pub const TOKEN_BYTES: usize = 32;
+
+/// A token's line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry<'a> {
+    pub name: &'a str,
+    pub roles: &'a str,
+    pub hash: &'a str,
+    pub prefixes: Vec<&'a str>,
+    pub is_revoked: bool,
+}
+
+impl<'a> Entry<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let line = line.trim();
+        let mut words =
+            line.trim_start_matches('#').split_whitespace().take_while(|word| !word.starts_with('#'));
+        let (name, roles, hash) = (words.next()?, words.next()?, words.next()?);
+        let is_revoked = line.starts_with('#');
+        let is_hash = hash.strip_prefix("sha256:").is_some_and(|digits| digits.len() == 64);
+        is_hash.then(|| Self { name, roles, hash, prefixes: words.collect(), is_revoked })
+    }
+
+    fn line(&self) -> String {
+        let words = [&[self.name, self.roles, self.hash][..], &self.prefixes[..]].concat().join(" ");
+        if self.is_revoked { format!("# {words}") } else { words }
+    }
+}
+
+/// A new token, and its line for the servers. `roles` are comma-separated.
+pub fn generate(name: &str, roles: &str) -> Result<(String, String), Failure> {
+    let mut bytes = [0; TOKEN_BYTES];
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| Failure::new(1, "the system's random number generator failed"))?;
+    let token = hex(&bytes);
+    let line = format!("{name} {roles} {}", hashed(&token));
+    // A line that servers accept may still be a comment, or give the token another name.
+    let is_named = |tokens: Tokens| tokens.find(token.as_bytes()).is_some_and(|caller| caller.name == name);
+    if name.contains(needs_escape) || !line.parse().is_ok_and(is_named) {
+        return Err(Failure::usage(format!(
+            "{name:?}: not a name for a token; use one printable word of at most 64 bytes that does not begin with #"
+        )));
+    }
+    Ok((token, line))
+}
+
+pub fn entries(text: &str) -> impl Iterator<Item = Entry<'_>> {
+    text.lines().filter_map(Entry::parse)
+}
+
+/// A live line cancels a comment with the same hash.
+fn by_hash(text: &str) -> BTreeMap<&str, Entry<'_>> {
+    let (revoked, live): (Vec<_>, Vec<_>) = entries(text).partition(|entry| entry.is_revoked);
+    revoked.into_iter().chain(live).map(|entry| (entry.hash, entry)).collect()
+}
+
+pub fn accepts(text: &str, token: &str) -> bool {
+    by_hash(text).get(hashed(token.trim()).as_str()).is_some_and(|entry| !entry.is_revoked)
+}
+
+pub fn append(text: &str, line: &str) -> String {
+    text.lines().chain([line]).map(|line| format!("{line}\n")).collect()
+}
+
+pub fn revoke(text: &str, is_chosen: impl Fn(&Entry<'_>) -> bool) -> String {
+    let mark = |line| {
+        if Entry::parse(line).is_some_and(|entry| !entry.is_revoked && is_chosen(&entry)) { "# " } else { "" }
+    };
+    text.lines().map(|line| format!("{}{line}\n", mark(line))).collect()
+}
+
+/// Whether `after` refuses a token that `before` accepts.
+pub fn revokes(before: &str, after: &str) -> bool {
+    let after = by_hash(after);
+    entries(before)
+        .any(|entry| !entry.is_revoked && after.get(entry.hash).is_none_or(|later| later.is_revoked))
+}
+
+/// `new`, with what was added, edited and revoked in `local` since both were `base`. A revocation on either side wins,
+/// and a line that `new` has dropped becomes one.
+pub fn merge(base: &str, local: &str, new: &str) -> String {
+    let (base, local, known) = (by_hash(base), by_hash(local), by_hash(new));
+    let kept = new.lines().map(|line| {
+        let Some(entry) = Entry::parse(line).filter(|entry| !entry.is_revoked) else {
+            return line.to_owned();
+        };
+        match local.get(entry.hash) {
+            Some(own) if own.is_revoked || *own != entry && base.get(entry.hash) == Some(&entry) => {
+                own.line()
+            }
+            _ => line.to_owned(),
+        }
+    });
+    let added = local.values().filter(|own| !known.contains_key(own.hash));
+    let added = added
+        .map(|own| Entry { is_revoked: own.is_revoked || base.contains_key(own.hash), ..own.clone() }.line());
+    kept.chain(added).map(|line| line + "\n").collect()
+}
+
+/// `merged` without the tokens whose lines were deleted from `local`, and their names. They are not revoked: that
+/// is final, and the cause may be an old copy of the file.
+pub fn without_deleted(base: &str, local: &str, merged: &str) -> (String, Vec<String>) {
+    let (base, local) = (by_hash(base), by_hash(local));
+    let is_deleted = |entry: &Entry<'_>| {
+        !entry.is_revoked && base.contains_key(entry.hash) && !local.contains_key(entry.hash)
+    };
+    let lines = merged.lines().filter(|line| !Entry::parse(line).is_some_and(|entry| is_deleted(&entry)));
+    let names = entries(merged).filter(is_deleted).map(|entry| entry.name.to_owned()).collect();
+    (lines.map(|line| format!("{line}\n")).collect(), names)
+}
+
+/// Whether both say the same to a server.
+pub fn are_equivalent(one: &str, other: &str) -> bool {
+    by_hash(one) == by_hash(other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `a` is a token that may write, `A` the same that may only read, and `#a` its revocation.
+    fn file(tokens: &str) -> String {
+        let line = |token: &str| {
+            let name = token.trim_start_matches('#').to_lowercase();
+            let role = if token.contains(&name) { "write" } else { "read" };
+            format!("{}{name} {role} {}\n", if token.starts_with('#') { "# " } else { "" }, hashed(&name))
+        };
+        tokens.split_whitespace().map(line).collect()
+    }
+
+    #[test]
+    fn merging_keeps_edits_and_every_revocation() {
+        for (base, local, new, expected) in [
+            ("a", "a", "a b", "a b"),
+            ("a", "a b", "a", "a b"),
+            ("a b", "a #b", "a b", "a #b"),
+            ("a b", "a b", "a #b", "a #b"),
+            ("a b", "a b", "a", "a #b"),
+            ("a", "a b", "a #b", "a #b"),
+            ("a", "A", "a", "A"),
+            ("a", "a", "A", "A"),
+            ("a", "#a A", "a", "A"),
+            ("a b", "a", "a b c", "a c"),
+        ] {
+            let (base, local) = (file(base), file(local));
+            let merged = merge(&base, &local, &file(new));
+            assert_eq!(without_deleted(&base, &local, &merged).0, file(expected), "{base}\n{local}\n{new}");
+        }
+    }
+
+    #[test]
+    fn a_revoked_token_keeps_its_line() {
+        let revoked = revoke(&file("a b #c"), |entry| entry.name != "a");
+        assert_eq!(revoked, file("a #b #c"));
+        assert!(accepts(&revoked, "a") && !accepts(&revoked, "b"));
+        assert!(revokes(&file("a b"), &revoked) && !revokes(&revoked, &file("a b")));
+    }
+}
