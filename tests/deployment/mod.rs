@@ -10,6 +10,8 @@ mod compose;
 mod container_checks;
 mod containers;
 mod image;
+mod jobs;
+mod machines;
 mod package;
 mod probes;
 mod release;

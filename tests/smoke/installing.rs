@@ -1,4 +1,4 @@
-//! The install page's own commands, with loopback addresses for machines and `--root` in place of ssh and systemd.
+//! The install page's commands for bundles, with loopback addresses for machines and `--root` in place of ssh and systemd.
 
 use std::path::PathBuf;
 
@@ -7,6 +7,8 @@ use evenkeel_harness::{Load, Process, RELAXED_LEASE, WAIT_TIMEOUT, shell, shell_
 use http::Method;
 use rustix::process::Signal;
 use tempfile::TempDir;
+
+const PAGE: &str = "docs/operations/install.md";
 
 struct Site {
     folder: TempDir,
@@ -74,7 +76,7 @@ impl Site {
 #[tokio::test(flavor = "multi_thread")]
 async fn five_commands_give_a_cluster_that_survives_each_process() {
     let _slot = slot().await;
-    let (mut site, page) = (Site::new(), shell_commands("deploy/README.md"));
+    let (mut site, page) = (Site::new(), shell_commands(PAGE));
     site.follow(&page[..5]).await;
     assert_eq!(site.until("evenkeel get greeting").await.trim(), "hello");
     assert!(site.until("evenkeel health --wait-healthy").await.contains("cluster prod, context prod"));
@@ -116,7 +118,7 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
 async fn emptied_machines_wait_for_the_one_with_data() {
     let _slot = slot().await;
     let mut site = Site::new();
-    site.follow(&shell_commands("deploy/README.md")[..5]).await;
+    site.follow(&shell_commands(PAGE)[..5]).await;
     for node in 0..3 {
         site.until(&format!("test -s machine-{node}/etc/evenkeel/cluster.pin")).await;
         let log = site.brokers[node].log();
@@ -157,6 +159,11 @@ async fn nothing_is_overwritten() {
         ("evenkeel init one --add y", "is broker 1 already"),
         ("evenkeel init two --host x --partitions 0", "cluster.partitions"),
         ("evenkeel init two --host x:1", "without a user"),
+        ("evenkeel init one --remove z", "is no machine of one"),
+        ("evenkeel init one --replace x --with x", "cannot replace itself"),
+        ("evenkeel token add one app --role read", "has a valid token"),
+        ("evenkeel token revoke one nobody", "there is no token"),
+        ("evenkeel tls renew one --continue", "begin with --new-ca"),
         ("evenkeel install --root 'a b' one/broker-1.tar", "belongs to broker 0"),
         ("head -c 3000 one/broker-1.tar | evenkeel install --root two -", "give a broker-N.tar"),
     ] {
@@ -165,4 +172,64 @@ async fn nothing_is_overwritten() {
     }
     assert!(!site.path("two").exists());
     assert_eq!(site.run("cat 'a b/etc/evenkeel/tokens'").await.unwrap(), "# none\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bundles_follow_the_folder() {
+    let site = Site::new();
+    let install = "evenkeel install --root m - < one/broker-0.tar";
+    for line in [
+        "evenkeel init one --host x,y && cp one/broker-0.tar old.tar",
+        install,
+        "evenkeel tls issue one broker-0 --role broker --replace && evenkeel token revoke one app",
+        &format!(
+            "{install} && cmp one/broker-0.crt m/etc/evenkeel/broker.crt && grep '^# app ' m/etc/evenkeel/tokens"
+        ),
+        "sed -i 's/^prometheus /# &/' one/tokens && evenkeel install --root n one/broker-1.tar",
+        "grep '^# prometheus ' n/etc/evenkeel/tokens",
+        "cp one/operator.token before && evenkeel token revoke one operator && ! cmp before one/operator.token",
+        "evenkeel tls issue one gateway --role gateway --host g && evenkeel tls renew one --new-ca",
+        &format!("{install} && evenkeel tls renew one --continue && {install}"),
+        "evenkeel tls renew one --continue 2>&1 | grep 'has issued the certificates of gateway'",
+        "evenkeel tls issue one gateway --role gateway --replace && evenkeel tls renew one --continue",
+        &format!("{install} && cmp one/ca.crt m/etc/evenkeel/ca.crt && test $(grep -c BEGIN one/ca.crt) = 1"),
+        "evenkeel install --root m old.tar 2>&1 | grep 'is older than'",
+        "evenkeel token list --role read --out list.token | grep '^list read'",
+    ] {
+        site.run(line).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_folder_and_a_machine_of_0_4_are_adopted() {
+    let site = Site::new();
+    for line in [
+        // What release 0.4.0 wrote.
+        "evenkeel init one --host x,y --partitions 5 && evenkeel init one --add z && mkdir t && tar -xf one/broker-0.tar -C t",
+        "sed -i '/pin_file/d; /^backup /d' t/broker.toml t/tokens one/tokens",
+        "tar -cf old.tar -C t ca.crt broker.crt broker.key tokens broker.toml && cp old.tar one/broker-0.tar",
+        "printf 'name = \"one\"\\nhosts = [\"x\", \"y\", \"z\"]\\n' > one/cluster.toml",
+        "rm -r one/history one/settings.toml one/backup.token one/prometheus",
+        "evenkeel install --root m old.tar && rm m/etc/evenkeel/installed.json m/etc/evenkeel/cluster.pin",
+        // What its operator did.
+        "cd m/etc/evenkeel && printf '[raft]\\nlease = \"3s\"\\n' >> broker.toml && sed -i 's/^app /# &/' tokens",
+        "evenkeel token own --role read --out own.token >> m/etc/evenkeel/tokens",
+        "echo 'cluster.zone = \"east\"' > one/settings.toml && evenkeel token add one new --role read",
+        "evenkeel install --root m - < one/broker-0.tar",
+        "tar -xOf one/broker-2.tar broker.toml | grep '^join = '",
+    ] {
+        site.run(line).await.unwrap();
+    }
+    let files = site.run("cd m/etc/evenkeel && cat broker.toml tokens").await.unwrap();
+    for kept in [
+        "partitions = 5",
+        "lease = \"3s\"",
+        "zone = \"east\"",
+        "pin_file",
+        "\n# app ",
+        "\nown read",
+        "\nnew read",
+    ] {
+        assert!(files.contains(kept), "{kept} is not in {files}");
+    }
 }

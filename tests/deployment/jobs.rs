@@ -1,0 +1,253 @@
+//! Every job of `docs/operations/install.md`, by the page's own commands, through sshd and systemd and under load.
+
+use std::process::Stdio;
+
+use evenkeel_admin::client::contexts::{Context, Contexts};
+use evenkeel_harness::{Load, RELAXED_LEASE, page_text, parts, require, reserve_ports, slot, wait_until};
+
+use super::machines::Site;
+
+const PAGE: &str = "docs/operations/install.md";
+const DEPLOY: &str = "evenkeel deploy prod";
+
+/// The commands in the row whose job has these words.
+fn job(words: &str) -> Vec<String> {
+    let page = page_text(PAGE);
+    let mut rows = page.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" | "));
+    let (_, commands) = rows.find(|(job, _)| job.contains(words)).unwrap();
+    commands.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
+async fn follow(site: &Site, words: &str) -> String {
+    site.must(&job(words).join(" && ")).await
+}
+
+/// Returns the steps of its deployment.
+async fn follow_with_interruptions(site: &Site, words: &str) -> String {
+    let mut steps = Vec::new();
+    for line in job(words) {
+        match line.starts_with(DEPLOY) {
+            true => steps.extend(site.interrupt_each_step(&line).await),
+            false => drop(site.must(&line).await),
+        }
+    }
+    steps.join("\n")
+}
+
+fn context(site: &Site) -> Context {
+    Contexts::read(&site.path("evenkeel/contexts.toml")).unwrap().contexts["prod"].clone()
+}
+
+async fn pids(site: &Site, machines: &str) -> Vec<String> {
+    let ask = |machine| site.on(machine, "sudo systemctl show --property=MainPID --value evenkeel-broker");
+    futures::future::try_join_all(machines.chars().map(ask)).await.unwrap()
+}
+
+async fn accepts(site: &Site, machine: char, holder: &str) -> bool {
+    let line = format!(
+        "evenkeel get greeting --context prod --gateway {machine}.example.net --token-file prod/{holder}.token"
+    );
+    site.run(&line)
+        .await
+        .inspect_err(|refusal| assert!(refusal.contains("exit status: 4"), "{refusal}"))
+        .is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd, sshd, sudo, Prometheus and curl"]
+async fn every_job_works_under_load() {
+    require("prometheus", "prometheus");
+    let _slot = slot().await;
+    let mut site = Site::new();
+    site.boot("abcde").await;
+    let first = job("First write");
+    site.must(&format!("{} --partitions 3", first[0])).await;
+    site.must(&format!("echo 'raft.lease = \"{RELAXED_LEASE}\"' >> prod/settings.toml")).await;
+    site.interrupt_each_step(&first[1]).await;
+    site.must(&first[2]).await;
+
+    let app = Context { token_file: Some(site.path("prod/app.token")), ..context(&site) };
+    let client = app.connection().client().await.unwrap();
+    let load = Load::with_retries(&client, 1);
+    Box::pin(bad_input_changes_nothing(&site)).await;
+    Box::pin(credentials_change_without_a_restart(&site)).await;
+    Box::pin(brokers_restart_in_turn(&site)).await;
+    Box::pin(machines_come_and_go(&mut site)).await;
+    Box::pin(prometheus_scrapes_the_members(&site)).await;
+    load.progress(10).await;
+    let ledger = load.stop().await;
+    ledger.assert_no_failures();
+    ledger.check(&client).await;
+    Box::pin(a_backup_is_restored(&site)).await;
+    Box::pin(uninstalling_keeps_the_data(&site)).await;
+}
+
+async fn bad_input_changes_nothing(site: &Site) {
+    let snapshot =
+        format!("cat prod/cluster.toml prod/history {}/etc/evenkeel/*.toml", site.disk('b').display());
+    let before = (site.must(&snapshot).await, pids(site, "abc").await);
+    let mut foreign = b"\x7fELF".to_vec();
+    foreign.resize(18, 0);
+    foreign.extend([if cfg!(target_arch = "aarch64") { 62 } else { 183 }, 0]);
+    std::fs::write(site.path("foreign"), foreign).unwrap();
+    site.refuses(&format!("{DEPLOY} --binary foreign"), "give a binary for it").await;
+    site.refuses(
+        &format!("{DEPLOY} --restart --ssh '{}'", site.ssh("guest")),
+        "allow sudo without a password",
+    )
+    .await;
+    site.refuses(
+        &format!("echo 'raft.lese = 1' > prod/settings-1.toml; {DEPLOY}"),
+        "did you mean raft.lease",
+    )
+    .await;
+    site.refuses(
+        &format!("echo 'data.directory = \"/var/x\"' > prod/settings-1.toml; {DEPLOY}"),
+        "move that first",
+    )
+    .await;
+    site.must("rm prod/settings-1.toml").await;
+    site.refuses("evenkeel init other --host b.example.net && evenkeel deploy other", "belongs to broker 1")
+        .await;
+    site.refuses("evenkeel init prod --start-over", "serves all its partitions").await;
+    assert_eq!(site.must(&format!("{DEPLOY} --restart --dry-run")).await.matches("for --restart").count(), 3);
+    assert_eq!((site.must(&snapshot).await, pids(site, "abc").await), before);
+}
+
+async fn credentials_change_without_a_restart(site: &Site) {
+    let before = pids(site, "abc").await;
+    site.must("cp -r prod stale").await;
+    follow(site, "Add a token").await;
+    assert!(accepts(site, 'c', "shop").await);
+    assert!(follow(site, "List the tokens").await.contains("shop"));
+    site.refuses("evenkeel deploy stale", "is older than the installed one").await;
+    assert!(follow(site, "Renew the certificates").await.contains("broker.crt"));
+    follow_with_interruptions(site, "Replace the CA").await;
+    for machine in "abc".chars() {
+        let trusted = std::fs::read_to_string(site.disk(machine).join("etc/evenkeel/ca.crt")).unwrap();
+        assert_eq!(trusted.matches("BEGIN").count(), 1);
+        site.refuses(
+            &format!("evenkeel tls inspect {machine}.example.net:26500 --ca stale/ca.crt"),
+            "not trusted",
+        )
+        .await;
+    }
+    assert_eq!(pids(site, "abc").await, before);
+}
+
+async fn brokers_restart_in_turn(site: &Site) {
+    let before = pids(site, "abc").await;
+    assert_eq!(follow_with_interruptions(site, "Rolling restart").await.matches("for --restart").count(), 3);
+    assert!(pids(site, "abc").await.iter().zip(&before).all(|(now, before)| now != before));
+
+    // Valid, but the machine has no such address.
+    let before = pids(site, "ac").await;
+    site.refuses(
+        &format!("echo 'network.host = \"192.0.2.1\"' > prod/settings-1.toml; {DEPLOY}"),
+        "the broker has exited",
+    )
+    .await;
+    site.on('b', "printf '[transfer]\\nlag_bytes_max = 4000000\\n' | sudo tee -a /etc/evenkeel/broker.toml")
+        .await
+        .unwrap();
+    let page = page_text(PAGE);
+    std::fs::write(
+        site.path("prod/settings-1.toml"),
+        parts(&page).find_map(|(_, part)| part.strip_prefix("toml\n")).unwrap(),
+    )
+    .unwrap();
+    follow(site, "Apply changed").await;
+    let settings = site.on('b', "cat /etc/evenkeel/broker.toml").await.unwrap();
+    assert!(settings.contains("when-idle") && settings.contains("4000000"), "{settings}");
+    assert_eq!(pids(site, "ac").await, before);
+
+    site.must("rm prod/settings-1.toml; mkdir old new; cp prod/evenkeel-* old/evenkeel; cp old/evenkeel new; echo >> new/evenkeel").await;
+    for (words, binary) in [("Upgrade", "new/evenkeel"), ("Roll back", "old/evenkeel")] {
+        assert_eq!(follow(site, words).await.matches("] restart").count(), 3);
+        for machine in "abc".chars() {
+            site.must(&format!("cmp {binary} {}/local/bin/evenkeel", site.disk(machine).display())).await;
+        }
+    }
+    // A release that has a cluster version of its own needs no hold to replace itself.
+    site.must(
+        "grep -q version_max prod/cluster.toml || sed -i '/^name/a version_max = \"0.9\"' prod/cluster.toml",
+    )
+    .await;
+    follow(site, "Finalise").await;
+    site.on('c', "! grep version_max /etc/evenkeel/broker.toml").await.unwrap();
+    site.must("evenkeel health --wait-healthy --balanced --context prod").await;
+}
+
+async fn machines_come_and_go(site: &mut Site) {
+    follow(site, "Add a [machine]").await;
+    site.power_off('a');
+    site.refuses(&format!("{DEPLOY} --restart"), "cannot be reached").await;
+    site.refuses(&job("Revoke a token").join(" && "), "the other machines have the revocation").await;
+    assert!(!accepts(site, 'b', "shop").await);
+    assert!(follow_with_interruptions(site, "Replace a machine").await.contains("decommission broker 0"));
+    assert!(!accepts(site, 'e', "shop").await && accepts(site, 'e', "app").await);
+    follow(site, "Remove a machine").await;
+    assert_eq!(pids(site, "d").await, ["0\n"]);
+    assert_eq!(context(site).gateway, ['b', 'c', 'e'].map(|machine| format!("{}:26500", site.host(machine))));
+
+    site.boot("a").await;
+    site.must(&format!("evenkeel init prod --add a.example.net && {DEPLOY}")).await;
+    assert!(site.disk('a').join("var/lib/evenkeel/broker/replaced-1/identity.json").exists());
+
+    site.power_off('c');
+    std::fs::remove_dir_all(site.disk('c')).unwrap();
+    site.boot("c").await;
+    site.must(DEPLOY).await;
+    assert!(!accepts(site, 'c', "shop").await && accepts(site, 'c', "app").await);
+    site.must("evenkeel health --wait-healthy --context prod").await;
+}
+
+async fn prometheus_scrapes_the_members(site: &Site) {
+    let [port] = reserve_ports();
+    let line =
+        format!("exec {} --web.listen-address 127.0.0.1:{port} --storage.tsdb.path tsdb", job("Monitor")[0]);
+    let mut prometheus = site.shell(&line).stderr(Stdio::null()).spawn().unwrap();
+    let query =
+        format!("curl -s --noproxy '*' 'http://127.0.0.1:{port}/api/v1/query?query=sum(up)' | grep '\"4\"'");
+    wait_until("four targets to be up", async || site.run(&query).await).await;
+    prometheus.kill().await.unwrap();
+}
+
+async fn a_backup_is_restored(site: &Site) {
+    site.on('b', "sudo systemctl is-active evenkeel-backup.timer && sudo systemctl start evenkeel-backup")
+        .await
+        .unwrap();
+    site.must(&format!("cp -r {}/var/backups/evenkeel backup", site.disk('b').display())).await;
+    for machine in "abce".chars() {
+        site.on(
+            machine,
+            "sudo systemctl kill --signal=KILL evenkeel-broker; sudo systemctl stop evenkeel-broker",
+        )
+        .await
+        .unwrap();
+        site.on(machine, "sudo mv /var/lib/evenkeel/broker /var/lib/evenkeel/lost").await.unwrap();
+    }
+    site.refuses(DEPLOY, "--start-over").await;
+    let restore: Vec<String> =
+        job("Restore").iter().map(|line| line.replace(" /backup", " backup")).collect();
+    site.must(&restore[0]).await;
+    site.on('e', "sudo mv /var/lib/evenkeel/lost /var/lib/evenkeel/broker && sudo systemctl start --no-block evenkeel-broker").await.unwrap();
+    site.refuses(&restore[1], "--move-data-aside").await;
+    site.must(&format!("{} --move-data-aside && {}", restore[1], restore[2])).await;
+    assert!(site.disk('e').join("var/lib/evenkeel/broker/replaced-1/map.json").exists());
+    assert!(site.must("evenkeel get greeting --context prod").await.contains("hello"));
+}
+
+async fn uninstalling_keeps_the_data(site: &Site) {
+    let uninstall = &job("Uninstall")[0];
+    site.on('b', uninstall).await.unwrap();
+    assert_eq!(pids(site, "b").await, ["0\n"]);
+    let exists = |path: &str| site.disk('b').join(path).exists();
+    assert!(exists("var/lib/evenkeel/broker/map.json") && !exists("etc/evenkeel/broker.key"));
+    assert!(
+        !exists("etc/systemd/system/evenkeel-broker.service")
+            && !exists("etc/systemd/system/evenkeel-backup.timer")
+    );
+    site.on('b', &format!("{uninstall} --delete-data")).await.unwrap();
+    assert!(!exists("var/lib/evenkeel/broker") && !exists("etc/evenkeel") && exists("var/backups/evenkeel"));
+}
