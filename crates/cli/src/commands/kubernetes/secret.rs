@@ -18,9 +18,9 @@ use serde_json::Value;
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::state;
-use crate::commands::ca::{Ca, CertificateSpec};
+use crate::commands::ca::{Ca, CertificateSpec, validity};
 use crate::commands::polling::poll_until;
-use crate::commands::{tls, token};
+use crate::commands::token;
 
 /// Each token's name and roles.
 const TOKENS: [(&str, &str); 4] =
@@ -42,7 +42,7 @@ pub struct SecretArgs {
     gateway_hosts: Vec<String>,
     /// Validity of the certificates. One is replaced if it has less than half of this left, or more than this
     // The default is for charts that run nothing between upgrades.
-    #[arg(long, default_value = "3650d", value_name = "DURATION", value_parser = tls::duration)]
+    #[arg(long, default_value = "3650d", value_name = "DURATION", value_parser = validity)]
     valid_for: Duration,
     /// The brokers' StatefulSet. If their cluster has data and the Secret no CA, fail instead of creating one
     #[arg(long, value_name = "NAME")]
