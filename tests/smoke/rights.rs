@@ -81,7 +81,7 @@ async fn a_token_reaches_only_its_prefixes_on_every_path() {
     cluster.client().put("config.a", "1", None).await.unwrap();
     for (line, code, said, unsaid) in [
         ("lock orders:nightly -- evenkeel put orders/1 fenced", 0, "", "error"),
-        ("pools show orders:nightly", 0, "orders:nightly", "error"),
+        ("pools describe orders:nightly", 0, "orders:nightly", "error"),
         ("lock orders/nightly -- true", 2, ": in place of /", "limited"),
         ("lock nightly -- true", 4, ": stands for /", "again"),
         ("put orders:1 v", 4, "limited", "pool"),
