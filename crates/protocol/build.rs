@@ -3,12 +3,14 @@ use std::path::PathBuf;
 
 use prost::Message;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 14] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/v1/pools.proto",
     "evenkeel/v2/pools.proto",
     "evenkeel/v2/records.proto",
+    "evenkeel/v3/elections.proto",
+    "evenkeel/v3/records.proto",
     "evenkeel/internal/v1/command.proto",
     "evenkeel/internal/v1/credentials.proto",
     "evenkeel/internal/v1/raft.proto",

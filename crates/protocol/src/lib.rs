@@ -50,6 +50,12 @@ pub mod v2 {
     pub use crate::v1::watch_event;
 }
 
+/// What the public interface has gained since release 0.4.0, `evenkeel.v3`.
+pub mod v3 {
+    #![allow(clippy::all, missing_docs)]
+    tonic::include_proto!("evenkeel.v3");
+}
+
 /// What brokers and gateways use among themselves, `evenkeel.internal.v1`.
 pub mod internal {
     /// Version 1.
