@@ -3,6 +3,7 @@
 from evenkeel._settings import Tls
 from evenkeel.client import Client
 from evenkeel.errors import (
+    Closed,
     EvenkeelError,
     Fenced,
     InvalidArgument,
@@ -14,10 +15,12 @@ from evenkeel.errors import (
     PositionNotAvailable,
     PreconditionFailed,
     Refused,
+    TooOld,
     Unauthenticated,
     Unavailable,
 )
 from evenkeel.grant import Grant
+from evenkeel.key_lock import KeyLock, Leadership
 from evenkeel.lock import Lock
 from evenkeel.member import Member
 from evenkeel.mirror import Mirror
@@ -32,16 +35,19 @@ from evenkeel.records import (
     Condition,
     Cursor,
     Delete,
+    Get,
     Increment,
     Page,
     Put,
     Record,
     Revision,
+    SetTtl,
     Touch,
+    Update,
     Version,
     Written,
 )
-from evenkeel.session import KeyLock, Session
+from evenkeel.session import Session
 from evenkeel.watch import Watch
 
 __all__ = [
@@ -51,16 +57,19 @@ __all__ = [
     "Change",
     "Check",
     "Client",
+    "Closed",
     "Colocation",
     "Condition",
     "Cursor",
     "Delete",
     "EvenkeelError",
     "Fenced",
+    "Get",
     "Grant",
     "Increment",
     "InvalidArgument",
     "KeyLock",
+    "Leadership",
     "Lock",
     "LockTimeout",
     "Member",
@@ -79,10 +88,13 @@ __all__ = [
     "Refused",
     "Revision",
     "Session",
+    "SetTtl",
     "Tls",
+    "TooOld",
     "Touch",
     "Unauthenticated",
     "Unavailable",
+    "Update",
     "Version",
     "Watch",
     "Written",

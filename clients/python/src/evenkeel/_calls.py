@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from evenkeel import errors
 from evenkeel._settings import Settings
-from evenkeel._status import Status
+from evenkeel._status import CLOSED, Status
 
 T = TypeVar("T")
 Response = TypeVar("Response", bound=Message)
@@ -46,6 +46,9 @@ class Wait:
     def left(self) -> float | None:
         return None if self._until == math.inf else max(self._until - now(), 0)
 
+    def at_most(self, seconds: float) -> float:
+        return min(max(self._until - now(), 0), seconds)
+
     def for_call(self) -> float:
         return max(self._until + _RESPONSE_SECONDS_MIN - now(), 0.001)
 
@@ -62,6 +65,17 @@ class Attempt:
     request: bytes
     timeout: float | None
     metadata: tuple[tuple[str, str], ...]
+    identity: object
+
+
+@dataclass
+class Doubt:
+    """What the attempts of one write may have done. It outlives a call that is abandoned."""
+
+    # When the first attempt was sent that may have been applied.
+    since: float | None = None
+    # The write has an older form, which can be sent under the same request id.
+    has_fallback: bool = False
 
 
 # Yields attempts to make, and seconds to sleep.
@@ -84,14 +98,12 @@ class Calls:
         response: type[Response],
         timeout: float | None = None,
         *,
-        writes: bool = False,
+        doubt: Doubt | None = None,
     ) -> Steps[Response]:
+        """A write has a `doubt`."""
         timeout = self.timeout if timeout is None else min(timeout, self.timeout)
-        return (
-            yield from self.timed(
-                method, request, response, timeout, min(self._attempt_timeout, timeout / 2), writes=writes
-            )
-        )[0]
+        attempt_timeout = min(self._attempt_timeout, timeout / 2)
+        return (yield from self.timed(method, request, response, timeout, attempt_timeout, doubt=doubt))[0]
 
     def timed(
         self,
@@ -101,43 +113,66 @@ class Calls:
         timeout: float,
         attempt_timeout: float,
         *,
-        writes: bool = False,
+        doubt: Doubt | None = None,
     ) -> Steps[tuple[Response, float]]:
         """Returns the response, and when the attempt that got it was sent."""
         encoded, deadline = request.SerializeToString(), now() + timeout
         first_wait = max(attempt_timeout, min(len(encoded) / _BYTES_PER_SECOND_MIN, timeout / 2))
-        gateway, failures, silence, in_doubt = self.preferred, 0, 0.0, False
+        gateway, failures, silence, too_old = self.preferred, 0, 0.0, 0
+        writes, doubt = doubt is not None, doubt or Doubt()
         while True:
-            sent = now()
+            sent, earlier = now(), doubt.since
             # Under load responses are late, and a retry adds to the load. So attempts get longer.
             attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
+            if writes and earlier is None:
+                doubt.since = sent
             result = yield attempt
             if not isinstance(result, Status):
                 self.preferred = gateway
                 return response.FromString(result), sent
-            status = result
+            status, address = result, self.settings.addresses[gateway]
+            if status is CLOSED or status.did_nothing:
+                # A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
+                doubt.since = None if status.is_verdict else earlier
+            if status is CLOSED:
+                raise _given_up(status, doubt, f"{method} has ended")
             if self.falls_back(attempt, status):
                 continue
             if status.code == grpc.StatusCode.DEADLINE_EXCEEDED:
                 silence += now() - sent
-            in_doubt = in_doubt or (writes and not status.did_nothing)
-            # A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
-            if not status.may_pass and (status.is_verdict or not in_doubt):
-                raise _too_old(method) if status.is_unknown_method and "Colocate" not in method else status.refusal()
-            failures += 1
-            address, gateway = self.settings.addresses[gateway], self.failed(gateway)
+            if not self.may_pass(attempt, status):
+                refusal = self.refusal(attempt, status)
+                is_too_old = isinstance(refusal, errors.TooOld)
+                too_old += is_too_old
+                # In a rolling upgrade, another gateway may be newer.
+                is_final = not is_too_old or too_old >= len(self.settings.addresses)
+                if is_final and (doubt.since is None or (is_too_old and doubt.has_fallback)):
+                    raise refusal
+            failures, gateway = failures + 1, self.failed(gateway)
             untried = failures < len(self.settings.addresses) and not status.is_overload
             pause = 0 if untried else max(backoff(failures), status.retry_after or 0)
             if now() + pause >= deadline:
-                raise _given_up(status, in_doubt, f"{method} failed for {timeout:g} s, last at {address}")
+                raise _given_up(status, doubt, f"{method} failed for {timeout:g} s, last at {address}")
             yield pause
 
     def attempt(self, gateway: int, method: str, request: bytes, timeout: float | None) -> Attempt:
         self.settings.reload()
+        identity = self.settings.identity
         if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
             method = method.replace("v2.", "v1.")
         offers = (("evenkeel-confirms-offers", "true"),) if method == "v1.Pools/Join" else ()
-        return Attempt(gateway, f"/evenkeel.{method}", request, timeout, self.settings.metadata + offers)
+        return Attempt(gateway, f"/evenkeel.{method}", request, timeout, self.settings.metadata + offers, identity)
+
+    def may_pass(self, attempt: Attempt, status: Status) -> bool:
+        if status.code == grpc.StatusCode.UNAUTHENTICATED and self.settings.is_rotating(attempt.identity):
+            return True
+        return status.may_pass
+
+    def refusal(self, attempt: Attempt, status: Status) -> errors.Refused:
+        if status.is_unknown_method and not (attempt.path.endswith("Colocate") and status.reason == "FORBIDDEN"):
+            message = f"the gateway is too old for {attempt.path[1:]}, and nothing was written; upgrade it"
+            return errors.TooOld(message, "CLUSTER_VERSION_TOO_LOW")
+        return status.refusal()
 
     def falls_back(self, attempt: Attempt, status: Status) -> bool:
         """Whether to repeat the attempt at once, in `evenkeel.v1`."""
@@ -153,11 +188,10 @@ class Calls:
         return following
 
 
-def _too_old(method: str) -> errors.Refused:
-    return errors.Refused(f"the gateway is too old for {method}, and nothing was written; upgrade it")
-
-
-def _given_up(last: Status, in_doubt: bool, what: str) -> errors.EvenkeelError:
-    if in_doubt:
-        return errors.OutcomeUnknown(f"{what}: {last.message}; it may have been applied, so read the record")
-    return last.refusal() if last.is_overload else errors.Unavailable(f"{what}: {last.message}")
+def _given_up(last: Status, doubt: Doubt, what: str) -> errors.EvenkeelError:
+    cause = f"{what}: {last.message or last.code.name}"
+    if doubt.since is not None:
+        return errors.OutcomeUnknown(f"{cause}; it may have been applied, so read the record")
+    if last is CLOSED:
+        return errors.Closed(last.message)
+    return last.refusal() if last.is_overload else errors.Unavailable(cause)

@@ -8,23 +8,22 @@ from typing import Any, Generic, cast
 import grpc
 from typing_extensions import Self
 
-from evenkeel import errors
 from evenkeel._calls import Attempt, Calls, Steps, T
-from evenkeel._process import FORK_GATE, Home
+from evenkeel._process import FORK_GATE, Holdings, Home
 from evenkeel._settings import Pem
-from evenkeel._status import Status
+from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
-
-_DISCONNECTED = Status(grpc.StatusCode.UNAVAILABLE, "the connection was closed")
 
 
 class Gateways:
     def __init__(self, calls: Calls) -> None:
-        self.calls = calls
+        self.calls, self.holdings = calls, Holdings()
         self._channels: dict[tuple[int, Pem], grpc.Channel] = {}
         self._closed = False
 
     def close(self) -> None:
+        """Releases what the client holds, and then disconnects."""
+        self.holdings.release()
         self._closed = True
         self.disconnect()
 
@@ -47,6 +46,8 @@ class Gateways:
                     time.sleep(step)
 
     def _send(self, attempt: Attempt) -> bytes | Status:
+        if self._closed:
+            return CLOSED
         with FORK_GATE.passage(self):
             try:
                 send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel(attempt.gateway).unary_unary(
@@ -56,11 +57,9 @@ class Gateways:
             except grpc.RpcError as error:
                 return Status.of(error)
             except ValueError:
-                return _DISCONNECTED
+                return DISCONNECTED
 
     def channel(self, gateway: int) -> grpc.Channel:
-        if self._closed:
-            raise errors.EvenkeelError("the client is closed")
         settings = self.calls.settings
         key, address = (gateway, settings.pem), settings.addresses[gateway]
         if channel := self._channels.get(key):
@@ -69,8 +68,13 @@ class Gateways:
             with suppress(KeyError):
                 self._channels.pop(outdated).close()
         if credentials := settings.credentials():
-            return self._channels.setdefault(key, grpc.secure_channel(address, credentials, settings.options))
-        return self._channels.setdefault(key, grpc.insecure_channel(address, settings.options))
+            channel = self._channels.setdefault(key, grpc.secure_channel(address, credentials, settings.options))
+        else:
+            channel = self._channels.setdefault(key, grpc.insecure_channel(address, settings.options))
+        # `close` may have come before there was a channel to close.
+        if self._closed:
+            self.disconnect()
+        return channel
 
 
 class Stream(Generic[T]):
@@ -111,6 +115,8 @@ class Stream(Generic[T]):
         return self._feed.take()
 
     def _receive(self) -> bytes | Status:
+        if self._gateways._closed:
+            return CLOSED
         with FORK_GATE.passage(self._gateways):
             try:
                 if self._call is None:
@@ -124,4 +130,4 @@ class Stream(Generic[T]):
             except grpc.RpcError as error:
                 return Status.of(error)
             except ValueError:
-                return _DISCONNECTED
+                return DISCONNECTED

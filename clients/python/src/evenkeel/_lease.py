@@ -19,7 +19,6 @@ from evenkeel.v1 import pools_pb2 as pb
 from evenkeel.v2 import pools_pb2 as v2
 
 _log = logging.getLogger("evenkeel")
-_PASSING = (errors.Unavailable, errors.Overloaded)
 _ATTEMPT_TIMEOUT_MAX = 2.0
 _POLL_SECONDS = 10
 # A gateway that was not told of a failure grants the shard again at once, so the member waits instead.
@@ -54,6 +53,16 @@ class Lease:
     def start(self, timeout: float) -> None:
         self._join(timeout)
         spawn(self.pool, self._run)
+
+    def withdraw(self) -> None:
+        """After a `start` without a response. The member may have joined, and would hold its shards until it expires."""
+        deadline, granted = now() + self._request.timeout_ms / 1000, set[Token]()
+        with suppress(errors.EvenkeelError):
+            while True:
+                assignment, _ = self._heartbeat(granted, set(), True, deadline - now())
+                granted = {Token(one.shard, one.token) for one in (*assignment.keep, *assignment.unload)}
+                if not granted or now() >= deadline:
+                    return
 
     def leave(self) -> None:
         with self.changed:
@@ -143,7 +152,7 @@ class Lease:
                 released, declined, leaving = set(state.released), set(state.declined), state.leaving
             try:
                 assignment, sent = self._heartbeat(released, declined, leaving, state.lease_end - now())
-            except (errors.MemberGone, *_PASSING):
+            except (errors.MemberGone, *errors._PASSING):
                 return
             with self.changed:
                 due = sent + self._interval
@@ -168,8 +177,10 @@ class Lease:
         while not self.state.leaving:
             try:
                 self._join(self._gateways.calls.timeout)
-            except _PASSING as error:
+            except errors._PASSING as error:
                 _log.warning("cannot join pool %s: %s", self.pool, error)
+                if self.state.leaving:
+                    spawn(self.pool, self.withdraw)
             else:
                 return True
         return False

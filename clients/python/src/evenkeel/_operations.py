@@ -1,30 +1,38 @@
 """The calls on records, as steps without I/O."""
 
+import copy
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 
-from evenkeel import errors
-from evenkeel._calls import Calls, Steps
-from evenkeel._request_ids import next_request_id
+from evenkeel import _request_ids, errors
+from evenkeel._calls import Calls, Doubt, Steps, T
 from evenkeel._streams import ChangeFeed
 from evenkeel.records import (
+    ABSENT,
     Check,
     Colocation,
     Cursor,
     Data,
     Delete,
+    Get,
     Increment,
     Operation,
     Page,
     Put,
     Record,
     Revision,
+    SetTtl,
+    Touch,
+    Update,
     Written,
+    _TakeLock,
     to_bytes,
 )
 from evenkeel.v1 import pools_pb2
 from evenkeel.v1 import records_pb2 as v1
 from evenkeel.v2 import records_pb2 as v2
+from evenkeel.v3 import records_pb2 as v3
 
 
 def _consistency(stale: bool) -> v1.Consistency:
@@ -43,25 +51,47 @@ def parse_fence(text: str | None) -> pools_pb2.Fence | None:
         raise ValueError(f"{text!r} is not a fence; write POOL/SHARD/TOKEN, or unset EVENKEEL_FENCE") from None
 
 
-class Operations:
-    def __init__(self, calls: Calls, fence: pools_pb2.Fence | None = None) -> None:
-        self.calls, self.fence = calls, fence
+def _only_reads(operations: Sequence[Operation | _TakeLock]) -> bool:
+    kinds = set(map(type, operations))
+    return Get in kinds and kinds <= {Get, Check}
 
-    def batch(self, operations: Iterable[Operation], timeout: float | None = None) -> Steps[list[Written]]:
-        operations = list(operations)
-        with next_request_id() as request_id:
-            request = v2.WriteRequest(operations=[one._message() for one in operations], request_id=request_id)
-            # Gateways of release 0.3.0 take these, and `evenkeel.v2` encodes them alike.
-            if not all(isinstance(one, Delete) or (isinstance(one, Put) and one.ttl is None) for one in operations):
-                request.MergeFrom(v2.WriteRequest(fence=self.fence))
-                call = self.calls.call("v2.Records/Write", request, v2.WriteResponse, timeout, writes=True)
-            elif self.fence:
-                plain = v1.BatchRequest.FromString(request.SerializeToString()).operations
-                fenced = pools_pb2.FencedWrite(fence=self.fence, operations=plain, request_id=request_id)
-                call = self.calls.call("v1.Pools/Write", fenced, v2.WriteResponse, timeout, writes=True)
-            else:
-                call = self.calls.call("v1.Records/Batch", request, v2.WriteResponse, timeout, writes=True)
-            done = yield from call
+
+class Batch:
+    """One batch and its request id. Until `finish` it can be sent again, and still applies at most once."""
+
+    def __init__(
+        self, calls: Calls, fence: pools_pb2.Fence | None, operations: Sequence[Operation | _TakeLock]
+    ) -> None:
+        self._calls, self._fence, self.operations = calls, fence, operations
+        self._id, self.doubt = _request_ids.borrow(), Doubt()
+
+    def finish(self) -> None:
+        _request_ids.give_back(self._id)
+
+    def send(self, timeout: float | None) -> Steps[list[Written]]:
+        if self.operations and isinstance(lock := self.operations[0], _TakeLock):
+            try:
+                self.doubt.has_fallback = True
+                return self._results((yield from self._call(timeout)))
+            except errors.TooOld:
+                self.operations, self.doubt.has_fallback = [Put(lock.key, lock.value, ABSENT, lock.ttl)], False
+        return self._results((yield from self._call(timeout)))
+
+    def _call(self, timeout: float | None) -> Steps[v3.WriteResponse]:
+        """Uses the oldest method that has these operations. Later ones encode them alike."""
+        operations, doubt = self.operations, None if _only_reads(self.operations) else self.doubt
+        request = v3.WriteRequest(operations=[one._message() for one in operations], request_id=self._id)
+        if not all(isinstance(one, Delete) or (isinstance(one, Put) and one.ttl is None) for one in operations):
+            package = "v3" if any(isinstance(one, Update | SetTtl | Get | _TakeLock) for one in operations) else "v2"
+            request.MergeFrom(v3.WriteRequest(fence=self._fence))
+            return self._calls.call(f"{package}.Records/Write", request, v3.WriteResponse, timeout, doubt=doubt)
+        if not self._fence:
+            return self._calls.call("v1.Records/Batch", request, v3.WriteResponse, timeout, doubt=doubt)
+        plain = v1.BatchRequest.FromString(request.SerializeToString()).operations
+        fenced = pools_pb2.FencedWrite(fence=self._fence, operations=plain, request_id=self._id)
+        return self._calls.call("v1.Pools/Write", fenced, v3.WriteResponse, timeout, doubt=doubt)
+
+    def _results(self, done: v3.WriteResponse) -> list[Written]:
         revision = Revision._of(done.revision) if done.HasField("revision") else None
         return [
             Written(
@@ -69,113 +99,163 @@ class Operations:
                 done.position,
                 result.version,
                 result.existed,
-                revision if isinstance(operation, Put | Increment) else None,
+                None if isinstance(operation, Delete | Check | Touch | Get) else revision,
                 result.value if result.HasField("value") else None,
                 done.token or None,
+                Record._of(result.record) if result.HasField("record") else None,
             )
-            for operation, result in zip(operations, done.results, strict=True)
+            for operation, result in zip(self.operations, done.results, strict=True)
         ]
 
-    def increment(self, increment: Increment) -> Steps[int]:
-        [written] = yield from self.batch([increment])
-        assert written.value is not None
-        return written.value
 
-    def get(self, key: Data, stale: bool) -> Steps[Record | None]:
-        found = yield from self._get(v1.GetRequest(key=to_bytes(key), consistency=_consistency(stale)))
-        return Record._of(found.record) if found.HasField("record") else None
+@dataclass(frozen=True)
+class Guard:
+    """A key lock, which each batch first checks."""
 
-    def page(self, prefix: Data, size: int = 1000, token: bytes = b"", stale: bool = False) -> Steps[Page]:
-        request = v1.ListRequest(
-            prefix=to_bytes(prefix), page_size=size, page_token=token, consistency=_consistency(stale)
-        )
-        found = yield from self.calls.call("v2.Records/List", request, v2.ListResponse)
-        cursor = Cursor._of(found.cluster_uuid, found.positions) if found.positions else None
-        return Page([Record._of(record) for record in found.records], found.next_page_token, cursor)
+    key: bytes
+    revision: Revision
+    # The cluster knows it as a lock, so its revision outlasts an update.
+    may_update: bool
 
-    def watch(self, prefix: Data, after: Cursor | None) -> Steps[ChangeFeed]:
-        return self._feed(prefix, after or (yield from self.page(prefix, size=1)).cursor)
-
-    def copy(self, prefix: Data) -> Steps[tuple[dict[bytes, Record], ChangeFeed]]:
-        """All records with a prefix, and their changes since."""
-        page = yield from self.page(prefix)
-        feed, records = self._feed(prefix, page.cursor), {record.key: record for record in page.records}
-        while page.next_token:
-            page = yield from self.page(prefix, token=page.next_token)
-            records.update((record.key, record) for record in page.records)
-        return records, feed
-
-    def while_present(self, key: Data, timeout: float) -> Steps[ChangeFeed | None]:
-        """A feed that has the record's next change, if there is a record."""
-        found = yield from self.calls.call(
-            "v2.Records/Get", v1.GetRequest(key=to_bytes(key)), v2.GetResponse, timeout / 2
-        )
-        request = v1.ListRequest(prefix=to_bytes(key), page_size=1, partition_id=found.partition_id)
-        page = yield from self.calls.call("v2.Records/List", request, v2.ListResponse, timeout / 2)
-        feed = ChangeFeed(
-            self.calls, request.prefix, Cursor._of(page.cluster_uuid, page.positions), (found.partition_id,)
-        )
-        return feed if any(record.key == request.prefix for record in page.records) else None
-
-    def colocate(self, prefix: str, segments: int) -> Steps[None]:
-        rule, timeout = v2.Colocation(prefix=prefix, segments=segments), self.calls.timeout
-        yield from self.calls.timed("v2.Records/Colocate", rule, v2.Keyspace, timeout, timeout / 2, writes=True)
-
-    def colocations(self) -> Steps[list[Colocation]]:
-        found = yield from self.calls.call("v2.Records/Describe", v2.DescribeRequest(), v2.Keyspace)
-        return [Colocation(rule.prefix, rule.segments) for rule in found.colocations]
-
-    def _get(self, request: v1.GetRequest) -> Steps[v2.GetResponse]:
-        return self.calls.call("v2.Records/Get", request, v2.GetResponse)
-
-    def _feed(self, prefix: Data, cursor: Cursor | None) -> ChangeFeed:
-        if cursor is None:
-            raise errors.EvenkeelError("the list has no positions to watch from; upgrade every broker and gateway")
-        return ChangeFeed(self.calls, to_bytes(prefix), cursor)
+    def protect(self, operation: Operation) -> Operation:
+        """No write through a lock takes away its TTL."""
+        if to_bytes(operation.key) != self.key or isinstance(operation, Delete | Check | Touch | Get):
+            return operation
+        if isinstance(operation, Increment | SetTtl) or (isinstance(operation, Put) and operation.ttl is not None):
+            raise errors.Refused(f"{self.key!r} is the lock itself; put only a value, without a TTL", "KEY_LOCKED")
+        if not self.may_update:
+            message = "a lock's value can change only if it was taken at cluster version 0.5; nothing was written"
+            raise errors.TooOld(message, "CLUSTER_VERSION_TOO_LOW")
+        return Update(operation.key, operation.value, operation.expect)
 
 
-class OwnerOperations(Operations):
-    """Raises the fence in a partition before it reads there."""
+@dataclass(frozen=True)
+class Selection:
+    """What a list returns."""
 
-    def __init__(self, calls: Calls, fence: pools_pb2.Fence) -> None:
-        super().__init__(calls, fence)
-        self._raised: set[int] = set()
-        self._raised_everywhere = False
-
-    def raise_fence(self, partitions: Iterable[int] = (), timeout: float | None = None) -> Steps[None]:
-        request = pools_pb2.RaiseFenceRequest(fence=self.fence, partition_ids=partitions)
-        raised = yield from self.calls.call("v1.Pools/RaiseFence", request, pools_pb2.RaiseFenceResponse, timeout)
-        self._raised.update(raised.partition_ids)
-        self._raised_everywhere = len(self._raised) == raised.partitions_count
-
-    def page(self, prefix: Data, size: int = 1000, token: bytes = b"", stale: bool = False) -> Steps[Page]:
-        if not self._raised_everywhere:
-            yield from self.raise_fence()
-        return (yield from super().page(prefix, size, token, stale))
-
-    def _get(self, request: v1.GetRequest) -> Steps[v2.GetResponse]:
-        # Only the response says which partition has the key.
-        raised = set(self._raised)
-        found = yield from super()._get(request)
-        if found.partition_id in raised:
-            return found
-        yield from self.raise_fence([found.partition_id])
-        return (yield from super()._get(request))
+    prefix: Data
+    start: Data = b""
+    end: Data = b""
+    keys_only: bool = False
 
 
-class GuardedOperations(Operations):
-    """Each write first checks that a key lock is still held."""
+class Operations:
+    def __init__(self, calls: Calls, fence: pools_pb2.Fence | None = None) -> None:
+        self.calls, self.fence = calls, fence
+        self._guard: Guard | None = None
 
-    def __init__(self, calls: Calls, check: Check) -> None:
-        super().__init__(calls)
-        self._check = check
+    def guarded(self, guard: Guard) -> "Operations":
+        guarded = copy.copy(self)
+        guarded._guard = guard
+        return guarded
 
     def batch(self, operations: Iterable[Operation], timeout: float | None = None) -> Steps[list[Written]]:
+        if not (guard := self._guard):
+            return (yield from self._batch(list(operations), timeout))
         try:
-            return (yield from super().batch([self._check, *operations], timeout))[1:]
+            return (
+                yield from self._batch([Check(guard.key, guard.revision), *map(guard.protect, operations)], timeout)
+            )[1:]
         except errors.Refused as refused:
             if refused.metadata.get("operation") == "0":
                 raise errors.Fenced("the lock has expired or passed on; nothing was written", "FENCED") from None
             if "operation" in refused.metadata:
                 refused.metadata["operation"] = str(int(refused.metadata["operation"]) - 1)
             raise
+
+    def increment(self, increment: Increment) -> Steps[int]:
+        [written] = yield from self.batch([increment])
+        assert written.value is not None
+        return written.value
+
+    def get(self, key: Data, stale: bool, timeout: float | None = None) -> Steps[Record | None]:
+        request = v1.GetRequest(key=to_bytes(key), consistency=_consistency(stale))
+        found = yield from self._read(
+            lambda: self.calls.call("v2.Records/Get", request, v2.GetResponse, timeout),
+            lambda found: {found.partition_id},
+        )
+        return Record._of(found.record) if found.HasField("record") else None
+
+    def page(self, what: Selection, size: int = 1000, token: bytes = b"", stale: bool = False) -> Steps[Page]:
+        request = v3.ListRequest(
+            prefix=to_bytes(what.prefix),
+            start=to_bytes(what.start),
+            end=to_bytes(what.end),
+            keys_only=what.keys_only,
+            page_size=size,
+            page_token=token,
+            consistency=_consistency(stale),
+        )
+        method = "v3.Records/List" if what.start or what.end or what.keys_only else "v2.Records/List"
+        found = yield from self._read(
+            lambda: self.calls.call(method, request, v2.ListResponse),
+            lambda found: {at.partition_id for at in found.positions} | {one.partition_id for one in found.records},
+        )
+        cursor = Cursor._of(found.cluster_uuid, found.positions) if found.positions else None
+        return Page([Record._of(record) for record in found.records], found.next_page_token, cursor)
+
+    def watch(self, prefix: Data, after: Cursor | None) -> Steps[ChangeFeed]:
+        return self._feed(prefix, after or (yield from self.page(Selection(prefix), size=1)).cursor)
+
+    def copy(self, prefix: Data) -> Steps[tuple[dict[bytes, Record], ChangeFeed]]:
+        """All records with a prefix, and their changes since."""
+        page = yield from self.page(Selection(prefix))
+        feed, records = self._feed(prefix, page.cursor), {record.key: record for record in page.records}
+        while page.next_token:
+            page = yield from self.page(Selection(prefix), token=page.next_token)
+            records.update((record.key, record) for record in page.records)
+        return records, feed
+
+    def colocate(self, prefix: str, segments: int) -> Steps[None]:
+        rule, timeout = v2.Colocation(prefix=prefix, segments=segments), self.calls.timeout
+        yield from self.calls.timed("v2.Records/Colocate", rule, v2.Keyspace, timeout, timeout / 2, doubt=Doubt())
+
+    def colocations(self) -> Steps[list[Colocation]]:
+        found = yield from self.calls.call("v2.Records/Describe", v2.DescribeRequest(), v2.Keyspace)
+        return [Colocation(rule.prefix, rule.segments) for rule in found.colocations]
+
+    def _batch(self, operations: list[Operation], timeout: float | None) -> Steps[list[Written]]:
+        batch = Batch(self.calls, self.fence, operations)
+        try:
+            if _only_reads(operations):
+                return (yield from self._read(lambda: batch.send(timeout), lambda found: {found[0].partition}))
+            return (yield from batch.send(timeout))
+        finally:
+            batch.finish()
+
+    def _read(self, read: Callable[[], Steps[T]], partitions_of: Callable[[T], set[int]]) -> Steps[T]:
+        return read()
+
+    def _feed(self, prefix: Data, cursor: Cursor | None) -> ChangeFeed:
+        if cursor is None:
+            raise errors.EvenkeelError("the list has no positions to watch from; upgrade every broker and gateway")
+        return ChangeFeed(self.calls, cursor, prefix=to_bytes(prefix))
+
+
+class OwnerOperations(Operations):
+    """A read counts only if the fence was raised before it, wherever its response says that it has read."""
+
+    def __init__(self, calls: Calls, fence: pools_pb2.Fence) -> None:
+        super().__init__(calls, fence)
+        self._raised: set[int] = set()
+        self._has_raised_all = False
+
+    def raise_fence(self, partitions: Sequence[int] = (), timeout: float | None = None) -> Steps[None]:
+        request = pools_pb2.RaiseFenceRequest(fence=self.fence, partition_ids=partitions)
+        raised = yield from self.calls.call("v1.Pools/RaiseFence", request, pools_pb2.RaiseFenceResponse, timeout)
+        self._raised.update(raised.partition_ids)
+        self._has_raised_all = self._has_raised_all or not partitions
+
+    def page(self, what: Selection, size: int = 1000, token: bytes = b"", stale: bool = False) -> Steps[Page]:
+        # A page need not name the partitions in which it found nothing.
+        if not self._has_raised_all:
+            yield from self.raise_fence()
+        return (yield from super().page(what, size, token, stale))
+
+    def _read(self, read: Callable[[], Steps[T]], partitions_of: Callable[[T], set[int]]) -> Steps[T]:
+        raised = set(self._raised)
+        found = yield from read()
+        if not (missing := partitions_of(found) - raised):
+            return found
+        yield from self.raise_fence(sorted(missing))
+        return (yield from read())

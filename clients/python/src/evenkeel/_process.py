@@ -7,14 +7,19 @@ The parent then repeats its calls, with their request ids.
 import os
 import sys
 import threading
+import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from evenkeel import errors
 
+Item = TypeVar("Item")
+
 _DRAIN_SECONDS = 2
+_RELEASE_SECONDS = 5
+_PARALLEL_MAX = 64
 
 
 class Connected(Protocol):
@@ -106,6 +111,50 @@ class Lost(threading.Event):
             listener()
 
 
+class Holding(Protocol):
+    """A session or a member."""
+
+    # Set once it has given everything back, or given up.
+    _over: Lost
+
+    @property
+    def _may_wait(self) -> bool: ...
+
+    def _begin_close(self) -> None: ...
+
+
+class Holdings:
+    """What a client has to release when it is closed."""
+
+    def __init__(self) -> None:
+        self._open: weakref.WeakValueDictionary[int, Holding] = weakref.WeakValueDictionary()
+        self._is_closed = False
+
+    def add(self, holding: Holding) -> None:
+        self._open[id(holding)] = holding
+        if self._is_closed:
+            holding._over.set()
+            raise errors.Closed("the client is closed")
+
+    @property
+    def may_wait(self) -> bool:
+        """Not in a member's callback, for which the member waits."""
+        return all(holding._may_wait for holding in self._unreleased())
+
+    def release(self) -> None:
+        """What takes too long expires instead."""
+        self._is_closed, deadline = True, time.monotonic() + _RELEASE_SECONDS
+        holdings = self._unreleased()
+        for holding in holdings:
+            holding._begin_close()
+        for holding in holdings:
+            holding._over.wait(max(deadline - time.monotonic(), 0))
+
+    def _unreleased(self) -> list[Holding]:
+        holdings = [reference() for reference in self._open.valuerefs()]
+        return [holding for holding in holdings if holding and not holding._over.is_set()]
+
+
 def need_threads(what: str) -> None:
     """Under gevent a thread is a greenlet, and one that waits in grpcio stops all others."""
     monkey = sys.modules.get("gevent.monkey")
@@ -115,5 +164,20 @@ def need_threads(what: str) -> None:
         )
 
 
-def spawn(name: str, target: Callable[..., object], *args: object) -> None:
-    threading.Thread(target=target, args=args, name=f"evenkeel-{name}", daemon=True).start()
+def spawn(name: str, target: Callable[..., object], *args: object) -> threading.Thread:
+    thread = threading.Thread(target=target, args=args, name=f"evenkeel-{name}", daemon=True)
+    thread.start()
+    return thread
+
+
+def in_parallel(name: str, work: Callable[[Item], object], items: Sequence[Item]) -> None:
+    """Returns when all have been worked on."""
+
+    def run(first: int) -> None:
+        for item in items[first::_PARALLEL_MAX]:
+            work(item)
+
+    threads = [spawn(name, run, first) for first in range(1, min(len(items), _PARALLEL_MAX))]
+    run(0)
+    for thread in threads:
+        thread.join()

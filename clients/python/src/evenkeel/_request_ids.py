@@ -2,8 +2,6 @@
 
 import os
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 from evenkeel.v1.records_pb2 import RequestId
 
@@ -16,15 +14,16 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_idle.clear)
 
 
-@contextmanager
-def next_request_id() -> Iterator[RequestId]:
-    """Lends the id for one write and all its retries."""
+def borrow() -> RequestId:
+    """The id for one write and all its retries."""
     try:
         request_id = _idle.pop()
     except IndexError:
         request_id = RequestId(client_id=secrets.randbelow(2**64 - 1) + 1)
     request_id.sequence += 1
-    try:
-        yield request_id
-    finally:
-        _idle.append(request_id)
+    return request_id
+
+
+def give_back(request_id: RequestId) -> None:
+    """Its write will not be sent again."""
+    _idle.append(request_id)

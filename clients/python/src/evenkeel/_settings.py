@@ -2,6 +2,7 @@
 
 import ipaddress
 import logging
+import math
 import os
 import ssl
 import time
@@ -18,6 +19,8 @@ Pem = tuple[bytes | None, ...]
 _log = logging.getLogger("evenkeel")
 _DEFAULT_PORT = 26500
 _RELOAD_SECONDS = 1
+# Gateways may learn of a new token this much later than the client.
+_PROPAGATION_SECONDS = 5
 _CHANNEL_OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.max_receive_message_length", 64 << 20),
     # A retry that grpcio makes by itself would hide whether an attempt was sent.
@@ -65,6 +68,7 @@ class Settings:
         self._directory = Path.cwd() if self._tls or self._token_file else Path()
         self.pem: Pem = ()
         self._read()
+        self._changed_at = -math.inf
         self.options = list(_CHANNEL_OPTIONS)
         if self._tls and self._tls.server_name:
             self.options.append(("grpc.ssl_target_name_override", self._tls.server_name))
@@ -75,13 +79,26 @@ class Settings:
     def credentials(self) -> grpc.ChannelCredentials | None:
         return grpc.ssl_channel_credentials(*self.pem) if self._tls else None
 
-    def reload(self) -> None:
+    @property
+    def identity(self) -> object:
+        """Changes with the credentials."""
+        return self.metadata, self.pem
+
+    def reload(self, after_seconds: float = _RELOAD_SECONDS) -> None:
         """Keeps what it has while a file is missing or half written."""
-        if time.monotonic() >= self._read_at + _RELOAD_SECONDS:
+        if time.monotonic() >= self._read_at + after_seconds:
+            before = self.identity
             try:
                 self._read()
             except (OSError, ValueError) as error:
                 _log.warning("the changed credentials cannot be used yet: %s", error)
+            if self.identity != before:
+                self._changed_at = time.monotonic()
+
+    def is_rotating(self, refused: object) -> bool:
+        """Whether another attempt may be accepted, after one with the identity `refused` was not."""
+        self.reload(0)
+        return self.identity != refused or time.monotonic() < self._changed_at + _PROPAGATION_SECONDS
 
     def _read(self) -> None:
         self._read_at = time.monotonic()

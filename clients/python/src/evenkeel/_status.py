@@ -18,6 +18,7 @@ _BY_REASON: dict[str, type[errors.Refused]] = {
     "FENCED": errors.Fenced,
     "POSITION_NOT_AVAILABLE": errors.PositionNotAvailable,
     "MEMBER_GONE": errors.MemberGone,
+    "CLUSTER_VERSION_TOO_LOW": errors.TooOld,
 }
 _BY_CODE: dict[Code, type[errors.Refused]] = {
     Code.INVALID_ARGUMENT: errors.InvalidArgument,
@@ -47,7 +48,15 @@ class Status:
         trailers = dict(iter(cast("Iterable[tuple[str, bytes]]", error.trailing_metadata() or ())))
         with suppress(DecodeError):
             status._read_details(trailers.get("grpc-status-details-bin", b""))
+        if not status.reason:
+            status.reason = status._reason_of_older_gateway()
         return status
+
+    def _reason_of_older_gateway(self) -> str:
+        """Gateways before release 0.5.0 sent these two without details. grpcio also reads HTTP's 404 as the first."""
+        if self.code == Code.UNIMPLEMENTED and not self.message:
+            return "UNKNOWN_METHOD"
+        return "MESSAGE_TOO_LARGE" if self.code == Code.OUT_OF_RANGE and "length too large" in self.message else ""
 
     def _read_details(self, encoded: bytes) -> None:
         info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
@@ -60,13 +69,14 @@ class Status:
     @property
     def may_pass(self) -> bool:
         """Whether the same request may succeed later."""
-        broke = self.code in (Code.INTERNAL, Code.UNKNOWN) and not self.reason
-        return self.retry_after is not None or self.code in _TRANSIENT or broke or self.reason == "SLOW_WATCHER"
+        if not self.reason:
+            return True
+        return self.retry_after is not None or self.code in _TRANSIENT or self.reason == "SLOW_WATCHER"
 
     @property
     def is_unknown_method(self) -> bool:
         """With authentication, a gateway demands its highest role for a method that it does not know."""
-        return (self.code == Code.UNIMPLEMENTED and not self.reason) or self.metadata.get("needs") == "operate"
+        return self.reason == "UNKNOWN_METHOD" or self.metadata.get("needs") == "operate"
 
     @property
     def is_overload(self) -> bool:
@@ -82,10 +92,13 @@ class Status:
         """Whether the attempt certainly wrote nothing."""
         if self.reason:
             return self.reason not in ("OUTCOME_UNKNOWN", "BROKER_MISBEHAVED")
-        if self.code == Code.UNAVAILABLE:
-            return self.message.startswith(_NOT_CONNECTED)
-        return self.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED, Code.OUT_OF_RANGE)
+        return self.code == Code.UNAVAILABLE and self.message.startswith(_NOT_CONNECTED)
 
     def refusal(self) -> errors.Refused:
         kind = _BY_REASON.get(self.reason) or _BY_CODE.get(self.code, errors.Refused)
         return kind(self.message, self.reason, self.metadata)
+
+
+# The client was closed, and the attempt was not made.
+CLOSED = Status(Code.CANCELLED, "the client is closed")
+DISCONNECTED = Status(Code.UNAVAILABLE, "the connection was closed")

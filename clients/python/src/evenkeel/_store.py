@@ -1,19 +1,105 @@
-"""The calls on records that clients, grants and locks have in common."""
+"""The calls on records that clients, grants, locks and sessions have in common."""
 
 from collections.abc import Iterable, Iterator
 
-from evenkeel._gateways import Gateways
-from evenkeel._operations import Operations
-from evenkeel.records import ANY, Condition, Data, Delete, Increment, Operation, Page, Put, Record, Touch, Written
+from evenkeel._gateways import Gateways, Stream
+from evenkeel._operations import Operations, Selection
+from evenkeel._streams import ChangeFeed, KeyCursorFeed, LeaderFeed
+from evenkeel.mirror import Mirror
+from evenkeel.records import (
+    ANY,
+    Condition,
+    Cursor,
+    Data,
+    Delete,
+    Increment,
+    Operation,
+    Page,
+    Put,
+    Record,
+    SetTtl,
+    Touch,
+    Update,
+    Written,
+    to_bytes,
+)
+from evenkeel.watch import Watch, watched_key
 
 
-class Store:
+class Reader:
     def __init__(self, gateways: Gateways, operations: Operations) -> None:
         self._gateways, self._operations = gateways, operations
 
+    def get(self, key: Data, *, stale: bool = False) -> Record | None:
+        """Reads a record. A stale read may miss recent writes, and needs no leader."""
+        return self._gateways.run(self._operations.get(key, stale))
+
+    def page(
+        self,
+        prefix: Data = b"",
+        *,
+        size: int = 1000,
+        token: bytes = b"",
+        stale: bool = False,
+        start: Data = b"",
+        end: Data = b"",
+        keys_only: bool = False,
+    ) -> Page:
+        """Reads up to `size` records whose keys begin with `prefix`. `token` is the previous `next_token`.
+
+        `start` is the first key of a range, and `end` the first after it. `keys_only` leaves the values empty.
+        """
+        return self._gateways.run(self._operations.page(Selection(prefix, start, end, keys_only), size, token, stale))
+
+    def scan(
+        self,
+        prefix: Data = b"",
+        *,
+        page_size: int = 1000,
+        stale: bool = False,
+        start: Data = b"",
+        end: Data = b"",
+        keys_only: bool = False,
+    ) -> Iterator[Record]:
+        """Yields the records of all pages, in key order, reading a page at a time."""
+        token = b""
+        while True:
+            page = self.page(
+                prefix, size=page_size, token=token, stale=stale, start=start, end=end, keys_only=keys_only
+            )
+            yield from page.records
+            if not (token := page.next_token):
+                return
+
+    def watch(self, prefix: Data = b"", *, after: Cursor | None = None, key: Data | None = None) -> Watch:
+        """Watches the keys that begin with `prefix`, or only `key`, from a cursor or else from now."""
+        if key is None:
+            return Watch(self._gateways, self._gateways.run(self._operations.watch(prefix, after)))
+        key, calls = watched_key(prefix, key), self._gateways.calls
+        with Stream(self._gateways, KeyCursorFeed(calls, key)) as cursors:
+            return Watch(self._gateways, ChangeFeed(calls, after or next(cursors), key=key))
+
+    def mirror(self, prefix: Data = b"") -> Mirror:
+        """Returns a local copy of the records whose keys begin with `prefix`, once it is complete."""
+        return Mirror(self, prefix)
+
+    def observe(self, key: Data) -> Stream[Record | None]:
+        """Yields an election's leader now and after each change, through any outage. `None` means no leader."""
+        return Stream(self._gateways, LeaderFeed(self._gateways.calls, to_bytes(key)))
+
+
+class Store(Reader):
     def put(self, key: Data, value: Data, *, expect: Condition = ANY, ttl: float | None = None) -> Written:
         """Writes a record, which expires after `ttl` seconds. Returns once a majority has it on disk."""
         return self.batch([Put(key, value, expect, ttl)])[0]
+
+    def update(self, key: Data, value: Data, *, expect: Condition = ANY) -> Written:
+        """Changes a record's value, but not when it expires. Raises `PreconditionFailed` if there is no record."""
+        return self.batch([Update(key, value, expect)])[0]
+
+    def set_ttl(self, key: Data, ttl: float | None, *, expect: Condition = ANY) -> Written:
+        """Changes only a record's TTL; `None` makes it permanent. Raises `PreconditionFailed` if there is no record."""
+        return self.batch([SetTtl(key, ttl, expect)])[0]
 
     def delete(self, key: Data, *, expect: Condition = ANY) -> Written:
         """Deletes a record, if there is one."""
@@ -28,22 +114,5 @@ class Store:
         return self._gateways.run(self._operations.increment(Increment(key, by, ttl, expect)))
 
     def batch(self, operations: Iterable[Operation]) -> list[Written]:
-        """Applies operations to keys of one partition, all or none."""
+        """Applies operations to keys of one partition, all or none, at one instant."""
         return self._gateways.run(self._operations.batch(operations))
-
-    def get(self, key: Data, *, stale: bool = False) -> Record | None:
-        """Reads a record. A stale read may miss recent writes, and needs no leader."""
-        return self._gateways.run(self._operations.get(key, stale))
-
-    def page(self, prefix: Data = b"", *, size: int = 1000, token: bytes = b"", stale: bool = False) -> Page:
-        """Reads up to `size` records whose keys begin with `prefix`. `token` is the previous `next_token`."""
-        return self._gateways.run(self._operations.page(prefix, size, token, stale))
-
-    def scan(self, prefix: Data = b"", *, page_size: int = 1000, stale: bool = False) -> Iterator[Record]:
-        """Yields all records whose keys begin with `prefix`, in key order, reading a page at a time."""
-        token = b""
-        while True:
-            page = self.page(prefix, size=page_size, token=token, stale=stale)
-            yield from page.records
-            if not (token := page.next_token):
-                return

@@ -1,5 +1,6 @@
 """What watches remember, and when they resume. No I/O."""
 
+import math
 from abc import ABC, abstractmethod
 from collections import deque
 from typing import Generic
@@ -9,25 +10,28 @@ from google.protobuf.message import Message
 
 from evenkeel import errors
 from evenkeel._calls import Attempt, Calls, T, backoff, now
-from evenkeel._status import Status
+from evenkeel._status import CLOSED, Status
 from evenkeel.pools import Pool
 from evenkeel.records import Change, Cursor, Record
 from evenkeel.v1 import pools_pb2
 from evenkeel.v1 import records_pb2 as v1
 from evenkeel.v2 import records_pb2 as v2
+from evenkeel.v3 import elections_pb2
+from evenkeel.v3 import records_pb2 as v3
 
 ENDED = Status(grpc.StatusCode.UNAVAILABLE, "the gateway ended the stream")
-# A watch that cannot be resumed for this many seconds ends with an error.
-_RESUME_TIMEOUT = 60
 
 
 class Feed(ABC, Generic[T]):
     """`timeout` bounds a stream that is opened only for its first item."""
 
+    # If it cannot be resumed for this many seconds, it reports an error.
+    _resume_timeout = 60.0
+
     def __init__(self, calls: Calls, method: str, timeout: float | None = None) -> None:
         self._calls, self._method, self._timeout = calls, method, timeout
         self.pending: deque[T] = deque()
-        self._failures, self._broken_at = 0, now()
+        self._failures, self._too_old, self._broken_at = 0, 0, now()
 
     def open(self) -> Attempt:
         timeout = self._timeout and self._timeout / 2
@@ -37,7 +41,7 @@ class Feed(ABC, Generic[T]):
         return self._attempt
 
     def received(self, encoded: bytes) -> None:
-        self._failures = 0
+        self._failures = self._too_old = 0
         self._decode(encoded)
 
     def take(self) -> T:
@@ -45,13 +49,17 @@ class Feed(ABC, Generic[T]):
 
     def broke(self, status: Status) -> float:
         """Returns how long to wait before the next `open`, or raises."""
+        if status is CLOSED:
+            raise errors.Closed(status.message)
         if self._calls.falls_back(self._attempt, status):
             return 0
-        if not status.may_pass:
-            raise status.refusal()
+        if not self._calls.may_pass(self._attempt, status):
+            self._too_old += status.is_unknown_method
+            if not status.is_unknown_method or self._too_old >= len(self._calls.settings.addresses):
+                raise self._calls.refusal(self._attempt, status)
         if not self._failures and not self._timeout:
             self._broken_at = now()
-        timeout = self._timeout or _RESUME_TIMEOUT
+        timeout = self._timeout or self._resume_timeout
         if now() >= self._broken_at + timeout:
             self._failures = 0
             raise errors.Unavailable(f"the watch could not resume for {timeout:g} s: {status.message}")
@@ -78,10 +86,47 @@ class PoolFeed(Feed[Pool]):
         self.pending.append(Pool._of(pools_pb2.Pool.FromString(encoded)))
 
 
+class LeaderFeed(Feed[Record | None]):
+    """An election's leader now, and after each change."""
+
+    _resume_timeout = math.inf
+
+    def __init__(self, calls: Calls, key: bytes) -> None:
+        super().__init__(calls, "v3.Elections/Observe")
+        self._key = key
+        # Empty until the first response.
+        self._last: list[Record | None] = []
+
+    def _request(self) -> Message:
+        return elections_pb2.ObserveRequest(key=self._key)
+
+    def _decode(self, encoded: bytes) -> None:
+        response = elections_pb2.ObserveResponse.FromString(encoded)
+        leader = Record._of(response.leader) if response.HasField("leader") else None
+        if not response.unchanged and [leader] != self._last:
+            self._last = [leader]
+            self.pending.append(leader)
+
+
+class KeyCursorFeed(Feed[Cursor]):
+    """Where a watch of one key starts."""
+
+    def __init__(self, calls: Calls, key: bytes) -> None:
+        super().__init__(calls, "v3.Records/Watch", calls.timeout)
+        self._key = key
+
+    def _request(self) -> Message:
+        return v3.WatchRequest(key=self._key)
+
+    def _decode(self, encoded: bytes) -> None:
+        response = v2.WatchResponse.FromString(encoded)
+        self.pending.append(Cursor(response.cluster_uuid, {response.partition_id: response.position}))
+
+
 class ChangeFeed(Feed[Change]):
-    def __init__(self, calls: Calls, prefix: bytes, start: Cursor, partitions: tuple[int, ...] = ()) -> None:
-        super().__init__(calls, "v2.Records/Watch")
-        self._prefix, self._partitions = prefix, partitions
+    def __init__(self, calls: Calls, start: Cursor, *, prefix: bytes = b"", key: bytes = b"") -> None:
+        super().__init__(calls, "v3.Records/Watch" if key else "v2.Records/Watch")
+        self._prefix, self._key = prefix, key
         self._cluster, self._positions, self._inside = start.cluster, dict(start.positions), dict(start.inside)
         # The position of the response whose events are pending.
         self._end = 0
@@ -110,9 +155,7 @@ class ChangeFeed(Feed[Change]):
 
     def _request(self) -> Message:
         after = [v1.PartitionPosition(partition_id=id, position=at) for id, at in self._positions.items()]
-        return v1.WatchRequest(
-            prefix=self._prefix, partition_ids=self._partitions, after=after, cluster_uuid=self._cluster
-        )
+        return v3.WatchRequest(prefix=self._prefix, key=self._key, after=after, cluster_uuid=self._cluster)
 
     def _decode(self, encoded: bytes) -> None:
         response = v2.WatchResponse.FromString(encoded)

@@ -7,21 +7,19 @@ from typing_extensions import Self
 from evenkeel import errors
 from evenkeel._calls import Calls, Wait
 from evenkeel._gateways import Gateways, Stream
-from evenkeel._lease import join_request, process_name
+from evenkeel._lease import join_request
 from evenkeel._operations import Operations, parse_fence
+from evenkeel._process import spawn
+from evenkeel._scope import Scope
 from evenkeel._settings import File, Settings, Tls
-from evenkeel._store import Store
 from evenkeel._streams import PoolFeed
 from evenkeel.lock import Lock
 from evenkeel.member import Load, Member, Unload
-from evenkeel.mirror import Mirror
 from evenkeel.pools import Pool
-from evenkeel.records import Colocation, Cursor, Data
-from evenkeel.session import KeyLock, Session, acquire
-from evenkeel.watch import Watch
+from evenkeel.records import Colocation
 
 
-class Client(Store):
+class Client(Scope):
     """A client of one cluster. Threads may share it, and it keeps working on both sides of a fork.
 
     `gateways` are `HOST:PORT`, as a list or separated by commas; by default `EVENKEEL_GATEWAY`, or this machine.
@@ -47,22 +45,17 @@ class Client(Store):
         super().__init__(Gateways(calls), Operations(calls, parse_fence(fence)))
 
     def close(self) -> None:
-        """Closes the connections. Leave pools and release locks first."""
-        self._gateways.close()
+        """Leaves its pools and releases its locks and sessions, for up to 5 s. Then its calls end with an error."""
+        if self._gateways.holdings.may_wait:
+            self._gateways.close()
+        else:
+            spawn("close", self._gateways.close)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    def watch(self, prefix: Data = b"", *, after: Cursor | None = None) -> Watch:
-        """Watches the keys that begin with `prefix`, from a cursor or else from now."""
-        return Watch(self._gateways, self._gateways.run(self._operations.watch(prefix, after)))
-
-    def mirror(self, prefix: Data = b"") -> Mirror:
-        """Returns a local copy of the records whose keys begin with `prefix`, once it is complete."""
-        return Mirror(self, prefix)
 
     def join(
         self,
@@ -125,14 +118,6 @@ class Client(Store):
             return self.lock(name, wait=0, timeout=timeout, holder=holder, fence=fence)
         except errors.LockTimeout:
             return None
-
-    def session(self, ttl: float = 10) -> Session:
-        """Its records expire `ttl` seconds after this process has died."""
-        return Session(self._gateways, self._operations, ttl)
-
-    def lock_key(self, key: Data, ttl: float = 10, wait: float | None = None) -> KeyLock:
-        """As `lock`, for any number of names: the lock is the record `key`. Waiters get it in no order."""
-        return acquire(self.session(ttl), key, process_name(), Wait(wait))
 
     def colocate(self, prefix: str, segments: int = 1) -> None:
         """Declares for good that keys share a partition if they agree in `prefix` and so many further parts."""

@@ -15,6 +15,10 @@ class OutcomeUnknown(EvenkeelError):
     """The write may or may not have been applied. Only reading the record can tell."""
 
 
+class Closed(EvenkeelError):
+    """The client was closed. Nothing was written."""
+
+
 class LockTimeout(EvenkeelError):
     """Somebody else held the lock for the whole timeout."""
 
@@ -22,7 +26,7 @@ class LockTimeout(EvenkeelError):
 class Refused(EvenkeelError):
     """A gateway refused the call, and nothing was written.
 
-    `reason` is one of the gRPC reference, such as `VALUE_TOO_LARGE`. It is empty if gRPC itself refused.
+    `reason` is one of the gRPC reference, such as `VALUE_TOO_LARGE`. A proxy's error is never a refusal.
     """
 
     def __init__(self, message: str, reason: str = "", metadata: Mapping[str, str] | None = None) -> None:
@@ -63,5 +67,13 @@ class PositionNotAvailable(Refused):
     """The changes after a cursor are no longer kept, or it belongs to another cluster. List again."""
 
 
+class TooOld(Refused):
+    """The call needs a newer gateway, or a higher cluster version."""
+
+
 class MemberGone(Refused):
     """The member has expired or left."""
+
+
+# What a long-lived handle waits out.
+_PASSING = (Unavailable, OutcomeUnknown, Overloaded)

@@ -3,11 +3,11 @@
 from evenkeel._gateways import Gateways
 from evenkeel._operations import OwnerOperations
 from evenkeel._process import Lost
-from evenkeel._store import Store
+from evenkeel._scope import Scope
 from evenkeel.v1 import pools_pb2
 
 
-class Grant(Store):
+class Grant(Scope):
     """Reads and writes on behalf of a shard's owner.
 
     Its writes raise `Fenced` in every partition that a later owner has used. Its reads first shut earlier owners

@@ -1,14 +1,19 @@
 """A lock: a pool with one shard."""
 
+import copy
+import logging
+import threading
+
 from typing_extensions import Self
 
 from evenkeel import errors
-from evenkeel._calls import Wait, now
+from evenkeel._calls import Wait, backoff, now
 from evenkeel._gateways import Gateways
 from evenkeel.grant import Grant
 from evenkeel.member import Member
 from evenkeel.v1 import pools_pb2 as pb
 
+_log = logging.getLogger("evenkeel")
 # How long a contender that gives up waits until it has left the queue.
 _LEAVE_SECONDS = 0.5
 
@@ -20,8 +25,8 @@ class Lock(Grant):
     """
 
     def __init__(self, gateways: Gateways, join: pb.JoinRequest) -> None:
-        self._gateways, self.pool = gateways, join.pool
-        self._member = Member(gateways, join, lambda _: None, self._unload, None, workers=1)
+        self._gateways, self.pool, self._join = gateways, join.pool, join
+        self._member, self._abandoned = self._new_member(), threading.Event()
 
     @property
     def is_held(self) -> bool:
@@ -37,7 +42,36 @@ class Lock(Grant):
     def __exit__(self, *_: object) -> None:
         self.release()
 
+    def _new_member(self) -> Member:
+        def unload(grant: Grant) -> bool:
+            if not grant.may_decline:
+                # Otherwise the member would join again, and hold a lock that nobody uses.
+                member.leave(wait=False)
+            return not grant.may_decline
+
+        member = Member(self._gateways, copy.copy(self._join), lambda _: None, unload, None, workers=1)
+        return member
+
+    def _abandon(self) -> None:
+        """Ends `_acquire` from another thread, or releases what it has got."""
+        self._abandoned.set()
+        self._member.leave(wait=False)
+
     def _acquire(self, wait: Wait, fence: bool) -> Self:
+        failures = 0
+        while not self._abandoned.is_set():
+            try:
+                return self._contend(wait, fence)
+            except errors._PASSING as error:
+                if wait.left() == 0:
+                    raise
+                failures += 1
+                if not self._abandoned.wait(backoff(failures)):
+                    _log.warning("still waiting for the lock %s: %s", self.pool, error)
+            self._member = self._new_member()
+        raise errors.Closed("the wait for the lock was abandoned")
+
+    def _contend(self, wait: Wait, fence: bool) -> Self:
         self._member._start(min(wait.for_call(), self._gateways.calls.timeout))
         try:
             grant = self._await_grant(wait)
@@ -62,9 +96,3 @@ class Lock(Grant):
             if state.leaving or state.has_ended(now()):
                 raise lease.failure or errors.Unavailable("the lease ended before the lock was held; try again")
         raise wait.timed_out(self.pool)
-
-    def _unload(self, grant: Grant) -> bool:
-        if not grant.may_decline:
-            # Otherwise the member would join again, and hold a lock that nobody uses.
-            self._member.leave(wait=False)
-        return not grant.may_decline

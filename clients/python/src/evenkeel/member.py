@@ -91,14 +91,26 @@ class Member:
     def _may_wait(self) -> bool:
         return self._home.is_here and _task.get() not in self._running
 
+    def _begin_close(self) -> None:
+        self.leave(wait=False)
+
     def _check_wait(self, timeout: float | None) -> None:
         self._home.check()
         if timeout is None and not self._may_wait:
             raise RuntimeError("a callback cannot wait for its own member, which waits for the callback")
 
     def _start(self, timeout: float) -> None:
-        self._lease.start(timeout)
+        self._gateways.holdings.add(self)
+        try:
+            self._lease.start(timeout)
+        except BaseException:
+            spawn(self._lease.pool, self._withdraw)
+            raise
         spawn(self._lease.pool, self._dispatch)
+
+    def _withdraw(self) -> None:
+        self._lease.withdraw()
+        self._over.set()
 
     def _dispatch(self) -> None:
         """Gives each callback a thread. It ends the lease on time, even if the thread of the heartbeats hangs."""

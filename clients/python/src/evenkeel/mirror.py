@@ -4,15 +4,22 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from typing import Protocol
 
 from typing_extensions import Self
 
 from evenkeel import errors
 from evenkeel._copy import Copy
+from evenkeel._gateways import Gateways
+from evenkeel._operations import Operations
 from evenkeel._process import need_threads, spawn
-from evenkeel._store import Store
 from evenkeel.records import Data, Record
 from evenkeel.watch import Watch
+
+
+class _Source(Protocol):
+    _gateways: Gateways
+    _operations: Operations
 
 
 class Mirror(Copy):
@@ -22,7 +29,7 @@ class Mirror(Copy):
     token is revoked, every read raises that error. In a forked child, the first read lists again.
     """
 
-    def __init__(self, store: Store, prefix: Data) -> None:
+    def __init__(self, store: _Source, prefix: Data) -> None:
         need_threads("mirror")
         self._store = store
         # By process id.

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from evenkeel.v1 import records_pb2 as pb
 from evenkeel.v2 import records_pb2 as v2
+from evenkeel.v3 import records_pb2 as v3
 
 # Text is stored as UTF-8.
 Data = bytes | str
@@ -57,7 +58,8 @@ class Record:
 class Written:
     """The result of one operation. `version` is 0 if there is no record afterwards.
 
-    An increment has a `value`. A write with a TTL has a `token`, which is greater than the key's earlier ones.
+    An increment has a `value`, and a get the `record`, if there is one. A write with a TTL has a `token`, which is greater
+    than the key's earlier ones.
     """
 
     partition: int
@@ -67,6 +69,7 @@ class Written:
     revision: Revision | None
     value: int | None = None
     token: int | None = None
+    record: Record | None = None
 
 
 @dataclass(frozen=True)
@@ -123,9 +126,9 @@ class Put:
     expect: Condition = ANY
     ttl: float | None = None
 
-    def _message(self) -> v2.BatchOperation:
+    def _message(self) -> v3.BatchOperation:
         key, value = to_bytes(self.key), to_bytes(self.value)
-        return v2.BatchOperation(
+        return v3.BatchOperation(
             put=v2.BatchPut(key=key, value=value, precondition=_precondition(self.expect), ttl_ms=_ttl_ms(self.ttl))
         )
 
@@ -137,9 +140,9 @@ class Delete:
     key: Data
     expect: Condition = ANY
 
-    def _message(self) -> v2.BatchOperation:
+    def _message(self) -> v3.BatchOperation:
         delete = pb.BatchDelete(key=to_bytes(self.key), precondition=_precondition(self.expect))
-        return v2.BatchOperation(delete=delete)
+        return v3.BatchOperation(delete=delete)
 
 
 @dataclass(frozen=True)
@@ -149,8 +152,8 @@ class Check:
     key: Data
     expect: Condition = ANY
 
-    def _message(self) -> v2.BatchOperation:
-        return v2.BatchOperation(check=v2.BatchKey(key=to_bytes(self.key), precondition=_precondition(self.expect)))
+    def _message(self) -> v3.BatchOperation:
+        return v3.BatchOperation(check=v2.BatchKey(key=to_bytes(self.key), precondition=_precondition(self.expect)))
 
 
 @dataclass(frozen=True)
@@ -160,8 +163,8 @@ class Touch:
     key: Data
     expect: Condition = ANY
 
-    def _message(self) -> v2.BatchOperation:
-        return v2.BatchOperation(touch=v2.BatchKey(key=to_bytes(self.key), precondition=_precondition(self.expect)))
+    def _message(self) -> v3.BatchOperation:
+        return v3.BatchOperation(touch=v2.BatchKey(key=to_bytes(self.key), precondition=_precondition(self.expect)))
 
 
 @dataclass(frozen=True)
@@ -173,14 +176,64 @@ class Increment:
     ttl: float | None = None
     expect: Condition = ANY
 
-    def _message(self) -> v2.BatchOperation:
+    def _message(self) -> v3.BatchOperation:
         key, condition = to_bytes(self.key), _precondition(self.expect)
-        return v2.BatchOperation(
+        return v3.BatchOperation(
             increment=v2.BatchIncrement(key=key, by=self.by, precondition=condition, ttl_ms=_ttl_ms(self.ttl))
         )
 
 
-Operation = Put | Delete | Check | Touch | Increment
+@dataclass(frozen=True)
+class Update:
+    """Changes a record's value, and keeps its TTL and time of expiry. It fails if there is no record."""
+
+    key: Data
+    value: Data
+    expect: Condition = ANY
+
+    def _message(self) -> v3.BatchOperation:
+        key, value = to_bytes(self.key), to_bytes(self.value)
+        return v3.BatchOperation(update=v3.BatchUpdate(key=key, value=value, precondition=_precondition(self.expect)))
+
+
+@dataclass(frozen=True)
+class SetTtl:
+    """Replaces and restarts a record's TTL; `None` makes it permanent. It fails if there is no record."""
+
+    key: Data
+    ttl: float | None
+    expect: Condition = ANY
+
+    def _message(self) -> v3.BatchOperation:
+        key, condition = to_bytes(self.key), _precondition(self.expect)
+        return v3.BatchOperation(set_ttl=v3.BatchSetTtl(key=key, precondition=condition, ttl_ms=_ttl_ms(self.ttl)))
+
+
+@dataclass(frozen=True)
+class Get:
+    """Reads a record in a batch, into the `record` of its result."""
+
+    key: Data
+    expect: Condition = ANY
+
+    def _message(self) -> v3.BatchOperation:
+        return v3.BatchOperation(get=v2.BatchKey(key=to_bytes(self.key), precondition=_precondition(self.expect)))
+
+
+@dataclass(frozen=True)
+class _TakeLock:
+    """As a put of an absent key, but the cluster keeps the record from becoming permanent."""
+
+    key: Data
+    value: Data
+    ttl: float
+
+    def _message(self) -> v3.BatchOperation:
+        key, value = to_bytes(self.key), to_bytes(self.value)
+        return v3.BatchOperation(lock=v3.BatchLock(key=key, value=value, ttl_ms=_ttl_ms(self.ttl)))
+
+
+Operation = Put | Delete | Check | Touch | Increment | Update | SetTtl | Get
 
 
 @dataclass(frozen=True)

@@ -1,64 +1,74 @@
-"""Records that vanish when their process dies, and locks made of one."""
+"""Records that vanish when their process dies."""
 
+import logging
 import threading
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from typing import Any
 
 from typing_extensions import Self
 
-from evenkeel import errors
-from evenkeel._calls import Steps, Wait, backoff, now
+from evenkeel import _renewal, errors
+from evenkeel._calls import Steps, backoff, now
 from evenkeel._gateways import Gateways
-from evenkeel._operations import GuardedOperations, Operations
-from evenkeel._process import Home, Lost, need_threads, spawn
-from evenkeel._store import Store
-from evenkeel.records import ABSENT, ANY, Check, Condition, Data, Delete, Put, Revision, Touch, Written, to_bytes
-from evenkeel.watch import Watch
+from evenkeel._operations import Batch, Operations
+from evenkeel._process import Home, Lost, in_parallel, need_threads, spawn
+from evenkeel._renewal import Action, Held
+from evenkeel._store import Reader
+from evenkeel.records import ANY, Condition, Data, Delete, Put, Touch, Written, _TakeLock, to_bytes
 
+_log = logging.getLogger("evenkeel")
 _RECORDS_MAX = 10_000
-_BATCH_MAX = 500
-# A waiter tries again after this long, even if its watch has seen nothing.
-_RETRY_SECONDS = 10
+# After a gateway of release 0.4.0 has refused to renew in one call, it is asked again this much later.
+_UPGRADE_SECONDS = 30
 
 
-@dataclass
-class _Held:
-    key: bytes
-    partition: int
-    revision: Revision
-    # When the last successful write or touch was sent.
-    renewed: float
+def __getattr__(name: str) -> Any:
+    """Release 0.4.0 had `KeyLock` here."""
+    if name != "KeyLock":
+        raise AttributeError(name)
+    from evenkeel.key_lock import KeyLock
+
+    return KeyLock
 
 
-class Session:
+class Session(Reader):
     """Keeps its records alive from a thread, and deletes them when it is closed.
 
-    `lost` is set for good once one of them may have expired, or somebody else has changed it.
+    `lost` is set for good once one of them may have expired, or somebody else has changed it. A put or delete that is
+    cancelled, or whose outcome is unknown, is completed in the background.
     """
 
     def __init__(self, gateways: Gateways, operations: Operations, ttl: float) -> None:
         if not 1 <= ttl <= 365 * 86400:
             raise errors.InvalidArgument(f"ttl={ttl}: give 1 second to 365 days", "BAD_TTL")
         need_threads("session")
-        self._gateways, self._operations, self._ttl = gateways, operations, ttl
-        self._home, self.lost = Home("session"), Lost()
-        self._held: dict[bytes, _Held] = {}
-        # A touch of these may fail, since their revision is about to change.
-        self._writing: list[bytes] = []
+        super().__init__(gateways, operations)
+        self._ttl, self._home, self.lost, self._over = ttl, Home("session"), Lost(), Lost()
+        self._is_old_until = 0.0
+        # Guards the fields below, and is notified when a thread that waits for them has something to do.
+        self._changed = threading.Condition()
+        self._held: dict[bytes, Held] = {}
+        # The keys of puts that have no outcome yet. Their revision may have changed.
+        self._writing: dict[Batch, bytes] = {}
+        # Those among them that their callers have abandoned.
+        self._in_doubt: dict[bytes, set[Batch]] = {}
+        self._is_closed = False
+        gateways.holdings.add(self)
+        self.lost.listen(self._wake)
         spawn("session", self._keep_alive)
 
     def put(self, key: Data, value: Data, *, expect: Condition = ANY) -> Written:
-        return self._gateways.run(self._put(key, value, expect))
+        return self._gateways.run(self._put(Put(key, value, expect, self._ttl)))[0]
 
     def delete(self, key: Data) -> None:
         """Deletes one of the session's records."""
         self._gateways.run(self._delete(key))
 
     def close(self) -> None:
-        """What cannot be deleted now expires."""
-        self._gateways.run(self._close())
+        """What cannot be deleted within the client's timeout is deleted later, or expires."""
+        self._begin_close()
+        self._over.wait(self._gateways.calls.timeout)
 
     def __enter__(self) -> Self:
         return self
@@ -66,122 +76,174 @@ class Session:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _put(self, key: Data, value: Data, expect: Condition, timeout: float | None = None) -> Steps[Written]:
-        self._home.check()
-        key, sent = to_bytes(key), now()
-        if self._left() <= 0:
-            raise errors.Fenced("the session is lost or closed; open another", "FENCED")
-        if len(self._held) >= _RECORDS_MAX and key not in self._held:
-            raise errors.InvalidArgument(f"a session has at most {_RECORDS_MAX} records; open another")
-        self._writing.append(key)
-        try:
-            [written] = yield from self._operations.batch([Put(key, value, expect, self._ttl)], timeout)
-            assert written.revision is not None
-            if key not in self._held or self._held[key].revision.position < written.position:
-                self._held[key] = _Held(key, written.partition, written.revision, sent)
-        finally:
-            self._writing.remove(key)
-        return written
+    @property
+    def _may_wait(self) -> bool:
+        return True
 
-    def _delete(self, key: Data) -> Steps[None]:
-        self._home.check()
-        if held := self._held.pop(to_bytes(key), None):
-            yield from self._each([held], Delete, None)
-
-    def _close(self) -> Steps[None]:
+    def _wake(self) -> None:
         if self._home.is_here:
-            self.lost.set()
-            with suppress(errors.EvenkeelError):
-                for batch in self._batches():
-                    yield from self._each(batch, Delete, self._ttl)
-            self._held.clear()
+            with self._changed:
+                self._changed.notify_all()
 
     def _left(self) -> float:
         """Seconds until a record may expire."""
-        left = min((held.renewed for held in list(self._held.values())), default=now()) + self._ttl - now()
-        if left <= 0 and not self.lost.is_set():
+        if self.lost.is_set():
+            return 0
+        with self._changed:
+            times = [held.renewed for held in self._held.values()]
+            times += [since for some in self._in_doubt.values() for put in some if (since := put.doubt.since)]
+        if (left := min(times, default=now()) + self._ttl - now()) <= 0:
             self.lost.set()
-        return 0 if self.lost.is_set() else left
+        return max(left, 0)
 
-    def _batches(self) -> Iterator[list[_Held]]:
-        partitions = defaultdict(list)
-        for held in list(self._held.values()):
-            partitions[held.partition].append(held)
-        for some in partitions.values():
-            yield from (some[at : at + _BATCH_MAX] for at in range(0, len(some), _BATCH_MAX))
+    def _put(self, operation: Put | _TakeLock, timeout: float | None = None) -> Steps[tuple[Written, Batch]]:
+        key = to_bytes(operation.key)
+        yield from self._await_settled(key)
+        with self._changed:
+            if self._left() <= 0:
+                raise errors.Fenced("the session is lost or closed; open another", "FENCED")
+            if key not in self._held and len(self._held) + len(self._writing) >= _RECORDS_MAX:
+                raise errors.InvalidArgument(f"a session has at most {_RECORDS_MAX} records; open another")
+            put = Batch(self._operations.calls, self._operations.fence, [operation])
+            self._writing[put] = key
+        try:
+            [written] = yield from put.send(timeout)
+        except BaseException:
+            if put.doubt.since is None:
+                self._end_put(put, None)
+            else:
+                with self._changed:
+                    self._in_doubt.setdefault(key, set()).add(put)
+                spawn("session", self._settle, put)
+            raise
+        self._end_put(put, written)
+        return written, put
 
-    def _each(self, batch: list[_Held], kind: type[Touch] | type[Delete], timeout: float | None) -> Steps[None]:
-        """Leaves out the records that have changed."""
-        while batch:
+    def _await_settled(self, key: bytes) -> Steps[None]:
+        """Otherwise an abandoned put could overtake the next write of its key."""
+        self._home.check()
+        deadline = now() + self._gateways.calls.timeout
+        while key in self._in_doubt and not self.lost.is_set():
+            if now() >= deadline:
+                raise errors.Unavailable(f"an earlier put of {key!r} has no outcome yet; try again")
+            yield backoff(1)
+
+    def _settle(self, put: Batch) -> None:
+        """Repeats a put until it has an outcome, or its record would have expired."""
+        written = None
+        with suppress(errors.Refused):
+            while written is None and put.doubt.since and (left := put.doubt.since + self._ttl - now()) > 0:
+                if self._gateways._closed:
+                    break
+                with suppress(*errors._PASSING):
+                    [written] = self._gateways.run(put.send(left))
+        if written is None and put.doubt.since:
+            self.lost.set()
+        self._end_put(put, written)
+
+    def _end_put(self, put: Batch, written: Written | None) -> None:
+        with self._changed:
+            key, sent = self._writing.pop(put), put.doubt.since
+            if not self._in_doubt.get(key, set()) - {put}:
+                self._in_doubt.pop(key, None)
+            else:
+                self._in_doubt[key].discard(put)
+            known = self._held.get(key)
+            if written and not (known and known.revision.position >= written.position):
+                assert written.revision is not None and sent is not None
+                # The earlier revision was still there when it was last renewed.
+                self._held[key] = Held(
+                    key, written.revision, max(sent, known.renewed if known else 0), written.partition
+                )
+            if self._is_closed or (sent and now() > sent + self._ttl / 10):
+                self._changed.notify_all()
+        put.finish()
+
+    def _delete(self, key: Data) -> Steps[None]:
+        key = to_bytes(key)
+        yield from self._await_settled(key)
+        with self._changed:
+            held = self._held.pop(key, None)
+        if held:
             try:
-                yield from self._operations.batch([kind(held.key, held.revision) for held in batch], timeout)
-                return
-            except errors.PreconditionFailed as failed:
-                changed = batch.pop(int(failed.metadata["operation"]))
-                if changed.key not in self._writing and self._held.get(changed.key) is changed:
-                    self.lost.set()
+                yield from _renewal.in_a_batch(self._operations, Delete, [held], self._gateways.calls.timeout)
+            except (GeneratorExit, *errors._PASSING):
+                spawn("session", self._release, [held])
+                raise
 
     def _keep_alive(self) -> None:
-        while not self.lost.wait(max(self._left() - self._ttl * 2 / 3, backoff(1))):
-            for batch in self._batches():
-                sent, left = now(), self._left()
-                if left <= 0:
-                    return
-                try:
-                    self._gateways.run(self._each(batch, Touch, left))
-                except (errors.Unavailable, errors.OutcomeUnknown, errors.Overloaded):
-                    break
-                except errors.EvenkeelError:
-                    self.lost.set()
-                for held in batch:
-                    held.renewed = sent
+        failures = 0
+        while left := self._left():
+            with self._changed:
+                records = list(self._held.values())
+                due = min((held.renewed for held in records), default=now()) + self._ttl / 3
+                if now() < due:
+                    if not self.lost.is_set():
+                        self._changed.wait(min(due - now(), left))
+                    continue
+            failures = 0 if self._apply(Touch, records, left, self._renewed) else failures + 1
+            # A record that is being rewritten stays due.
+            self.lost.wait(min(backoff(failures + 1), self._left()))
 
+    def _renewed(self, records: list[Held], changed: list[Held], sent: float) -> None:
+        with self._changed:
+            for held in set(records) - set(changed):
+                held.renewed = sent
+            writing = set(self._writing.values())
+            if any(held.key not in writing and self._held.get(held.key) is held for held in changed):
+                self.lost.set()
 
-class KeyLock(Store):
-    """A lock that is a record. Its writes, to keys of that record's partition, raise `Fenced` once it has gone."""
+    def _apply(
+        self,
+        action: Action,
+        records: list[Held],
+        timeout: float,
+        done: Callable[[list[Held], list[Held], float], object],
+    ) -> bool:
+        """Reports each part that has succeeded to `done`. Returns whether all have."""
+        is_old = now() < self._is_old_until or self._operations.fence is not None
+        split, call = (_renewal.batches, _renewal.in_a_batch) if is_old else (_renewal.messages, _renewal.in_one_call)
+        deadline, failures = now() + timeout, []
 
-    def __init__(self, session: Session, key: Data, written: Written) -> None:
-        assert written.revision is not None and written.token is not None
-        super().__init__(session._gateways, GuardedOperations(session._gateways.calls, Check(key, written.revision)))
-        self._session, self.lost, self.token = session, session.lost, written.token
+        def send(part: list[Held]) -> None:
+            sent = now()
+            try:
+                done(part, self._gateways.run(call(self._operations, action, part, deadline - sent)), sent)
+            except errors.EvenkeelError as error:
+                failures.append(error)
 
-    @property
-    def is_held(self) -> bool:
-        return self._session._left() > 0
+        in_parallel("session", send, split(records))
+        for failure in failures:
+            if isinstance(failure, errors.TooOld) and not is_old:
+                self._is_old_until = now() + _UPGRADE_SECONDS
+                return self._apply(action, records, deadline - now(), done)
+            if isinstance(failure, errors.Fenced):
+                self.lost.set()
+        if failures:
+            _log.warning("cannot %s a session's records: %s", "renew" if action is Touch else "delete", failures[0])
+        # A refusal to delete is final, and those records expire.
+        return not any(action is Touch or isinstance(failure, errors._PASSING) for failure in failures)
 
-    def release(self) -> None:
-        self._session.close()
+    def _begin_close(self) -> None:
+        if self._home.is_here:
+            with self._changed:
+                was_closed, self._is_closed = self._is_closed, True
+            self.lost.set()
+            if not was_closed:
+                spawn("session", self._clean_up)
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
-
-
-def acquire(session: Session, key: Data, holder: str, wait: Wait) -> KeyLock:
-    """Gives up once the session is lost."""
-    gateways = session._gateways
-    try:
+    def _clean_up(self) -> None:
         while True:
-            with suppress(errors.PreconditionFailed):
-                lock = KeyLock(session, key, gateways.run(session._put(key, holder, ABSENT, wait.for_call())))
-                if not lock.is_held:
-                    raise errors.Unavailable("the lock ran out as it was acquired; try again, or raise its ttl")
-                return lock
-            if wait.left() == 0:
-                raise wait.timed_out(key)
-            if feed := gateways.run(session._operations.while_present(key, wait.for_call())):
-                _await_delete(Watch(gateways, feed), to_bytes(key), wait.left())
-    except BaseException:
-        session.close()
-        raise
+            with self._changed:
+                self._changed.wait_for(lambda: self._held or not self._writing)
+                records, self._held = list(self._held.values()), {}
+            if not records:
+                return self._over.set()
+            self._release(records)
 
-
-def _await_delete(watch: Watch, key: bytes, seconds: float | None) -> None:
-    timer = threading.Timer(_RETRY_SECONDS if seconds is None else min(seconds, _RETRY_SECONDS), watch.close)
-    timer.daemon = True
-    timer.start()
-    with watch, suppress(errors.PositionNotAvailable):
-        any(change.deleted and change.record.key == key for change in watch)
-    timer.cancel()
+    def _release(self, records: list[Held]) -> None:
+        """Tries for as long as they would live."""
+        deadline = now() + self._ttl
+        while now() < deadline and not self._gateways._closed:
+            if self._apply(Delete, records, deadline - now(), lambda *_: None):
+                return

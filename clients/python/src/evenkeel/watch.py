@@ -1,8 +1,15 @@
 """A stream of changes that survives the loss of gateways and leaders."""
 
+from evenkeel import errors
 from evenkeel._gateways import Stream
 from evenkeel._streams import ChangeFeed
-from evenkeel.records import Change, Cursor
+from evenkeel.records import Change, Cursor, Data, to_bytes
+
+
+def watched_key(prefix: Data, key: Data) -> bytes:
+    if prefix or not key:
+        raise errors.InvalidArgument("watch either a prefix or a key, which cannot be empty", "BAD_WATCH")
+    return to_bytes(key)
 
 
 class Watch(Stream[Change]):

@@ -1,6 +1,7 @@
 """Connections to the gateways on `grpc.aio`."""
 
 import asyncio
+from collections.abc import Awaitable
 from contextlib import closing
 from typing import Any, Generic, cast
 
@@ -8,12 +9,27 @@ import grpc
 from typing_extensions import Self
 
 from evenkeel import errors
-from evenkeel._calls import Attempt, Calls, Steps, T
+from evenkeel._calls import Attempt, Calls, Steps, T, now
 from evenkeel._process import Home
 from evenkeel._settings import Pem
-from evenkeel._status import Status
+from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel.aio._handles import Handle
+
+
+def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
+    """grpcio cancels whoever awaits a call when its channel closes. So a task of our own does, not the caller's."""
+
+    async def receive() -> bytes | Status:
+        try:
+            message = await response
+        except grpc.RpcError as error:
+            return Status.of(error)
+        except asyncio.CancelledError:
+            return DISCONNECTED
+        return message if isinstance(message, bytes) else ENDED
+
+    return asyncio.create_task(receive())
 
 
 class Gateways:
@@ -41,16 +57,17 @@ class Gateways:
                 result = await (self._send(step) if isinstance(step, Attempt) else asyncio.sleep(step))
 
     async def _send(self, attempt: Attempt) -> bytes | Status:
+        if self._closed:
+            return CLOSED
         send: Any = self.channel(attempt.gateway).unary_unary(attempt.path)
+        call = send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
         try:
-            return cast("bytes", await send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata))
-        except grpc.RpcError as error:
-            return Status.of(error)
+            return await asyncio.shield(_receive(call))
+        finally:
+            call.cancel()
 
     def channel(self, gateway: int) -> grpc.aio.Channel:
         """Connects on first use, so a client may be made before a fork, or before there is a loop."""
-        if self._closed:
-            raise errors.EvenkeelError("the client is closed")
         Gateways._home = Gateways._home or Home("client")
         if not Gateways._home.is_here:
             raise errors.EvenkeelError("grpc.aio does not survive a fork; before one, use only the blocking client")
@@ -70,6 +87,9 @@ class Stream(Handle, Generic[T]):
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:
         self._gateways, self._feed = gateways, feed
         self._call: Any = None
+        # Both outlast a wait that is cancelled.
+        self._reading: asyncio.Task[bytes | Status] | None = None
+        self._reopen_at = 0.0
         self._is_closed, self._home = False, Home("watch")
 
     async def close(self) -> None:
@@ -85,27 +105,30 @@ class Stream(Handle, Generic[T]):
         while not self._feed.pending:
             if self._is_closed:
                 raise StopAsyncIteration
-            result = await self._receive()
-            if not isinstance(result, Status):
-                self._feed.received(result)
-            elif not self._is_closed:
-                self._call = None
-                await asyncio.sleep(self._feed.broke(result))
+            if self._gateways._closed:
+                self._feed.broke(CLOSED)
+            if (pause := self._reopen_at - now()) > 0:
+                await asyncio.sleep(min(pause, 1))
+                continue
+            reading = self._reading = self._reading or self._read()
+            if not reading.done():
+                await asyncio.wait([reading])
+            # Another task may have waited for the same response.
+            if reading is self._reading:
+                self._reading = None
+                self._handle(DISCONNECTED if reading.cancelled() else reading.result())
         return self._feed.take()
 
-    async def _receive(self) -> bytes | Status:
+    def _read(self) -> asyncio.Task[bytes | Status]:
         if self._call is None:
             attempt = self._feed.open()
             start: Any = self._gateways.channel(attempt.gateway).unary_stream(attempt.path)
             self._call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
-        try:
-            message = await self._call.read()
-        except grpc.RpcError as error:
-            return Status.of(error)
-        except asyncio.CancelledError:
-            if self._is_closed:
-                return ENDED
-            self._call.cancel()
+        return _receive(self._call.read())
+
+    def _handle(self, result: bytes | Status) -> None:
+        if not isinstance(result, Status):
+            self._feed.received(result)
+        elif not self._is_closed:
             self._call = None
-            raise
-        return message if isinstance(message, bytes) else ENDED
+            self._reopen_at = now() + self._feed.broke(result)

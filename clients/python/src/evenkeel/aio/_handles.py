@@ -1,11 +1,12 @@
 """What every handle for asyncio has in common."""
 
 import asyncio
+import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from typing_extensions import Self
 
@@ -25,6 +26,7 @@ class Handle(ABC):
 
 
 H = TypeVar("H", bound=Handle)
+P = ParamSpec("P")
 
 
 class Opening(Coroutine[Any, Any, H]):
@@ -51,6 +53,10 @@ class Opening(Coroutine[Any, Any, H]):
 
     async def __aexit__(self, *_: object) -> None:
         await self._handle.close()
+
+
+def opens(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Opening[H]]:
+    return functools.wraps(method)(lambda *args, **kwargs: Opening(method(*args, **kwargs)))
 
 
 class LoopLost(asyncio.Event):

@@ -1,4 +1,4 @@
-"""Members, locks and sessions for asyncio. Threads renew their leases, so a blocked event loop loses none."""
+"""Members and locks for asyncio. Threads renew their leases, so a blocked event loop loses none."""
 
 import asyncio
 import inspect
@@ -8,15 +8,14 @@ from contextlib import suppress
 import evenkeel
 from evenkeel.aio._gateways import Gateways
 from evenkeel.aio._handles import Handle, LoopLost
-from evenkeel.aio._store import Store
-from evenkeel.records import ANY, Condition, Data, Written
+from evenkeel.aio._sessions import Scope
 
 
-class Grant(Store):
+class Grant(Scope):
     """As `evenkeel.Grant`."""
 
     def __init__(self, gateways: Gateways, grant: evenkeel.Grant) -> None:
-        super().__init__(gateways, grant._operations)
+        super().__init__(gateways, grant)
         self._grant, self.lost = grant, LoopLost(grant.lost)
         self.pool, self.shard, self.token = grant.pool, grant.shard, grant.token
 
@@ -120,38 +119,5 @@ class Lock(Grant, Handle):
 
     async def close(self) -> None:
         await _leave(self._grant._member)
-
-    release = close
-
-
-class Session(Handle):
-    """As `evenkeel.Session`."""
-
-    def __init__(self, gateways: Gateways, session: evenkeel.Session) -> None:
-        self._gateways, self._session, self.lost = gateways, session, LoopLost(session.lost)
-
-    async def put(self, key: Data, value: Data, *, expect: Condition = ANY) -> Written:
-        return await self._gateways.run(self._session._put(key, value, expect))
-
-    async def delete(self, key: Data) -> None:
-        await self._gateways.run(self._session._delete(key))
-
-    async def close(self) -> None:
-        await self._gateways.run(self._session._close())
-
-
-class KeyLock(Store, Handle):
-    """As `evenkeel.KeyLock`."""
-
-    def __init__(self, gateways: Gateways, lock: evenkeel.KeyLock) -> None:
-        super().__init__(gateways, lock._operations)
-        self._lock, self.token, self.lost = lock, lock.token, LoopLost(lock.lost)
-
-    @property
-    def is_held(self) -> bool:
-        return self._lock.is_held
-
-    async def close(self) -> None:
-        await self._gateways.run(self._lock._session._close())
 
     release = close

@@ -1,18 +1,98 @@
-"""The calls on records that clients, grants and locks have in common, as coroutines."""
+"""The calls on records that clients, grants, locks and sessions have in common, as coroutines."""
 
 from collections.abc import AsyncIterator, Iterable
 
-from evenkeel._operations import Operations
-from evenkeel.aio._gateways import Gateways
-from evenkeel.records import ANY, Condition, Data, Delete, Increment, Operation, Page, Put, Record, Touch, Written
+from evenkeel._operations import Operations, Selection
+from evenkeel._streams import ChangeFeed, KeyCursorFeed, LeaderFeed
+from evenkeel.aio._gateways import Gateways, Stream
+from evenkeel.aio._handles import opens
+from evenkeel.aio._watches import Mirror, Watch
+from evenkeel.records import (
+    ANY,
+    Condition,
+    Cursor,
+    Data,
+    Delete,
+    Increment,
+    Operation,
+    Page,
+    Put,
+    Record,
+    SetTtl,
+    Touch,
+    Update,
+    Written,
+    to_bytes,
+)
+from evenkeel.watch import watched_key
 
 
-class Store:
+class Reader:
     def __init__(self, gateways: Gateways, operations: Operations) -> None:
         self._gateways, self._operations = gateways, operations
 
+    async def get(self, key: Data, *, stale: bool = False) -> Record | None:
+        return await self._gateways.run(self._operations.get(key, stale))
+
+    async def page(
+        self,
+        prefix: Data = b"",
+        *,
+        size: int = 1000,
+        token: bytes = b"",
+        stale: bool = False,
+        start: Data = b"",
+        end: Data = b"",
+        keys_only: bool = False,
+    ) -> Page:
+        selection = Selection(prefix, start, end, keys_only)
+        return await self._gateways.run(self._operations.page(selection, size, token, stale))
+
+    async def scan(
+        self,
+        prefix: Data = b"",
+        *,
+        page_size: int = 1000,
+        stale: bool = False,
+        start: Data = b"",
+        end: Data = b"",
+        keys_only: bool = False,
+    ) -> AsyncIterator[Record]:
+        selection, token = Selection(prefix, start, end, keys_only), b""
+        while True:
+            page = await self._gateways.run(self._operations.page(selection, page_size, token, stale))
+            for record in page.records:
+                yield record
+            if not (token := page.next_token):
+                return
+
+    @opens
+    async def watch(self, prefix: Data = b"", *, after: Cursor | None = None, key: Data | None = None) -> Watch:
+        if key is None:
+            return Watch(self._gateways, await self._gateways.run(self._operations.watch(prefix, after)))
+        key, calls = watched_key(prefix, key), self._gateways.calls
+        async with Stream(self._gateways, KeyCursorFeed(calls, key)) as cursors:
+            return Watch(self._gateways, ChangeFeed(calls, after or await anext(cursors), key=key))
+
+    @opens
+    async def mirror(self, prefix: Data = b"") -> Mirror:
+        records, feed = await self._gateways.run(self._operations.copy(prefix))
+        return Mirror(self._gateways, self._operations, prefix, records, feed)
+
+    @opens
+    async def observe(self, key: Data) -> Stream[Record | None]:
+        return Stream(self._gateways, LeaderFeed(self._gateways.calls, to_bytes(key)))
+
+
+class Store(Reader):
     async def put(self, key: Data, value: Data, *, expect: Condition = ANY, ttl: float | None = None) -> Written:
         return (await self.batch([Put(key, value, expect, ttl)]))[0]
+
+    async def update(self, key: Data, value: Data, *, expect: Condition = ANY) -> Written:
+        return (await self.batch([Update(key, value, expect)]))[0]
+
+    async def set_ttl(self, key: Data, ttl: float | None, *, expect: Condition = ANY) -> Written:
+        return (await self.batch([SetTtl(key, ttl, expect)]))[0]
 
     async def delete(self, key: Data, *, expect: Condition = ANY) -> Written:
         return (await self.batch([Delete(key, expect)]))[0]
@@ -25,18 +105,3 @@ class Store:
 
     async def batch(self, operations: Iterable[Operation]) -> list[Written]:
         return await self._gateways.run(self._operations.batch(operations))
-
-    async def get(self, key: Data, *, stale: bool = False) -> Record | None:
-        return await self._gateways.run(self._operations.get(key, stale))
-
-    async def page(self, prefix: Data = b"", *, size: int = 1000, token: bytes = b"", stale: bool = False) -> Page:
-        return await self._gateways.run(self._operations.page(prefix, size, token, stale))
-
-    async def scan(self, prefix: Data = b"", *, page_size: int = 1000, stale: bool = False) -> AsyncIterator[Record]:
-        token = b""
-        while True:
-            page = await self.page(prefix, size=page_size, token=token, stale=stale)
-            for record in page.records:
-                yield record
-            if not (token := page.next_token):
-                return

@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from evenkeel import errors
 from evenkeel._copy import Copy
+from evenkeel._operations import Operations
 from evenkeel._streams import ChangeFeed
-from evenkeel.aio._gateways import Stream
+from evenkeel.aio._gateways import Gateways, Stream
 from evenkeel.aio._handles import Handle
-from evenkeel.aio._store import Store
 from evenkeel.records import Change, Cursor, Data, Record
 
 
@@ -26,10 +26,13 @@ class Watch(Stream[Change]):
 class Mirror(Copy, Handle):
     """As `evenkeel.Mirror`. A task keeps it up to date, and reads need no `await`."""
 
-    def __init__(self, store: Store, prefix: Data, records: dict[bytes, Record], feed: ChangeFeed) -> None:
+    def __init__(
+        self, gateways: Gateways, operations: Operations, prefix: Data, records: dict[bytes, Record], feed: ChangeFeed
+    ) -> None:
         super().__init__(prefix, records)
-        self._moved = asyncio.Event()
-        self._task = asyncio.create_task(self._follow(store, feed))
+        self._gateways, self._operations, self._moved = gateways, operations, asyncio.Event()
+        self._watch = Watch(gateways, feed)
+        self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(self._ended)
 
     async def wait_for(self, holds: Callable[["Mirror"], object], timeout: float | None = None) -> bool:
@@ -44,6 +47,7 @@ class Mirror(Copy, Handle):
 
     async def close(self) -> None:
         self._is_closed = True
+        await self._watch.close()
         if self._home.is_here and self._task.cancel():
             await asyncio.wait([self._task])
 
@@ -52,16 +56,15 @@ class Mirror(Copy, Handle):
             self._failed(errors.EvenkeelError("the mirror's event loop or client has ended; open another"))
         self._moved.set()
 
-    async def _follow(self, store: Store, feed: ChangeFeed) -> None:
-        watch = Watch(store._gateways, feed)
+    async def _follow(self) -> None:
         while not self._is_closed:
             try:
                 if self._must_list:
-                    records, feed = await store._gateways.run(store._operations.copy(self._prefix))
-                    watch = Watch(store._gateways, feed)
+                    records, feed = await self._gateways.run(self._operations.copy(self._prefix))
+                    self._watch = Watch(self._gateways, feed)
                     self._replace(records)
-                else:
-                    self._apply([await anext(watch), *feed.take_all()])
+                elif first := await anext(self._watch, None):
+                    self._apply([first, *self._watch._feed.take_all()])
             except errors.EvenkeelError as error:
                 await asyncio.sleep(self._failed(error))
             self._moved.set()

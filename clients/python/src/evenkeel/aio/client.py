@@ -1,31 +1,22 @@
 """The entry point for asyncio."""
 
-import functools
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, ParamSpec
+from collections.abc import Sequence
 
 import evenkeel
 from evenkeel._calls import Wait
-from evenkeel._lease import join_request, process_name
+from evenkeel._lease import join_request
+from evenkeel._process import spawn
 from evenkeel._settings import File, Tls
 from evenkeel._streams import PoolFeed
 from evenkeel.aio._gateways import Gateways, Stream
-from evenkeel.aio._handles import H, Handle, Opening, in_thread
-from evenkeel.aio._leases import Callbacks, KeyLock, Load, Lock, Member, Session, Unload
-from evenkeel.aio._store import Store
-from evenkeel.aio._watches import Mirror, Watch
+from evenkeel.aio._handles import Handle, in_thread, opens
+from evenkeel.aio._leases import Callbacks, Load, Lock, Member, Unload
+from evenkeel.aio._sessions import Scope
 from evenkeel.pools import Pool
-from evenkeel.records import Colocation, Cursor, Data
-from evenkeel.session import acquire
-
-P = ParamSpec("P")
+from evenkeel.records import Colocation
 
 
-def _opens(method: Callable[P, Coroutine[Any, Any, H]]) -> Callable[P, Opening[H]]:
-    return functools.wraps(method)(lambda *args, **kwargs: Opening(method(*args, **kwargs)))
-
-
-class Client(Store, Handle):
+class Client(Scope, Handle):
     """As `evenkeel.Client`. What returns a handle takes either `await` or `async with`."""
 
     def __init__(
@@ -39,7 +30,7 @@ class Client(Store, Handle):
         timeout: float = 15,
         attempt_timeout: float = 2,
     ) -> None:
-        self._blocking = evenkeel.Client(
+        blocking = evenkeel.Client(
             gateways,
             tls=tls,
             token=token,
@@ -48,22 +39,21 @@ class Client(Store, Handle):
             timeout=timeout,
             attempt_timeout=attempt_timeout,
         )
-        self._calls = self._blocking._gateways.calls
-        super().__init__(Gateways(self._calls), self._blocking._operations)
+        self._calls = blocking._gateways.calls
+        super().__init__(Gateways(self._calls), blocking)
 
     async def close(self) -> None:
-        self._blocking.close()
-        await self._gateways.close()
+        """A thread releases what the client holds, even if this is cancelled."""
+        blocking = self._blocking._gateways
+        try:
+            if blocking.holdings.may_wait:
+                await in_thread(blocking.close, lambda: None)
+            else:
+                spawn("close", blocking.close)
+        finally:
+            await self._gateways.close()
 
-    @_opens
-    async def watch(self, prefix: Data = b"", *, after: Cursor | None = None) -> Watch:
-        return Watch(self._gateways, await self._gateways.run(self._operations.watch(prefix, after)))
-
-    @_opens
-    async def mirror(self, prefix: Data = b"") -> Mirror:
-        return Mirror(self, prefix, *await self._gateways.run(self._operations.copy(prefix)))
-
-    @_opens
+    @opens
     async def join(
         self,
         pool: str,
@@ -91,11 +81,11 @@ class Client(Store, Handle):
         async with Stream(self._gateways, PoolFeed(self._calls, name, self._calls.timeout)) as pools:
             return await anext(pools)
 
-    @_opens
+    @opens
     async def watch_pool(self, name: str) -> Stream[Pool]:
         return Stream(self._gateways, PoolFeed(self._calls, name))
 
-    @_opens
+    @opens
     async def lock(
         self,
         name: str,
@@ -106,9 +96,7 @@ class Client(Store, Handle):
         fence: bool = True,
     ) -> Lock:
         lock = evenkeel.Lock(self._blocking._gateways, join_request(name, 1, holder, timeout))
-        return Lock(
-            self._gateways, await in_thread(lambda: lock._acquire(Wait(wait), fence), lock._member._lease.leave)
-        )
+        return Lock(self._gateways, await in_thread(lambda: lock._acquire(Wait(wait), fence), lock._abandon))
 
     async def try_lock(
         self, name: str, *, timeout: float = 10, holder: str | None = None, fence: bool = True
@@ -117,17 +105,6 @@ class Client(Store, Handle):
             return await self.lock(name, wait=0, timeout=timeout, holder=holder, fence=fence)
         except evenkeel.LockTimeout:
             return None
-
-    @_opens
-    async def session(self, ttl: float = 10) -> Session:
-        return Session(self._gateways, self._blocking.session(ttl))
-
-    @_opens
-    async def lock_key(self, key: Data, ttl: float = 10, wait: float | None = None) -> KeyLock:
-        session = self._blocking.session(ttl)
-        return KeyLock(
-            self._gateways, await in_thread(lambda: acquire(session, key, process_name(), Wait(wait)), session.lost.set)
-        )
 
     async def colocate(self, prefix: str, segments: int = 1) -> None:
         await self._gateways.run(self._operations.colocate(prefix, segments))

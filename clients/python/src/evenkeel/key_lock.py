@@ -1,0 +1,142 @@
+"""Locks and elections that are one record of a session."""
+
+import logging
+import threading
+from contextlib import suppress
+from itertools import count
+from typing import TypeVar
+
+from typing_extensions import Self
+
+from evenkeel import errors
+from evenkeel._calls import Wait, backoff
+from evenkeel._gateways import Gateways, Stream
+from evenkeel._operations import Guard, Operations
+from evenkeel._store import Store
+from evenkeel._streams import LeaderFeed
+from evenkeel.records import Data, Record, _TakeLock, to_bytes
+from evenkeel.session import Session
+
+_log = logging.getLogger("evenkeel")
+# A waiter tries again after this long, even if it has observed nothing.
+_OBSERVE_SECONDS = 60
+
+
+class KeyLock(Store):
+    """A lock that is a record. Its writes, to keys of that record's partition, raise `Fenced` once it has gone.
+
+    A put of its own key changes only the value.
+    """
+
+    def __init__(self, session: Session, guard: Guard, token: int) -> None:
+        super().__init__(session._gateways, session._operations.guarded(guard))
+        self._session, self.lost, self.key, self.token = session, session.lost, guard.key, token
+
+    @property
+    def is_held(self) -> bool:
+        return self._session._left() > 0
+
+    def release(self) -> None:
+        self._session.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+class Leadership(KeyLock):
+    """The key lock of an election's leader."""
+
+    def proclaim(self, value: Data) -> None:
+        """Changes the value that observers see. Raises `Fenced` if this process no longer leads."""
+        self.update(self.key, value)
+
+    def resign(self) -> None:
+        self.release()
+
+
+L = TypeVar("L", bound=KeyLock)
+
+
+class Contender:
+    """Waits for a key lock. Each session that it gives up deletes the record, if it turns out to have one."""
+
+    def __init__(self, gateways: Gateways, operations: Operations, key: Data, value: Data, ttl: float) -> None:
+        self._gateways, self._operations, self._take = gateways, operations, _TakeLock(key, value, ttl)
+        self._key, self._is_abandoned = to_bytes(key), False
+        self._session = Session(gateways, operations, ttl)
+        self._leaders: Stream[Record | None] | None = None
+
+    def abandon(self) -> None:
+        """Ends `acquire` from another thread, or releases what it has got."""
+        self._is_abandoned = True
+        self._session._begin_close()
+
+    def acquire(self, kind: type[L], wait: Wait) -> L:
+        try:
+            while not self._is_abandoned:
+                try:
+                    if lock := self._contend(kind, wait):
+                        return lock
+                except errors._PASSING as error:
+                    if wait.left() == 0:
+                        raise
+                    _log.warning("still waiting for the lock %r: %s", self._key, error)
+                    # An attempt in doubt is settled first, so that they do not pile up in an outage.
+                    self._session._begin_close()
+                    if not self._session._over.wait(wait.left()):
+                        raise
+                self._session = Session(self._gateways, self._operations, self._take.ttl)
+            raise errors.Closed("the wait for the lock was abandoned")
+        except BaseException:
+            self.abandon()
+            raise
+
+    def _contend(self, kind: type[L], wait: Wait) -> L | None:
+        """Returns `None` if the session was closed."""
+        session = self._session
+        session.lost.listen(self._stop_observing)
+        while not session._is_closed:
+            try:
+                written, put = self._gateways.run(session._put(self._take, wait.for_call()))
+            except errors.PreconditionFailed:
+                if wait.left() == 0:
+                    raise wait.timed_out(self._take.key) from None
+                self._await_vacancy(wait)
+                continue
+            except errors.Fenced:
+                if session._is_closed:
+                    break
+                raise
+            if session._left() < self._take.ttl / 3:
+                raise errors.Unavailable("the lock ran out as it was acquired; try again, or raise its ttl")
+            assert written.revision is not None and written.token is not None
+            return kind(session, Guard(self._key, written.revision, put.operations == [self._take]), written.token)
+        return None
+
+    def _stop_observing(self) -> None:
+        if self._leaders:
+            self._leaders.close()
+
+    def _await_vacancy(self, wait: Wait) -> None:
+        """Returns early if the wait is over, or the session closed."""
+        lost, leaders = self._session.lost, Stream(self._gateways, LeaderFeed(self._gateways.calls, self._key))
+        self._leaders = leaders
+        timer = threading.Timer(wait.at_most(_OBSERVE_SECONDS), leaders.close)
+        timer.daemon = True
+        timer.start()
+        try:
+            with leaders, suppress(errors.TooOld):
+                if not lost.is_set():
+                    all(leaders)
+                return
+        finally:
+            timer.cancel()
+        # A gateway of release 0.4.0 has no observers.
+        for polls in count():
+            if lost.wait(backoff(min(polls, 4))) or wait.left() == 0:
+                return
+            if not self._gateways.run(self._operations.get(self._key, False, wait.for_call())):
+                return
